@@ -43,6 +43,7 @@ impl<'a> BatchedLookup<'a> {
             >= NEAR_REVISIONS;
         let can_wait =
             is_far && matches!(query.values, Values::Whole) && meta.value_len <= VALUE_BYTES_MAX;
+        // Pending keys sort before this one, so they must be written first.
         if !can_wait || self.pending.len() == LOOKUPS_TOGETHER {
             self.flush(query, out)?;
         }

@@ -48,6 +48,7 @@ impl<'a> Change<'a> {
 
     fn content_len(&self, prev_kv: Option<Stored<'_>>) -> usize {
         let (kind, kv) = match self.delete {
+            // An event's `type` takes two bytes for a delete. proto3 omits it for a put, which is 0.
             true => (2, deleted_len(self.kv.head, self.revision.main)),
             false => (0, self.kv.encoded_len()),
         };
@@ -86,6 +87,8 @@ impl<'a> Reader<'a> {
     /// The `prev_kv` of the event for `change`: the key's value at the previous revision. `None` if the key did not
     /// exist then, or if that revision is compacted.
     pub fn prev_kv(&self, change: &Change<'_>) -> Result<Option<Stored<'a>>, MvccError> {
+        // etcd reads `prev_kv` at the revision before the event, and omits it if that is compacted. The record may
+        // still exist here, but the result must not depend on how far the removal has got.
         if change.create || change.revision.main - 1 < self.revisions.compact {
             return Ok(None);
         }

@@ -65,6 +65,7 @@ fn write_chunked(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<
         let least = if rest.chunks == 0 { CHUNK_BYTES_MIN } else { CHUNKED_BYTES_MAX / 128 };
         let free_space = store.view().room_at_end(CHUNKS, &key, least)?;
         let (chunk, remainder) = bytes.split_at(free_space.min(bytes.len()));
+        // Only the first chunk is counted, so the tree's subtree count is the number of chunked records.
         store.put(CHUNKS, &key, chunk, rest.chunks == 0)?;
         (bytes, rest.chunks) = (remainder, rest.chunks + 1);
     }
@@ -75,6 +76,7 @@ fn write_chunked(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<
 
 /// Removes a record and its chunks. Returns false if it did not exist.
 pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, MvccError> {
+    // Without any chunks in the store, the extra lookup is not needed.
     if store.view().entries(CHUNKS) > 0 {
         let record = store.view().get(REV, &revision.to_bytes())?.and_then(Record::decode);
         for number in 0..record.and_then(|record| record.rest).map_or(0, |rest| rest.chunks) {
@@ -204,8 +206,8 @@ pub fn unchunked<'a>(
     Ok(value.into())
 }
 
-/// Stores an entry from [`unchunked`] in chunks, if it is a record that should be chunked. Otherwise returns false, and the
-/// caller must put the entry itself.
+/// Stores an entry from [`unchunked`] in chunks, if it is a record that should be chunked. Otherwise returns false, and
+/// the caller must put the entry itself.
 pub fn put_chunked(
     store: &mut Store,
     tree: Tree,

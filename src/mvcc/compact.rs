@@ -49,6 +49,7 @@ impl Mvcc {
         if revision > self.current {
             return Err(MvccError::FutureRevision);
         }
+        // An unfinished scan may have passed the tombstones at the old compact revision, which it had to keep.
         let former = Revision::new(self.compact.max(0), 0);
         self.compact_cursor = self.compact_cursor.min(former);
         self.compact = revision;
@@ -81,12 +82,14 @@ impl Mvcc {
         while left > 0 {
             let batch = left.min(BATCH);
             left -= batch;
+            // Collect first and remove afterwards, because a cursor borrows the store.
             let more = garbage.collect(store, self.compact_cursor, self.compact, batch)?;
             self.counts.compacted += garbage.changes.len() as u64;
             garbage.remove(store)?;
             self.compact_cursor = garbage.cursor;
             if !more {
                 self.removed = self.compact;
+                // The next compaction must see the tombstones at this revision again.
                 self.compact_cursor = Revision::new(self.compact, 0);
                 store.put(META, meta::COMPACT_FINISHED, &self.removed.to_be_bytes(), false)?;
                 break;
@@ -129,6 +132,7 @@ impl Garbage {
                 return Ok(false);
             }
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
+            // A watch that starts at the compact revision must still see a delete at that revision.
             let vanishes = record.tombstone
                 && (revision.main < bound || mutants::is_on(Mutant::CompactionTakesTombstone));
             if vanishes || record.prev.is_some() {
@@ -147,10 +151,12 @@ impl Garbage {
         let mut key = KeyBuf::empty();
         let mut last_end = usize::MAX;
         for (revision, end) in self.changes.drain(..) {
+            // A tombstone and the version before it share one copy of the key.
             if end != last_end {
                 key = KeyBuf::of(&self.keys[start..end]);
                 (start, last_end) = (end, end);
             }
+            // The change may be gone already, after an earlier compaction or a repeated part of the scan.
             if chunks::remove(store, revision)? {
                 store.delete(KEY, key.version(revision))?;
             }

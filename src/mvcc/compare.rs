@@ -32,6 +32,7 @@ impl Reader<'_> {
     pub(super) fn all_hold(&self, compares: &[Compare]) -> Result<bool, MvccError> {
         let mut steps = u64::MAX;
         let result = self.hold_from(compares, &mut CompareProgress::default(), &mut steps)?;
+        // With an unlimited budget the result is never `None`.
         Ok(result.unwrap_or(false))
     }
 
@@ -75,6 +76,7 @@ impl Reader<'_> {
         let start = from.as_deref().unwrap_or(interval.start);
         let mut scan = self.scan(Interval { start, ..interval }, current);
         if !scan.next()? {
+            // After a resume, the range had keys and they all passed, so the rule for an empty range does not apply.
             return Ok(Some(from.is_some() || holds_without_key(compare)));
         }
         loop {
@@ -82,6 +84,7 @@ impl Reader<'_> {
             if !self.holds_for(compare, &entry)? {
                 return Ok(Some(false));
             }
+            // Check the budget only after a key, so that every call makes progress.
             if *steps == 0 {
                 *from = Some(key_after(entry.prefix));
                 return Ok(None);

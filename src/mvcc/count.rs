@@ -62,6 +62,7 @@ impl Reader<'_> {
             End::Before(end) => below(end)?,
             End::Single => self.view.rank(KEY, KeyBuf::of(interval.start).after())?,
         };
+        // A range whose end is below its start is empty.
         Ok(end.saturating_sub(below(interval.start)?))
     }
 
@@ -89,6 +90,7 @@ impl Reader<'_> {
             }
             let malformed = || MvccError::damaged("a record of a change is malformed");
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
+            // An update of an existing key does not change the count.
             if (record.tombstone || record.create)
                 && interval.contains(record.key().ok_or_else(malformed)?)
             {

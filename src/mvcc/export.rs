@@ -28,6 +28,7 @@ pub fn walk(
     let mut seen = 0;
     while found {
         let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
+        // Before the budget check: the next call starts at `revision`, and would not see an earlier bump record.
         bump.pass(Some(revision), |key| visit(key, &[]));
         if seen >= budget {
             return Ok(Some(revision));
@@ -36,6 +37,7 @@ pub fn walk(
         let mut buffer = [0; 18];
         let key = revision.write_bucket_key(record.tombstone, &mut buffer);
         let stored = Stored::new(view, revision, &record).in_order();
+        // The length is known without reading the chunks, so only the record's head counts against the budget.
         if lengths_only && let Some(zeros) = ZEROS.get(..stored.encoded_len()) {
             visit(key, zeros);
             seen += key.len() + record.head.len();

@@ -79,6 +79,7 @@ impl HashKv {
         reader: &Reader<'_>,
         budget: usize,
     ) -> Result<Option<HashKvValue>, MvccError> {
+        // Which changes are omitted depends on the compact revision, so the partial CRC is useless now.
         if reader.revisions.compact != self.compact {
             *self = HashKv::begin(reader, self.revision)?;
         }
@@ -90,6 +91,7 @@ impl HashKv {
             let revision = if found {
                 Revision::from_bytes(cursor.key()).ok_or_else(malformed)?
             } else {
+                // The end of the history sorts after every revision, and so ends the hash below.
                 Revision::new(i64::MAX, 0)
             };
             if let Some(crc) = &mut self.bumped_crc {
@@ -103,6 +105,7 @@ impl HashKv {
                 add_change(&mut self.crc, reader, revision, &record)?;
             }
             if let Some(mut crc) = self.bumped_crc
+                // The bump record counts as an existing key, so `keeps` is always true for this hash.
                 && self.takes(reader, revision, &record, true)?
             {
                 add_change(&mut crc, reader, revision, &record)?;
@@ -128,6 +131,7 @@ impl HashKv {
             return Ok(false);
         }
         let newest_up_to = if keeps { self.revision } else { self.compact };
+        // A finished compaction has left only the newest versions, so the lookup is not needed.
         if newest_up_to == reader.revisions.removed {
             return Ok(true);
         }

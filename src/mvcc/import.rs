@@ -52,6 +52,7 @@ impl Import {
     ) -> Result<(), ImportError> {
         let (revision, tombstone) =
             Revision::from_bucket_key(bucket_key).ok_or(ImportError::Revision)?;
+        // Each change is linked to the newest version of its key so far, which is only right in revision order.
         if revision <= self.last {
             return Err(ImportError::Order);
         }
@@ -64,6 +65,8 @@ impl Import {
         let malformed = || ImportError::Change(revision.main);
         let kv = KeyValue::decode(message).ok_or_else(malformed)?;
         let is_put = kv.version > 0 && kv.create > 0 && kv.modified == revision.main;
+        // etcd stores only the key for a delete, and all revision fields for a put. The record's flags are derived from
+        // `version`, so it must agree with the bucket key.
         if kv.key.is_empty() || tombstone == is_put || (tombstone && kv.version != 0) {
             return Err(malformed());
         }
@@ -83,6 +86,7 @@ impl Import {
             store.put(META, name, &revision.to_be_bytes(), false)?;
         }
         if scheduled >= 0 {
+            // Start where the compaction after `finished` would start, so that an unfinished one is completed.
             let cursor = Revision::new(finished.max(0), 0);
             store.put(META, meta::COMPACT_CURSOR, &cursor.to_bytes(), false)?;
         }
@@ -95,6 +99,7 @@ fn write(store: &mut Store, revision: Revision, kv: KeyValue<'_>) -> Result<(), 
     // The current and compact revisions do not matter for this read.
     let revisions = Revisions { current: i64::MAX, compact: -1, removed: -1 };
     let newest = Reader::new(store.view(), revisions).newest(&key)?;
+    // The predecessor may be a tombstone, but only a live version has a counted flag and a lease to give up.
     let live = newest.filter(|version: &Version| !version.meta.tombstone);
     let is_put = kv.version > 0;
     let meta = match is_put {

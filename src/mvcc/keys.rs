@@ -54,6 +54,7 @@ pub struct KeyBuf {
 impl KeyBuf {
     pub fn of(user_key: &[u8]) -> KeyBuf {
         let mut bytes = SmallVec::new();
+        // Few keys contain a zero byte, and the others are copied in one step.
         if user_key.contains(&0) {
             for &byte in user_key {
                 bytes.push(byte);
@@ -109,6 +110,7 @@ impl KeyBuf {
         if let Some(last) = self.bytes.last_mut() {
             *last = AFTER;
         }
+        // The result becomes the prefix, which `Interval::bounds` relies on.
         self.prefix_len = self.bytes.len();
         &self.bytes
     }
@@ -124,6 +126,7 @@ pub fn split(key: &[u8]) -> Option<(&[u8], Revision)> {
 /// Length of the original user key, given its escaped and terminated form.
 pub fn unescaped_len(prefix: &[u8]) -> usize {
     let body = prefix.len().saturating_sub(TERMINATOR.len());
+    // Each zero byte is followed by one escape byte.
     body - memchr::memchr_iter(0, &prefix[..body]).count()
 }
 
@@ -132,6 +135,7 @@ pub fn unescape(prefix: &[u8], mut write: impl FnMut(&[u8])) {
     let mut rest = &prefix[..prefix.len().saturating_sub(TERMINATOR.len())];
     while let Some(zero) = rest.iter().position(|&byte| byte == 0) {
         write(&rest[..=zero]);
+        // Skip the `0xff` that follows the zero.
         rest = rest.get(zero + 2..).unwrap_or_default();
     }
     write(rest);

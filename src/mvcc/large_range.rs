@@ -153,9 +153,11 @@ impl LargeRange {
                 return Ok(None);
             }
             self.stage = Stage::Sorting;
+            // The second pass starts from the beginning again.
             self.next = self.request.key.clone();
             if let Some(rows) = &mut self.rows {
                 rows.close_run(reader)?;
+                // Scanning and sorting the last run have used up this step.
                 return Ok(None);
             }
         }
@@ -163,6 +165,7 @@ impl LargeRange {
         if let Some(rows) = self.rows.as_mut().filter(|_| self.stage == Stage::Sorting) {
             let before = rows.len();
             let is_sorted = rows.merge(reader, keys_max)?;
+            // Only the merged rows are returned, so a sorted response is measured here and not during the scan.
             let added = (before..rows.len()).filter_map(|at| rows.get(at));
             self.len += added.map(|row| u64::from(row.len)).sum::<u64>();
             if !is_sorted {
@@ -190,6 +193,7 @@ impl LargeRange {
         let request = self.request.clone();
         let query = Query::of(&request, self.revision);
         let mut scan = reader.scan_ahead(rest_of(&request, &self.next), self.revision);
+        // With a sort target but no order, etcd sorts only the first `limit + 1` keys.
         let fetch_max = match Sort::of(&request) {
             Some(sort) if sort.implied && query.filter == Filter::default() => {
                 query.limit.saturating_add(1)
@@ -207,6 +211,8 @@ impl LargeRange {
                     is_enough |= !self.choose(reader, &query, &entry, &mut steps)?;
                 }
                 if is_enough {
+                    // The rest of the range matters only for `count`. Scan it only if there is no cheaper way to get
+                    // that.
                     if let Some(count) =
                         reader.count_within(query.interval, self.revision, keys_max)?
                     {
@@ -241,6 +247,7 @@ impl LargeRange {
             self.chosen += 1;
             return Ok(true);
         }
+        // `more` needs a key beyond the limit that passed the filters, so the scan does not stop at the limit itself.
         if self.chosen == query.limit {
             self.more = true;
             return Ok(false);
@@ -289,15 +296,18 @@ impl LargeRange {
             self.steps += 1;
             if query.filter.admits(&entry) {
                 let main = entry.revision.main;
+                // Consecutive revisions are neighbours in the REV tree, and cost little to look up.
                 self.steps += STEPS_OF_LOOKUP
                     * u64::from(main.abs_diff(std::mem::replace(&mut previous, main)) > 1);
                 let before = out.len();
                 query.write(&messages, &entry, out)?;
+                // The message's length has been sent already, so any other length would break the stream's framing.
                 if out.len() - before != query.written_len(&entry) {
                     return Err(MvccError::damaged("a key's entry disagrees with its record"));
                 }
                 self.written += 1;
             }
+            // The filters may reject most keys, so the bytes alone do not bound a step.
             if out.len() >= end || looked_at >= KEYS_AT_ONCE_MAX {
                 self.next = key_after(entry.prefix);
                 return Ok(());
@@ -346,6 +356,7 @@ fn write_key_only(
     leases: bool,
     out: &mut Vec<u8>,
 ) -> Result<(), MvccError> {
+    // A row holds only a revision. The record gives the key, and the KEY tree the rest, without reading any chunks.
     let mut key = KeyBuf::of(messages.stored(revision)?.key()?);
     let meta: KeyMeta = match reader.visible(&mut key, revision.main)? {
         Some(version) if version.revision == revision => version.meta,
@@ -369,6 +380,7 @@ fn rest_of<'r>(request: &'r RangeRequest, next: &'r [u8]) -> Interval<'r> {
 pub(super) fn key_after(prefix: &[u8]) -> Bytes {
     let mut key = Vec::with_capacity(prefix.len());
     unescape(prefix, |chunk| key.extend_from_slice(chunk));
+    // Appending a zero byte gives the immediate successor in byte order.
     key.push(0);
     key.into()
 }

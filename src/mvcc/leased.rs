@@ -23,6 +23,7 @@ impl LeasedKeys {
 
     /// Measures up to `keys_max` more keys. Returns true after the last one.
     pub fn measure(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
+        // An empty `next` marks the start of a pass.
         let mut len = if self.next.is_empty() { 0 } else { self.len };
         let is_over = self.for_each(reader, keys_max, |key| {
             len += (1 + varint_len(key.len() as u64) + key.len()) as u64;
@@ -63,10 +64,12 @@ impl LeasedKeys {
             if !take(key) || seen == keys_max {
                 self.next.clear();
                 self.next.extend_from_slice(key);
+                // The smallest key after this one.
                 self.next.push(0);
                 return Ok(false);
             }
         }
+        // The next pass starts from the first key.
         self.next.clear();
         Ok(true)
     }

@@ -87,6 +87,7 @@ impl Rows {
         len: u32,
     ) -> Result<u64, MvccError> {
         let rank = match self.sort.target {
+            // Keys arrive in key order, so their position stands in for the key.
             SortTarget::Key => i64::from(ordinal),
             SortTarget::Version => entry.meta.version,
             SortTarget::Create => entry.meta.create,
@@ -103,6 +104,7 @@ impl Rows {
             return Ok(0);
         }
         self.open_bytes += entry.meta.value_len;
+        // A run is sorted in one step, so large values must end it early.
         if self.open.len() == RUN_ROWS || self.open_bytes >= COMPARED_AT_ONCE_MAX_BYTES {
             self.close_run(reader)?;
         }
@@ -120,7 +122,9 @@ impl Rows {
         for row in self.open.drain(..) {
             rows.push((row, value(self.sort, &messages, &row)?));
         }
+        // An unstable sort is enough, because `compare` breaks ties by position in key order.
         rows.sort_unstable_by(|a, b| compare(self.sort, a, b));
+        // No row beyond the limit of its own run can be within the limit of the response.
         rows.truncate(self.wanted);
         if rows.is_empty() {
             return Ok(());
@@ -128,6 +132,7 @@ impl Rows {
         let rows = rows.into_iter().map(|(row, _)| row).collect();
         self.runs.push(Run { rows, next: 0 });
         self.heap.push(self.runs.len() as u32 - 1);
+        // Sift up by hand: `BinaryHeap` cannot use a comparison that reads the store and may fail.
         let mut at = self.heap.len() - 1;
         while at > 0 {
             let above = (at - 1) / 2;

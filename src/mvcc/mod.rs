@@ -120,10 +120,12 @@ impl Mvcc {
             0
         };
         Ok(Mvcc {
+            // `newest` is 0 in an empty store, and can be below the compact revision after an import.
             current: revisions.current.max(newest),
             compact: revisions.compact,
             removed: revisions.removed,
             compact_cursor,
+            // Until a watch hub reports its position, compaction has nobody to wait for.
             offered: i64::MAX,
             pages: pagination::PageCounts::default(),
             counts: Counts::default(),

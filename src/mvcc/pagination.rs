@@ -69,11 +69,14 @@ impl PageCounts {
         }
         let end = if let End::Before(end) = end { Some(end.into()) } else { None };
         let mut entries = self.entries();
+        // Two lists at the same revision share the entry, and it must stay until both have used it.
         if let Some(known) = entries.iter().find(|rest| rest.is(interval, revision)) {
             known.lists.set(known.lists.get() + 1);
             return;
         }
         if entries.len() == CACHED_MAX {
+            // Evict the oldest entry that no list waits for. A slow list would otherwise lose its count to the fast
+            // ones.
             let oldest =
                 entries.iter().rposition(|rest| rest.lists.get() == 0).unwrap_or(entries.len() - 1);
             entries.remove(oldest);

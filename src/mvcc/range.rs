@@ -107,6 +107,7 @@ impl<'a> Reader<'a> {
         };
         match count {
             None => out.truncate(start),
+            // The client will probably ask for the next page, starting just after the last key.
             Some(count) if found.more => {
                 if let Some(last) = written_key(out.get(found.last..).unwrap_or_default()) {
                     let next = [last, b"\0"].concat();
@@ -126,6 +127,7 @@ impl<'a> Reader<'a> {
         next: &[u8],
         left: u64,
     ) {
+        // Only then are the returned keys exactly the keys before `next`, so that `left` is the count from there on.
         let is_plain = Sort::of(request).is_none() && query.filter == Filter::default();
         if let Some(pages) = self.pages.filter(|_| is_plain) {
             let rest = Interval { start: next, end: query.interval.end };
@@ -228,11 +230,13 @@ impl<'a> Reader<'a> {
             seen += 1;
             let entry = scan.entry()?;
             if !query.filter.admits(&entry) {
+                // Rejected keys write nothing, but still take time.
                 if seen > query.bounds.keys {
                     return Ok(Found::over_budget());
                 }
                 continue;
             }
+            // Stop only at a key beyond the limit that passed the filters, because only that justifies `more`.
             if written == query.limit {
                 more = true;
                 break;
@@ -249,6 +253,7 @@ impl<'a> Reader<'a> {
             }
         }
         let last = batch.flush(query, out)?;
+        // The checks in the loop have not seen the bytes of the last batch.
         if out.len() - start > query.bounds.bytes {
             return Ok(Found::over_budget());
         }
@@ -479,6 +484,8 @@ impl Sort {
     }
 
     fn apply(self, rows: &mut [Row<'_>]) {
+        // The rows arrive in key order. `Sort::of` returns the key as a target only for descending order, and the other
+        // sorts are stable, so ties stay in key order.
         match (self.target, self.descending) {
             (SortTarget::Key, _) => rows.reverse(),
             (SortTarget::Version, false) => rows.sort_by_key(|row| row.message.version),

@@ -76,6 +76,7 @@ impl<'a> Reader<'a> {
     /// A reader that sees the state at an earlier `moment`. Compaction must not have removed that history.
     pub(super) fn at(self, moment: Moment) -> Reader<'a> {
         let revisions = Revisions { current: moment.current, ..self.revisions };
+        // The cache is keyed by main revision, which cannot identify a point within a transaction.
         Reader { revisions, pages: None, until: Some(moment.last_change), ..self }
     }
 
@@ -143,6 +144,7 @@ impl<'a> Reader<'a> {
         let mut cursor = self.view.cursor(KEY);
         let found = match self.newest_at(revision) {
             None => cursor.seek(key.prefix())?,
+            // Versions sort newest first, so this lands on the newest one at or below `at`.
             Some(at) => cursor.seek(key.version(at))?,
         };
         Ok(version_under(&cursor, found, key)?.filter(|version| !version.meta.tombstone))
@@ -215,6 +217,7 @@ fn version_under(
     found: bool,
     key: &KeyBuf,
 ) -> Result<Option<Version>, MvccError> {
+    // No escaped key is a prefix of another, so a matching prefix means the same user key.
     if !found || !cursor.key().starts_with(key.prefix()) {
         return Ok(None);
     }
@@ -330,6 +333,7 @@ impl<'a> Scan<'a> {
                     self.cursor.seek_forward(self.group.version(at))?
                 };
             } else if self.entry()?.meta.tombstone {
+                // The key was deleted at this revision. Its older versions must not show through.
                 newer = 0;
                 found = self.leave_key()?;
             } else {

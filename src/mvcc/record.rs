@@ -134,6 +134,7 @@ impl<'a> Record<'a> {
         }
         let main = i64::try_from(take_varint(&mut rest)?).ok()?;
         let sub = u32::try_from(take_varint(&mut rest)?).ok()?;
+        // No change has main revision 0, so 0 can mean "none".
         let prev = (main != 0).then_some(Revision { main, sub });
         let (tombstone, create) = (flags & TOMBSTONE != 0, flags & CREATE != 0);
         Some(Record { tombstone, create, prev, head: rest, rest: cut })
@@ -159,6 +160,7 @@ pub fn value_of(kv: &[u8]) -> Option<&[u8]> {
         match tag {
             _ if tag == tag_bytes(VALUE) => return take_bytes(&mut rest),
             _ if tag == tag_bytes(KEY) => drop(take_bytes(&mut rest)?),
+            // All other fields of a `KeyValue` are varints.
             _ => drop(take_varint(&mut rest)?),
         }
     }
@@ -321,6 +323,7 @@ pub fn put_deleted(out: &mut Vec<u8>, field: u8, kv: &[u8], modified: i64) {
     out.push(tag_bytes(field));
     put_varint(out, deleted_len(kv, modified) as u64);
     out.extend_from_slice(kv);
+    // Appending keeps the fields in ascending order, because a tombstone has only field 1.
     super::wire::put_int(out, MOD_REVISION, modified);
 }
 

@@ -55,6 +55,7 @@ impl<'a> ResidencyProbe<'a> {
             let Ok(Some(change)) = changes.next() else { return };
             if let Some(prev) = change.prev {
                 self.value(&messages, prev, 0);
+                // The compaction also deletes the replaced version from the KEY tree.
                 let _ = self.reader.visible(&mut KeyBuf::of(change.key), prev.main);
             }
         }
@@ -72,12 +73,14 @@ impl<'a> ResidencyProbe<'a> {
 
     fn value(&mut self, messages: &MessageLookup<'_>, revision: Revision, len: u64) {
         self.bytes += len;
+        // A missing page does not end the probe, so that the pages of many values are loaded together.
         if messages.stored(revision).and_then(|stored| stored.visit(|_| {})).is_err() {
             self.bytes_max = self.bytes_max.max(AHEAD_BYTES);
         }
     }
 
     pub fn range(&mut self, request: &RangeRequest) {
+        // A count usually needs only the subtree counts, not a scan of the range.
         let limit = if request.count_only { 1 } else { request.limit };
         let values = !request.keys_only && !request.count_only;
         let _ = self.read(

@@ -91,6 +91,7 @@ impl ResponseBuilder {
         } else {
             let (end, inside) = (self.bytes.len(), self.gaps.len() - gaps);
             let what = Deferred::Length { end, gaps: inside, len: 0 };
+            // Gaps stay sorted by offset, and the length comes before the gaps inside its message.
             self.gaps.insert(gaps, Gap { at, what });
         }
         result
@@ -131,6 +132,7 @@ impl ResponseBuilder {
         let interval = Interval::new(key, range_end);
         if reader.write_all(interval, field, self.budget, &mut self.bytes)? {
             let len = self.bytes.len() - before;
+            // `write_all` does not report the number of keys, so estimate it from the bytes.
             self.spend(before, 1 + len as u64 / 64);
             return Ok(());
         }
@@ -161,6 +163,7 @@ impl ResponseBuilder {
     }
 
     fn spend(&mut self, before: usize, keys: u64) {
+        // An unbounded budget must stay at its maximum, which is how it is recognised.
         if self.budget.bytes != usize::MAX {
             let len = self.bytes.len() - before;
             self.budget.bytes = self.budget.bytes.saturating_sub(len);
@@ -268,6 +271,7 @@ impl LargeResponse {
             let Some(succeeded) = reader.hold_from(&request.compare, progress, &mut steps)? else {
                 return Ok(None);
             };
+            // With an empty budget the ranges are deferred, and then measured in steps like any other.
             let mut builder = ResponseBuilder::new(Bounds { bytes: 0, keys: 0 });
             reader.read_branch(request, succeeded, &mut builder)?;
             (self.bytes, self.gaps) = (builder.bytes, builder.gaps);
@@ -281,10 +285,12 @@ impl LargeResponse {
                         return Ok(None);
                     };
                     keys.measured = Some(measured);
+                    // Keep the rows of only one sorted range at a time, or a transaction could multiply their memory.
                     if ranges > 1 {
                         keys.range.drop_sorted_rows();
                     }
                     self.gap += 1;
+                    // Each range may use the whole `keys_max`, so the next one waits for the next call.
                     if self.gap < self.gaps.len() {
                         return Ok(None);
                     }
@@ -298,6 +304,7 @@ impl LargeResponse {
                 Deferred::Length { .. } => self.gap += 1,
             }
         }
+        // Rewind for the writing pass.
         self.gap = 0;
         Ok(Some(self.resolve_lengths()))
     }
@@ -331,6 +338,7 @@ impl LargeResponse {
         bytes_max: usize,
         out: &mut Vec<u8>,
     ) -> Result<bool, MvccError> {
+        // At least one byte, so that every call makes progress.
         let end = out.len().saturating_add(bytes_max.max(1));
         while out.len() < end {
             let next = self.gaps.get(self.gap).map_or(self.bytes.len(), |gap| gap.at);
@@ -344,6 +352,7 @@ impl LargeResponse {
             match &mut gap.what {
                 Deferred::Length { len, .. } => {
                     put_varint(out, *len);
+                    // Skip the byte that was reserved for the length.
                     self.position += 1;
                 }
                 Deferred::Keys(keys) => {

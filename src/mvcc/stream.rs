@@ -79,6 +79,7 @@ impl RangeStream {
         }
         let start = out.len();
         let (outcome, last_kv) = reader.range_counting(&self.request, Counting::Seen, out)?;
+        // Later chunks must read the same revision, although the store changes in between.
         if self.request.revision <= 0 {
             self.request.revision = revision;
         }
@@ -87,6 +88,7 @@ impl RangeStream {
             return Ok(Chunk::Last { revision, more: false, count: self.written });
         }
         self.continue_after(&out[last_kv..])?;
+        // The client's limit has cut the range short, but the last message must count the remaining keys too.
         if self.written == self.limit {
             return Ok(self.count(reader, revision)?.unwrap_or(Chunk::More));
         }
@@ -99,6 +101,7 @@ impl RangeStream {
     /// Counts the remaining keys in bounded steps, because that may need a scan of all of them. Returns `Chunk::Last`
     /// once the count is known.
     fn count(&mut self, reader: &Reader<'_>, revision: i64) -> Result<Option<Chunk>, MvccError> {
+        // Check on every call, because a compaction may have passed the stream's revision meanwhile.
         let at = reader.resolve(self.request.revision)?;
         let rest = match &mut self.counting {
             Some(counting) => {
@@ -114,6 +117,7 @@ impl RangeStream {
             return Ok(Some(Chunk::Last { revision, more, count: self.written + rest }));
         }
         if self.counting.is_none() {
+            // Counting takes several calls, and the current revision may change between them.
             self.request.revision = at;
             let request = RangeRequest { count_only: true, ..self.request.clone() };
             self.counting = Some(LargeRange::new(&request, reader)?);
@@ -127,6 +131,7 @@ impl RangeStream {
             .ok_or_else(|| MvccError::damaged("a stored message has no key"))?;
         let mut next_key = BytesMut::with_capacity(key.len() + 1);
         next_key.extend_from_slice(key);
+        // Appending a zero byte gives the immediate successor in byte order.
         next_key.extend_from_slice(&[0]);
         self.request.key = next_key.freeze();
         Ok(())
@@ -141,6 +146,7 @@ impl RangeStream {
         } else {
             keys
         };
+        // A limit of 0 would mean no limit.
         self.request.limit = keys.max(1).min(self.limit - self.written);
     }
 }

@@ -85,6 +85,7 @@ impl Mvcc {
     ) -> Result<Reply, MvccError> {
         let reader = self.reader(store.view());
         let path = Path::decide(&reader, request)?;
+        // The store cannot roll back, so every client error must be found before the first write.
         check(&reader, request, lease_exists, &mut path.steps())?;
         let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);
@@ -131,6 +132,7 @@ impl Reader<'_> {
         out: &mut ResponseBuilder,
     ) -> Result<(), MvccError> {
         let path = Path(SmallVec::from_slice(&[succeeded]));
+        // A read-only transaction has no puts, so no lease is ever looked up.
         check(self, request, &|_| true, &mut path.steps())?;
         for op in branch(request, &mut path.steps(), out) {
             if let Some(Request::RequestRange(range)) = &op.request {
@@ -244,6 +246,7 @@ fn execute_op(
             write_range_response(&txn.reader(), Some(txn.moment()), range, out)
         }
         Some(Request::RequestPut(put)) => out.delimited(OP_PUT, |out| {
+            // A put always changes a key, so its header has the new revision.
             put_header(out, txn.main());
             txn.put(put, Some(out))
         }),
@@ -254,6 +257,7 @@ fn execute_op(
             txn.delete_range(delete, Some(out)).map(drop)
         }),
         Some(Request::RequestTxn(nested)) => out.delimited(OP_TXN, |out| {
+            // etcd sends an empty header for a nested transaction.
             put_bytes(&mut out.bytes, HEADER, b"");
             execute(txn, nested, steps, out)
         }),

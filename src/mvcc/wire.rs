@@ -71,6 +71,7 @@ pub fn end_delimited(out: &mut Vec<u8>, at: usize) {
         *byte = value as u8 | 0x80;
         value >>= 7;
     }
+    // The last byte of a varint has no continuation bit.
     out[start + more - 1] &= 0x7f;
 }
 

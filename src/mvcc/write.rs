@@ -3,8 +3,8 @@
 //! Changes go straight into the caller's open store transaction, and cannot be rolled back. So all client errors are
 //! detected before the first change, and any later error means that the store is corrupt.
 //!
-//! Each change writes one entry to KEY and one to REV, and moves the key's counted flag from the previous version to the
-//! new one. LEASE_KEYS always holds exactly the lease attachments of the live versions.
+//! Each change writes one entry to KEY and one to REV, and moves the key's counted flag from the previous version to
+//! the new one. LEASE_KEYS always holds exactly the lease attachments of the live versions.
 
 use super::Mvcc;
 use super::chunks;
@@ -133,9 +133,11 @@ impl<'m> WriteTxn<'m> {
         request: &PutRequest,
         out: Option<&mut ResponseBuilder>,
     ) -> Result<(), MvccError> {
+        // This put appends to the REV tree, and may split the cached leaf.
         self.edge = None;
         self.mvcc.counts.puts += 1;
         self.mvcc.counts.put_bytes += (request.key.len() + request.value.len()) as u64;
+        // Take the moment before this change is counted, so that a deferred `prev_kv` reads the old value.
         let before = self.moment();
         let revision = self.next_revision();
         let mut key = KeyBuf::of(&request.key);
@@ -178,11 +180,13 @@ impl<'m> WriteTxn<'m> {
             }
             None => self.write_version(&mut key, live, revision, meta)?,
         }
+        // Members compare this sum to detect diverging state. It covers the value's length, but not its bytes.
         let words = [create, version, lease, value.len() as i64].map(i64::to_le_bytes);
         let hash = crc32c::crc32c_append(crc32c::crc32c(&request.key), words.as_flattened());
         self.mvcc.put_sum = self.mvcc.put_sum.wrapping_add(hash.into());
         let modified = revision.main;
         let kv = KeyValue { key: &request.key, create, modified, version, value, lease };
+        // Link to the newest version even if it is a tombstone, so that compaction removes it.
         self.write_record(newest, revision, kv)?;
 
         let old_lease = live.map_or(0, |live| live.meta.lease);
@@ -204,6 +208,7 @@ impl<'m> WriteTxn<'m> {
     ) -> Result<u64, MvccError> {
         self.mvcc.counts.deletes += 1;
         let interval = Interval::new(&request.key, &request.range_end);
+        // Build the response first, while the keys still exist.
         if let Some(out) = out {
             let reader = self.reader();
             put_int(&mut out.bytes, DELETED, reader.count(interval, 0)? as i64);
@@ -228,6 +233,7 @@ impl<'m> WriteTxn<'m> {
                 Swept::Some(count) => deleted += count as u64,
                 Swept::End => return Ok(deleted),
                 Swept::Long => {
+                    // The bulk path cannot handle the next key, so delete that one alone.
                     let mut user_key = Vec::new();
                     let mut scan = self.reader().scan(interval, self.revision());
                     if !scan.next()? {
@@ -239,6 +245,7 @@ impl<'m> WriteTxn<'m> {
                     deleted += self.delete_one_by_one(one)?;
                 }
             }
+            // Continue at the last deleted key. It is no longer counted, so the seek passes over it.
             if let Some(last) = deletions.last() {
                 from = KeyBuf::of(last);
             }
@@ -263,12 +270,15 @@ impl<'m> WriteTxn<'m> {
             self.store.supersede(KEY, from, until, tombstone, &mut |key, value, name| {
                 let (Some((prefix, revision)), Some(meta)) = (split(key), KeyMeta::decode(value))
                 else {
+                    // The callback cannot return an error, so report it after the call.
                     is_malformed = true;
                     return false;
                 };
                 if only_of_lease.is_some_and(|lease| lease != meta.lease) {
                     return false;
                 }
+                // Each delete gets the next sub revision. Its tombstone sorts directly before the version that it
+                // replaces, as `supersede` requires.
                 let own = Revision::new(main, first + deletions.changes.len() as u32);
                 deletions.add(prefix, revision, meta.lease);
                 name.extend_from_slice(prefix);
@@ -294,6 +304,7 @@ impl<'m> WriteTxn<'m> {
         }
         self.changes += deletions.changes.len() as u32;
         self.mvcc.counts.changes += deletions.changes.len() as u64;
+        // For a revoked lease, the caller detaches all these keys with one range delete.
         if only_of_lease.is_none() {
             for at in 0..deletions.changes.len() {
                 let (key, _, lease) = deletions.get(at);
@@ -304,6 +315,7 @@ impl<'m> WriteTxn<'m> {
     }
 
     fn delete_one_by_one(&mut self, interval: Interval<'_>) -> Result<u64, MvccError> {
+        // These deletes append to the REV tree, and may split the cached leaf.
         self.edge = None;
         let (mut key, end) = interval.bounds();
         let mut user_key = Vec::new();
@@ -354,17 +366,21 @@ impl<'m> WriteTxn<'m> {
                 // Also delete the lease's other keys in the same leaf.
                 let swept = self.delete_in_leaf(&mut deletions, key.prefix(), None, Some(lease))?;
                 if let Some(last) = deletions.last().filter(|_| swept != Swept::Long) {
+                    // Both trees have the lease's keys in the same order, so the deleted keys are the first ones in
+                    // LEASE_KEYS.
                     let behind = [&lease_key(lease, last)[..], b"\0"].concat();
                     let detached = self.store.delete_range(LEASE_KEYS, &first, &behind)?;
                     if detached != deletions.changes.len() as u64 {
                         return Err(damaged());
                     }
                     deleted += detached;
+                    // Rebuilding a leaf does not pay if the lease's keys are scattered.
                     one_by_one = if detached < FEW { MANY } else { 0 };
                     continue;
                 }
             }
             one_by_one = one_by_one.saturating_sub(1);
+            // This delete appends to the REV tree, and may split the cached leaf.
             self.edge = None;
             self.write_delete(&user_key, &mut key, live)?;
             deleted += 1;
@@ -456,6 +472,7 @@ impl Mvcc {
     ///
     /// Errors: [`MvccError::KeyNotFound`] if `ignore_value` or `ignore_lease` is set and the key does not exist.
     pub fn put(&mut self, store: &mut Store, request: &PutRequest) -> Result<Reply, MvccError> {
+        // The store cannot roll back, so validate before the first write.
         WriteTxn::check_put(&self.reader(store.view()), request)?;
         let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);

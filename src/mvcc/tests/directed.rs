@@ -428,7 +428,7 @@ fn keys_only_omits_lease_unless_sorted_by_value() {
 }
 
 #[test]
-fn a_lease_belongs_to_the_newest_version_only() {
+fn key_is_attached_only_to_the_lease_of_its_newest_version() {
     let mut fixture = Fixture::new();
     fixture.put_request(&put_with_lease("a", "v", 7)).unwrap();
     fixture.put_request(&put_with_lease("b", "v", 7)).unwrap();

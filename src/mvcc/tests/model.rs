@@ -292,7 +292,7 @@ fn crc32c_bit_by_bit(bytes: &[u8]) -> u32 {
 }
 
 #[test]
-fn the_models_checksum_is_crc32c() {
+fn model_checksum_is_crc32c() {
     assert_eq!(crc32c_bit_by_bit(b"123456789"), 0xe306_9283);
 }
 

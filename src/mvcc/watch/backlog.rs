@@ -36,6 +36,7 @@ impl Backlog {
         // Changes scanned, revisions with events, and the number of events in revisions below `next`.
         let (mut seen, mut revisions, mut whole) = (0, 0, 0);
         while let Some(change) = changes.next()?.filter(|it| it.revision.main <= self.until) {
+            // Stop only between revisions: a response must contain whole revisions.
             if change.revision.main > self.next {
                 revisions += u32::from(self.ends.len() > whole);
                 (self.next, whole) = (change.revision.main, self.ends.len());
@@ -50,6 +51,7 @@ impl Backlog {
                 change.put_event(&mut self.bytes, EVENTS_FIELD, prev_kv)?;
                 self.ends.push(self.bytes.len());
             }
+            // The limit was hit within a revision. Drop that revision's events; `next` still points at it.
             if seen > limits.work || self.bytes.len() > limits.response_bytes {
                 self.ends.truncate(whole);
                 return Ok(());
@@ -87,13 +89,15 @@ impl<S: Copy> WatchHub<S> {
     pub fn take_back(&mut self, backlog: Backlog, sink: &mut dyn Sink<S>) {
         let Backlog { slot, next, until, bytes, ends, .. } = backlog;
         let Some(to) = self.get(slot).map(|watcher| watcher.recipient(slot)) else { return };
+        // The watcher left the queue when its job started. Queue it again, whatever the result.
         self.scans.wait(slot);
         let watcher = &mut self.watchers[slot.index as usize];
         let is_ready = sink.ready(to.stream);
-        // Fall back to a catch-up scan. If other watchers keep the stream full, every job's result would be dropped
-        // like this one.
+        // Fall back to a catch-up scan if the job made no progress, has reached `until`, or found the stream full. If
+        // other watchers keep the stream full, every job's result would be dropped like this one.
         watcher.needs_scan = !is_ready || next == watcher.next || next > until;
         if !is_ready {
+            // `next` stays unchanged, so the dropped events are read again.
             return;
         }
         watcher.next = next;

@@ -72,6 +72,7 @@ impl CatchUp {
     /// fits and the scan limit is reached.
     fn join(&mut self, slot: WatcherSlot, group: GroupId, next: i64, limits: Limits) -> bool {
         let start = Revision::new(next, 0);
+        // A scan only moves forwards, so it must not have passed the watcher's first revision.
         let will_reach = |scan: &CatchUpScan| {
             scan.at <= start && scan.sending.is_none() && scan.members.len() < limits.members
         };
@@ -79,6 +80,7 @@ impl CatchUp {
         let nearest = fitting.max_by_key(|(_, scan)| scan.at).map(|(nth, scan)| (nth, scan.at));
         let may_begin = self.scans.len() < limits.scans;
         match nearest {
+            // With no scan to spare, joining a distant one is better than waiting.
             Some((nth, at)) if !may_begin || next - at.main <= NEAR_REVISIONS => {
                 self.scans[nth].add(slot, group);
             }
@@ -129,10 +131,12 @@ impl<S: Copy> WatchHub<S> {
     ) -> Result<bool, MvccError> {
         let is_notified = self.notified >= reader.revisions().current;
         if self.unsynced == 0 {
+            // The queue and the scans can hold only stale handles now, so free their memory.
             self.scans = CatchUp::default();
             return Ok(!is_notified);
         }
         self.schedule_waiting(reader.revisions().compact, sink);
+        // One scan advances per call, and then goes to the back of the queue.
         if let Some(nth) = self.scans.scans.iter().position(|scan| !scan.is_new)
             && let Some(mut scan) = self.scans.scans.remove(nth)
         {
@@ -147,6 +151,7 @@ impl<S: Copy> WatchHub<S> {
     /// Assigns waiting watchers whose stream is ready to a scan or read job, oldest first. Cancels those whose next
     /// revision is compacted.
     fn schedule_waiting(&mut self, compact: i64, sink: &mut dyn Sink<S>) {
+        // A round checks each waiting watcher once. Those that are queued again wait for the next round.
         if self.scans.unchecked == 0 {
             self.scans.unchecked = self.scans.waiting.len();
         }
@@ -168,6 +173,7 @@ impl<S: Copy> WatchHub<S> {
                 self.scans.wait(slot);
             }
         }
+        // New scans start only after the round, so that watchers that arrived together share one.
         if self.scans.unchecked == 0 {
             self.scans.scans.iter_mut().for_each(|scan| scan.is_new = false);
         }
@@ -208,6 +214,7 @@ impl<S: Copy> WatchHub<S> {
         let mut found = Vec::new();
         loop {
             let notified = self.notified;
+            // Stop at `notified`: later revisions belong to live delivery, which takes over once a watcher is synced.
             let Some(change) = changes.next()?.filter(|next| next.revision.main <= notified) else {
                 scan.at = scan.at.max(Revision::new(notified + 1, 0));
                 // No watcher can become synced while the next revision is only partly delivered.
@@ -217,6 +224,7 @@ impl<S: Copy> WatchHub<S> {
                 return Ok(());
             };
             let main = change.revision.main;
+            // Start sending only between revisions, because a response must contain whole revisions.
             if main > scan.at.main && scan.events.bytes() >= limits.read_bytes {
                 scan.at = Revision::new(main, 0);
                 scan.begin_to_send(compact);
@@ -263,6 +271,7 @@ impl<S: Copy> WatchHub<S> {
             if !watcher.wants(change) {
                 continue;
             }
+            // The response has reached etcd's limit of revisions. Send it before the next revision begins.
             if revision > member.last && member.revisions == self.limits.revisions {
                 *pairs -= member.events.len();
                 let (is_ready, _) = self.respond(reader, member, events, revision, sink)?;
@@ -296,6 +305,7 @@ impl<S: Copy> WatchHub<S> {
         member.revisions = 0;
         let Some(watcher) = self.get(member.slot) else { return Ok(NOTHING) };
         let (to, prev_kv) = (watcher.recipient(member.slot), watcher.prev_kv);
+        // The scan may be in the middle of revision `next`, and a response must contain whole revisions.
         got.truncate(got.partition_point(|event| events.revision(*event) < next));
         let numbers = || got.iter().copied();
         let bytes_max = self.limits.response_bytes;
@@ -317,6 +327,7 @@ impl<S: Copy> WatchHub<S> {
             return Ok(NOTHING);
         }
         let watcher = &mut self.watchers[member.slot.index as usize];
+        // A watcher may have joined the scan ahead of its position, and must not move back.
         watcher.next = watcher.next.max(next);
         if !got.is_empty() {
             watcher.active = true;
@@ -354,6 +365,7 @@ impl<S: Copy> WatchHub<S> {
         while let Some(nth) = scan.sending {
             let Some(member) = scan.members.get_mut(nth) else {
                 scan.sending = None;
+                // The members that needed compacted revisions have left, so skip those revisions.
                 scan.at = scan.at.max(Revision::new(scan.compact, 0));
                 scan.finish_sending();
                 return Ok(());
@@ -370,6 +382,7 @@ impl<S: Copy> WatchHub<S> {
             let (is_ready, bytes) = self.respond(reader, member, &scan.events, next, sink)?;
             left = left.saturating_sub(bytes.max(RESPONSE_COST_BYTES));
             let watcher = &mut self.watchers[member.slot.index as usize];
+            // During a partial delivery, a newly synced watcher would miss the part that was already read.
             if watcher.next > self.notified && self.live.partial_revision().is_none() {
                 watcher.synced = true;
                 self.unsynced -= 1;
@@ -390,6 +403,7 @@ impl<S: Copy> WatchHub<S> {
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
         let next = scan.at.main;
+        // The first member always stays, so that the scan makes progress however large the revision is.
         for member in scan.members.iter_mut().filter(|member| !member.events.is_empty()).skip(1) {
             if scan.pairs < self.limits.pairs / 2 {
                 break;
@@ -412,6 +426,7 @@ impl CatchUpScan {
         if !self.members.iter().any(|member| member.has_left) {
             return;
         }
+        // Removing members shifts the indices of the others, which `by_group` refers to.
         let mut places = Vec::with_capacity(self.members.len());
         let mut kept = 0;
         for member in &self.members {

@@ -90,6 +90,7 @@ impl Events {
             }
         };
         if prev_kv && matches!(self.events[index as usize].with_prev, WithPrev::Unwanted) {
+            // A new key has no previous value, so there is nothing to look up or defer.
             let with_prev = if change.create {
                 WithPrev::Same
             } else if self.bytes.len() >= bytes_max {
@@ -160,6 +161,7 @@ impl Events {
                 let made = match records.change(event.revision)? {
                     Some(change) => {
                         let prev_kv = reader.prev_kv(&change)?;
+                        // Check before encoding, so that an oversized response is not built only to be dropped.
                         if bytes + change.event_len(prev_kv) > bytes_max {
                             return Ok(None);
                         }
@@ -188,6 +190,7 @@ impl Events {
         prev_kv: bool,
         deferred: &'e DeferredEvents,
     ) -> Fields<'e> {
+        // `complete` visited the same events in the same order, so the deferred encodings line up.
         let mut made = deferred.events.iter();
         let field = |number: u32| {
             let event = &self.events[number as usize];

@@ -30,6 +30,7 @@ pub enum KeyRange {
 impl KeyRange {
     /// The range of a watch request. An empty `end` means a single key, and `"\0"` means all keys from `key` on.
     pub fn new(key: Bytes, end: Bytes) -> KeyRange {
+        // Copy the bytes: a `Bytes` slice would keep the request's whole buffer alive.
         let own = |bytes: Bytes| Key::from(&bytes[..]);
         if end.is_empty() {
             KeyRange::Single(own(key))
@@ -112,6 +113,7 @@ impl Groups {
     pub fn join(&mut self, range: KeyRange, member: u32) -> (GroupId, u32) {
         let kind = range.kind();
         let groups = &self.groups;
+        // Ranges with the same start and different ends have the same hash, so compare the whole range.
         let found = self.table.find(hash(kind, range.start()), |id| {
             let group = &groups[id.0 as usize];
             group.kind == kind && group.range == range
@@ -179,6 +181,7 @@ impl Groups {
         for len in self.prefix_lengths.range(..=key.len()).map(|(len, _)| *len) {
             found.extend(self.find(Kind::Prefix, &key[..len]));
         }
+        // Rebuild on first use, so that creating many watchers sorts the array only once.
         if self.ordered.stale {
             self.rebuild();
         }
@@ -226,6 +229,7 @@ impl Ordered {
         let behind = |end: &Option<Key>| end.as_ref().is_none_or(|end| key < end.as_ref());
         let started = self.entries.partition_point(|(start, _, _)| start.as_ref() <= key);
         for index in (0..started).rev() {
+            // No range up to this index extends beyond the key.
             if !behind(&self.reach[index]) {
                 break;
             }

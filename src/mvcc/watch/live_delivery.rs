@@ -86,11 +86,13 @@ impl<S: Copy> WatchHub<S> {
         if self.notified >= current {
             return Ok(());
         }
+        // Without synced watchers there is nothing to read. Unsynced ones get these revisions from the history.
         if self.watchers.len() == self.unsynced {
             self.live.clear();
             self.notified = current;
             return Ok(());
         }
+        // Take the state out, so that `offer` can borrow it and the hub at the same time.
         let mut live = std::mem::take(&mut self.live);
         let result = self.offer(reader, &mut live, sink);
         self.live = live;
@@ -107,6 +109,7 @@ impl<S: Copy> WatchHub<S> {
         let boost = live.boost;
         let allowed = |of| of + of * boost / BOOST_CALLS;
         let (mut left, mut bytes_left) = (allowed(limits.work), allowed(limits.sent_bytes));
+        // Finish the earlier delivery first, or a watcher could get newer events before older ones.
         if !self.resume_sending(reader, live, &mut bytes_left, sink)? {
             live.boost += usize::from(live.partial_revision().is_some_and(|part| part < current));
             return Ok(());
@@ -120,6 +123,7 @@ impl<S: Copy> WatchHub<S> {
             let is_next = main > last;
             let is_much = live.events.bytes() >= limits.read_bytes
                 || live.pairs.len() >= 4 * limits.pairs_at_once;
+            // Deliver only between revisions, because a response must contain whole revisions.
             let is_due = is_next && (left == 0 || is_much);
             if is_due && !self.deliver(reader, live, main - 1, &mut bytes_left, sink)? {
                 live.boost += 1;
@@ -127,6 +131,7 @@ impl<S: Copy> WatchHub<S> {
             }
             if left == 0 {
                 live.boost += usize::from(is_next);
+                // The budget ran out within a revision. Keep its events, and resume reading at this change.
                 if !is_next {
                     live.at = Some(change.revision);
                     live.put_aside();
@@ -155,6 +160,7 @@ impl<S: Copy> WatchHub<S> {
             }
         }
         live.boost = 0;
+        // An incomplete delivery is continued by the next call.
         self.deliver(reader, live, current, &mut bytes_left, sink)?;
         Ok(())
     }
@@ -169,12 +175,15 @@ impl<S: Copy> WatchHub<S> {
         bytes_left: &mut usize,
         sink: &mut dyn Sink<S>,
     ) -> Result<bool, MvccError> {
+        // A small batch is sent straight from the sorted pairs, without the hash map that a resumable delivery needs.
         let is_little = live.set_aside.is_empty()
             && live.pairs.len() < 2 * self.limits.pairs_at_once
             && live.events.bytes() < self.limits.response_bytes;
         let bytes = || live.pairs.iter().map(|(_, event)| live.events.size(*event)).sum();
         if let Some(left) = is_little.then(bytes).and_then(|bytes| bytes_left.checked_sub(bytes)) {
             *bytes_left = left;
+            // Sorting groups the pairs by watcher. Event indices ascend with the revision, so each watcher's events
+            // stay in order.
             live.pairs.sort_unstable();
             let mut deferred = DeferredEvents::default();
             for run in live.pairs.chunk_by(|a, b| a.0 == b.0) {
@@ -227,8 +236,10 @@ impl<S: Copy> WatchHub<S> {
         sink: &mut dyn Sink<S>,
     ) -> Result<usize, MvccError> {
         let Some(first) = numbers.clone().next() else { return Ok(0) };
+        // A delivery can span calls, so the watcher may have been cancelled since its events were read.
         let Some(watcher) = self.get(slot).filter(|watcher| watcher.synced) else { return Ok(0) };
         let (to, prev_kv) = (watcher.recipient(slot), watcher.prev_kv);
+        // Nothing is queued for a slow client. It reads these events from the history later.
         if !sink.ready(to.stream) {
             self.mark_unsynced(slot, events.revision(first));
             return Ok(0);
@@ -255,6 +266,7 @@ impl<S: Copy> WatchHub<S> {
         live.put_aside();
         for (slot, events) in std::mem::take(&mut live.set_aside) {
             if self.get(slot).is_some_and(|watcher| watcher.synced) {
+                // A watcher has an entry only if it has an event, and the first one is the oldest.
                 self.mark_unsynced(slot, live.events.revision(events[0]));
             }
         }

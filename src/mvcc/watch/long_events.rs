@@ -34,6 +34,7 @@ impl LongEvents {
             Ok(true)
         })?;
         self.len += len;
+        // Rewind for the writing pass.
         if is_over {
             self.next = 0;
         }

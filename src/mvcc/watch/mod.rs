@@ -218,11 +218,13 @@ impl<S: Copy> WatchHub<S> {
     pub fn create(&mut self, new: NewWatcher<S>, current: i64) -> WatcherSlot {
         let index = self.watchers.vacant_key() as u32;
         let (group, group_index) = self.groups.join(new.range, index);
+        // A revision that is partly delivered counts as past: a new synced watcher would miss the part already read.
         let offered = self.live.partial_revision().unwrap_or(self.notified);
         let synced = new.start_revision == 0 || new.start_revision > offered;
         let gets_all = synced && mutants::is_on(Mutant::FutureWatchGetsAll);
         let start_revision = if gets_all { 0 } else { new.start_revision };
         let next = match (synced, start_revision) {
+            // The client is told `current`, and must not get events at or below it.
             (true, 0) => current.max(self.notified) + 1,
             (true, _) => start_revision.max(self.notified + 1),
             (false, _) => start_revision,
@@ -268,6 +270,7 @@ impl<S: Copy> WatchHub<S> {
             return;
         }
         let watcher = self.watchers.remove(index);
+        // The group filled the gap with its last member, whose index has therefore changed.
         if let Some(moved) = self.groups.leave(watcher.group, watcher.group_index) {
             self.watchers[moved as usize].group_index = watcher.group_index;
         }
@@ -287,11 +290,14 @@ impl<S: Copy> WatchHub<S> {
     /// Whether a progress notification may be sent for these watchers: all exist, are synced, and have a start revision
     /// of at most `notified`.
     pub fn all_synced(&self, slots: impl IntoIterator<Item = WatcherSlot>) -> bool {
+        // During a delivery, some watchers already have events beyond `notified`. A progress notification would take
+        // them back in time.
         let is_sending = self.live.is_sending();
         slots.into_iter().all(|slot| {
             let Some(watcher) = self.get(slot) else { return false };
             let told_early = mutants::is_on(Mutant::ProgressBeforeEvents);
             let is_synced = watcher.synced && !is_sending;
+            // As in etcd, a watcher that starts in the future gets no progress notification until then.
             told_early || (is_synced && self.notified >= watcher.start_revision)
         })
     }
@@ -308,6 +314,8 @@ impl<S: Copy> WatchHub<S> {
         if current <= self.notified {
             return;
         }
+        // A delivery in progress refers to the replaced state. Watchers that it has served have `next` beyond its
+        // events, so they do not get them twice.
         self.live.clear();
         let notified = std::mem::replace(&mut self.notified, current);
         let behind = self.watchers.iter().filter_map(|(index, watcher)| {
