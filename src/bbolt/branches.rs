@@ -29,6 +29,7 @@ impl Branches {
     }
 
     fn add(&mut self, level: usize, key: Vec<u8>, size: Size, out: Option<&mut Vec<u8>>) {
+        // Number this node first: it precedes, in the file, any branch that is closed below.
         let page = self.next_page;
         self.next_page += size.pages();
         match self.levels.get(level) {
@@ -53,12 +54,14 @@ impl Branches {
             });
             put_node(out, self.next_page, FLAG_BRANCH, entries);
         }
+        // As in bbolt, a branch's key in its parent is the key of its first child.
         self.add(level + 1, children.swap_remove(0).0, size, out);
     }
 
     /// Finishes a bucket and returns its root page, or `None` if it has no leaf.
     pub fn finish(&mut self, mut out: Option<&mut Vec<u8>>) -> Option<u64> {
         let mut level = 0;
+        // Close levels from the bottom up, until the top one has a single child: that child is the root.
         while level + 1 < self.levels.len() || self.levels.get(level)?.children.len() > 1 {
             self.close(level, out.as_deref_mut());
             level += 1;

@@ -30,6 +30,7 @@ impl Leaves {
     pub fn bucket(&mut self, out: &mut Vec<u8>) {
         self.end_leaf(out);
         self.branches.finish(Some(out));
+        // An empty bucket gets a leaf too, as in the plan.
         self.is_open = true;
     }
 

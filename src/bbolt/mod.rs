@@ -63,6 +63,7 @@ impl Size {
     const EMPTY: Size = Size { count: 0, bytes: PAGE_HEADER };
 
     fn takes(self, content: usize) -> bool {
+        // An empty node takes any entry, so an oversized one gets a node to itself.
         self.count == 0 || self.bytes + ELEMENT + content <= NODE_BYTES
     }
 
@@ -87,6 +88,7 @@ fn put_node<'a>(
     let count = entries.len();
     let content: usize = entries.clone().map(|entry| entry.key.len() + entry.value.len()).sum();
     let bytes = PAGE_HEADER + ELEMENT * count + content;
+    // bbolt counts only the pages after the first.
     let overflow = pages_of(bytes) - 1;
     out.extend_from_slice(&page.to_le_bytes());
     out.extend_from_slice(&flags.to_le_bytes());
@@ -109,6 +111,7 @@ fn put_node<'a>(
                 out.extend_from_slice(&word(entry.value.len()));
             }
         }
+        // The next element is `ELEMENT` bytes further on, and its data follows that of this one.
         position = position + entry.key.len() + entry.value.len() - ELEMENT;
     }
     for entry in entries {

@@ -63,6 +63,7 @@ impl Planner {
 
     pub fn finish(mut self) -> Plan {
         self.end_bucket();
+        // The root bucket comes before the leaves, so their page numbers are known only now.
         let mut root_size = Size::EMPTY;
         self.names.iter().for_each(|name| root_size.add(name.len() + 16));
         let first_leaf_page = METAS + root_size.pages();

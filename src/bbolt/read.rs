@@ -115,6 +115,7 @@ impl<'a> File<'a> {
     /// Reads the node at page `number`. `from` is the offset where that number was found, for error reports.
     fn node(&self, number: u64, from: u64) -> Result<Node<'a>, Damage> {
         let damage = |offset, what| Damage { offset, what };
+        // Pages 0 and 1 are the meta pages, which no tree refers to.
         if number < 2 || number >= self.pages {
             return Err(damage(from, "a page number is beyond the end of the file"));
         }
@@ -122,10 +123,12 @@ impl<'a> File<'a> {
         let start = number as usize * self.page_size;
         let offset = start as u64;
         let bytes = self.bytes.get(start..).unwrap_or_default();
+        // A header that is cut off fails the length check below.
         let overflow = u32_at(bytes, 12).unwrap_or(0);
         let length = (u64::from(overflow) + 1).saturating_mul(self.page_size as u64);
         let bytes = usize::try_from(length).ok().and_then(|length| bytes.get(..length));
         let bytes = bytes.ok_or_else(|| damage(offset, "a page is longer than the file"))?;
+        // Nodes have no checksum, but each stores its own page number, which exposes a wrong reference.
         if u64_at(bytes, 0) != Some(number) {
             return Err(damage(offset, "a page does not have its own number"));
         }
@@ -248,6 +251,7 @@ impl<'a> Cursor<'a> {
                 continue;
             }
             let entry = node.entry(index).ok_or(malformed)?;
+            // This also catches a leaf that is referenced twice.
             if self.last.is_some_and(|last| last >= entry.key) {
                 return Err(Damage { offset: entry.offset, what: "a key is out of order" });
             }
