@@ -105,6 +105,7 @@ impl Connection {
             events: VecDeque::new(),
             output,
             queued_bytes: 0,
+            // SETTINGS cannot change a connection window. It starts at the RFC's default and can only be enlarged.
             send_window: SendWindow::new(WINDOW_BYTES_DEFAULT),
             receive_window: ReceiveWindow::new(
                 limits.connection_window_bytes.max(WINDOW_BYTES_DEFAULT),
@@ -127,12 +128,14 @@ impl Connection {
             return Ok(());
         }
         self.update_clock(now_ms);
+        // Any input proves that the client is alive, so a keepalive ping needs no matching acknowledgement.
         self.keepalive.on_input(now_ms);
         self.take_input(input).inspect_err(|&fatal| self.die(fatal))
     }
 
     pub fn poll_event(&mut self) -> Option<Event> {
         let event = self.events.pop_front();
+        // Connections are long-lived, so one burst of requests must not keep a large queue allocated.
         if event.is_none() && self.events.capacity() > EVENTS_KEPT {
             self.events = VecDeque::new();
         }
@@ -143,6 +146,7 @@ impl Connection {
     pub fn timeout(&mut self, now_ms: u64) {
         self.update_clock(now_ms);
         if let Phase::Dead(_) = self.phase {
+            // A client that never reads the GOAWAY would keep the socket open, as `is_closed` waits for empty output.
             if now_ms >= self.linger_until_ms {
                 self.output.clear();
             }
@@ -192,6 +196,7 @@ impl Connection {
         if code != ErrorCode::NO_ERROR {
             return self.end(Fatal { code, reason: "ended by the server" }, debug);
         }
+        // Only the first call sends a GOAWAY: a later one must not name a higher stream (RFC 9113, 6.8).
         if self.last_served.is_none() {
             let last = self.highest_stream;
             self.last_served = Some(last);
@@ -230,6 +235,7 @@ impl Connection {
         self.now_ms = now_ms;
         if self.started_ms.is_none() {
             self.started_ms = Some(now_ms);
+            // Count the idle time from now, not from time 0.
             self.keepalive.on_input(now_ms);
         }
     }
@@ -237,6 +243,7 @@ impl Connection {
     fn handshake_deadline_ms(&self, started_ms: u64) -> u64 {
         let since_ms = match (self.phase, &self.open_block) {
             (Phase::Preface(_) | Phase::FirstSettings, _) => started_ms,
+            // No other frame may interrupt a header block, so an unfinished one stalls the whole connection.
             (_, Some(block)) => block.since_ms,
             _ => return u64::MAX,
         };
@@ -255,10 +262,12 @@ impl Connection {
     }
 
     fn end(&mut self, fatal: Fatal, debug: &[u8]) {
+        // `highest_stream` keeps growing after a GOAWAY, but the ID in a second one must not (RFC 9113, 6.8).
         let last = self.last_served.unwrap_or(self.highest_stream);
         self.output.control(|out| frame::write_go_away(last, fatal.code, debug, out));
         self.phase = Phase::Dead(fatal);
         self.linger_until_ms = self.now_ms.saturating_add(self.limits.linger_timeout_ms);
+        // Without streams, later sends do nothing, so no response follows the GOAWAY.
         self.streams.clear();
         self.queued_bytes = 0;
         self.partial = Vec::new();

@@ -53,6 +53,7 @@ impl Class {
             b":path" => Class::Path,
             b"content-length" => Class::ContentLength,
             b"host" => Class::Host,
+            // HTTP/2 forbids the connection-specific headers of HTTP/1.1, except `te: trailers` (RFC 9113, 8.2.2).
             b"connection" | b"proxy-connection" | b"keep-alive" | b"transfer-encoding"
             | b"upgrade" => Class::Malformed,
             b"te" if !matches!(value, b"trailers") => Class::Malformed,

@@ -15,6 +15,7 @@ impl Bucket {
     /// Counts one event. Returns false if it exceeds the rate limit.
     pub fn admit(&mut self, rate: Rate, now_ms: u64) -> bool {
         let elapsed_ms = now_ms.saturating_sub(self.at_ms);
+        // Events per second equal thousandths of an event per millisecond, so this needs no scaling.
         let leaked = elapsed_ms.saturating_mul(u64::from(rate.per_second));
         self.at_ms = now_ms;
         self.level = self.level.saturating_sub(leaked);

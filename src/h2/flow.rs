@@ -66,6 +66,8 @@ impl ReceiveWindow {
     #[inline]
     pub fn consume(&mut self, bytes: u32) -> Option<u32> {
         self.owed += bytes;
+        // Wait for half the window, so that small requests cause no WINDOW_UPDATE each. An increment of 0 would be a
+        // protocol error (RFC 9113, 6.9).
         if self.owed == 0 || self.owed < self.size / 2 {
             return None;
         }

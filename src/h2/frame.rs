@@ -97,6 +97,7 @@ impl FrameHeader {
             length: u32::from_be_bytes([0, l2, l1, l0]) as usize,
             kind: Kind::from_octet(kind),
             flags,
+            // The highest bit is reserved, and a receiver must ignore it (RFC 9113, 4.1).
             stream: StreamId(u32::from_be_bytes([s3 & 0x7f, s2, s1, s0])),
         })
     }
@@ -137,9 +138,11 @@ pub(super) fn headers(header: &FrameHeader, payload: &[u8]) -> Result<HeadersPar
     let mut depends_on_itself = false;
     if header.has(flags::PRIORITY) {
         let fields = payload.get(fragment.start..fragment.start + 5);
+        // Padding follows the fragment in `payload`, and must not be taken for priority fields.
         let Some(&[d3, d2, d1, d0, _weight]) = fields.filter(|_| fragment.len() >= 5) else {
             return Err(Violation::frame_size("HEADERS too short for its priority fields"));
         };
+        // Not an error yet: the caller must first decode the block, to keep the HPACK table in sync.
         depends_on_itself = u32::from_be_bytes([d3 & 0x7f, d2, d1, d0]) == header.stream.0;
         fragment.start += 5;
     }
@@ -150,6 +153,7 @@ pub(super) fn headers(header: &FrameHeader, payload: &[u8]) -> Result<HeadersPar
 pub(super) fn priority(header: &FrameHeader, payload: &[u8]) -> Result<(), Violation> {
     on_stream(header)?;
     let &[d3, d2, d1, d0, _weight] = payload else {
+        // Unlike for other frames, a wrong length is only a stream error here.
         return Err(Violation::Stream(header.stream, ErrorCode::FRAME_SIZE_ERROR));
     };
     if u32::from_be_bytes([d3 & 0x7f, d2, d1, d0]) == header.stream.0 {
@@ -253,6 +257,7 @@ pub fn write_headers(
     let first_len = block.len().min(frame_bytes_max.saturating_sub(prefix.len()));
     let (first, mut rest) = block.split_at(first_len);
     let end_headers = if rest.is_empty() { flags::END_HEADERS } else { 0 };
+    // END_STREAM goes on the HEADERS frame even if more follow: CONTINUATION has no such flag.
     let end = if end_stream { flags::END_STREAM } else { 0 };
     let length = prefix.len() + first.len();
     FrameHeader { length, kind: Kind::Headers, flags: end_headers | end, stream }.write(out);

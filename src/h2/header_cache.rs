@@ -66,6 +66,7 @@ impl HeaderCache {
             return;
         }
         let cached = CachedBlock { generation, block: block.into(), head: Arc::clone(head) };
+        // Generations only grow, so a block of another generation can never match again.
         match self.blocks.iter_mut().find(|old| old.generation != generation) {
             Some(stale) => *stale = cached,
             None => keep(&mut self.blocks, &mut self.next_block, HEADER_BLOCKS_CACHED, cached),
@@ -76,6 +77,7 @@ impl HeaderCache {
     pub fn fields(&mut self) -> BlockFields<'_> {
         BlockFields {
             cache: self,
+            // Try pattern 0 first. With `len` 0 every pattern is a candidate, and `push` switches as needed.
             progress: Progress::Fits { pattern: 0, len: 0 },
             own: OwnFields::new(),
         }
@@ -124,9 +126,12 @@ impl BlockFields<'_> {
                 Decoded::Indexed(id, _) => Some(*id),
                 Decoded::Literal(_) => None,
             };
+            // Only a regular literal may fill a gap. Any other class must reach `HeadersBuilder`, which validates it
+            // and stores it in the shared headers.
             let may_fit = id.is_some() || decoded.field().class == Class::Regular;
             let fits = |rest: &[Slot]| may_fit && rest.first().is_some_and(|slot| slot.0 == id);
             let rest = self.cache.patterns.get(pattern).and_then(|p| p.slots.get(len..));
+            // The current pattern usually continues to match, which saves the search.
             let pattern = match rest {
                 Some(rest) if fits(rest) => Some(pattern),
                 _ => self.cache.find_pattern(pattern, len, fits),
@@ -152,6 +157,7 @@ impl BlockFields<'_> {
 
     pub fn into_request(mut self) -> Result<RequestHeaders, Malformed> {
         if let Progress::Fits { pattern, len } = self.progress {
+            // The block may be only a prefix of this pattern, whose further fields must not end up in the request.
             let is_whole = |pattern: &&Pattern| pattern.slots.len() == len;
             let cache = &*self.cache;
             let found = cache.patterns.get(pattern).filter(is_whole).or_else(|| {
@@ -162,10 +168,13 @@ impl BlockFields<'_> {
             }
             self.leave_pattern();
         }
+        // Unreachable: `leave_pattern` has set `Progress::New`.
         let Progress::New(slots) = self.progress else { return Err(Malformed) };
         let is_own = |(id, field): &Slot| id.is_none() && field.class == Class::Regular;
         let ids: SmallVec<[_; 16]> = slots.iter().map(|(id, _)| *id).collect();
         let field_bytes: usize = slots.iter().map(|(_, field)| field.size_bytes()).sum();
+        // A literal that is not regular, such as a new `:path`, becomes part of the shared headers. Its gap would then
+        // match other values and return the wrong one.
         let makes_pattern = field_bytes <= HEADER_PATTERN_BYTES_MAX
             && slots.iter().all(|slot| slot.0.is_some() || is_own(slot))
             && self.cache.seen.check_and_insert(&ids);
@@ -175,6 +184,7 @@ impl BlockFields<'_> {
             let is_own = is_own(&slot);
             builder.push(slot.1, is_own);
         }
+        // Validate before caching: a block that matches a pattern is not validated again.
         let head = builder.into_request()?;
         if let Some(slots) = kept {
             let pattern = Pattern { slots, common: Arc::clone(head.common()) };
@@ -209,6 +219,7 @@ struct SeenHashes(VecDeque<u64>);
 impl SeenHashes {
     /// Records `what`, and returns whether it was seen before.
     fn check_and_insert(&mut self, what: impl Hash) -> bool {
+        // A collision is harmless: it only admits an item to the cache on its first use.
         let hash = FxBuildHasher.hash_one(what);
         if self.0.contains(&hash) {
             return true;

@@ -11,8 +11,8 @@ use super::field::{Class, Field};
 
 /// The method, path and other headers of a request.
 ///
-/// Headers that a client repeats in every request are in a shared [`CommonHeaders`], to which this type dereferences. Only
-/// the headers that vary between requests are stored here.
+/// Headers that a client repeats in every request are in a shared [`CommonHeaders`], to which this type dereferences.
+/// Only the headers that vary between requests are stored here.
 #[derive(Debug)]
 pub struct RequestHeaders {
     common: Arc<CommonHeaders>,
@@ -135,6 +135,7 @@ impl HeadersBuilder {
     pub fn into_request(self) -> Result<RequestHeaders, Malformed> {
         let method = self.method.ok_or(Malformed)?;
         let (scheme, path) = match (&method[..], self.scheme, self.path) {
+            // CONNECT needs `:authority`, and must have neither `:scheme` nor `:path` (RFC 9113, 8.5).
             (b"CONNECT", None, None) if self.authority.is_some() => (Bytes::new(), Bytes::new()),
             (b"CONNECT", ..) => return Err(Malformed),
             (_, Some(scheme), Some(path)) if !path.is_empty() => (scheme, path),
@@ -162,6 +163,7 @@ impl HeadersBuilder {
 }
 
 fn parse_content_length(value: &[u8]) -> Option<u64> {
+    // Eighteen digits fit in a u64, so the arithmetic below cannot overflow.
     if value.is_empty() || value.len() > 18 {
         return None;
     }

@@ -20,6 +20,8 @@ impl Connection {
         if limits.stream_window_bytes < PACED_WINDOW_SHARE_MIN * PACED_WINDOW_BYTES {
             return Connection::new(limits);
         }
+        // `new` announces the window in the limits that it gets. So pass the small one, and restore the full one
+        // afterwards for enforcement.
         let mut connection =
             Connection::new(Limits { stream_window_bytes: PACED_WINDOW_BYTES, ..limits });
         (connection.limits, connection.is_paced) = (limits, true);
@@ -31,13 +33,16 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(id).filter(|_| self.is_paced) else { return };
         let may_send_more = matches!(stream.state, State::Open | State::HalfClosedLocal);
         if may_send_more && !std::mem::replace(&mut stream.has_full_window, true) {
+            // A WINDOW_UPDATE is relative, and the stream already has the small window.
             let increment = self.limits.stream_window_bytes - PACED_WINDOW_BYTES;
+            // Sent on the application's behalf, so it does not count against the control frame limit.
             frame::write_window_update(id, increment, self.output.buffer());
         }
     }
 
     /// Shrinks the initial window of all streams further, or restores it (RFC 9113, 6.9.2).
     pub(crate) fn narrow_windows(&mut self, is_narrow: bool) {
+        // Nothing may follow the GOAWAY of a connection error.
         if self.is_paced && !matches!(self.phase, Phase::Dead(_)) {
             let bytes = if is_narrow { PACED_WINDOW_NARROW_BYTES } else { PACED_WINDOW_BYTES };
             settings::write_initial_window(bytes, self.output.buffer());

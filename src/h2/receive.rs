@@ -121,6 +121,7 @@ impl Connection {
         let mut at = self.take_preface(&input)?;
         at += self.complete_partial(&input, at)?;
         while let Some(header) = FrameHeader::parse(&input[at..]) {
+            // Check the length before waiting for the payload, so that `partial` never exceeds one maximum-size frame.
             check_length(&header)?;
             let payload = at + HEADER_LEN..at + HEADER_LEN + header.length;
             if payload.end > input.len() {
@@ -155,12 +156,14 @@ impl Connection {
             return Ok(0);
         }
         let input = &input[at..];
+        // The header may be split too. Complete it first, because it holds the length.
         let mut taken = HEADER_LEN.saturating_sub(self.partial.len()).min(input.len());
         self.partial.extend_from_slice(&input[..taken]);
         let Some(header) = FrameHeader::parse(&self.partial) else { return Ok(taken) };
         check_length(&header)?;
         let frame_len = HEADER_LEN + header.length;
         let more = (frame_len - self.partial.len()).min(input.len() - taken);
+        // Allocate once and without slack: a DATA event keeps this buffer alive.
         self.partial.reserve_exact(frame_len - self.partial.len());
         self.partial.extend_from_slice(&input[taken..taken + more]);
         taken += more;
@@ -194,6 +197,7 @@ impl Connection {
         payload: Range<usize>,
     ) -> Result<(), Violation> {
         let octets = &input[payload.clone()];
+        // HEADERS and its CONTINUATION frames must be contiguous on the connection (RFC 9113, 4.3).
         if self.open_block.is_some() && header.kind != Kind::Continuation {
             return Err(Violation::protocol("frame within a field block"));
         }
@@ -212,8 +216,10 @@ impl Connection {
             Kind::Settings => self.on_settings(header, octets),
             Kind::Ping => self.on_ping(header, octets),
             Kind::Priority => self.on_priority(header, octets),
+            // A client's GOAWAY only limits streams that the server opens, and this server opens none.
             Kind::GoAway => frame::go_away(header, octets),
             Kind::PushPromise => Err(Violation::protocol("PUSH_PROMISE from a client")),
+            // Unknown frame types must be ignored (RFC 9113, 4.1).
             Kind::Unknown(_) => Ok(()),
         }
     }
@@ -226,14 +232,19 @@ impl Connection {
     ) -> Result<(), Violation> {
         let within = frame::data(header, &input[payload.clone()])?;
         let end_stream = header.has(flags::END_STREAM);
+        // Flow control counts the whole payload, including padding (RFC 9113, 6.9.1).
         let flow_bytes = header.length as u32;
         self.refuse_idle(header.stream)?;
+        // Charge the connection window before any stream check. The client has charged it too, whatever becomes of the
+        // stream (RFC 9113, 6.9).
         self.receive_window.receive(flow_bytes).map_err(|_| {
             Violation::connection(
                 ErrorCode::FLOW_CONTROL_ERROR,
                 "DATA beyond the window of the connection",
             )
         })?;
+        // An empty frame is legitimate only if it ends a request. `finish_late` allows one per stream that the server
+        // closed early, so END_STREAM on a closed stream does not bypass the rate limit.
         let ends_something = end_stream
             && (self.streams.key(header.stream).is_some() || self.closed_streams.finish_late());
         if within.is_empty() && !ends_something {
@@ -261,6 +272,7 @@ impl Connection {
         let state = match verdict {
             Ok(state) => state,
             Err(code) => {
+                // Only the stream fails. Its dropped bytes must not shrink the connection window for good.
                 self.replenish_connection_window(flow_bytes);
                 return Err(Violation::Stream(id, code));
             }
@@ -273,6 +285,7 @@ impl Connection {
             false => (flow_bytes, 0),
         };
         stream.held_bytes += held;
+        // After END_STREAM the client has no use for more window on this stream.
         if !end_stream && let Some(increment) = stream.receive_window.consume(back) {
             self.output.control(|out| frame::write_window_update(id, increment, out));
         }
@@ -294,6 +307,7 @@ impl Connection {
     #[inline]
     fn on_headers(&mut self, header: &FrameHeader, payload: &[u8]) -> Result<(), Violation> {
         let parts = frame::headers(header, payload)?;
+        // Even IDs belong to streams that the server opens (RFC 9113, 5.1.1).
         if header.stream.0.is_multiple_of(2) {
             return Err(Violation::protocol("HEADERS on an even stream"));
         }
@@ -319,6 +333,7 @@ impl Connection {
             return Err(Violation::protocol("CONTINUATION without its HEADERS"));
         };
         block.continuations += 1;
+        // The byte limit alone would allow an endless run of empty frames.
         if block.continuations > self.limits.continuation_frames_max
             || block.fragments.len() + payload.len() > self.limits.header_block_bytes_max
         {
@@ -346,12 +361,15 @@ impl Connection {
         depends_on_itself: bool,
         block: &[u8],
     ) -> Result<(), Violation> {
+        // New streams must have increasing IDs, so this block is trailers or belongs to a closed stream.
         if id <= self.highest_stream {
             return self.on_trailers(id, end_stream, depends_on_itself, block);
         }
         let head = self.decode_request(id, block)?;
+        // A rejected request uses up its ID too. Otherwise its DATA would arrive on an idle stream, which is a
+        // connection error.
         self.highest_stream = id;
-        // After GOAWAY, new streams are ignored.
+        // The GOAWAY has told the client that this stream is not served, so it needs no reset.
         if self.last_served.is_some() {
             return Ok(());
         }
@@ -361,6 +379,7 @@ impl Connection {
             return Err(Violation::Stream(id, ErrorCode::PROTOCOL_ERROR));
         }
         if self.streams.len() >= self.limits.concurrent_streams_max as usize {
+            // REFUSED_STREAM tells the client that it can retry safely (RFC 9113, 8.7).
             return Err(Violation::Stream(id, ErrorCode::REFUSED_STREAM));
         }
         let state = super::stream::State::Idle
@@ -388,6 +407,7 @@ impl Connection {
         let mut fields = self.heads.fields();
         let is_oversized =
             decode(&mut self.decoder, &self.limits, block, &mut |field| fields.push(field))?;
+        // Check the size first: `fields` has only the beginning of an oversized list.
         if is_oversized {
             return Ok(Err(Violation::Stream(id, ErrorCode::FRAME_SIZE_ERROR)));
         }
@@ -395,6 +415,7 @@ impl Connection {
             return Ok(Err(Violation::Stream(id, ErrorCode::PROTOCOL_ERROR)));
         };
         let head = Arc::new(head);
+        // A cache hit skips the decoder, so a block that changes the dynamic table must not be cached.
         if generation == self.decoder.generation() {
             self.heads.offer(generation, block, &head);
         }
@@ -410,8 +431,10 @@ impl Connection {
     ) -> Result<(), Violation> {
         let mut builder = HeadersBuilder::default();
         let push = &mut |decoded: Decoded<'_>| builder.push(decoded.field().clone(), false);
+        // Decode before looking for the stream: a block on a closed stream still updates the HPACK table.
         let is_oversized = decode(&mut self.decoder, &self.limits, block, push)?;
         let Some(stream) = self.streams.get_mut(id) else {
+            // This is an attempt to open a stream below one in use, a connection error (RFC 9113, 5.1.1).
             if !self.is_beyond_go_away(id) && self.closed_streams.find(id) == Closed::Skipped {
                 return Err(Violation::protocol("stream identifier out of order"));
             }
@@ -423,6 +446,7 @@ impl Connection {
         if is_oversized {
             return Err(Violation::Stream(id, ErrorCode::FRAME_SIZE_ERROR));
         }
+        // A second header block can only be trailers, which must end the request (RFC 9113, 8.1).
         if !end_stream
             || depends_on_itself
             || builder.check_trailers().is_err()
@@ -442,6 +466,7 @@ impl Connection {
             if increment == 0 {
                 return Err(Violation::protocol("WINDOW_UPDATE of 0"));
             }
+            // No stream needs to be woken: those that wait only for the connection window stay in the ready list.
             return self.send_window.grow(increment).map_err(|_| {
                 Violation::connection(
                     ErrorCode::FLOW_CONTROL_ERROR,
@@ -458,6 +483,7 @@ impl Connection {
         if stream.send_window.grow(increment).is_err() {
             return Err(Violation::Stream(id, ErrorCode::FLOW_CONTROL_ERROR));
         }
+        // A stream leaves the ready list when its own window is used up.
         if stream.queued_bytes > 0 && stream.send_window.available() > 0 {
             self.streams.make_ready(id);
         }
@@ -468,10 +494,12 @@ impl Connection {
         let code = frame::rst_stream(header, payload)?;
         let id = header.stream;
         self.refuse_idle(id)?;
+        // The stream may have just ended. A reset must never cause another reset (RFC 9113, 5.4.2).
         let Some(stream) = self.drop_stream(id) else { return Ok(()) };
         self.closed_streams.reset_by_peer(id);
         self.events.push_back(Event::Reset { stream: id, code });
         let rate = self.limits.peer_resets;
+        // Cancelling a stream that has a response is normal: every watch ends that way.
         if !stream.has_replied && !self.floods.peer_resets.admit(rate, self.now_ms) {
             return Err(Violation::calm("too many resets"));
         }
@@ -489,6 +517,8 @@ impl Connection {
         }
         let before = self.peer;
         self.peer.apply(payload)?;
+        // After a lower limit, the next block must begin with a size update (RFC 7541, 4.2). That update sets the size
+        // to 0, which satisfies every later limit, so only the first reduction needs one.
         if self.peer.header_table_bytes_min < before.header_table_bytes_min
             && before.header_table_bytes_min == super::hpack::CAPACITY_MAX as u32
         {
@@ -513,6 +543,7 @@ impl Connection {
             // grpc-go's clients look for exactly this text and slow down.
             return Err(Violation::calm("too_many_pings"));
         }
+        // A client that pings without reading would otherwise grow the output without bound (CVE-2019-9512).
         self.check_control_queue()
     }
 
@@ -527,6 +558,7 @@ impl Connection {
     }
 
     fn refuse_idle(&self, id: StreamId) -> Result<(), Violation> {
+        // The server opens no streams, so every even ID is idle.
         if id > self.highest_stream || id.0.is_multiple_of(2) {
             return Err(Violation::protocol("frame on an idle stream"));
         }

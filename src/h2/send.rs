@@ -117,6 +117,7 @@ impl Output {
                 self.buffer = Vec::new();
             }
         }
+        // The positions of control frames are not tracked, so assume that they are the last to leave.
         self.control_bytes = self.control_bytes.min(self.len());
     }
 }
@@ -125,6 +126,7 @@ impl Connection {
     /// Sends response headers, or trailers if `end_stream` is set. Trailers are sent after any queued DATA.
     pub fn send_headers(&mut self, stream: StreamId, block: &[u8], end_stream: bool) {
         let Some(sender) = self.sender(stream) else { return };
+        // Headers must not overtake queued DATA. Once there is DATA, only trailers can follow.
         if sender.queued_bytes > 0 {
             if end_stream {
                 sender.ending = Ending::WithTrailers(block.into());
@@ -147,10 +149,13 @@ impl Connection {
         let Some(sender) = self.sender(stream) else { return };
         let octets = data.as_slice();
         let len = octets.len();
+        // An empty frame without END_STREAM carries nothing, and peers rate-limit such frames.
         if len == 0 && !end_stream {
             return;
         }
         let fits = len <= sender.send_window.available().min(connection_window);
+        // Copy only if no earlier data is queued. An empty frame that ends the stream ignores a full buffer:
+        // `queue_data` would queue nothing for it, and the stream would never end.
         if sender.queued_bytes > 0 || !fits || len > COPY_BYTES_MAX || !(has_capacity || len == 0) {
             return self.queue_data(stream, data.into_bytes(), end_stream);
         }
@@ -196,16 +201,19 @@ impl Connection {
         let allowed = COPY_BYTES_MAX.min(self.send_window.available());
         let has_capacity = self.output.len() < OUTPUT_BYTES_SOFT_MAX && len <= allowed;
         let block_bytes_max = self.peer.frame_bytes_max;
+        // The fast path writes each block as one frame, and without the table size update.
         let are_plain =
             headers.len().max(trailers.len()) <= block_bytes_max && !self.owes_table_update;
         if !has_capacity || !are_plain {
             return false;
         }
+        // The stream was reset or has ended, so the slow path would send nothing either.
         let Some(sender) = self.sender(stream) else { return true };
         if sender.queued_bytes > 0 || len > sender.send_window.available() {
             return false;
         }
         let Ok(state) = sender.state.send(Signal::Headers, true) else { return true };
+        // The stream ends here, so only the connection window needs to be charged.
         self.send_window.take(len);
         let out = &mut self.output.buffer;
         out.reserve(3 * HEADER_LEN + headers.len() + len + trailers.len());
@@ -239,6 +247,7 @@ impl Connection {
         stream.is_held = false;
         let held = std::mem::take(&mut stream.held_bytes);
         let may_send_more = matches!(stream.state, State::Open | State::HalfClosedLocal);
+        // After END_STREAM only the connection window still matters.
         if may_send_more && let Some(increment) = stream.receive_window.consume(held) {
             self.output.control(|out| frame::write_window_update(id, increment, out));
         }
@@ -267,6 +276,8 @@ impl Connection {
         let start = out.len();
         let end = start.saturating_add(max.max(HEADER_LEN + 1));
         self.output.take(end - start, out);
+        // Queued DATA goes out only when the buffer is empty. The buffer may hold the rest of a frame, or the headers
+        // that must precede this DATA.
         while self.output.is_empty() {
             let space = end - out.len();
             let is_nearly_full = out.len() > start && space < OUTPUT_SPACE_BYTES_MIN;
@@ -307,6 +318,7 @@ impl Connection {
         self.queued_bytes += data.len();
         stream.queued_bytes += data.len();
         stream.queue.push_back(data);
+        // A stream without window joins the ready list when a WINDOW_UPDATE or SETTINGS opens it.
         if stream.send_window.available() > 0 {
             self.streams.make_ready(id);
         }
@@ -325,6 +337,7 @@ impl Connection {
         }
         let allowed = window.min(connection_window).min(frame_bytes_max).min(payload_max);
         let len = stream.queued_bytes.min(allowed);
+        // The connection window is used up. The stream keeps its place at the front of the ready list.
         if len == 0 {
             return false;
         }
@@ -347,6 +360,7 @@ impl Connection {
             }
             return true;
         }
+        // Free the queue's allocation, because a watch stream may now stay idle for a long time.
         stream.queue = VecDeque::new();
         let ending = std::mem::replace(&mut stream.ending, Ending::Open);
         let signal = match ending {
@@ -381,6 +395,7 @@ impl Connection {
     pub(super) fn drop_stream(&mut self, id: StreamId) -> Option<Stream> {
         let stream = self.streams.remove(id)?;
         self.queued_bytes -= stream.queued_bytes;
+        // Otherwise every stream that closes while held would shrink the connection window for good.
         if stream.held_bytes > 0 && !matches!(self.phase, Phase::Dead(_)) {
             self.replenish_connection_window(stream.held_bytes);
         }

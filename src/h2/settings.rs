@@ -41,6 +41,7 @@ impl PeerSettings {
             let value = u32::from_be_bytes([v3, v2, v1, v0]);
             match u16::from_be_bytes([i1, i0]) {
                 HEADER_TABLE_SIZE => {
+                    // Keep the minimum: HPACK needs a size update even if the limit is raised again (RFC 7541, 4.2).
                     self.header_table_bytes_min = self.header_table_bytes_min.min(value);
                 }
                 ENABLE_PUSH if value > 1 => {
@@ -93,6 +94,7 @@ pub(super) fn write_preface(limits: &Limits, out: &mut Vec<u8>) {
         out.extend_from_slice(&id.to_be_bytes());
         out.extend_from_slice(&value.to_be_bytes());
     }
+    // SETTINGS cannot set the connection window, and an increment of 0 would be a protocol error.
     if let Some(more @ 1..) = limits.connection_window_bytes.checked_sub(WINDOW_BYTES_DEFAULT) {
         frame::write_window_update(StreamId(0), more, out);
     }

@@ -85,6 +85,7 @@ impl State {
 
     #[inline]
     pub fn send(self, signal: Signal, end_stream: bool) -> Result<State, NoEdge> {
+        // Sending a frame is receiving it from the peer's point of view, so one table serves both directions.
         self.mirrored().receive(signal, end_stream).map(State::mirrored)
     }
 

@@ -62,8 +62,10 @@ impl Streams {
 
     pub fn remove(&mut self, id: StreamId) -> Option<Stream> {
         let key = self.keys.remove(&id)?;
+        // Unlink first: the slab reuses the key, and stale links would then lead to another stream.
         self.unready(key);
         let stream = self.slab.try_remove(key as usize);
+        // Neither the slab nor the map shrinks by itself after a burst of streams.
         if self.slab.is_empty() && self.slab.capacity() > 1_024 {
             *self = Streams::default();
         }
@@ -80,6 +82,7 @@ impl Streams {
 
     /// Returns the first stream in the ready list.
     pub fn front_ready(&mut self) -> Option<&mut Stream> {
+        // `NONE` is never a key of the slab, so an empty list gives `None`.
         self.slab.get_mut(self.first_ready as usize)
     }
 

@@ -90,6 +90,7 @@ impl IoVectors {
     fn slices(&self, mut from: usize) -> impl Iterator<Item = &[u8]> {
         let mut at = 0;
         let ends = self.shared.iter().map(|(end, octets)| (*end, octets.chunk()));
+        // A final empty chunk makes the loop yield the bytes in `buffer` after the last shared one.
         let ends = ends.chain(std::iter::once((self.buffer.len(), &[][..])));
         let chunks = ends.flat_map(move |(end, octets)| {
             let own = &self.buffer[at..end];

@@ -79,6 +79,8 @@ impl Decoder {
         let mut list_bytes = 0usize;
         let mut size_update_allowed = true;
         while let Some(&first) = block.first() {
+            // The leading bits select the representation (RFC 7541, 6). 1: indexed field, read below; 01: literal that
+            // enters the table; 001: table size update.
             let literal = if first & 0x80 != 0 {
                 None
             } else if first & 0xc0 == 0x40 {
@@ -111,6 +113,7 @@ impl Decoder {
                 }
             };
             list_bytes = list_bytes.saturating_add(field_bytes);
+            // Stop emitting at the limit: a one-byte index can stand for 4 KiB, so a small block can expand hugely.
             if list_bytes <= list_bytes_max {
                 emit(decoded);
             } else if list_bytes / 4 > list_bytes_max {
@@ -128,6 +131,7 @@ impl Decoder {
         let name_index = integer(block, prefix_bits)?;
         if name_index != 0 {
             let (_, entry) = self.table.get(name_index).ok_or(DecodeError::InvalidIndex)?;
+            // The cloned name stays valid even if inserting this field evicts its entry (RFC 7541, 4.4).
             let name = entry.name.clone();
             let value = string(block, &mut self.scratch)?;
             return Ok(Field::with_name(name, value.as_slice(&self.scratch)));
@@ -153,6 +157,7 @@ fn integer(block: &mut &[u8], prefix_bits: u32) -> Result<usize, DecodeError> {
     let (&first, mut rest) = block.split_first().ok_or(DecodeError::Truncated)?;
     let mask = (1u32 << prefix_bits) - 1;
     let mut value = u64::from(u32::from(first) & mask);
+    // A prefix of all ones means that more bytes follow.
     if value == u64::from(mask) {
         let mut shift = 0;
         loop {
@@ -182,6 +187,7 @@ fn string<'a>(block: &mut &'a [u8], scratch: &mut Vec<u8>) -> Result<Text<'a>, D
     if !is_huffman {
         return Ok(Text::Plain(text));
     }
+    // Return a range, not a slice: decoding the value after the name may reallocate `scratch`.
     let start = scratch.len();
     huffman::decode(text, scratch).map_err(|_| DecodeError::InvalidHuffman)?;
     Ok(Text::Scratch(start..scratch.len()))

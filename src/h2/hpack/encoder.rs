@@ -20,8 +20,10 @@ pub fn encode_block(fields: &[(&[u8], &[u8])]) -> Vec<u8> {
 /// Appends one field to a block.
 pub fn encode_field(name: &[u8], value: &[u8], block: &mut Vec<u8>) {
     match static_table::find(name, value) {
+        // HPACK indices start at 1.
         (_, Some(position)) => integer(position + 1, 7, 0x80, block),
         (Some(position), None) => {
+            // Pattern 0000 is a literal without indexing, which leaves the peer's dynamic table unchanged.
             integer(position + 1, 4, 0x00, block);
             string(value, block);
         }
@@ -50,6 +52,7 @@ fn integer(value: usize, prefix_bits: u32, pattern: u8, block: &mut Vec<u8>) {
 
 fn string(text: &[u8], block: &mut Vec<u8>) {
     let coded_len = huffman::encoded_len(text);
+    // Huffman coding makes binary data longer: rare bytes take up to 30 bits.
     if coded_len < text.len() {
         integer(coded_len, 7, 0x80, block);
         huffman::encode(text, block);

@@ -64,6 +64,8 @@ const fn build() -> Tables {
                 tables.codes[symbol] = code;
                 tables.sorted[placed] = symbol as u16;
                 if length <= SHORT_BITS {
+                    // Fill every slot whose index starts with this code, as the bits after it belong to the next
+                    // symbol.
                     let spread = 1 << (SHORT_BITS - length);
                     let mut i = 0;
                     while i < spread {
@@ -91,11 +93,13 @@ pub struct InvalidHuffman;
 
 /// Appends the decoded string to `out`.
 pub fn decode(mut source: &[u8], out: &mut Vec<u8>) -> Result<(), InvalidHuffman> {
+    // The shortest code has five bits, which bounds the decoded length.
     out.reserve(source.len() * 8 / 5 + 1);
     // The bits not yet decoded, aligned to the most significant bit, zeroes after them.
     let mut bits = 0u64;
     let mut count = 0u32;
     loop {
+        // Refill until no whole byte fits. That is more than the longest code, unless the input has ended.
         while count <= 56 {
             let Some((&byte, rest)) = source.split_first() else { break };
             bits |= u64::from(byte) << (56 - count);
@@ -146,6 +150,7 @@ pub fn encode(source: &[u8], out: &mut Vec<u8>) {
     let mut count = 0u32;
     for &byte in source {
         let length = u32::from(LENGTHS[usize::from(byte)]);
+        // Bits shifted out at the top were already written: at most 7 + 30 bits are pending.
         bits = (bits << length) | u64::from(TABLES.codes[usize::from(byte)]);
         count += length;
         while count >= 8 {
@@ -154,6 +159,7 @@ pub fn encode(source: &[u8], out: &mut Vec<u8>) {
         }
     }
     if count > 0 {
+        // Pad with ones, the first bits of EOS (RFC 7541, 5.2).
         out.push(((bits << (8 - count)) | (0xff >> count)) as u8);
     }
 }

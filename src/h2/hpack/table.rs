@@ -76,11 +76,13 @@ impl Table {
         }
         let age = position - STATIC_LEN;
         let field = self.dynamic.get(age)?;
+        // Dynamic IDs follow the static ones in insertion order, so later insertions do not change them.
         Some((FieldId(STATIC_LEN as u64 + self.inserted - age as u64), field))
     }
 
     /// Adds an entry; one larger than the table empties it and is not kept (RFC 7541, 4.4).
     pub fn insert(&mut self, field: Field) {
+        // Even an entry that is not kept starts a new generation, because it evicts all others.
         self.generation += 1;
         let entry_bytes = field.size_bytes();
         self.evict_to(self.capacity_bytes.saturating_sub(entry_bytes));
@@ -96,6 +98,7 @@ impl Table {
         if capacity_bytes > CAPACITY_MAX {
             return false;
         }
+        // A smaller capacity may evict entries that cached blocks refer to.
         self.generation += 1;
         self.capacity_bytes = capacity_bytes;
         self.evict_to(capacity_bytes);
