@@ -45,6 +45,7 @@ pub fn put<'r, E>(request: &'r PutRequest, visit: Visit<'r, '_, E>) -> Result<()
         // A client that attaches a key could delete the other keys of the lease by letting it expire.
         visit(Need::Lease { right: Right::Write, lease: request.lease })?;
     }
+    // `prev_kv` returns the old value, so write permission alone must not be enough.
     if request.prev_kv {
         visit(Need::Keys { right: Right::Read, key: &request.key, range_end: b"" })?;
     }
@@ -57,6 +58,7 @@ pub fn delete_range<'r, E>(
 ) -> Result<(), E> {
     let (key, range_end) = (&request.key, &request.range_end);
     visit(Need::Keys { right: Right::Write, key, range_end })?;
+    // `prev_kv` returns the deleted values, so write permission alone must not be enough.
     if request.prev_kv {
         visit(Need::Keys { right: Right::Read, key, range_end })?;
     }
@@ -80,10 +82,12 @@ pub(crate) fn txn_to<'r, E>(
     request: &'r TxnRequest,
     visit: Visit<'r, '_, E>,
 ) -> Result<(), E> {
+    // The outcome of a compare reveals something about the key, so it counts as a read.
     for compare in &request.compare {
         let (key, range_end) = (&compare.key, &compare.range_end);
         visit(Need::Keys { right: Right::Read, key, range_end })?;
     }
+    // Permissions are checked before the compares are evaluated, so either branch may run.
     request.success.iter().chain(&request.failure).try_for_each(|op| operation(depth, op, visit))
 }
 

@@ -40,6 +40,7 @@ impl Auth {
             | Request::RoleDelete(_)
             | Request::UserList(_)
             | Request::RoleList(_) => self.require_admin(who),
+            // As in etcd, users without the root role may still read their own record and their own roles.
             Request::UserGet(request) => match self.require_admin(who) {
                 Err(_) if request.name == who.user => Ok(()),
                 result => result,
@@ -101,10 +102,12 @@ impl Auth {
             tracing::info!("authentication is already enabled; ignored auth enable request");
             return Ok(());
         }
+        // Without an administrator, nobody could manage users or disable auth again.
         let root = self.users.get(ROOT).ok_or(AuthError::RootUserNotExist)?;
         if !root.has_role(ROOT) {
             return Err(AuthError::RootRoleNotExist);
         }
+        // Unlike `disable`, this leaves the auth revision unchanged, as in etcd.
         self.set_enabled(true);
         tracing::info!("enabled authentication");
         Ok(())
@@ -132,7 +135,8 @@ impl Auth {
         index: u64,
         now_ms: u64,
     ) -> Result<Vec<u8>, AuthError> {
-        // The proposing member has already checked the password, so the entry does not contain it.
+        // The proposing member has already checked the password, so the entry does not contain it. The user is looked
+        // up again, because an earlier entry may have deleted it or disabled auth since.
         match self.password_of(&request.name) {
             Ok(_) => {}
             Err(AuthError::NoPasswordUser) => return Err(AuthError::Failed),
@@ -142,6 +146,7 @@ impl Auth {
             // JWTs are signed by the member that received the request.
             return Ok(Vec::new());
         }
+        // The index tells a member that does not know the token yet which entry to wait for.
         let token = format!("{}.{index}", request.simple_token);
         self.tokens.assign(&request.name, &token, now_ms);
         let token = match self.tokens.names_index_before {
@@ -191,6 +196,7 @@ impl Auth {
         self.users.remove(&request.name).ok_or(AuthError::UserNotFound)?;
         let key = [USER, request.name.as_bytes()].concat();
         self.records.push(Record { key, value: None });
+        // Otherwise the tokens would be valid for a later user of the same name.
         self.tokens.drop_user(&request.name);
         self.commit();
         tracing::info!(user_name = request.name, "deleted a user");
@@ -213,6 +219,7 @@ impl Auth {
             )?,
         };
         self.save_user(&request.name);
+        // Simple tokens obtained with the old password must stop working.
         self.tokens.drop_user(&request.name);
         self.commit();
         tracing::info!(user_name = request.name, "changed a password of a user");
@@ -221,6 +228,7 @@ impl Auth {
 
     fn grant_role(&mut self, request: &AuthUserGrantRoleRequest) -> Result<(), AuthError> {
         let user = self.users.get_mut(&request.user).ok_or(AuthError::UserNotFound)?;
+        // The root role is built in, so it can be granted without having been added.
         if request.role != ROOT && !self.roles.contains_key(&request.role) {
             return Err(AuthError::RoleNotFound);
         }
@@ -233,6 +241,7 @@ impl Auth {
             return Ok(());
         }
         user.stored.roles.push(request.role.clone());
+        // etcd stores and lists a user's roles in sorted order.
         user.stored.roles.sort_unstable();
         self.save_user(&request.user);
         self.commit();
@@ -268,6 +277,7 @@ impl Auth {
             key: Bytes::new(),
             range_end: Bytes::from_static(b"\0"),
         };
+        // Permission checks ignore the root role's grants, so report what it can really do, as etcd does.
         let perm = match request.role.as_str() {
             ROOT => vec![everything()],
             _ => role.key_permission.clone(),
@@ -301,6 +311,7 @@ impl Auth {
         self.roles.remove(name).ok_or(AuthError::RoleNotFound)?;
         let key = [ROLE, name.as_bytes()].concat();
         self.records.push(Record { key, value: None });
+        // Otherwise a later role of the same name would give its permissions to these users.
         for user in self.holders(name) {
             if let Some(user) = self.users.get_mut(&user) {
                 user.stored.roles.retain(|granted| granted != name);
@@ -330,6 +341,8 @@ impl Auth {
             }
             _ => {
                 granted.push(given.clone());
+                // The sort must be stable, so that permissions with the same start key stay in the order of their
+                // grants.
                 granted.sort_by(|one, other| one.key.cmp(&other.key));
             }
         }
@@ -374,6 +387,7 @@ impl Auth {
         let Some(role) = self.roles.get(name) else { return };
         let key = [ROLE, name.as_bytes()].concat();
         self.records.push(Record { key, value: Some(role.encode_to_vec()) });
+        // Each user caches the merged permissions of their roles.
         self.holders(name).iter().for_each(|user| self.refresh(user));
     }
 

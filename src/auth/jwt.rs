@@ -116,6 +116,7 @@ impl Jwt {
     ) -> Result<Jwt, KeyError> {
         let method = METHODS.into_iter().find(|known| known.name == method);
         let method = method.ok_or(KeyError::Method)?;
+        // An empty file counts as missing, so that an empty HMAC secret is never accepted.
         let public = public.filter(|file| !file.is_empty());
         let private = private.filter(|file| !file.is_empty());
         if method.family == Family::Hmac {
@@ -131,6 +132,7 @@ impl Jwt {
         let own = signing.as_ref().map(Signing::public_key);
         let key = match (own, given) {
             (None, None) => return Err(KeyError::Missing),
+            // With mismatched keys, members would issue tokens that they then reject. Fail at startup instead.
             (Some(own), Some(given)) if own != given => return Err(KeyError::Mismatch),
             (Some(key), _) | (None, Some(key)) => key,
         };
@@ -165,12 +167,14 @@ impl Jwt {
             let bytes = BASE64.decode(part).ok()?;
             serde_json::from_slice::<serde_json::Map<String, Value>>(&bytes).ok()
         };
+        // The token must not choose the algorithm, or it could name `none`.
         if object(head)?.get("alg")?.as_str()? != self.method.name {
             return None;
         }
         if !self.verifying.verify(signed.as_bytes(), &BASE64.decode(signature).ok()?) {
             return None;
         }
+        // The claims are parsed only now that the signature has proved their origin.
         let claims = object(claims)?;
         // Time claims are in seconds and may be fractional.
         let time_ms = |name: &str| match claims.get(name) {
@@ -219,6 +223,7 @@ impl Method {
                     256 => &algorithms::ECDSA_P256_SHA256_FIXED_SIGNING,
                     384 => &algorithms::ECDSA_P384_SHA384_FIXED_SIGNING,
                     _ => {
+                        // ES512 uses the curve P-521, which `ring` lacks.
                         let key = p521::ecdsa::SigningKey::from_slice(private).ok()?;
                         return Some(Signing::P521(Box::new(key)));
                     }
@@ -230,6 +235,7 @@ impl Method {
                 Some(Signing::Ecdsa(key.ok()?))
             }
             Family::Ed25519 => {
+                // openssl writes PKCS#8 version 1, without the public key, which `from_pkcs8` rejects.
                 Some(Signing::Ed25519(Ed25519KeyPair::from_pkcs8_maybe_unchecked(&bytes).ok()?))
             }
             Family::Hmac => None,
@@ -330,6 +336,7 @@ fn public_key(file: &[u8]) -> Option<Vec<u8>> {
     let der::Block { label, bytes } = der::pem(file)?;
     match label.as_str() {
         "CERTIFICATE" => der::key_of_certificate(&bytes).map(<[u8]>::to_vec),
+        // This block is already the bare key (PKCS#1), without a `SubjectPublicKeyInfo` around it.
         "RSA PUBLIC KEY" => Some(bytes),
         _ => der::public_key(&bytes).map(<[u8]>::to_vec),
     }
@@ -346,9 +353,11 @@ impl Verified {
     /// Returns the token's identity if the token is valid and has not expired.
     pub fn identify(&mut self, jwt: &Jwt, token: &str, unix_ms: u64) -> Option<Identity> {
         if let Some((who, ends_ms)) = self.by_token.get(token) {
+            // The cache saves only the signature check; the token can still expire.
             return (unix_ms < *ends_ms).then(|| who.clone());
         }
         let (who, ends_ms) = jwt.verify(token, unix_ms)?;
+        // Clearing is simpler than evicting, and costs only one more signature check per token in use.
         if self.by_token.len() >= VERIFIED_MAX {
             self.by_token.clear();
         }

@@ -129,6 +129,7 @@ impl Auth {
 
     pub fn loaded(&mut self) {
         self.tokens.set_enabled(self.is_enabled);
+        // Permissions are computed only now, because a user may be loaded before their roles.
         let names: Vec<String> = self.users.keys().cloned().collect();
         names.iter().for_each(|name| self.refresh(name));
     }
@@ -137,6 +138,7 @@ impl Auth {
     /// been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
         self.tokens = former.tokens;
+        // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.
         for (name, then) in &former.users {
             let now = self.users.get(name);
             if now.is_none_or(|now| now.stored.password != then.stored.password) {
@@ -213,9 +215,11 @@ impl Auth {
         if !self.is_enabled {
             return Ok(None);
         }
+        // Revisions start at 1, so 0 means that the request had no credentials.
         if who.revision == 0 {
             return Err(AuthError::UserEmpty);
         }
+        // Users or roles have changed since the credentials were checked. On this error clients authenticate again.
         if who.revision < self.revision {
             return Err(AuthError::OldRevision);
         }
@@ -232,6 +236,7 @@ impl Auth {
             return Err(AuthError::NotEnabled);
         }
         match self.users.get(name) {
+            // The same error as for a wrong password, as in etcd.
             None => Err(AuthError::Failed),
             Some(user) if user.has_no_password() => Err(AuthError::NoPasswordUser),
             Some(user) => Ok((user.stored.password.clone(), self.revision)),
@@ -245,6 +250,7 @@ impl Auth {
     /// Recomputes a user's cached permissions from their roles.
     fn refresh(&mut self, name: &str) {
         let Some(user) = self.users.get_mut(name) else { return };
+        // The root role can be granted without a record, so a role may be missing.
         let roles = user.stored.roles.iter().filter_map(|role| self.roles.get(role));
         user.permissions = Permissions::of(roles.flat_map(|role| &role.key_permission));
     }

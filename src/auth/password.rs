@@ -89,6 +89,7 @@ pub enum Done {
 
 /// Computes a bcrypt hash in the `$2a$` format, which etcd uses.
 pub(super) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> String {
+    // bcrypt fails only for a cost out of range, which the clamp rules out.
     let hashed = bcrypt::hash_with_salt(password, cost.clamp(COST_MIN, COST_MAX), salt);
     hashed.expect("the cost is allowed").format_for_version(bcrypt::Version::TwoA)
 }
@@ -112,6 +113,7 @@ impl Op {
 }
 
 fn token_prefix(entropy: &[u8]) -> String {
+    // Four bytes per letter make the bias of the modulo negligible.
     let numbers = entropy.as_chunks::<4>().0.iter().map(|bytes| u32::from_be_bytes(*bytes));
     let letters = numbers.filter_map(|n| TOKEN_LETTERS.get(n as usize % TOKEN_LETTERS.len()));
     letters.take(TOKEN_PREFIX_LEN).map(|letter| char::from(*letter)).collect()

@@ -45,6 +45,7 @@ impl Permissions {
             Right::Write => &self.write,
         };
         match range_end {
+            // A single key is passed as an empty range, which checks only its start and needs no allocation.
             b"" => intervals.contain(key, Some(key)),
             b"\0" => intervals.contain(key, None),
             end => intervals.contain(key, Some(end)),
@@ -75,6 +76,7 @@ type Interval = (Bytes, Option<Bytes>);
 
 fn interval(permission: &Permission) -> Interval {
     let end = match permission.range_end.as_ref() {
+        // The smallest key after `key` is `key` followed by a zero byte.
         b"" => Some([&permission.key, &b"\0"[..]].concat().into()),
         b"\0" => None,
         _ => Some(permission.range_end.clone()),
@@ -92,7 +94,9 @@ impl Intervals {
         let mut merged: Vec<Interval> = Vec::with_capacity(intervals.len());
         for (start, end) in intervals {
             match merged.last_mut() {
+                // An unbounded interval covers all that start later.
                 Some((_, None)) => break,
+                // Merge intervals that only touch, too, so that `contain` never has to look at more than one.
                 Some((_, Some(last_end))) if start <= *last_end => match end {
                     Some(end) => {
                         if end > *last_end {
@@ -122,6 +126,7 @@ impl Intervals {
 
     /// Returns the interval that contains `key`.
     fn around(&self, key: &[u8]) -> Option<&Interval> {
+        // Intervals are disjoint, so only the last one that starts at or before `key` can contain it.
         let behind = self.0.partition_point(|(from, _)| from.as_ref() <= key);
         let interval = self.0.get(behind.checked_sub(1)?)?;
         interval.1.as_ref().is_none_or(|until| key < until.as_ref()).then_some(interval)

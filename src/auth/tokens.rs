@@ -43,6 +43,7 @@ impl Default for Tokens {
 /// Parses the log index from a token. Returns `None` if the token is malformed.
 fn applied_at(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
+    // `parse` alone would accept a leading `+`.
     let digits = !index.is_empty() && index.bytes().all(|byte| byte.is_ascii_digit());
     index.parse().ok().filter(|_| digits)
 }
@@ -89,6 +90,7 @@ impl Tokens {
 
     /// Returns the log index that this member must have applied before it may reject `token` as unknown.
     pub fn known_at(&self, token: &str) -> Option<u64> {
+        // An etcd-style token names the index before its entry, so an unknown one may need one more entry.
         let may_be_next = self.names_index_before && !self.by_text.contains_key(token);
         applied_at(token)?.checked_add(may_be_next.into())
     }
@@ -108,6 +110,7 @@ impl Tokens {
             next = of_next(token)?;
             next.as_str()
         };
+        // The sweep runs only once a second, so an expired token may still be in the map.
         let found = self.by_text.get_mut(text).filter(|token| token.expiry_ms > now_ms)?;
         found.expiry_ms = now_ms + self.ttl_ms;
         Some(&found.user)
