@@ -45,9 +45,11 @@ fn is_one_of(
     resolver: &mut dyn Resolver,
 ) -> Result<bool, String> {
     let mut failed = None;
+    // A wildcard cannot be looked up, so only the reverse lookup can match it.
     let plain = |name: &&String| !name.starts_with("*.");
     match resolver.names_of(address) {
         Ok(found) => {
+            // Reverse lookups may return absolute names, with a trailing dot that certificates do not have.
             for name in found.iter().map(|name| name.strip_suffix('.').unwrap_or(name)) {
                 let fits = |pattern: &String| match pattern.strip_prefix('*') {
                     Some(domain) if domain.starts_with('.') => name.ends_with(domain),

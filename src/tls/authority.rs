@@ -101,6 +101,7 @@ impl Authority {
         let kept: Vec<u8> = all.filter(|element| element[0] < 0x80).flatten().copied().collect();
         let to_be_signed = element(Tag::Sequence, &kept);
         let mut signature = self.issuer.key().sign(&to_be_signed).expect("a signature");
+        // A BIT STRING begins with its number of unused bits.
         signature.insert(0, 0);
         let parts = [&to_be_signed, algorithm, &element(Tag::BitString, &signature)].concat();
         let block = Pem::new("CERTIFICATE", element(Tag::Sequence, &parts));

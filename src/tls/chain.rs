@@ -36,6 +36,7 @@ pub enum Purpose {
 
 fn read<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
     match parse_x509_certificate(der) {
+        // Bytes after the certificate are not covered by its signature, so reject them.
         Ok((&[], certificate)) => Ok(certificate),
         _ => Err(CertificateError::BadEncoding.into()),
     }
@@ -65,6 +66,7 @@ pub fn verify(
 ) -> Result<(), Error> {
     let leaf = read(end_entity)?;
     check_validity(&leaf, now, purpose)?;
+    // A critical extension that is not understood must fail the verification (RFC 5280, 4.2).
     if !knows_critical_extensions(&leaf) {
         return Err(CertificateError::UnhandledCriticalExtension.into());
     }
@@ -94,6 +96,7 @@ pub fn check_validity(
         return Err(CertificateError::Expired.into());
     }
     let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?;
+    // A certificate without this extension may be used for any purpose.
     let is_for_it = usage.is_none_or(|usage| {
         usage.value.any
             || match purpose {
@@ -133,6 +136,7 @@ pub fn verify_handshake_tls12(
     }
     let key = Key::of(&read(der)?).ok_or(CertificateError::BadEncoding)?;
     let named = algorithms.mapping.iter().find(|(scheme, _)| *scheme == signed.scheme);
+    // In TLS 1.2 a scheme does not fix the curve, so it can map to several algorithms.
     let mut fitting = named
         .into_iter()
         .flat_map(|(_, algorithms)| algorithms.iter())
@@ -188,6 +192,7 @@ impl Search<'_> {
         if below == INTERMEDIATES_MAX {
             return false;
         }
+        // Index and clone, because the recursive call borrows `self` mutably.
         for at in 0..self.others.len() {
             let Some(other) = self.others.get(at).cloned() else { break };
             let fits = other.subject().as_raw() == issuer && self.may_sign(&other, below);
@@ -211,6 +216,8 @@ impl Search<'_> {
         let signs = authority
             .key_usage()
             .is_ok_and(|usage| usage.is_none_or(|usage| usage.value.key_cert_sign()));
+        // Name constraints are not evaluated here, so a CA that has any, or unreadable ones, cannot vouch for a leaf
+        // with names.
         let is_limited = self.names_hosts
             && authority.name_constraints().map_or(true, |constraints| constraints.is_some());
         is_authority
@@ -221,9 +228,12 @@ impl Search<'_> {
     }
 
     fn is_signed(&mut self, certificate: &X509Certificate<'_>, key: &Key) -> bool {
+        // The peer chooses the intermediates. Without a budget, many with the same subject would make the search
+        // exponential.
         let Some(left) = self.left.checked_sub(1) else { return false };
         self.left = left;
         let signed = &certificate.tbs_certificate;
+        // The outer algorithm field is not signed, so it must equal the inner one (RFC 5280, 4.1.1.2).
         if certificate.signature_algorithm != signed.signature {
             return false;
         }
@@ -255,6 +265,7 @@ impl Key {
     }
 
     fn of_root(root: &TrustAnchor<'_>) -> Option<Key> {
+        // A trust anchor stores its key without the outer SEQUENCE, so the two fields are parsed one by one.
         let (rest, algorithm) =
             AlgorithmIdentifier::from_der(&root.subject_public_key_info).ok()?;
         let (_, bits) = BitString::from_der(rest).ok()?;
@@ -281,6 +292,7 @@ fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
         out.extend_from_slice(data);
         Some(())
     };
+    // 6 is the tag of an OBJECT IDENTIFIER.
     element(6, algorithm.algorithm.as_bytes())?;
     if let Some(parameters) = &algorithm.parameters {
         let header = &parameters.header;

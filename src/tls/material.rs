@@ -90,6 +90,7 @@ impl Material {
             }
             None => {
                 let mut roots = RootCertStore::empty();
+                // One unusable certificate in the system's store must not disable all the others.
                 roots.add_parsable_certificates(contents.system_roots.iter().cloned());
                 Trusted { roots: Arc::new(roots), certificates: Arc::default() }
             }
@@ -171,6 +172,7 @@ fn client(
         }
         None => builder.with_no_client_auth(),
     };
+    // As on the server side, every connection is verified under the current rules.
     config.resumption = Resumption::disabled();
     config.alpn_protocols = rules.protocols.iter().map(|name| name.to_vec()).collect();
     Ok(Arc::new(config))
@@ -178,6 +180,7 @@ fn client(
 
 fn trusted(file: &Content, certificates: Vec<CertificateDer<'static>>) -> Result<Trusted, String> {
     let mut roots = RootCertStore::empty();
+    // Unlike with the system's roots, a bad certificate is an error: the operator has chosen this file.
     for certificate in &certificates {
         roots.add(certificate.clone()).map_err(|error| in_file(file, &error))?;
     }

@@ -57,6 +57,7 @@ impl ActiveKeyExchange for Exchange {
             .and_then(|point| PublicKey::from_sec1_bytes(point).ok())
             .ok_or(PeerMisbehaved::InvalidKeyShare)?;
         let shared = ProjectivePoint::from(*theirs.as_affine()) * *self.secret.to_nonzero_scalar();
+        // The shared secret is only the x coordinate (RFC 8446, 7.4.2).
         Ok(SharedSecret::from(shared.to_affine().x().as_slice()))
     }
 

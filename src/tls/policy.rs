@@ -118,6 +118,7 @@ pub fn read_suites(names: &str) -> Result<(Vec<CipherSuite>, Vec<String>), Polic
             return Err(PolicyError::UnknownSuite(name.to_owned()));
         }
     }
+    // An empty list would allow all suites, including those that the operator has left out.
     if supported.is_empty() && !unsupported.is_empty() {
         let all: Vec<_> = SUITES.iter().map(|(name, _)| *name).collect();
         return Err(PolicyError::NoSuite(unsupported.join(","), all.join(",")));
@@ -158,6 +159,7 @@ impl Policy {
         if !self.suites.is_empty() {
             let all = std::mem::take(&mut provider.cipher_suites);
             let is_13 = |suite: &&SupportedCipherSuite| suite.tls13().is_some();
+            // The list restricts only TLS 1.2. As in Go, the TLS 1.3 suites are always enabled.
             provider.cipher_suites = all.iter().filter(is_13).copied().collect();
             for wanted in &self.suites {
                 provider.cipher_suites.extend(all.iter().find(|suite| suite.suite() == *wanted));

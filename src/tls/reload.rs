@@ -38,6 +38,7 @@ impl Reload {
     /// Records a successful reload. `after` holds the stamps from just after reading; if the files changed during the
     /// read, they will be read again.
     pub fn took(&mut self, after: Vec<Stamp>) {
+        // Record the stamps from before the read. If `after` differs, the files then still count as changed.
         self.taken = self.seen.clone();
         self.seen = after;
         self.refused = None;

@@ -34,6 +34,7 @@ pub fn read(bytes: &[u8]) -> Result<Revoked, String> {
 fn read_one(der: &[u8], revoked: &mut Revoked) -> Result<(), String> {
     let (rest, list) =
         parse_x509_crl(der).map_err(|error| format!("not a revocation list: {error}"))?;
+    // A second DER list appended to the file would otherwise be ignored, with all its revocations.
     if !rest.is_empty() {
         return Err("not a revocation list: there are bytes after its end".to_owned());
     }

@@ -68,6 +68,7 @@ impl Session {
         );
         let written = self.connection.writer().write_all(plaintext);
         written.map_err(|error| Error::General(error.to_string()))?;
+        // Reuse the buffer: without a buffer limit, rustls has taken all of the plaintext.
         plaintext.clear();
         self.take_output(plaintext);
         Ok(())

@@ -68,6 +68,7 @@ impl Restrictions {
     ) -> Result<(), Error> {
         let certificate = Certificate::read(end_entity).map_err(Rejection::Unreadable)?;
         if !self.revoked.is_empty() {
+            // Check the intermediates too: revoking a CA revokes what it has issued.
             for der in std::iter::once(end_entity).chain(others) {
                 let sent = Certificate::read(der).map_err(Rejection::Unreadable)?;
                 if self.revoked.contains(&sent.serial) {
@@ -104,6 +105,7 @@ fn check_validity(der: &CertificateDer<'_>, now: UnixTime, purpose: Purpose) -> 
 
 /// Checks that a server's certificate is valid for `host`.
 fn is_for_host(der: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Error> {
+    // webpki cannot parse version 1, and its error would not tell the operator what to do.
     if chain::is_version_1(der) {
         return Err(Rejection::NamesNoHost.into());
     }
@@ -152,6 +154,8 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
+        // A certificate in the CA file needs no chain. The handshake signature still proves that the client has its
+        // key.
         if self.trusted.certificates.contains(end_entity) {
             check_validity(end_entity, now, Purpose::Client)?;
         } else if chain::needs_custom_verification(end_entity) {
@@ -160,6 +164,7 @@ impl ClientCertVerifier for ClientVerifier {
         } else {
             self.chain.verify_client_cert(end_entity, intermediates, now)?;
         }
+        // Runs after all three branches, so that even a directly trusted certificate can be revoked.
         self.restrictions.check(end_entity, intermediates)?;
         Ok(ClientCertVerified::assertion())
     }
@@ -215,6 +220,8 @@ impl ServerVerifier {
         let chain = if accepts_any {
             Chain::AnyServer
         } else if trusted.roots.is_empty() {
+            // webpki refuses to build a verifier without roots. That must fail only outgoing connections, not the whole
+            // configuration.
             Chain::Nobody
         } else {
             let roots = trusted.roots.clone();
