@@ -26,6 +26,7 @@ struct Decoder<'a> {
 
 impl Decoder<'_> {
     fn message(&mut self, of: usize, out: &mut Vec<u8>) -> Result<(), String> {
+        // This function recurses, and the scanner alone would allow a depth of 10,000.
         if self.depth >= DEPTH_MAX {
             return Err("proto: exceeded max recursion depth".to_owned());
         }
@@ -50,11 +51,13 @@ impl Decoder<'_> {
                 self.tokens.skip()?;
                 continue;
             };
+            // Compare numbers, not names: each field has two spellings.
             if seen.contains(&field.number) {
                 let what = format!("duplicate field {}", token.raw());
                 return Err(self.tokens.error(token.at, &what));
             }
             seen.push(field.number);
+            // `null` means that the field is absent, so it does not occupy its oneof either.
             if self.tokens.peek()?.kind == TokenKind::Null {
                 self.tokens.next()?;
                 continue;
@@ -94,6 +97,7 @@ impl Decoder<'_> {
 
     fn value(&mut self, field: &Field, out: &mut Vec<u8>) -> Result<(), String> {
         if let Kind::Message(of) = field.kind {
+            // A nested message is preceded by its length, which is known only after encoding it.
             let mut inner = Vec::new();
             self.message(of, &mut inner)?;
             put_bytes(field.number, &inner, out);
@@ -163,6 +167,7 @@ fn scalar(kind: Kind, token: &Token<'_>) -> Option<Scalar> {
 fn number(token: &Token<'_>) -> Option<i128> {
     match &token.kind {
         TokenKind::Number => integer(token.raw),
+        // protojson rejects a quoted number with spaces around it.
         TokenKind::String(text) if text.trim().len() == text.len() => {
             let len = number_len(text.as_bytes());
             integer(text.as_bytes().get(..len).filter(|number| !number.is_empty())?)

@@ -35,6 +35,7 @@ pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Res
         let same = rest.iter().take_while(|(other, _)| other == index).count();
         let (values, others) = rest.split_at(same);
         rest = others;
+        // `fields` returns only indices into `message.fields`, and `values` has at least one element.
         let field = &message.fields[*index];
         // If a singular field occurs more than once, the last value wins.
         let shown = if field.repeated { values } else { &values[values.len() - 1..] };
@@ -44,6 +45,7 @@ pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Res
         if !std::mem::take(&mut first) {
             out.push(',');
         }
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "\"{}\":", field.name);
         if field.repeated {
             out.push('[');
@@ -100,9 +102,11 @@ fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<
                 match known[index].kind {
                     Kind::Message(_) => found.push((index, Value::Message(value))),
                     Kind::String | Kind::Bytes => found.push((index, Value::Bytes(value))),
+                    // A numeric field is length-delimited only if it is a packed list.
                     _ => packed(index, value, &mut found)?,
                 }
             }
+            // The schemas have no fixed-width fields, so these are unknown and only skipped.
             WireType::ThirtyTwoBit => {
                 bytes = bytes.get(4..).ok_or(Malformed)?;
             }
@@ -138,6 +142,7 @@ fn value(
         (Kind::Bool, Value::Varint(value)) => write!(out, "{}", value != 0),
         (Kind::Int32, Value::Varint(value)) => write!(out, "{}", value as i32),
         (Kind::Uint32, Value::Varint(value)) => write!(out, "{}", value as u32),
+        // 64-bit integers are quoted, because many JSON parsers lose precision above 2^53.
         (Kind::Int64, Value::Varint(value)) => write!(out, "\"{}\"", value as i64),
         (Kind::Uint64, Value::Varint(value)) => write!(out, "\"{value}\""),
         (Kind::Enum(of), Value::Varint(value)) => {

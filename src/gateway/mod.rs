@@ -63,6 +63,7 @@ impl Requests {
         };
         if takes_one {
             self.is_done = true;
+            // Free whatever follows the message, so that it no longer counts in `buffered_bytes`.
             self.values = Values::default();
         }
         decode::message(self.method.request, &value).map(Some)
@@ -102,6 +103,7 @@ pub fn streamed_failure(code: u8, message: &str) -> String {
 
 fn status(code: u8, message: &str, escape: Escape, out: &mut String) {
     out.push('{');
+    // Zero values are omitted, as in every other message.
     if code != 0 {
         out.push_str("\"code\":");
         out.push_str(&code.to_string());
@@ -117,6 +119,7 @@ fn status(code: u8, message: &str, escape: Escape, out: &mut String) {
 pub fn http_status(code: u8) -> u16 {
     match code {
         0 => 200,
+        // Not a standard status: grpc-gateway uses nginx's code for a request that the client has cancelled.
         1 => 499,
         3 | 9 | 11 => 400,
         4 => 504,

@@ -52,6 +52,7 @@ pub fn unescaped(path: &str) -> Option<String> {
         let (digits, after) = rest.split_first_chunk::<2>()?;
         let digit = |digit: u8| char::from(digit).to_digit(16);
         let octet = (digit(digits[0])? * 16 + digit(digits[1])?) as u8;
+        // Skip the leading slash. With no other slash so far, this is still the first segment.
         has_slash_in_first |= octet == b'/' && !octets.iter().skip(1).any(|octet| *octet == b'/');
         octets.push(octet);
         rest = after;

@@ -100,6 +100,7 @@ impl Values {
         if !self.ended {
             return Ok(None);
         }
+        // Whitespace after the last value is not a truncated value.
         if self.input.iter().all(|byte| is_space(*byte)) {
             self.input.clear();
             self.scanned = 0;
@@ -134,6 +135,7 @@ impl Values {
                 }
             }
             State::BeginStringOrEmpty if c == b'}' => {
+                // `end_value` accepts `}` only after a value, so treat the empty object as if it had had one.
                 self.innermost(Within::ObjectValue);
                 return self.end_value(c);
             }
@@ -143,6 +145,7 @@ impl Values {
             }
             State::EndValue => return self.end_value(c),
             State::InString => match c {
+                // A top-level string ends at its quote. Waiting for the next byte would stall a request stream.
                 b'"' if self.within.is_empty() => {
                     self.state = State::EndValue;
                     return Ok(Step::Ends);
@@ -190,6 +193,7 @@ impl Values {
             State::ExponentDigits if c.is_ascii_digit() => State::ExponentDigits,
             State::ExponentDigits => return self.end_value(c),
             State::Word(word, rest) => {
+                // `rest` is never empty and is ASCII, so the slice below is in bounds.
                 let next = rest.chars().next().unwrap_or(' ');
                 if char::from(c) != next {
                     return Err(invalid(c, &format!("in literal {word} (expecting '{next}')")));
@@ -285,6 +289,7 @@ fn invalid(c: u8, context: &str) -> String {
         b'\r' => r"\r".to_owned(),
         b'\t' => r"\t".to_owned(),
         0..0x20 | 0x7f => format!("\\x{c:02x}"),
+        // Go converts the byte to a Latin-1 character, and escapes those that are not printable.
         0x80..=0xa0 | 0xad => format!("\\u{c:04x}"),
         _ => char::from(c).to_string(),
     };
