@@ -27,8 +27,8 @@ pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
 /// The first cluster feature level at which lease checkpoints take effect.
 pub const LEASE_CHECKPOINTS: u16 = 2;
 
-/// The first cluster feature level at which values may be stored in chunks, as no member can return to the first
-/// release.
+/// The first cluster feature level at which values may be stored in chunks. The first release cannot read them, and at
+/// this level no member can be downgraded to it.
 pub const CHUNKED_RECORDS: u16 = 2;
 
 /// Parses the major and minor number of an etcd version.
@@ -40,7 +40,7 @@ pub fn minor_of(version: &str) -> Option<(u16, u16)> {
 /// The oldest etcd version that can be in the same cluster as ringd.
 pub(crate) const OLDEST_ETCD: (u16, u16) = (3, 5);
 
-/// Whether a cluster of this version is one of etcd 3.5 or older, which has no storage version.
+/// Whether `cluster_version` is 3.5 or older. Such a cluster has no storage version.
 pub(crate) fn is_before_3_6(cluster_version: &str) -> bool {
     minor_of(cluster_version).is_some_and(|version| version < (3, 6))
 }

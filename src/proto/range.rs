@@ -5,6 +5,7 @@ use bytes::Bytes;
 /// The `range_end` that covers all keys with `prefix`. If no key sorts after all of them, it is a single zero byte,
 /// which means that the range has no upper bound.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
+    // Trailing 0xff bytes cannot be incremented, so they are dropped.
     let Some(last) = prefix.iter().rposition(|byte| *byte != 0xff) else {
         return Bytes::from_static(b"\0");
     };

@@ -32,6 +32,7 @@ pub fn decode_txn(message: Bytes) -> Result<TxnRequest, Malformed> {
 }
 
 fn merge_txn(txn: &mut TxnRequest, mut rest: Bytes, depth: usize) -> Result<(), Malformed> {
+    // The bound protects the stack here and in all later code that recurses over the transaction.
     let depth = depth.checked_sub(1).ok_or(Malformed)?;
     while rest.has_remaining() {
         match take_field(&mut rest, 3)? {
@@ -81,6 +82,7 @@ fn take_field(rest: &mut Bytes, known: u32) -> Result<Option<(u32, Bytes)>, Malf
         return Err(Malformed);
     }
     let len = decode_varint(rest)?;
+    // `split_to` panics if the length exceeds the input.
     if len > rest.remaining() as u64 {
         return Err(Malformed);
     }
