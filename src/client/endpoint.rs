@@ -18,6 +18,7 @@ impl Endpoint {
         let text = text.trim();
         let form = || format!("endpoint {text:?} does not have the form HOST:PORT");
         let (scheme, rest) = match text.split_once(':') {
+            // Unix endpoints may omit the slashes (`unix:path`). For others, only `://` tells a scheme from a host.
             Some((scheme @ ("unix" | "unixs"), path)) => (scheme, path),
             _ => text.split_once("://").unwrap_or(("", text)),
         };
@@ -35,6 +36,7 @@ impl Endpoint {
         let place = rest.split('/').next().unwrap_or_default();
         let (host, port) = place.rsplit_once(':').ok_or_else(form)?;
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
+        // Without brackets, the last group of an IPv6 address would be taken for the port.
         if bare.is_none() && host.contains(':') {
             return Err(form());
         }

@@ -41,6 +41,7 @@ impl Messages {
                 Some(missing) => missing,
                 None => {
                     let Some(length) = self.prefix(&mut data)? else { return Ok(()) };
+                    // Reject on the prefix alone, before any of the message is buffered.
                     if want == Want::Message && length > bytes_max {
                         return Err(Unreadable::TooLong(length));
                     }
@@ -93,6 +94,7 @@ impl Messages {
             }
         };
         let [compressed, length @ ..] = prefix;
+        // This client never offers an encoding, so a server must not compress.
         if compressed != 0 {
             return Err(Unreadable::Compressed);
         }

@@ -159,6 +159,7 @@ impl Connection {
             output.extend_from_slice(&id.to_be_bytes());
             output.extend_from_slice(&value.to_be_bytes());
         }
+        // SETTINGS covers only stream windows. The connection window needs a WINDOW_UPDATE (RFC 9113, 6.9.2).
         let more = CONNECTION_WINDOW_BYTES - WINDOW_BYTES_DEFAULT;
         frame::write_window_update(StreamId(0), more, &mut output);
         Connection {
@@ -232,6 +233,7 @@ impl Connection {
     /// until the stream ends.
     pub fn open_stream(&mut self, method: Method, want: Want, token: u32) -> usize {
         let id = self.next_id;
+        // Client streams have odd IDs. Once they run out, `is_ending` tells the caller to reconnect.
         self.next_id = id.saturating_add(2);
         let key = self.streams.insert(Stream {
             id,
@@ -322,6 +324,7 @@ impl Connection {
     ) -> Result<(), Broken> {
         self.bytes_received += input.len() as u64;
         if !self.partial.is_empty() {
+            // Take the buffer out of `self`, so that `frame` can borrow both.
             let mut partial = std::mem::take(&mut self.partial);
             let mut is_whole = complete(&mut partial, HEADER_LEN, &mut input);
             if is_whole {
@@ -355,6 +358,7 @@ impl Connection {
         if self.open_block.is_some() && header.kind != Kind::Continuation {
             return Err(Broken("a header block was interrupted"));
         }
+        // A server's first frame must be SETTINGS (RFC 9113, 3.4).
         if !self.is_ready && header.kind != Kind::Settings {
             return Err(Broken("the server does not speak HTTP/2"));
         }
@@ -393,7 +397,7 @@ impl Connection {
         payload: &[u8],
         on_event: &mut impl FnMut(Event<'_>),
     ) -> Result<(), Broken> {
-        // Padding also counts against the flow-control windows.
+        // Count before looking for the stream: padding and data of closed streams use the connection window too.
         self.uncredited += payload.len() as u32;
         if self.uncredited >= CONNECTION_WINDOW_BYTES >> WINDOW_CREDIT_SHIFT {
             frame::write_window_update(StreamId(0), self.uncredited, &mut self.output);
@@ -412,6 +416,7 @@ impl Connection {
             stream.uncredited = 0;
         }
         let token = stream.token;
+        // After a rejected message the boundaries are lost, so the rest of the stream is dropped.
         if stream.unreadable.is_none() {
             let bytes_max = self.message_bytes_max;
             let pushed = stream.messages.push(data, stream.want, bytes_max, &mut |message| {
@@ -477,6 +482,7 @@ impl Connection {
         let Some(stream) = self.by_id.get(&id).and_then(|&key| self.streams.get_mut(key)) else {
             return Ok(());
         };
+        // Trailers have no `:status`, and must not overwrite that of the headers.
         if head.http_status != 0 {
             stream.http_status = head.http_status;
         }
@@ -501,6 +507,7 @@ impl Connection {
             match u16::from_be_bytes([i1, i0]) {
                 SETTINGS_HEADER_TABLE_SIZE => self.header_encoder.set_table_bytes(value as usize),
                 SETTINGS_MAX_CONCURRENT_STREAMS => self.concurrent_max = value,
+                // Windows and stream IDs have the same maximum, 2^31 - 1.
                 SETTINGS_INITIAL_WINDOW_SIZE if value > STREAM_ID_MAX => {
                     return Err(Broken("a window above 2^31 - 1"));
                 }
@@ -518,6 +525,7 @@ impl Connection {
         self.is_ready = true;
         FrameHeader { length: 0, kind: Kind::Settings, flags: flags::ACK, stream: StreamId(0) }
             .write(&mut self.output);
+        // A larger initial window may have unblocked data.
         self.send_waiting();
         Ok(())
     }
@@ -538,7 +546,9 @@ impl Connection {
 
     fn go_away(&mut self, last: u32, on_event: &mut impl FnMut(Event<'_>)) {
         self.is_going_away = true;
+        // Streams up to `last` may still get their responses (RFC 9113, 6.8).
         let mut refused: Vec<u32> = self.by_id.keys().copied().filter(|&id| id > last).collect();
+        // Report in the order of the calls, not of the hash map.
         refused.sort_unstable();
         for id in refused {
             self.end(id, Outcome::Refused, on_event);
@@ -556,6 +566,7 @@ impl Connection {
                 continue;
             };
             let rest = waiting.data.get(waiting.at..).unwrap_or_default();
+            // A stream window is negative if SETTINGS has lowered it below what was already sent.
             let window = self.send_window.min(stream.send_window).max(0);
             let length = rest.len().min(FRAME_BYTES_MAX).min(window as usize);
             if length == 0 {
@@ -593,7 +604,9 @@ impl Connection {
 
 fn outcome(stream: &Stream, trailers: &ResponseHeaders) -> Outcome {
     match trailers.grpc_status {
+        // The HTTP status comes first: an error page from a proxy has no `grpc-status`.
         _ if stream.http_status != 200 => Outcome::Http(stream.http_status),
+        // The server's own error takes precedence, so problems with the messages matter only on success.
         Some(0) => match stream.unreadable {
             Some(Unreadable::TooLong(bytes)) => Outcome::TooLong(bytes),
             None if stream.messages.is_at_boundary() => Outcome::Ok,

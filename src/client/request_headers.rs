@@ -43,6 +43,8 @@ pub struct RequestHeaderEncoder {
 
 impl RequestHeaderEncoder {
     pub fn new(authority: &str) -> RequestHeaderEncoder {
+        // An entry's size includes its name: 5 bytes for `:path`. The 64 below covers the names and fixed values of the
+        // common fields.
         let entry = |method: &Method| method.path().len() + 5 + ENTRY_OVERHEAD;
         let size: usize = Method::ALL.iter().map(entry).sum();
         let common = authority.len() + USER_AGENT.len() + 64 + COMMON * ENTRY_OVERHEAD;
@@ -60,6 +62,7 @@ impl RequestHeaderEncoder {
 
     /// Applies the server's SETTINGS_HEADER_TABLE_SIZE.
     pub fn set_table_bytes(&mut self, bytes: usize) {
+        // This encoder does not track evictions, so it gives up the table instead of shrinking it.
         if bytes < CAPACITY_MAX && self.indexes {
             self.indexes = false;
             self.needs_table_update = true;
@@ -82,6 +85,7 @@ impl RequestHeaderEncoder {
 
     pub fn write(&mut self, method: Method, block: &mut Vec<u8>) {
         self.write_common(method, block);
+        // These fields are never indexed: new values would add entries, and eventually evict others.
         if let Some(timeout_ms) = self.timeout_ms {
             hpack::encode_field(b"grpc-timeout", format!("{timeout_ms}m").as_bytes(), block);
         }
@@ -95,6 +99,7 @@ impl RequestHeaderEncoder {
 
     fn write_common(&mut self, method: Method, block: &mut Vec<u8>) {
         if !self.indexes {
+            // The first block after a lowered limit must begin with a size update (RFC 7541, 4.2).
             if std::mem::take(&mut self.needs_table_update) {
                 block.push(hpack::NO_DYNAMIC_TABLE);
             }
@@ -107,7 +112,7 @@ impl RequestHeaderEncoder {
             return;
         }
         block.extend([METHOD_POST, SCHEME_HTTP]);
-        // Pseudo-header fields come first, so on the first request the path is the second entry.
+        // The first request fixes the table's layout: authority, that request's path, and the other common fields.
         let is_first = self.entries == 0;
         if is_first {
             self.literal(LITERAL_AUTHORITY, &self.authority.clone(), block);
@@ -142,7 +147,7 @@ impl RequestHeaderEncoder {
     }
 
     fn indexed(&self, entry: usize, block: &mut Vec<u8>) {
-        // Fewer than 60 entries: the index fits into the seven bits.
+        // The newest entry has the lowest index. The assertion below ensures that every index fits in one byte.
         block.push(0x80 | (FIRST_DYNAMIC_INDEX + self.entries - 1 - entry) as u8);
     }
 }

@@ -46,6 +46,7 @@ impl ResponseHeaderDecoder {
             match &field.name[..] {
                 b":status" => headers.http_status = number(&field.value).unwrap_or(0) as u16,
                 b"grpc-status" => {
+                    // A status that cannot be parsed must not count as success.
                     headers.grpc_status = Some(number(&field.value).unwrap_or(u32::MAX));
                 }
                 b"grpc-message" => headers.message = grpc::decode_message(&field.value),
@@ -57,6 +58,7 @@ impl ResponseHeaderDecoder {
         if self.decoder.generation() == generation && headers.message.is_empty() {
             let cached = Cached { generation, block: block.into(), headers: Arc::clone(&headers) };
             let stale = self.cached.iter().position(|old| old.generation != generation);
+            // Generations only grow, so an entry of another generation can never match again.
             match stale {
                 Some(place) => self.cached[place] = cached,
                 None if self.cached.len() < HEADER_BLOCKS_CACHED => self.cached.push(cached),
