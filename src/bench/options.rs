@@ -315,6 +315,7 @@ impl Options {
             return Err(format!("--watchers {}: at most 1000 of kubernetes", self.watchers()));
         }
         if let Some(rate) = self.rate
+            // Negated, so that NaN is rejected too.
             && !(rate > 0.0 && rate <= 1e9)
         {
             return Err(format!("--rate {rate}: must be above 0, and at most 1000000000"));
@@ -325,6 +326,7 @@ impl Options {
         if self.duration == Some(0) {
             return Err("--duration 0: must be above 0".to_owned());
         }
+        // Keys are numbered from 0, and a narrower key would cut off digits and repeat keys.
         let digits = (self.keys().max(self.prefill) - 1).to_string().len();
         let least = self.prefix.len() + digits;
         if self.key_size < least {

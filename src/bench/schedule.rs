@@ -64,6 +64,7 @@ impl Schedule {
         if start_ns > now_ns || self.ends_before(start_ns) {
             return None;
         }
+        // The due time decides, so a warm-up request that is sent late is still not measured.
         let is_measured = start_ns >= self.measured_from_ns;
         self.issued += 1;
         self.issued_measured += u64::from(is_measured);
@@ -93,6 +94,7 @@ impl Schedule {
         let Some(rate) = self.rate_per_second else { return 0 };
         let until_ns = self.end_ns().map_or(now_ns, |end_ns| end_ns.min(now_ns));
         let since_ns = until_ns.saturating_sub(self.start_ns) as f64;
+        // Round up, because request 0 is due at the very start.
         let due = (since_ns * rate / 1e9).ceil() as u64;
         let due = match self.until {
             Until::Total(total) => due.min(self.issued + (total - self.issued_measured)),
@@ -103,6 +105,7 @@ impl Schedule {
 
     fn next_start_ns(&self, now_ns: u64) -> u64 {
         match self.rate_per_second {
+            // Compute from the count instead of adding intervals, so that rounding errors do not accumulate.
             Some(rate) => self.start_ns + (self.issued as f64 * 1e9 / rate) as u64,
             None => now_ns,
         }

@@ -61,6 +61,7 @@ impl Stats {
     pub fn done(&mut self, operation: usize, start_ns: u64, now_ns: u64) {
         let latency_ns = now_ns.saturating_sub(start_ns);
         if let Some(tally) = self.operations.get_mut(operation) {
+            // The histogram's range starts at 1 ns.
             tally.latency_ns.saturating_record(latency_ns.max(1));
         }
         let second = self.second(now_ns);
@@ -83,6 +84,7 @@ impl Stats {
             known.count += count;
             return;
         }
+        // The server chooses the codes, so their number must be bounded.
         let code = if self.errors.len() < ERRORS_KEPT { code } else { "others" };
         match self.errors.iter_mut().find(|error| error.code == code) {
             Some(others) => others.count += count,

@@ -111,6 +111,7 @@ impl Engine {
         let work = work::of(&options);
         let dialled_ns = vec![now_ns; options.connections];
         let links = (0..options.connections).map(|_| Link::Down { retry_at_ns: now_ns }).collect();
+        // A placeholder: `begin_load` replaces it once the start time is known.
         let schedule = Schedule::new(None, now_ns, 0, options.until());
         let core = RunState {
             stats: Stats::new(work.operations()),
@@ -175,6 +176,7 @@ impl Engine {
     /// Records that a connection attempt failed or that the connection ended. The caller must close the socket.
     pub fn lost(&mut self, link: LinkId, why: &str, now_ns: u64) {
         if let Link::Up(connection) = &self.links[link] {
+            // The counter is dropped with the connection, so add it to the total now.
             self.bytes_received += connection.bytes_received();
         }
         self.links[link] = Link::Down { retry_at_ns: now_ns + RECONNECT_PAUSE_NS };
@@ -205,6 +207,7 @@ impl Engine {
             self.lost(link, broken.0, now_ns);
             return Err(broken.to_string());
         }
+        // Slots become free only now, because the server's stream limit arrives with its SETTINGS.
         if !was_ready && connection.is_ready() {
             let streams = core.options.streams;
             let used = core.work.streams().iter().filter(|long| long.connection == link).count();
@@ -213,11 +216,14 @@ impl Engine {
             core.free.extend(link * streams..link * streams + streams.min(capacity));
         }
         if only == Some(true) && core.slots[link].is_none() && core.phase == Phase::Load {
+            // The one request of `--reconnect` has ended. Bypass `lost`, which would count a lost connection and pause
+            // before redialling. The error only makes the caller close the socket.
             self.bytes_received += connection.bytes_received();
             self.links[link] = Link::Down { retry_at_ns: now_ns };
             self.core.free.retain(|free| *free != link);
             return Err("its request is answered".to_owned());
         }
+        // After a GOAWAY, keep the connection until the accepted calls have their responses.
         if connection.is_ending() && connection.is_idle() {
             self.lost(link, "the server is going away", now_ns);
             return Err("the server is going away".to_owned());
@@ -230,6 +236,7 @@ impl Engine {
 
     /// Runs timers, sends the requests that are due, and advances to the next phase if the current one is over.
     pub fn turn(&mut self, now_ns: u64) {
+        // Repeat until the phase is stable: a new phase may have work at once, and no input would trigger it.
         loop {
             let before = self.core.phase;
             self.advance(now_ns);
@@ -243,6 +250,7 @@ impl Engine {
             while let Some(stream) = self.core.work.timer(now_ns, &mut self.message) {
                 self.core.outbox.push((stream, std::mem::take(&mut self.message)));
             }
+            // Reopen the streams that have ended or lost their connection.
             self.open_streams();
         }
         self.flush_outbox();
@@ -256,6 +264,8 @@ impl Engine {
         let mut at = |ns: Option<u64>| next = next.into_iter().chain(ns).min();
         match core.phase {
             Phase::Load => {
+                // Without a free slot, an overdue request would make the caller spin. The next response wakes it
+                // instead.
                 if !core.free.is_empty() && !core.work.is_passive() {
                     at(self.schedule.next_due_ns());
                 }
@@ -364,7 +374,8 @@ impl Engine {
                 }
             }
             Phase::Drain => {
-                // Flow control can spread the last requests over a long time.
+                // Each response extends the deadline, because flow control can spread the last requests over a long
+                // time.
                 if let Some(at_ns) = core.drained_ns.take() {
                     self.drain_until_ns = at_ns + DRAIN_TIMEOUT_NS;
                 }
@@ -406,6 +417,7 @@ impl Engine {
                 Phase::Prepare => (now_ns, false),
                 Phase::Load if self.is_stopped || core.work.is_passive() => return,
                 Phase::Load => match self.schedule.take(now_ns) {
+                    // In a closed loop the latency includes the dial. An open loop already counts from the due time.
                     Some(due) if core.options.reconnect && core.options.rate().is_none() => {
                         (self.dialled_ns[link], due.is_measured)
                     }
@@ -421,6 +433,7 @@ impl Engine {
                 Phase::Prepare => match core.work.prepare(draw) {
                     Some(request) => request,
                     None => {
+                        // Wait for the last prefill responses, so that no watcher sees their events.
                         if core.in_flight == 0 {
                             core.phase = Phase::SetUp;
                         }
@@ -437,6 +450,7 @@ impl Engine {
                 Via::Unary(method) => {
                     connection.open(method, &self.message, request.want, slot as u32);
                 }
+                // The stream is looked up through `self.links`, which is borrowed here, so `flush_outbox` sends it.
                 Via::Stream(stream) => core.outbox.push((stream, self.message.clone())),
             }
             self.dirty.push(link);
@@ -480,6 +494,7 @@ impl Engine {
 
 impl RunState {
     fn fail(&mut self, why: String) {
+        // Keep the first failure; later ones are usually its consequences.
         self.failure.get_or_insert(why);
     }
 
@@ -489,6 +504,7 @@ impl RunState {
                 let slot = token as usize;
                 let Some(in_flight) = &mut self.slots[slot] else { return };
                 let answered = self.work.handle_response(slot, in_flight.request.tag, message);
+                // Only note it: the slot stays in use until its stream ends.
                 in_flight.is_malformed |= answered.is_err();
             }
             Event::Message { token, message } => {
@@ -538,6 +554,7 @@ impl RunState {
         } else if is_measured {
             self.stats.failed_with(now_ns, &outcome);
         } else if !is_ok && self.phase < Phase::Load {
+            // Only a failed prefill ends the run. A failure during the warm-up is ignored.
             let (code, text) = describe(&outcome);
             self.fail(format!("the key space cannot be filled: {code}: {text}"));
         }
@@ -557,6 +574,7 @@ impl RunState {
                 self.stats.failed(now_ns, "connection lost", why);
             }
         }
+        // `receive` queues these slots again after reconnecting, and none may be in the queue twice.
         self.free.retain(|free| !slots.contains(free));
         for (stream, state) in self.long.iter_mut().enumerate() {
             if self.work.streams()[stream].connection == link {

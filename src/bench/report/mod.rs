@@ -138,6 +138,7 @@ impl Report {
                 distribution: distribution(&tally.latency_ns),
             })
             .collect();
+        // Watch deliveries are not requests, and would multiply the throughput by the number of watchers.
         let all = stats.merged(Some(DELIVERY));
         Report {
             shape: options.shape.name().to_owned(),
@@ -202,6 +203,7 @@ fn distribution(histogram_ns: &Histogram<u64>) -> Vec<(f64, f64)> {
     let mut points: Vec<(f64, f64)> = Vec::new();
     for step in steps {
         let point = (step.quantile_iterated_to(), us(step.value_iterated_to()));
+        // Quantile 1 lies at infinity on the plot's axis. The maximum is in `Latency`.
         if point.0 < 1.0 {
             points.push(point);
         }

@@ -40,6 +40,7 @@ fn nines(quantile: f64) -> f64 {
 
 fn draw(title: &str, curves: &[Curve], svg: &mut String) -> Result<(), Box<dyn std::error::Error>> {
     let latencies = || curves.iter().flat_map(|curve| &curve.points).map(|point| point.1);
+    // A logarithmic axis needs a positive, non-empty range, even if there are no points.
     let low = latencies().fold(f64::INFINITY, f64::min).clamp(0.1, 1e9) / 1.5;
     let high = latencies().fold(0.0, f64::max).max(low * 10.0) * 1.5;
     let right = curves.iter().flat_map(|curve| &curve.points).map(|point| nines(point.0));
@@ -80,6 +81,7 @@ fn draw(title: &str, curves: &[Curve], svg: &mut String) -> Result<(), Box<dyn s
 
 fn percent(nines: f64) -> String {
     let percent = 100.0 * (1.0 - 10f64.powf(-nines));
+    // Round away floating-point noise, so that a label reads 99.9% and not 99.89999999999999%.
     format!("{}%", (percent * 1e4).round() / 1e4)
 }
 

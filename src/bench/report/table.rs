@@ -48,6 +48,7 @@ pub fn table(report: &Report) -> String {
         );
     }
     let is_request = |operation: &&Operation| operation.count > 0 && operation.name != DELIVERY;
+    // With a single kind of request, the total would only repeat its row.
     if report.operations.iter().filter(is_request).count() > 1 {
         row(&mut out, name_width, "requests", report.requests, report.throughput, &report.latency);
     }

@@ -86,6 +86,7 @@ pub struct Values {
 
 impl Values {
     pub fn new(size: usize, seed: u64) -> Values {
+        // Invert the seed, so that the pool does not repeat the numbers that choose the keys.
         let mut random = Random::new(!seed);
         let mut pool = Vec::with_capacity(size + POOL_EXTRA_BYTES + 8);
         while pool.len() < size + POOL_EXTRA_BYTES {
@@ -118,6 +119,7 @@ pub struct Prefill {
 
 impl Prefill {
     pub fn new(count: u64, key_bytes: usize, value_bytes: usize) -> Prefill {
+        // 16 bytes allow for the tags and lengths of each put.
         let fit = PREFILL_BYTES_PER_TXN / (key_bytes + value_bytes + 16);
         Prefill { next: 0, end: count, per_txn: (fit as u64).clamp(1, PREFILL_KEYS_PER_TXN) }
     }

@@ -192,6 +192,7 @@ impl Kubernetes {
         }
         let (kind, resource) = match kind {
             Kind::LeaseUpdate => (kind, LEASES),
+            // No pod is missing, so there is none to create.
             Kind::PodCreate => (Kind::PodUpdate, PODS),
             kind => (kind, PODS),
         };
@@ -217,6 +218,7 @@ impl Kubernetes {
         wire::nested(1, out, |out| {
             wire::number(2, 2, out);
             wire::bytes(3, key, out);
+            // `mod_revision` is in a oneof, so it is encoded even if it is 0, which means "does not exist".
             wire::member(6, of.objects[object].revision, out);
         });
         stamp(&mut self.value, draw.start_ns, of.values.draw(draw.random));
@@ -225,6 +227,7 @@ impl Kubernetes {
             Kind::PodDelete => wire::nested(3, out, |out| wire::bytes(1, key, out)),
             _ => wire::nested(2, out, |out| put(key, value, out)),
         });
+        // The API server reads the key back after a failed update or deletion, but not after a failed creation.
         if kind != Kind::PodCreate {
             wire::nested(3, out, |out| wire::nested(1, out, |out| wire::bytes(1, key, out)));
         }
@@ -272,6 +275,7 @@ impl Kubernetes {
             change.is_done = true;
             change.revision = Some(if kind == Kind::PodDelete { 0 } else { revision });
         } else if kind != Kind::PodCreate {
+            // The compare has failed, so learn the current revision from the read in the failure branch.
             let range = Fields(Fields(message).bytes(3)?).bytes(1)?;
             change.revision = Some(Fields(Fields(range).bytes(2)?).number(3)?);
         }
@@ -300,11 +304,13 @@ impl Kubernetes {
             *page = Page::default();
             return Ok(());
         }
+        // All pages are read at the revision of the first, so that the list is consistent.
         if page.from.is_empty() {
             page.revision = revision;
         }
         page.from.clear();
         page.from.extend_from_slice(Fields(last).bytes(1)?);
+        // The smallest key after the last one is that key followed by a zero byte.
         page.from.push(0);
         Ok(())
     }
@@ -337,6 +343,7 @@ impl Workload for Kubernetes {
             });
             if let Some(request) = request {
                 let tag = PREFILL | mark | request.tag;
+                // The response is needed: later updates compare against its revision.
                 return Some(Request { want: Want::Message, tag, ..request });
             }
         }
@@ -360,6 +367,7 @@ impl Workload for Kubernetes {
             let resource = &mut self.resources[usize::from(tag & PREFILL_PODS != 0)];
             let first = (tag & !(PREFILL | PREFILL_PODS)) as usize;
             let batch = resource.objects.iter_mut().skip(first);
+            // All puts of one transaction have the same revision.
             for object in batch.take(resource.prefill.per_txn() as usize) {
                 object.revision = revision;
             }
@@ -373,9 +381,11 @@ impl Workload for Kubernetes {
     }
 
     fn finished(&mut self, slot: SlotId, tag: u64, is_ok: bool) {
+        // The list's revision may have been compacted, so start again from the first page.
         if tag == Kind::List as u64 && !is_ok {
             self.pages[slot] = Page::default();
         }
+        // Only the first four kinds are writes. Reads and prefill requests have no `Change`.
         if tag > Kind::PodDelete as u64 {
             return;
         }
@@ -428,6 +438,7 @@ impl Workload for Kubernetes {
         if now_ns < due_ns || self.streams.is_empty() {
             return None;
         }
+        // Keep the due time until every stream has had its request: each call serves only one.
         self.next_progress = match stream + 1 {
             next if next < self.streams.len() => (due_ns, next),
             _ => (now_ns + PROGRESS_INTERVAL_NS, 0),
@@ -443,6 +454,7 @@ impl Workload for Kubernetes {
     fn missing(&self) -> u64 {
         let watchers = self.streams.len() as u64 / 2;
         let changes: u64 = self.resources.iter().map(|resource| resource.changes).sum();
+        // A write whose response was lost is not counted but still produces events, so this may go below zero.
         (changes * watchers).saturating_sub(self.delivered)
     }
 }

@@ -77,6 +77,7 @@ impl Workload for Leases {
     }
 
     fn finished(&mut self, slot: SlotId, tag: u64, is_ok: bool) {
+        // After a failure the lease may be gone, so start with a new one. The old one expires by itself.
         if !is_ok || tag == REVOKE as u64 {
             self.leases[slot] = Lease::default();
         } else if tag == KEEP_ALIVE as u64 {

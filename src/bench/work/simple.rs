@@ -122,6 +122,7 @@ impl Workload for Range {
     /// Encodes a `RangeRequest`: key 1, range_end 2, limit 3, serializable 7, keys_only 8, count_only 9.
     fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         match self.extent {
+            // Start at the first key, so that the range covers the whole key space.
             Extent::List(0) | Extent::Count => self.space.set_key(0),
             Extent::Key | Extent::List(_) => {
                 self.space.draw_key(&mut draw);

@@ -38,6 +38,7 @@ impl Watch {
     pub fn new(options: &Options) -> Watch {
         let watchers = options.watchers();
         let streams = options.watch_streams() as u64;
+        // The first streams take one more each, so that the shares add up exactly.
         let share = |stream: u64| watchers / streams + u64::from(stream < watchers % streams);
         Watch {
             space: KeyValues::new(options),
@@ -122,6 +123,7 @@ pub fn read_response(
                 let value = Fields(Fields(event).bytes(2)?).bytes(5)?;
                 if let Some(stamp) = value.first_chunk::<STAMP_BYTES>() {
                     let start_ns = u64::from_le_bytes(*stamp);
+                    // Skip puts of the warm-up, and values from other writers whose first bytes are no timestamp.
                     if start_ns >= stats.start_ns && start_ns <= now_ns {
                         stats.done(operation, start_ns, now_ns);
                     }
@@ -153,6 +155,7 @@ impl Workload for Watch {
     }
 
     fn finished(&mut self, _: SlotId, _: u64, is_ok: bool) {
+        // Events are expected only for puts made while all watchers exist, which excludes the prefill.
         self.puts += u64::from(is_ok && self.is_set_up());
     }
 
@@ -161,6 +164,7 @@ impl Workload for Watch {
     }
 
     fn open_stream(&mut self, stream: usize, message: &mut Vec<u8>) -> bool {
+        // A reopened stream has lost its watchers.
         self.progress[stream].created = 0;
         self.create(message);
         true
