@@ -64,6 +64,7 @@ pub fn read(
         return Ok(Action::Version);
     }
     let env: Vec<_> = env.into_iter().collect();
+    // Look for a file before reading the other variables: with one they are ignored, even if they are invalid.
     let named = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE");
     let named = named.map(|(_, path)| path.to_string_lossy().into_owned());
     let path = match settings.text("config-file") {
@@ -122,6 +123,7 @@ impl Settings {
                 None => (body, None),
             };
             let Some((at, spelling)) = flags::find(name) else {
+                // Help is not in the flag table: Go's `flag` package handles it as an undefined flag.
                 if matches!(name, "h" | "help") {
                     return Ok(false);
                 }
@@ -129,6 +131,7 @@ impl Settings {
             };
             let text = match text {
                 Some(text) => text,
+                // As in Go, a boolean never takes the next argument: `--flag false` is an error.
                 None if spelling.kind(at) == Kind::Bool => "true".to_owned(),
                 None => {
                     args.next().ok_or_else(|| err(format!("flag needs an argument: -{name}")))?
@@ -154,7 +157,9 @@ impl Settings {
             let text =
                 text.into_string().map_err(|text| err(format!("{name}={text:?} is not UTF-8")))?;
             let flag = name["ETCD_".len()..].to_ascii_lowercase().replace('_', "-");
+            // Converting back rejects other spellings, such as `ETCD_data_dir`.
             let found = flags::find(&flag).filter(|_| flags::env_name(&flag) == name);
+            // As in etcd, an empty variable counts as unset.
             if text.is_empty() || OTHER_VARIABLES.contains(&name.as_str()) {
                 continue;
             }
@@ -195,6 +200,7 @@ impl Settings {
                     "{} is the old name of --feature-gates {gate}={text}",
                     source_name(&source)
                 ));
+                // Kept apart from `--feature-gates`, so that several old flags add up instead of replacing each other.
                 self.former_gates.insert(gate, (source, value == Value::Bool(true)));
                 return Ok(());
             }
@@ -216,6 +222,7 @@ impl Settings {
             })
             .collect();
         for (flag, name, text, value) in given {
+            // Compare parsed values, so that another spelling of the default causes no warning.
             let changed = flag.kind.read(flag.default).as_ref() != Ok(&value);
             match flag.effect {
                 Effect::Supported(..) => {}

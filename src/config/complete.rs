@@ -105,6 +105,7 @@ pub fn man() -> String {
 
 /// Escapes `text` so that roff treats none of it as a command or escape sequence.
 fn roff(text: &str) -> String {
+    // Backslashes first, or the ones added for dashes would be escaped again.
     let text = text.replace('\\', "\\e").replace('-', "\\-");
     if text.starts_with(['.', '\'']) { format!("\\&{text}") } else { text }
 }

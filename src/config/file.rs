@@ -136,6 +136,7 @@ fn set(
     flag: &str,
     value: &Node,
 ) -> Result<(), UsageError> {
+    // A file cannot name another file.
     let Some((at, spelling)) = flags::find(flag).filter(|_| flag != "config-file") else {
         unknown(settings, name, key);
         return Ok(());
@@ -152,6 +153,7 @@ fn set(
 /// Converts a YAML value to its command-line form. Returns `Some(None)` for null, and `None` if it cannot be converted.
 fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
     let of_number = |number: &str| match kind {
+        // etcd reads a plain number in a file as nanoseconds, but the flag syntax requires a unit.
         Kind::Duration if !number.contains('.') => format!("{number}ns"),
         _ => number.to_owned(),
     };

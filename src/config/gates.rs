@@ -83,6 +83,7 @@ pub fn of_former_flag(flag: &str) -> Option<&'static str> {
 }
 
 pub fn read(s: &Settings, warnings: &mut Vec<String>) -> Result<Gates, UsageError> {
+    // Start with the old flags, so that `--feature-gates` overrides them.
     let mut named: BTreeMap<&str, bool> = s.former_gates();
     for pair in s.text(FLAG).split(',').map(str::trim).filter(|pair| !pair.is_empty()) {
         let (name, on) = pair
@@ -106,6 +107,7 @@ pub fn read(s: &Settings, warnings: &mut Vec<String>) -> Result<Gates, UsageErro
         let own = named.get(gate.name).copied();
         match gate.field {
             Some(field) => *field(&mut gates) = own.or(of_stage).unwrap_or(gate.default),
+            // Checkpoints are always persisted, so no warning is due. `GATES` lists `LeaseCheckpoint` before this gate.
             None if gate.name == PERSIST && gates.lease_checkpoint => {}
             None => {
                 if let Some(on) = own.filter(|on| *on != gate.default) {

@@ -366,6 +366,7 @@ impl Config {
         }
         let lacks_advertise_urls =
             s.is_set("listen-client-urls") && !s.is_set("advertise-client-urls");
+        // The default would advertise `localhost`, whatever the listeners are. etcd checks this only for flags.
         if lacks_advertise_urls && !s.is_file {
             return Err(err(
                 "--advertise-client-urls is required when --listen-client-urls is set \
@@ -462,6 +463,7 @@ impl Config {
             enable_pprof: s.bool("enable-pprof"),
             cors: origins(&s)?,
             host_whitelist: list(s.text("host-whitelist")),
+            // A negative limit allows no learners.
             max_learners: usize::try_from(s.int("max-learners")).unwrap_or(0),
             gates: gates::read(&s, &mut warnings)?,
             corrupt_check_ms: Some(duration_ms(&s, "corrupt-check-time")?).filter(|ms| *ms > 0),
@@ -535,6 +537,7 @@ impl Config {
                 return None;
             };
             let is_wildcard =
+                // With one specific listen address, the machine's address might not be listened on.
                 listens_on.parse().is_ok_and(|address: IpAddr| address.is_unspecified());
             let is_default = matches!(advertised, [url] if url.as_str() == default);
             let url = format!("http://{}", SocketAddr::new(host, *port));
@@ -556,6 +559,7 @@ impl Config {
             !self.initial_cluster.split(',').any(|member| member == known)
         });
         let has_changed = clients.is_some() || peers.is_some();
+        // The range is empty for `None`, and covers the one default URL otherwise.
         self.advertise_client_urls.splice(..clients.iter().len(), clients);
         self.initial_advertise_peer_urls.splice(..peers.iter().len(), peers);
         has_changed
@@ -671,6 +675,7 @@ fn auto_compaction(s: &Settings, warnings: &mut Vec<String>) -> Result<AutoCompa
         Some(hours) => hours.saturating_mul(HOUR_NS),
         None => value::read_duration(text).map_err(|rule| s.invalid(FLAG, &rule))?,
     };
+    // This is almost certainly a mistake, but etcd accepts it, so only warn.
     if number.is_none() && by_revision {
         warnings.push(format!(
             "--{FLAG} {text} means {amount} revisions, the nanoseconds in it, as \
@@ -824,6 +829,7 @@ fn bcrypt_cost(s: &Settings, warnings: &mut Vec<String>) -> u32 {
 /// Returns the `--discovery-srv` domain, after checking that at most one way to find the initial members is set.
 fn discovery_srv(s: &Settings) -> Result<Option<String>, UsageError> {
     let flags = ["initial-cluster", "discovery-srv", "discovery-endpoints"];
+    // `--initial-cluster` has a default, which must not count as a choice.
     let given = |flag: &&str| s.is_set(flag) && !s.text(flag).is_empty();
     if flags.iter().filter(|flag| given(flag)).count() > 1 {
         return Err(err(
@@ -863,6 +869,7 @@ fn discovery(s: &Settings, warnings: &mut Vec<String>) -> Result<Option<Discover
     endpoints.dedup();
     let path = |flag| Some(PathBuf::from(s.text(flag))).filter(|path| !path.as_os_str().is_empty());
     let (user, password) = match (s.text("discovery-user"), s.text("discovery-password")) {
+        // `NAME:PASSWORD` is split only without `--discovery-password`, so that a name may then contain a colon.
         (user, "") => user.split_once(':').unwrap_or((user, "")),
         both => both,
     };

@@ -122,6 +122,7 @@ fn read(
             security.allowed_hostnames
         )));
     }
+    // These restrictions need a client certificate, which a CA file alone also makes mandatory.
     let asks = security.client_cert_auth || security.trusted_ca_file.is_some();
     for (flag, given) in [
         (names.allowed_cn, !security.allowed_cns.is_empty()),

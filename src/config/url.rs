@@ -135,9 +135,11 @@ fn split_host_port(authority: &str) -> Option<(&str, u16)> {
     let (host, port) = authority.rsplit_once(':')?;
     let host = match host.strip_prefix('[') {
         Some(inner) => inner.strip_suffix(']')?,
+        // Without brackets, the last group of an IPv6 address would be taken for the port.
         None if host.contains(':') => return None,
         None => host,
     };
+    // `parse` alone would accept a port with a leading `+`.
     let plain = !host.contains(['[', ']', '@', ' ']) && port.bytes().all(|b| b.is_ascii_digit());
     if plain { Some((host, port.parse().ok()?)) } else { None }
 }

@@ -94,6 +94,7 @@ fn digits(text: &str) -> Option<u128> {
         _ => (10, lower.as_str()),
     };
     let prefixed = radix != 10;
+    // `from_str_radix` would accept a sign, even after a prefix.
     if body.starts_with(['+', '-']) || (!prefixed && body.contains('_')) {
         return None;
     }
@@ -107,12 +108,14 @@ fn digits(text: &str) -> Option<u128> {
 pub fn read_duration(text: &str) -> Result<i64, String> {
     const RULE: &str = "must be a duration such as 100ms, 10s or 1h30m";
     let (negative, mut rest) = sign(text);
+    // Zero is the only duration that needs no unit.
     if rest == "0" {
         return Ok(0);
     }
     if rest.is_empty() {
         return Err(RULE.to_owned());
     }
+    // Sum in 128 bits and check the range after applying the sign, so that `i64::MIN` is accepted.
     let mut total: i128 = 0;
     while !rest.is_empty() {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
@@ -136,6 +139,7 @@ pub fn read_duration(text: &str) -> Result<i64, String> {
 fn unit_ns(unit: &str) -> Option<i128> {
     Some(match unit {
         "ns" => 1,
+        // Go accepts both the micro sign and the Greek letter mu.
         "us" | "\u{b5}s" | "\u{3bc}s" => 1_000,
         "ms" => 1_000_000,
         "s" => 1_000_000_000,

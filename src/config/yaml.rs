@@ -134,6 +134,7 @@ impl<'de> Visitor<'de> for NodeVisitor {
                 _ => return Err(A::Error::custom("a key must be a single value")),
             }
         }
+        // Merge last: the map's own keys win, even those that come after `<<`.
         for (key, value) in merged {
             if own.iter().all(|(known, _)| *known != key) {
                 own.push((key, value));
