@@ -53,10 +53,11 @@ pub fn adapt(command: Command) -> Command {
 pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, Failure> {
     let (path, args) = split_commands(command, args);
     let mut out: Vec<OsString> = path.iter().map(|command| command.get_name().into()).collect();
-    // The same name may be a switch of one command, and take a value in another.
+    // Look only at the commands on this path: the same name may be a switch in one command and take a value in another.
     let asked = [&[command], &path[..]].concat();
     let mut args = args.into_iter();
     while let Some(arg) = args.next() {
+        // Everything after `--` is positional, and must not be rewritten.
         if arg == "--" {
             out.push(arg);
             out.extend(args);
@@ -71,6 +72,7 @@ pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, 
                     let text = format!("invalid argument {value:?} for {flag:?} flag: {why}");
                     Failure::error(text).with_hint("it is true or false")
                 })?;
+                // The last occurrence wins, so `--flag=false` must cancel an earlier `--flag`.
                 out.retain(|before| *before != *flag);
                 if is_on {
                     out.push(flag.into());
@@ -114,6 +116,7 @@ pub(crate) fn split_commands(
         rest.extend([arg].into_iter().chain(value));
     }
     rest.extend(args);
+    // Leave out the root, which the arguments do not name.
     (path.split_off(1), rest)
 }
 
@@ -144,6 +147,7 @@ fn find_option<'a>(path: &[&'a Command], arg: &OsString) -> Option<&'a Arg> {
 /// Finds a subcommand by its name or by an unambiguous prefix.
 fn below<'a>(command: &'a Command, name: &str) -> Option<&'a Command> {
     let mut found = command.get_subcommands().filter(|sub| sub.get_name().starts_with(name));
+    // An exact name wins even if it is also a prefix of another command.
     let exact = command.find_subcommand(name);
     exact.or_else(|| found.next().filter(|_| !name.is_empty() && found.next().is_none()))
 }
@@ -161,6 +165,7 @@ fn explain(name: &str, command: &Command, error: &clap::Error) -> Result<String,
         _ => String::new(),
     };
     let flag = || {
+        // clap names an option together with its value placeholder, as in `--rev <REV>`.
         let arg = context(ContextKind::InvalidArg);
         arg.split([' ', '=', '[']).next().unwrap_or_default().to_owned()
     };

@@ -2,6 +2,7 @@
 
 /// Returns a one-line hint for the error message `text`, if one is known.
 pub fn after(text: &str) -> Option<&'static str> {
+    // The first match wins, so the order of `HINTS` matters.
     HINTS.iter().find(|(part, _)| text.contains(part)).map(|(_, hint)| *hint)
 }
 

@@ -9,6 +9,7 @@ pub fn integer(text: &str, radix: u32) -> Result<i64, String> {
 
 /// Parses an unsigned integer, such as a member ID, like Go's `strconv.ParseUint`.
 pub fn unsigned(text: &str, radix: u32) -> Result<u64, String> {
+    // Rust accepts a leading `+` and Go does not. An empty text produces the same "invalid syntax".
     let signed = text.starts_with(['+', '-']);
     let number = u64::from_str_radix(if signed { "" } else { text }, radix);
     number.map_err(|error| complaint("ParseUint", text, error.kind()))
@@ -45,6 +46,7 @@ pub fn duration(duration: Duration) -> String {
             let minutes = duration.as_secs() / 60;
             let below = Duration::from_nanos((ns % 60_000_000_000) as u64);
             let seconds = format!("{}.{:09}", below.as_secs(), below.subsec_nanos());
+            // Trim in two steps, so that the zeros of whole seconds, as in `10.000000000`, are kept.
             let seconds = seconds.trim_end_matches('0').trim_end_matches('.');
             match (minutes / 60, minutes % 60) {
                 (0, 0) => format!("{seconds}s"),

@@ -44,6 +44,7 @@ fn is_printable(char: char) -> bool {
 pub fn unquote(text: &str) -> Option<(Vec<u8>, &str)> {
     if let Some(raw) = text.strip_prefix('`') {
         let (inner, rest) = raw.split_once('`')?;
+        // Go drops carriage returns from raw strings.
         return Some((inner.replace('\r', "").into_bytes(), rest));
     }
     let mut rest = text.strip_prefix('"')?;
@@ -82,6 +83,7 @@ fn escape<'a>(text: &'a str, out: &mut Vec<u8>) -> Option<&'a str> {
             };
             let number = text.get(skipped..skipped + digits)?;
             let number = u32::from_str_radix(number, radix).ok()?;
+            // As in Go, `\u` and `\U` name a character, while `\x` and octal escapes name a single byte.
             if matches!(kind, b'u' | b'U') {
                 let char = char::from_u32(number)?;
                 out.extend_from_slice(char.encode_utf8(&mut [0; 4]).as_bytes());

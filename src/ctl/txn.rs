@@ -42,6 +42,7 @@ pub fn compare(line: &str) -> Result<pb::Compare, Failure> {
         "c" | "create" => (CompareTarget::Create, TargetUnion::CreateRevision(number(10)?)),
         "m" | "mod" => (CompareTarget::Mod, TargetUnion::ModRevision(number(10)?)),
         "val" | "value" => (CompareTarget::Value, TargetUnion::Value(value.into())),
+        // Lease IDs are hexadecimal, as the `lease` commands print them.
         "lease" => (CompareTarget::Lease, TargetUnion::Lease(number(16)?)),
         other => {
             let text = format!("malformed comparison: {line} (unknown target {other})");

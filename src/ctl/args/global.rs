@@ -150,6 +150,7 @@ impl Password {
         Some(match (password, user.split_once(':')) {
             ("", Some((name, password))) => Password::Given(name.to_owned(), password.to_owned()),
             ("", None) => Password::Ask(user.to_owned()),
+            // With `--password`, a colon is part of the name.
             (password, _) => Password::Given(user.to_owned(), password.to_owned()),
         })
     }
@@ -198,6 +199,7 @@ pub fn from_environment(
     matches: &ArgMatches,
     env: &[(OsString, OsString)],
 ) -> Result<(Vec<OsString>, Vec<String>), Failure> {
+    // clap passes global options down, so the innermost subcommand sees them wherever they were written.
     let mut deepest = matches;
     while let Some((_, next)) = deepest.subcommand() {
         deepest = next;
@@ -224,11 +226,13 @@ pub fn from_environment(
         let mut given = OsString::from(format!("--{long}="));
         given.push(value);
         let given = match (arg.get_action(), value.to_str().map(boolean)) {
+            // clap accepts no value for a switch, so true becomes the bare flag, and false nothing.
             (ArgAction::SetTrue, Some(Ok(true))) => Some(OsString::from(format!("--{long}"))),
             (ArgAction::SetTrue, Some(Ok(false))) => continue,
             (ArgAction::SetTrue, _) => None,
             _ => Some(given),
         };
+        // Try the value on a command without arguments, so that a bad variable is a warning and not a usage error.
         let line = |given: &OsString| [OsString::new(), given.clone(), "version".into()];
         match given.filter(|given| command.clone().try_get_matches_from(line(given)).is_ok()) {
             Some(given) => args.push(given),

@@ -144,6 +144,7 @@ pub fn parse(
 ) -> Result<Parsed, Failure> {
     let command = command(name);
     let args = cobra::prepare(&command, args)?;
+    // Parse twice: the first pass shows which options the command line sets, to detect conflicts with variables.
     let first = match cobra::matches(name, &command, &args)? {
         Read::Matches(matches) => matches,
         Read::Help(text) => return Ok(Parsed::Print(text)),
@@ -160,6 +161,7 @@ pub fn parse(
     match &mut arguments.command {
         Invocation::Options => return Ok(Parsed::Print(options(name))),
         Invocation::Watch(watch) => {
+            // clap drops a trailing `--`, but `watch` must notice that no command follows it.
             watch.ends_with_separator = all.last().is_some_and(|last| last == "--");
         }
         Invocation::Endpoint { cluster, .. } => {
