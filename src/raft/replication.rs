@@ -261,6 +261,11 @@ impl Raft {
             }
             let term = self.log.term(own_commit);
             prev = LogPosition { index: own_commit, term: term.expect("the start is committed") };
+            // `validate` has compared the entry with the sender's previous one, which may differ from the local one.
+            if entries[0].term < prev.term {
+                let (index, commit) = (own_commit, own_commit);
+                return Err(StepError::Diverged { leader: from, index, commit });
+            }
         }
         if !self.log.holds(prev) {
             // Every leader has all committed entries (Leader Completeness), so retrying further back cannot help.

@@ -9,6 +9,8 @@ use crate::mutants::{self, Mutant};
 
 /// The highest accepted term. No real cluster reaches it, and it leaves headroom against overflow.
 const TERM_MAX: Term = Term(1 << 62);
+/// The highest accepted index of a snapshot, for the same reason.
+const SNAPSHOT_INDEX_MAX: u64 = 1 << 62;
 
 impl Raft {
     /// Processes a message from another member. On error, nothing but the term may have changed; see
@@ -101,7 +103,8 @@ impl Raft {
                 if snapshot.configuration.complaint().is_some() {
                     return malformed("the configuration of the snapshot is unusable");
                 }
-                if snapshot.position.term > term || snapshot.position.index.0 == 0 {
+                let is_index_valid = (1..=SNAPSHOT_INDEX_MAX).contains(&snapshot.position.index.0);
+                if snapshot.position.term > term || !is_index_valid {
                     return malformed("the position of the snapshot is impossible");
                 }
             }

@@ -344,3 +344,34 @@ fn message_with_term_above_maximum_is_rejected() {
         assert_eq!(raft.term(), term);
     }
 }
+
+#[test]
+fn append_that_contradicts_a_committed_term_is_an_error() {
+    let entry = |index, term| Entry {
+        index: LogIndex(index),
+        term: Term(term),
+        kind: EntryKind::Normal,
+        data: Bytes::new(),
+    };
+    let configuration = Configuration::of_voters([NodeId(1), NodeId(2)]);
+    let hard_state = HardState { term: Term(5), vote: None, commit: LogIndex(2) };
+    let (start, log) = ((LogIndex(0), Term(0)), vec![entry(1, 1), entry(2, 5)]);
+    let config = Config::new(NodeId(1));
+    let mut raft = Raft::new(config, hard_state, configuration, start, log, LogIndex(0)).unwrap();
+
+    // The sender's entry 2 has another term, so its entry 3 cannot follow the local entry 2.
+    let entries = vec![entry(2, 2), entry(3, 2)];
+    let body = Body::Append { prev: entry(1, 1).position(), commit: LogIndex(3), entries };
+    let result = raft.step(Message { from: NodeId(2), to: NodeId(1), term: Term(6), body });
+    assert!(matches!(result, Err(StepError::Diverged { .. })), "{result:?}");
+}
+
+#[test]
+fn snapshot_with_index_above_maximum_is_rejected() {
+    let mut raft = leader();
+    let position = LogPosition { index: LogIndex(u64::MAX), term: raft.term() };
+    let configuration = Configuration::of_voters([NodeId(1), NodeId(2)]);
+    let body = Body::Snapshot { snapshot: SnapshotMeta { position, configuration } };
+    let message = Message { from: NodeId(2), to: raft.id(), term: Term(9), body };
+    assert!(matches!(raft.step(message), Err(StepError::Malformed { .. })));
+}
