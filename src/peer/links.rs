@@ -58,7 +58,7 @@ pub enum Event {
 struct Link {
     urls: Vec<String>,
     connections: [(Outbound, u64); 3],
-    /// The address selector (`Dial::choice`) of each connection.
+    /// The counter with which each connection rotates through the URLs and their addresses.
     choices: [u64; 3],
     /// The URL of the last successful connection to the member.
     reached: Option<String>,
@@ -167,7 +167,14 @@ impl Links {
         let hello = |lane| Hello { version: VERSION, cluster, from, to, lane };
         let connections = CLASSES.map(|lane| (Outbound::new(hello(lane), now_us), 0));
         let urls = urls.to_vec();
-        Link { urls, connections, choices: [0; 3], reached: None, lost_us: 0, next_warning_us: 0 }
+        Link {
+            urls,
+            connections,
+            choices: [0, 1, 2],
+            reached: None,
+            lost_us: 0,
+            next_warning_us: 0,
+        }
     }
 
     /// Whether messages of `class` for `to` can be sent at once.
@@ -286,13 +293,14 @@ impl Links {
                 // Each attempt tries the next address, except that a deliberate reconnect uses the same one.
                 let choice = &mut link.choices[class as usize];
                 if !again {
-                    *choice = self.attempts;
+                    *choice += 1;
                 }
                 let url = link.urls[*choice as usize % link.urls.len()].clone();
                 dials.push(Dial {
                     id: OutboundId { attempt: *attempt, ..id },
                     url,
-                    choice: *choice,
+                    // Advance once per round over the URLs, so that each URL gets to all its addresses.
+                    choice: *choice / link.urls.len() as u64,
                 });
             }
         }

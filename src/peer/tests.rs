@@ -628,6 +628,25 @@ fn failed_connection_retries_with_backoff_across_addresses() {
 }
 
 #[test]
+fn every_connection_tries_all_addresses_of_its_member() {
+    // Three connections retry in lockstep, so a counter that they share would give each the same address every time.
+    let mut links = Links::new(Identity { cluster: 77, member: FROM });
+    let urls = ["http://a:1", "http://b:1", "http://c:1"].map(str::to_owned);
+    links.set_members([(TO, &urls[..])], 0);
+    let (mut now, mut tried) = (0, std::collections::BTreeSet::new());
+    for _ in 0..urls.len() {
+        let mut dials = Vec::new();
+        links.tick(now, &mut dials);
+        for dial in dials {
+            links.failed(dial.id, "connection refused", now);
+            tried.insert((dial.id.lane as usize, dial.url));
+        }
+        now = links.next_deadline_us();
+    }
+    assert_eq!(tried.len(), 3 * urls.len(), "{tried:?}");
+}
+
+#[test]
 fn write_progress_prevents_ping_timeout() {
     let (mut links, ids) = connected(0);
     let silent = PING_TIMEOUT_MS * MS;
