@@ -50,6 +50,9 @@ pub(super) struct EtcdInterop {
     ignored_founders: BTreeSet<NodeId>,
     /// Learner promotions that this member has proposed: proposal ID to (learner ID, client's auth token).
     promotions: BTreeMap<u64, (u64, String)>,
+    /// Proposals of etcd members to pass on to the leader in this turn. They are kept apart from `Node::messages`,
+    /// from which the proposals without a local caller are removed.
+    pub(super) relayed: Vec<(NodeId, PeerMessage)>,
     /// Out-of-order appends from the leader, keyed by the index before their first entry.
     early: BTreeMap<LogIndex, Message>,
     early_bytes: usize,
@@ -67,6 +70,7 @@ impl Default for EtcdInterop {
             hash_mismatches: BTreeSet::new(),
             ignored_founders: BTreeSet::new(),
             promotions: BTreeMap::new(),
+            relayed: Vec::new(),
             early: BTreeMap::new(),
             early_bytes: 0,
             early_until_ms: 0,
@@ -376,7 +380,7 @@ impl Node {
         // Never send a proposal back to its sender, or it could circle between the two members.
         let leader = self.raft.leader().filter(|leader| *leader != from)?;
         let message = PeerMessage::Propose { id, attempt, term, kind, entry };
-        self.messages.push((leader, message));
+        self.interop.relayed.push((leader, message));
         None
     }
 }

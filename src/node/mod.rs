@@ -576,6 +576,7 @@ impl Node {
         self.continue_failover();
         self.advance_raft();
         messages.append(&mut self.messages);
+        messages.append(&mut self.interop.relayed);
     }
 
     /// Does all work that is possible without waiting for the disk. Called once per event-loop iteration.
@@ -617,6 +618,7 @@ impl Node {
         self.collect_lease_responses(output);
         output.refusals.append(&mut self.refusals);
         output.messages.append(&mut self.messages);
+        output.messages.append(&mut self.interop.relayed);
         output.transferred.append(&mut self.transferred);
         if let Some(window) = self.schedule_scrub(now_ms) {
             compat::announce_scrub(output, window);

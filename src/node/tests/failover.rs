@@ -3,10 +3,11 @@
 use prost::Message;
 
 use super::cluster::Net;
-use crate::apply::envelope::Kind;
+use crate::apply::envelope::{self, Kind};
 use crate::lease::LeaseId;
+use crate::node::PeerMessage;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
-use crate::raft::NodeId;
+use crate::raft::{EntryKind, NodeId, Term};
 
 fn revision(net: &mut Net, id: u64) -> i64 {
     net.node(id).applier.mvcc.current_revision()
@@ -153,4 +154,24 @@ fn abandoned_large_write_does_not_block_other_large_writes() {
     net.node(follower).resend_proposals(NodeId(leader));
     net.run(1_000);
     assert!(net.node(follower).has_room_for(500_000));
+}
+
+#[test]
+fn abandoning_own_proposals_keeps_those_relayed_for_etcd_members() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let etcd = (1..=3).find(|id| ![leader, follower].contains(id)).unwrap();
+    let own = net.put(follower, "k", "abandoned");
+    // Proposals of etcd members have no term.
+    let (kind, entry) = (EntryKind::Normal, envelope::wrap(77, Kind::Alarm, &[]).into());
+    let relayed = PeerMessage::Propose { id: 77, attempt: 1, term: Term(0), kind, entry };
+    let node = net.node(follower);
+    let (now_ms, mut sent) = (node.now_ms, Vec::new());
+    node.receive(NodeId(etcd), relayed, now_ms);
+    node.abandon_proposals([own].into_iter());
+    node.begin_turn(now_ms, &mut sent);
+    let proposals = sent.iter().filter_map(|(to, message)| match message {
+        PeerMessage::Propose { id, .. } => Some((to.0, *id)),
+        _ => None,
+    });
+    assert_eq!(proposals.collect::<Vec<_>>(), [(leader, 77)]);
 }
