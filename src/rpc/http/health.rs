@@ -114,6 +114,9 @@ impl Core {
                     read_result.clone().and_then(|()| self.probe()).map_err(text)
                 }
                 "serializable_read" => self.probe().map_err(text),
+                "non_learner" if self.node.is_learner() => {
+                    Err("not supported for learner".to_owned())
+                }
                 _ => Ok(()),
             };
             let _ = match &result {
