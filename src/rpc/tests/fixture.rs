@@ -308,6 +308,7 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
 /// Everything that a client has received on one stream.
 #[derive(Default, Debug)]
 pub struct Received {
+    has_http_status: bool,
     pub data: Vec<u8>,
     /// The `grpc-status`, once it has arrived.
     pub status: Option<String>,
@@ -427,12 +428,17 @@ impl Peer {
                             let field = decoded.field();
                             let value = String::from_utf8_lossy(&field.value).into_owned();
                             match field.name.as_ref() {
+                                b":status" => answer.has_http_status = true,
                                 b"grpc-status" => answer.status = Some(value),
                                 b"grpc-message" => answer.text = value,
                                 _ => {}
                             }
                         })
                         .unwrap();
+                    assert!(
+                        answer.has_http_status,
+                        "the response on stream {stream} has no :status"
+                    );
                 }
                 3 => answer.reset = Some(u32::from_be_bytes(payload.try_into().unwrap())),
                 4 => {

@@ -125,6 +125,29 @@ fn streams_that_require_a_leader_end_after_three_election_timeouts_without_one()
 }
 
 #[test]
+fn range_stream_that_loses_its_leader_before_any_message_gets_a_valid_response() {
+    let mut fixture = one_of_three();
+    hear_the_leader(&mut fixture, 1);
+    let mut peer = fixture.connect();
+    let stream = peer.open(&mut fixture, path(Method::RangeStream), HAS_LEADER);
+    let range = RangeRequest { key: "k".into(), ..Default::default() };
+    peer.message(&mut fixture, stream, &range, true);
+    pass(&mut fixture, REQUEST_TIMEOUT_MS - 500);
+    peer.take(&mut fixture);
+    assert_eq!(peer.status(stream), NO_LEADER);
+}
+
+#[test]
+fn learner_fails_the_non_learner_check() {
+    let mut fixture = Fixture::of([member(MEMBER, true), member(OTHER, false)]);
+    hear_the_leader(&mut fixture, 1);
+    let id = get(&mut fixture, "/readyz/non_learner");
+    fixture.settle();
+    let report = "[-]non_learner failed: not supported for learner\n\n";
+    assert_eq!(page(&mut fixture, id), Some((503, report.to_owned())));
+}
+
+#[test]
 fn brief_leader_loss_does_not_end_streams() {
     let mut fixture = one_of_three();
     hear_the_leader(&mut fixture, 1);

@@ -127,6 +127,8 @@ impl Call {
         match self {
             Call::Open(_) | Call::Waiting => true,
             Call::LockOrElection(call) => !call.is_stream(),
+            Call::RangeStream(call) => !call.has_started(),
+            Call::Snapshot(call) => !call.has_started(),
             _ => false,
         }
     }

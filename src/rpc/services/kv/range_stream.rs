@@ -28,6 +28,13 @@ pub struct RangeStreamCall {
     auth_revision: u64,
 }
 
+impl RangeStreamCall {
+    /// Whether the response headers were sent.
+    pub fn has_started(&self) -> bool {
+        self.started
+    }
+}
+
 impl Core {
     pub(crate) fn range_stream(
         &mut self,

@@ -31,6 +31,13 @@ pub struct BackupCall {
     since_ms: u64,
 }
 
+impl BackupCall {
+    /// Whether the response headers were sent.
+    pub fn has_started(&self) -> bool {
+        self.stall_timeout.has_started()
+    }
+}
+
 struct Backup {
     export: Export,
     stage: Stage,
