@@ -412,8 +412,12 @@ impl<S: Copy> WatchHub<S> {
             if self.get(member.slot).is_some() {
                 self.respond(reader, member, &scan.events, next, sink)?;
                 self.leave(member);
+            } else {
+                // The watcher was cancelled. Its events must go too, or the next call would subtract them again.
+                member.events = Vec::new();
             }
         }
+        debug_assert_eq!(scan.pairs, scan.members.iter().map(|it| it.events.len()).sum::<usize>());
         Ok(())
     }
 }
