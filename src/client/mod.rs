@@ -103,7 +103,6 @@ struct Stream {
     uncredited: u32,
     http_status: u16,
     is_request_ended: bool,
-    unreadable: Option<Unreadable>,
 }
 
 /// Request data that is blocked by flow control.
@@ -244,7 +243,6 @@ impl Connection {
             uncredited: 0,
             http_status: 0,
             is_request_ended: false,
-            unreadable: None,
         });
         self.by_id.insert(id, key);
         let start = self.output.len();
@@ -416,13 +414,22 @@ impl Connection {
             stream.uncredited = 0;
         }
         let token = stream.token;
-        // After a rejected message the boundaries are lost, so the rest of the stream is dropped.
-        if stream.unreadable.is_none() {
-            let bytes_max = self.message_bytes_max;
-            let pushed = stream.messages.push(data, stream.want, bytes_max, &mut |message| {
-                on_event(Event::Message { token, message });
-            });
-            stream.unreadable = pushed.err();
+        let (http_status, bytes_max) = (stream.http_status, self.message_bytes_max);
+        let pushed = stream.messages.push(data, stream.want, bytes_max, &mut |message| {
+            on_event(Event::Message { token, message });
+        });
+        // The message boundaries are lost. End the call now, because a watch would never get trailers.
+        if let Err(unreadable) = pushed {
+            let outcome = match unreadable {
+                // An error page from a proxy consists of no gRPC messages.
+                _ if http_status != 200 => Outcome::Http(http_status),
+                Unreadable::TooLong(bytes) => Outcome::TooLong(bytes),
+                Unreadable::Compressed => Outcome::Malformed,
+            };
+            frame::write_rst_stream(StreamId(id), ErrorCode::CANCEL, &mut self.output);
+            self.end(id, Outcome::Reset(ErrorCode::CANCEL), &mut |_| {});
+            on_event(Event::End { token, outcome });
+            return Ok(());
         }
         if is_end {
             // A gRPC response must end with trailers, not with DATA.
@@ -606,12 +613,8 @@ fn outcome(stream: &Stream, trailers: &ResponseHeaders) -> Outcome {
     match trailers.grpc_status {
         // The HTTP status comes first: an error page from a proxy has no `grpc-status`.
         _ if stream.http_status != 200 => Outcome::Http(stream.http_status),
-        // The server's own error takes precedence, so problems with the messages matter only on success.
-        Some(0) => match stream.unreadable {
-            Some(Unreadable::TooLong(bytes)) => Outcome::TooLong(bytes),
-            None if stream.messages.is_at_boundary() => Outcome::Ok,
-            _ => Outcome::Malformed,
-        },
+        Some(0) if stream.messages.is_at_boundary() => Outcome::Ok,
+        Some(0) => Outcome::Malformed,
         Some(code) => Outcome::Status(code, trailers.message.clone()),
         None => Outcome::Malformed,
     }

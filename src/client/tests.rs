@@ -193,6 +193,16 @@ fn each_way_of_ending_a_call_gives_the_right_outcome() {
 }
 
 #[test]
+fn oversized_message_ends_and_cancels_a_call_that_the_server_keeps_open() {
+    let mut client = started();
+    client.set_message_bytes_max(8);
+    let data = frame_of(Kind::Data, 0, 1, &[0, 0, 0, 0, 9, 1]);
+    let seen = receive(&mut client, &[headers(&[(b":status", b"200")], 0), data].concat());
+    assert_eq!(seen, Ok(vec![Seen::End(42, Outcome::TooLong(9))]));
+    assert_eq!(client.output(), frame_of(Kind::RstStream, 0, 1, &8u32.to_be_bytes()));
+}
+
+#[test]
 fn accepted_calls_complete_after_goaway() {
     let mut client = started();
     let mut last = vec![0, 0, 0, 1];
