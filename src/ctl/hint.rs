@@ -55,10 +55,6 @@ const HINTS: &[(&str, &str)] = &[
         "the server may want TLS: write https:// in front of the endpoint, and give --cacert",
     ),
     (
-        "plaintext was sent to a TLS port",
-        "write https:// in front of the endpoint, and give --cacert",
-    ),
-    (
         "does not look like a TLS handshake",
         "the server speaks plain text: write http:// in front of the endpoint",
     ),
@@ -78,5 +74,11 @@ mod tests {
         assert!(after("etcdserver: user name is empty").unwrap().contains("--user"));
         assert!(after("a:1: connection refused").unwrap().contains("--endpoints"));
         assert_eq!(after("etcdserver: something else"), None);
+    }
+
+    #[test]
+    fn https_endpoint_of_a_plain_server_gets_the_hint_to_use_http() {
+        let error = "tls: first record does not look like a TLS handshake: plaintext was sent to a TLS port";
+        assert!(after(error).unwrap().contains("write http://"));
     }
 }
