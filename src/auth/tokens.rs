@@ -80,7 +80,7 @@ impl Tokens {
                 self.by_text.remove(&first);
             }
         }
-        let expiry_ms = now_ms + self.ttl_ms;
+        let expiry_ms = now_ms.saturating_add(self.ttl_ms);
         self.by_text.insert(token.to_owned(), Token { user: user.to_owned(), expiry_ms });
     }
 
@@ -112,7 +112,7 @@ impl Tokens {
         };
         // The sweep runs only once a second, so an expired token may still be in the map.
         let found = self.by_text.get_mut(text).filter(|token| token.expiry_ms > now_ms)?;
-        found.expiry_ms = now_ms + self.ttl_ms;
+        found.expiry_ms = now_ms.saturating_add(self.ttl_ms);
         Some(&found.user)
     }
 
@@ -133,6 +133,16 @@ mod tests {
         tokens.set_ttl_ms(5_000);
         tokens.set_enabled(true);
         tokens
+    }
+
+    #[test]
+    fn token_with_the_largest_ttl_does_not_expire() {
+        let mut tokens = tokens();
+        tokens.set_ttl_ms(u64::MAX);
+        tokens.assign("a", "letters.1", 5);
+        for now_ms in [6, 1 << 60] {
+            assert!(tokens.user_of("letters.1", now_ms).is_some());
+        }
     }
 
     #[test]
