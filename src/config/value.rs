@@ -83,7 +83,7 @@ fn sign(text: &str) -> (bool, &str) {
 }
 
 /// Parses an unsigned integer in Go's syntax: decimal, `0x`, `0o`, `0b`, or a leading 0 for octal. Single underscores
-/// between digits are allowed only with such a prefix.
+/// may separate the digits, and follow the prefix.
 fn digits(text: &str) -> Option<u128> {
     let lower = text.to_ascii_lowercase();
     let (radix, body) = match lower.get(..2) {
@@ -95,7 +95,7 @@ fn digits(text: &str) -> Option<u128> {
     };
     let prefixed = radix != 10;
     // `from_str_radix` would accept a sign, even after a prefix.
-    if body.starts_with(['+', '-']) || (!prefixed && body.contains('_')) {
+    if body.starts_with(['+', '-']) || (!prefixed && body.starts_with('_')) {
         return None;
     }
     if body.ends_with('_') || body.contains("__") {
@@ -211,13 +211,26 @@ mod tests {
             ("0o17", 15),
             ("017", 15),
             ("0x1_000", 4096),
+            ("1_000", 1000),
             ("18446744073709551615", u64::MAX),
         ];
         for (text, n) in good {
             assert_eq!(Kind::Uint.read(text), Ok(Value::Uint(n)), "{text}");
         }
-        for bad in ["", "-1", "+1", "1k", "1.5", " 1", "1_000", "18446744073709551616", "0x", "09"]
-        {
+        for bad in [
+            "",
+            "-1",
+            "+1",
+            "1k",
+            "1.5",
+            " 1",
+            "_1",
+            "1_",
+            "1__0",
+            "18446744073709551616",
+            "0x",
+            "09",
+        ] {
             assert!(Kind::Uint.read(bad).is_err(), "{bad}");
         }
         assert!(Kind::Uint32.read("4294967295").is_ok());
