@@ -20,6 +20,8 @@ const RESOLV_CONF: &str = "/etc/resolv.conf";
 /// Only this many name servers are used, as in resolv.conf(5).
 const SERVERS_MAX: usize = 3;
 const TRIES: usize = 2;
+/// The response code NXDOMAIN.
+const NO_SUCH_NAME: u16 = 3;
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// An SRV record: the host and port of one member.
@@ -137,11 +139,14 @@ fn look_up(servers: &[SocketAddr], name: &str) -> Result<Vec<Record>, String> {
     let mut last = "no name server is configured".to_owned();
     for server in servers.iter().cycle().take(servers.len() * TRIES) {
         match ask(*server, name) {
-            // Only an unreachable server is retried. Any response, even a negative one, is final.
             Ok(Ok(records)) if !records.is_empty() => return Ok(records),
             Ok(Ok(_)) => return Err("no records found".to_owned()),
             Ok(Err(code)) => {
-                return Err(format!("the name server {server} answers with code {code}"));
+                last = format!("the name server {server} answers with code {code}");
+                // Any other code is a failure of this server, and the next one may know the name.
+                if code == NO_SUCH_NAME {
+                    break;
+                }
             }
             Err(error) => last = format!("the name server {server}: {error}"),
         }
@@ -276,6 +281,24 @@ mod tests {
             records.iter().map(|record| (record.target.as_str(), record.port)).collect();
         assert_eq!(found, [("a.example", 2381), ("b.example", 2380)]);
         serving.join().unwrap();
+    }
+
+    #[test]
+    fn srv_lookup_asks_the_next_name_server_after_a_server_failure() {
+        let [failing, working] = [Some(2), None].map(|code| {
+            let server = UdpSocket::bind("127.0.0.1:0").unwrap();
+            let address = server.local_addr().unwrap();
+            std::thread::spawn(move || {
+                let mut bytes = [0; 512];
+                let (len, from) = server.recv_from(&mut bytes).unwrap();
+                let mut out = response(&bytes[..len], &[(1, 2380, "a.example")]);
+                out[3] |= code.unwrap_or(0);
+                server.send_to(&out, from).unwrap();
+            });
+            address
+        });
+        let records = look_up(&[failing, working], "_etcd-server._tcp.example").unwrap();
+        assert_eq!(records[0].target, "a.example");
     }
 
     #[test]
