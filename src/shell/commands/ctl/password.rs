@@ -17,7 +17,7 @@ pub fn ask(prompt: &str) -> Result<String, String> {
     print!("{prompt}");
     let _ = io::stdout().flush();
     let hidden = io::stdin().is_terminal().then(Hidden::new).flatten();
-    let line = read_line(hidden.is_some());
+    let line = read_line(io::stdin().lock(), hidden.is_some());
     // Restore the terminal now, because `exit` runs no destructors.
     drop(hidden);
     // The user's Enter was not echoed.
@@ -51,8 +51,7 @@ pub fn first_word() -> String {
 }
 
 /// Reads one line byte by byte, so that the following input is left for the next prompt.
-fn read_line(is_hidden: bool) -> io::Result<String> {
-    let mut input = io::stdin().lock();
+fn read_line(mut input: impl Read, is_hidden: bool) -> io::Result<String> {
     let mut line = Vec::new();
     loop {
         let mut byte = [0];
@@ -60,7 +59,9 @@ fn read_line(is_hidden: bool) -> io::Result<String> {
             break;
         }
         match byte[0] {
-            b'\n' | b'\r' => break,
+            b'\n' => break,
+            // In piped input a carriage return is followed by a line feed, which must not reach the next prompt.
+            b'\r' if is_hidden => break,
             // In raw mode, the terminal no longer handles these keys itself.
             CTRL_D if is_hidden => break,
             CTRL_C if is_hidden => return Err(io::ErrorKind::Interrupted.into()),
@@ -102,5 +103,17 @@ impl Drop for Hidden {
     fn drop(&mut self) {
         // SAFETY: the saved settings outlive the call.
         unsafe { libc::tcsetattr(io::stdin().as_raw_fd(), libc::TCSANOW, &self.0) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::read_line;
+
+    #[test]
+    fn piped_lines_may_end_with_crlf() {
+        let mut input = &b"secret\r\nagain\r\n"[..];
+        let lines = [(); 2].map(|()| read_line(&mut input, false).unwrap());
+        assert_eq!(lines, ["secret", "again"]);
     }
 }
