@@ -212,7 +212,7 @@ pub fn integer(text: &[u8]) -> Option<i128> {
     let digits = format!("{whole}{}", fraction.trim_end_matches('0'));
     let digits = digits.trim_start_matches('0');
     // The value is `digits` times ten to the power of `scale`.
-    let scale = exponent - fraction.trim_end_matches('0').len() as i64;
+    let scale = exponent.saturating_sub(fraction.trim_end_matches('0').len() as i64);
     if digits.is_empty() {
         return Some(0);
     }
@@ -221,7 +221,7 @@ pub fn integer(text: &[u8]) -> Option<i128> {
         let zeros = usize::try_from(scale).ok().filter(|zeros| digits.len() + zeros <= 20)?;
         format!("{digits}{}", "0".repeat(zeros))
     } else {
-        let cut = digits.len().checked_sub(usize::try_from(-scale).ok()?)?;
+        let cut = digits.len().checked_sub(usize::try_from(scale.unsigned_abs()).ok()?)?;
         let (kept, dropped) = digits.split_at(cut);
         if dropped.bytes().any(|c| c != b'0') {
             return None;
@@ -255,6 +255,8 @@ mod tests {
             ("18446744073709551615", Some(u64::MAX.into())),
             ("1e30", None),
             ("1e9999999999999999999", None),
+            ("1e-9223372036854775808", None),
+            ("1.5e-9223372036854775808", None),
         ];
         for (text, value) in cases {
             assert_eq!(integer(text.as_bytes()), *value, "{text}");
