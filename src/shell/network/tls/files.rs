@@ -353,8 +353,8 @@ fn self_signed_certificate(
     let made = tls::self_signed(&hosts, years, now_s)?;
     files::create_dir_durably(dir).map_err(text)?;
     files::write_synced(&key, made.key.as_bytes()).map_err(text)?;
-    files::write_synced(&certificate, made.certificate.as_bytes()).map_err(text)?;
-    files::sync_dir(dir).map_err(text)?;
+    // The certificate appears last and atomically, so that a crash cannot leave a pair that exists but is incomplete.
+    files::replace_durably(&certificate, made.certificate.as_bytes()).map_err(text)?;
     tracing::warn!(
         path = show(&certificate),
         hosts = hosts.join(","),
