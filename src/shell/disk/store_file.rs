@@ -72,7 +72,7 @@ impl StoreFile {
             match op {
                 Op::Grow { len } => match files::extend(&self.file, len) {
                     // The checkpoint may still fit if the store does without its spare space.
-                    Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                    Err(error) if files::is_no_space(&error) => {
                         self.store.no_space(id);
                         continue;
                     }
