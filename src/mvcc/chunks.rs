@@ -139,7 +139,7 @@ impl<'a> Stored<'a> {
         if len == usize::from(rest.len) {
             Ok(())
         } else {
-            Err(MvccError::damaged("a piece of a value is missing"))
+            Err(MvccError::damaged("a chunk of a value is missing"))
         }
     }
 

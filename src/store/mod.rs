@@ -162,7 +162,7 @@ impl Store {
     /// If the open transaction has uncommitted changes. It modifies pages in place, so the previous commit is intact
     /// only between transactions.
     pub fn read_view(&mut self) -> ReadView {
-        assert!(!self.uncommitted, "a snapshot within a transaction");
+        assert!(!self.uncommitted, "a read view within a transaction");
         self.space.drop_readers(&mut self.pages);
         // All read views of one commit share a pin, which keeps the list that `Space::blocker` searches short.
         let root = match self.space.newest_reader() {
@@ -181,7 +181,7 @@ impl Store {
     /// # Panics
     /// If the read view belongs to another store.
     pub fn view_at<'a>(&'a self, read_view: &'a ReadView) -> View<'a> {
-        assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a snapshot of another store");
+        assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a read view of another store");
         View { pages: &self.pages, roots: &read_view.root.roots }
     }
 

@@ -36,7 +36,7 @@ impl Store {
     /// # Panics
     /// If the read view belongs to another store.
     pub fn read_guard(&self, read_view: ReadView) -> ReadGuard {
-        assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a snapshot of another store");
+        assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a read view of another store");
         let (pages, epoch) = self.pages.share();
         ReadGuard { pages, read_view, _epoch: epoch }
     }

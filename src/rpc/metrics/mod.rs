@@ -92,18 +92,8 @@ const TIMINGS: [Buckets; 16] = [
         0.001,
         14,
     ),
-    (
-        "etcd_snap_db_fsync_duration_seconds",
-        "Time of one sync of a state that another member sends.",
-        0.001,
-        14,
-    ),
-    (
-        "etcd_snap_db_save_total_duration_seconds",
-        "Time to receive the complete state of another member.",
-        0.1,
-        10,
-    ),
+    ("etcd_snap_db_fsync_duration_seconds", "Time of one sync of an incoming snapshot.", 0.001, 14),
+    ("etcd_snap_db_save_total_duration_seconds", "Time to receive a snapshot.", 0.1, 10),
 ];
 
 /// etcd's histograms that have no counterpart in ringd. They are exported, but stay empty.
@@ -358,12 +348,12 @@ impl Metrics {
             transfer_seconds: [
                 transfers(
                     "etcd_network_snapshot_receive_total_duration_seconds",
-                    "Time to receive the complete state of another member.",
+                    "Time to receive a snapshot.",
                     "From",
                 )?,
                 transfers(
                     "etcd_network_snapshot_send_total_duration_seconds",
-                    "Time to send the complete state to another member.",
+                    "Time to send a snapshot.",
                     "To",
                 )?,
             ],

@@ -198,7 +198,7 @@ const VALUES: &[Value] = &[
     (
         Gauge,
         "etcd_server_snapshot_apply_in_progress_total",
-        "Complete states that are being received from other members.",
+        "Snapshots that are being received.",
         |core| {
             core.node
                 .snapshot_counts_by_member()
@@ -214,17 +214,11 @@ const VALUES: &[Value] = &[
 type OfTransfers = (Kind, &'static str, &'static str, &'static str, fn(&SnapshotCounts) -> u64);
 
 const OF_TRANSFERS: &[OfTransfers] = &[
-    (
-        Counter,
-        "etcd_network_snapshot_send_success",
-        "Complete states that were received.",
-        "To",
-        |c| c.sent,
-    ),
+    (Counter, "etcd_network_snapshot_send_success", "Snapshots sent.", "To", |c| c.sent),
     (
         Counter,
         "etcd_network_snapshot_send_failures",
-        "Complete states that could not be received.",
+        "Snapshots that could not be sent.",
         "To",
         |c| c.send_failed,
     ),
@@ -235,7 +229,7 @@ const OF_TRANSFERS: &[OfTransfers] = &[
     (
         Counter,
         "etcd_network_snapshot_receive_failures",
-        "Complete states that could not be received.",
+        "Snapshots that could not be received.",
         "From",
         |c| c.receive_failed,
     ),

@@ -76,7 +76,7 @@ impl IoWorkers {
                     std::process::abort();
                 }
             };
-            std::thread::Builder::new().name(format!("ringd-front-{number}")).spawn(run)?;
+            std::thread::Builder::new().name(format!("ringd-worker-{number}")).spawn(run)?;
             has_started.recv().map_err(io::Error::other)?.map(|()| shared)
         };
         (0..count).map(start).collect::<io::Result<_>>().map(IoWorkers)
