@@ -118,15 +118,15 @@ const EDGES: Edges = &[
 /// `mod.rs` may import all parts, and no part may import from it.
 const SHELL_EDGES: Edges = &[
     ("limits", &[]),
-    ("progress", &[]),
-    ("refusals", &[]),
+    ("progress_bar", &[]),
+    ("optional_syscalls", &[]),
     ("log", &["limits"]),
     ("fatal", &["log"]),
     ("runtime", &["limits"]),
-    ("process_metrics", &["runtime", "log", "refusals"]),
-    ("disk", &["runtime", "fatal", "limits", "progress", "refusals"]),
+    ("process_metrics", &["runtime", "log", "optional_syscalls"]),
+    ("disk", &["runtime", "fatal", "limits", "progress_bar", "optional_syscalls"]),
     // Self-signed certificates are written to disk.
-    ("network", &["disk", "runtime", "limits", "refusals"]),
+    ("network", &["disk", "runtime", "limits", "optional_syscalls"]),
     ("client", &["network"]),
     ("reactor", &["network", "disk", "runtime", "fatal", "limits"]),
     (
@@ -134,7 +134,7 @@ const SHELL_EDGES: Edges = &[
         &["reactor", "client", "network", "disk", "runtime", "process_metrics", "log", "limits"],
     ),
     ("compat", &["disk"]),
-    ("commands", &["startup", "client", "disk", "runtime", "compat", "limits", "progress"]),
+    ("commands", &["startup", "client", "disk", "runtime", "compat", "limits", "progress_bar"]),
 ];
 
 /// I/O and clock APIs that only the shell may use. All other layers are pure state machines that receive their inputs

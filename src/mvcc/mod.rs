@@ -4,7 +4,7 @@
 //! revision on, and changes can be iterated in revision order.
 //!
 //! - [`keys`], [`record`], [`revision`]: the byte layout of the trees.
-//! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`stream`], [`count`], [`pagination`], [`compare`],
+//! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`range_stream`], [`count`], [`pagination`], [`compare`],
 //!   [`changes`], [`hash`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
 //! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
@@ -40,12 +40,12 @@ mod leased;
 mod merge_sort;
 mod pagination;
 mod range;
+mod range_stream;
 mod reader;
 mod record;
 mod residency_probe;
 mod response;
 mod revision;
-mod stream;
 mod txn;
 pub mod watch;
 mod wire;
@@ -63,12 +63,12 @@ pub use import::{Import, ImportError};
 pub use keys::{End, Interval};
 pub use large_range::{LargeRange, Measured};
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
+pub use range_stream::{Chunk, RangeStream};
 pub use reader::{GuardedReader, LeaseKeys, Reader, Revisions};
 pub use record::key_of as key_in_message;
 pub use residency_probe::ResidencyProbe;
 pub use response::LargeResponse;
 pub use revision::Revision;
-pub use stream::{Chunk, RangeStream};
 pub use txn::{is_read_only, is_serializable};
 pub use write::Reply;
 

@@ -13,9 +13,9 @@ use prost::Message;
 
 use super::Node;
 use super::checkpoint::CheckpointPolicy;
-use super::cold::PageWait;
 use super::defrag::{Defrag, DefragCounts};
 use super::limits::COMPACTION_SLICE;
+use super::prefetch::PageWait;
 use super::scrub::{Scrub, ScrubCounts};
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
-use super::history::History;
+use super::cluster_identity::History;
 use super::limits::{CHECKSUM_ENTRIES_MAX, CHECKSUM_INTERVAL_MS, CHECKSUM_VERDICT_MS};
 use super::{Node, PeerMessage};
 use crate::apply::Applier;

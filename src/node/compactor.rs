@@ -4,7 +4,7 @@
 
 use std::collections::VecDeque;
 
-use super::events::log_auto_compaction;
+use super::log_lines::log_auto_compaction;
 
 /// `--auto-compaction-mode` with its `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -14,21 +14,20 @@
 //! 6. A checkpoint makes the store durable. Only then does the log release the entries that it covers.
 
 mod admission;
+mod apply_loop;
 mod background;
 mod checkpoint;
 mod checksum;
-mod cold;
+mod cluster_identity;
 mod commit_delay;
 mod compactor;
 mod compat;
 mod consumers;
 mod defrag;
 mod etcd_interop;
-mod events;
 mod failover;
 mod founding;
 mod hash_check;
-mod history;
 mod ids;
 pub mod io;
 mod learner_records;
@@ -36,12 +35,15 @@ mod lease_requests;
 mod level;
 mod limits;
 mod log;
+mod log_lines;
 mod log_space;
 mod members;
 #[cfg(test)]
 pub(crate) mod memory_disks;
 mod message;
 mod peers;
+mod periodic_checks;
+mod prefetch;
 mod proposals;
 mod read_back;
 mod record;
@@ -50,7 +52,6 @@ mod scrub;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-mod upkeep;
 mod versions;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -60,12 +61,11 @@ use prost::Message;
 
 pub(crate) use crate::apply::omitted::Omitted;
 pub use checksum::Checksum;
-pub use cold::{PageLoad, PageWait};
+pub use cluster_identity::{Claim, Conflict, History};
 pub use compactor::Retention;
 pub use compat::*;
 pub use defrag::DefragCounts;
 pub use founding::FoundedLog;
-pub use history::{Claim, Conflict, History};
 pub use ids::ClockId;
 pub use lease_requests::LeaseResponse;
 pub use level::SUPPORTED_LEVEL;
@@ -74,6 +74,7 @@ pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSH
 pub use members::{change_entry, limited_change_entry};
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};
 pub use peers::{AppendCounts, TimeoutCause};
+pub use prefetch::{PageLoad, PageWait};
 pub use proposals::ProposeError;
 pub use read_back::{LogRead, LogReads};
 pub use record::{ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
@@ -90,33 +91,28 @@ use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, LeaseRevokeRequest, alarm_request::AlarmAction,
 };
 use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
-use crate::raft::{
-    self, Entry, EntryKind, LogIndex, NodeId, Raft, Role, SoftState, StepError, Term,
-};
+use crate::raft::{self, Entry, LogIndex, NodeId, Raft, Role, SoftState, StepError, Term};
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
 use background::Background;
 use checksum::Checksums;
-use cold::Cold;
+use cluster_identity::Histories;
 use commit_delay::CommitDelay;
 use compactor::Compactor;
 use consumers::Consumers;
 use etcd_interop::EtcdInterop;
 use failover::Failover;
 use hash_check::HashCheck;
-use history::Histories;
 use lease_requests::LeaseRequests;
-use limits::{
-    APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE, LEASE_REVOKES_PER_TURN,
-    LOG_KEPT_BYTES_MAX, SLOW_DISK_LAG_FACTOR,
-};
+use limits::{LEASE_REVOKES_PER_TURN, LOG_KEPT_BYTES_MAX, SLOW_DISK_LAG_FACTOR};
 use log::PendingBatch;
 use log_space::LogSpace;
 use peers::ContactPeriod;
+use periodic_checks::PeriodicChecks;
+use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
 use read_back::ReadBack;
 use snapshot::{Incoming, Outgoing};
-use upkeep::PeriodicChecks;
 
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -814,66 +810,6 @@ impl Node {
             self.proposals.expedite();
             self.lease_requests.expedite();
         }
-    }
-
-    /// Applies one batch of committed entries. Returns whether the batch ended with a configuration change.
-    fn apply_committed(&mut self, now_ms: u64, output: &mut Output) -> Result<bool, Corruption> {
-        let (mut applied, mut bytes) = (0, 0);
-        // Split large batches, so that the first clients get their responses and send again while the rest is applied.
-        let open = self.proposals.len().max(self.committed.len());
-        let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
-        let mut is_changed = false;
-        while !is_changed
-            && self.can_apply()
-            && let Some(entry) = self.committed.pop_front()
-        {
-            // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
-            let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
-            if is_enough || (applied > 0 && envelope::is_compaction(&entry.data)) {
-                self.committed.push_front(entry);
-                break;
-            }
-            if self.applier.applied_index() == 0 {
-                // The log of an etcd cluster begins with entries that add its initial members.
-                self.applier.forget_members()?;
-            }
-            applied += 1;
-            bytes += entry.data.len();
-            let outcome = match entry.kind {
-                EntryKind::Normal => {
-                    self.applier.apply(entry.index.0, entry.term.0, &entry.data, now_ms)?
-                }
-                EntryKind::ConfChange => {
-                    is_changed = true;
-                    self.apply_change(&entry)?
-                }
-            };
-            self.checksums.add(&self.applier);
-            self.report_outcome(outcome, output);
-        }
-        if applied > 0 {
-            self.background.loaded(now_ms);
-            // Commit once per batch, not per entry. The applied index is part of the same transaction.
-            self.applier.commit()?;
-            let index = self.applier.applied_index();
-            self.raft.applied(LogIndex(index));
-            self.compact_log();
-            if self.replays_to.take_if(|last| *last <= index).is_some() {
-                self.background.checkpoint.replayed();
-            }
-        }
-        Ok(is_changed)
-    }
-
-    /// Whether the next committed entry can be applied without waiting for the disk.
-    fn can_apply(&self) -> bool {
-        self.committed.front().is_some_and(|entry| !self.cold.holds(entry.index))
-            && !self.holds_replay()
-    }
-
-    /// Whether log replay has to pause because it dirties pages faster than the disk writes them.
-    fn holds_replay(&self) -> bool {
-        self.background.checkpoint.holds_replay(&self.applier.store)
     }
 
     fn serve_reads(&mut self, output: &mut Output) {

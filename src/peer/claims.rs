@@ -1,4 +1,4 @@
-//! The history claims on one connection. A claim states which cluster history a member belongs to (`node::history`).
+//! The history claims on one connection. A claim states which cluster history a member belongs to (`node::cluster_identity`).
 //! The local claim is sent before any message, and again whenever it changes. It bypasses the send queue, which may
 //! drop messages.
 

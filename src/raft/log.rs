@@ -16,14 +16,14 @@
 //! batches still being written are cut back to the kept prefix. So the completion of an old write never makes a new
 //! entry at the same index look durable (the ABA problem).
 //!
-//! Compacted entries are no longer in memory, but the caller may still have them on disk (`past.rs`).
+//! Compacted entries are no longer in memory, but the caller may still have them on disk (`compacted_terms.rs`).
 //!
 //! This module deliberately knows nothing of roles, members or messages.
 
 use std::collections::VecDeque;
 
+use super::compacted_terms::Past;
 use super::error::RestoreError;
-use super::past::Past;
 use super::types::{Entry, EntryKind, LogIndex, LogPosition, Term, Token};
 
 pub(super) struct Log {

@@ -33,6 +33,7 @@
 
 mod check;
 mod codec;
+mod compacted_terms;
 mod config;
 mod configuration;
 mod election;
@@ -40,7 +41,6 @@ mod error;
 mod lag;
 mod log;
 mod message;
-mod past;
 mod progress;
 mod quorum;
 mod random;

@@ -11,7 +11,7 @@
 //! network/      listeners, client connections, dialling, TLS
 //! disk/         the data directory, the log and the store
 //! runtime/      the async runtime: io_uring or epoll, clock, signals
-//! limits.rs, fatal.rs, log.rs, process_metrics.rs, progress.rs, refusals.rs
+//! limits.rs, fatal.rs, log.rs, process_metrics.rs, progress_bar.rs, optional_syscalls.rs
 //! ```
 //!
 //! Each of these folders imports only the ones listed below it (`SHELL_EDGES` in `tests/tidy.rs`).
@@ -27,10 +27,10 @@ mod fatal;
 mod limits;
 pub mod log;
 mod network;
+mod optional_syscalls;
 mod process_metrics;
-mod progress;
+mod progress_bar;
 mod reactor;
-mod refusals;
 mod runtime;
 mod startup;
 

@@ -1,7 +1,7 @@
 //! The standard Prometheus `process_*` metrics, read from /proc on each scrape.
 
 use crate::shell::runtime::uring::soft_limit;
-use crate::shell::{log, refusals};
+use crate::shell::{log, optional_syscalls};
 use std::fmt::Write;
 use std::fs;
 
@@ -56,7 +56,7 @@ fn major_faults() -> Option<u64> {
         (libc::getrusage(libc::RUSAGE_THREAD, &mut usage) == 0).then_some(usage)
     };
     if usage.is_none() {
-        refusals::GETRUSAGE.failed(&std::io::Error::last_os_error());
+        optional_syscalls::GETRUSAGE.failed(&std::io::Error::last_os_error());
     }
     u64::try_from(usage?.ru_majflt).ok()
 }

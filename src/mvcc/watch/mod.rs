@@ -15,12 +15,12 @@
 //!
 //! The hub knows nothing of gRPC. A `Sink` accepts events, and reports which streams are ready for more.
 
-mod backlog;
 mod catch_up;
+mod catch_up_job;
 mod events;
 mod groups;
+mod large_response;
 mod live_delivery;
-mod long_events;
 #[cfg(test)]
 mod tests;
 
@@ -35,9 +35,9 @@ use catch_up::CatchUp;
 use groups::{GroupId, Groups};
 use live_delivery::LiveDelivery;
 
-pub use backlog::Backlog;
+pub use catch_up_job::Backlog;
 pub use groups::KeyRange;
-pub use long_events::LongEvents;
+pub use large_response::LongEvents;
 
 /// Work and memory limits, chosen so that each call of the hub takes a millisecond or two.
 #[derive(Clone, Copy, Debug)]

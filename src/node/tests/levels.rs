@@ -9,6 +9,7 @@ use crate::apply::export::{Export, Item, Versions};
 use crate::apply::import::Import;
 use crate::membership::Change;
 use crate::proto::leasepb::Lease;
+use crate::raft::EntryKind;
 use crate::version;
 
 pub(super) fn is_raised(net: &Net) -> bool {

@@ -8,12 +8,12 @@ use bytes::{Bytes, BytesMut};
 
 use super::client::RINGD_HEADER;
 use super::decode;
+use super::endpoints::{self, Page};
 use super::http::{Body, HeaderParser, Headers, Malformed, Request};
 use super::limits::{
     HEARTBEAT_MS, IDLE_MS, MESSAGE_BYTES_MAX, PAGE_BYTES_MAX, REQUEST_BYTES_MAX,
     RESPONSE_TIMEOUT_MS, SNAPSHOT_HEADER_BYTES_MAX,
 };
-use super::pages::{self, Page};
 use super::requests::{self, KeysOf, PendingRequest};
 use super::stream::Stream;
 use super::translate;
@@ -162,7 +162,7 @@ impl EtcdInbound {
                             return Ok(());
                         }
                         let Some(of) = of.take() else {
-                            let page = pages::text(400, "failed to decode raft message");
+                            let page = endpoints::text(400, "failed to decode raft message");
                             return self.end(page, roster, out);
                         };
                         self.sender = Some(of.from);
@@ -234,7 +234,7 @@ impl EtcdInbound {
         }
         let page = match is_taken {
             true => (204, "", Vec::new()),
-            false => pages::text(500, "failed to process raft message"),
+            false => endpoints::text(500, "failed to process raft message"),
         };
         put_page(page, self.cluster, out);
         // etcd reuses the connection for further requests.
@@ -293,7 +293,7 @@ impl EtcdInbound {
         let (release, from) = match (checked, from) {
             (Err(page), _) => return put_page(page, roster.cluster.id, out),
             (Ok(_), None) => {
-                return put_page(pages::text(404, "invalid from"), roster.cluster.id, out);
+                return put_page(endpoints::text(404, "invalid from"), roster.cluster.id, out);
             }
             (Ok(release), Some(from)) => (release, NodeId(from)),
         };
@@ -319,8 +319,8 @@ impl EtcdInbound {
         };
         let page = match refusal {
             // 410 makes the etcd member shut down for good. After 412 it keeps retrying.
-            Refusal::Removed => pages::text(410, "removed member"),
-            _ => pages::text(412, "to field mismatch"),
+            Refusal::Removed => endpoints::text(410, "removed member"),
+            _ => endpoints::text(412, "to field mismatch"),
         };
         put_page(page, roster.cluster.id, out);
         into.push(InboundEvent::Refused(hello, refusal));
@@ -334,13 +334,13 @@ impl EtcdInbound {
         into: &mut Vec<InboundEvent>,
     ) -> Page {
         match (request.method.as_str(), request.path.as_str()) {
-            ("GET", path) => pages::page(path, roster),
+            ("GET", path) => endpoints::page(path, roster),
             ("POST", "/raft") => match self.take(request, content, roster, into) {
                 Ok(()) => (204, "", Vec::new()),
                 Err(page) => page,
             },
-            (_, "/raft") => pages::text(405, "Method Not Allowed"),
-            _ => pages::text(404, "404 page not found"),
+            (_, "/raft") => endpoints::text(405, "Method Not Allowed"),
+            _ => endpoints::text(404, "404 page not found"),
         }
     }
 
@@ -353,17 +353,17 @@ impl EtcdInbound {
         into: &mut Vec<InboundEvent>,
     ) -> Result<(), Page> {
         let release = check(&request.fields, roster)?;
-        let unreadable = || pages::text(400, "error unmarshalling raft message");
+        let unreadable = || endpoints::text(400, "error unmarshalling raft message");
         let message = decode::raft_message(content).map_err(|_| unreadable())?;
         // A forwarded message still names its original sender, which may be a ringd member.
         let from = NodeId(request.fields.id("X-Server-From").unwrap_or(message.from));
         // Not 403: an etcd member that receives 403 shuts down permanently.
         if message.to != roster.own.0 || from == NodeId(0) || from == roster.own {
-            return Err(pages::text(412, "to field mismatch"));
+            return Err(endpoints::text(412, "to field mismatch"));
         }
         // Here 403 is intended, but only once the removal is durably committed.
         if roster.is_removal_settled && roster.cluster.is_removed(from.0) {
-            return Err(pages::text(403, "removed member"));
+            return Err(endpoints::text(403, "removed member"));
         }
         // The version goes first, so that the node knows the sender is etcd when it handles the message.
         let mut messages = version_messages(release, &request.fields).collect();
@@ -381,7 +381,7 @@ fn snapshot_metadata_of(
     chunk: &mut Bytes,
     own: NodeId,
 ) -> Result<Option<SnapshotInfo>, Page> {
-    let unreadable = || pages::text(400, "failed to decode raft message");
+    let unreadable = || endpoints::text(400, "failed to decode raft message");
     let mut gather = |length: usize, head: &mut BytesMut| {
         let missing = length.saturating_sub(head.len()).min(chunk.len());
         head.extend_from_slice(&chunk.split_to(missing));
@@ -399,10 +399,10 @@ fn snapshot_metadata_of(
     let message = std::mem::take(head).freeze().slice(8..);
     let message = decode::raft_message(message).map_err(|_| unreadable())?;
     let snapshot = message.snapshot.filter(|_| message.kind == kind::SNAPSHOT);
-    let snapshot = snapshot.ok_or_else(|| pages::text(400, "wrong raft message type"))?;
+    let snapshot = snapshot.ok_or_else(|| endpoints::text(400, "wrong raft message type"))?;
     let (metadata, from) = (snapshot.metadata, NodeId(message.from));
     if message.to != own.0 || from == NodeId(0) || from == own {
-        return Err(pages::text(412, "to field mismatch"));
+        return Err(endpoints::text(412, "to field mismatch"));
     }
     let tree = snapshot.data.unwrap_or_default();
     // etcd up to 3.5 keeps its members in this v2 store instead of the database.
@@ -422,7 +422,7 @@ fn snapshot_metadata_of(
 
 /// Checks version and cluster ID headers, as etcd does for each stream and message. Returns the sender's version.
 fn check(fields: &Headers, roster: Roster<'_>) -> Result<(u16, u16), Page> {
-    let incompatible = || pages::text(412, "incompatible version");
+    let incompatible = || endpoints::text(412, "incompatible version");
     let release = release(fields).ok_or_else(incompatible)?;
     let minimum =
         fields.get("X-Min-Cluster-Version").and_then(minor_of).ok_or_else(incompatible)?;
@@ -432,7 +432,7 @@ fn check(fields: &Headers, roster: Roster<'_>) -> Result<(u16, u16), Page> {
     }
     match fields.id("X-Etcd-Cluster-ID") {
         Some(id) if id == roster.cluster.id => Ok(release),
-        _ => Err(pages::text(412, "cluster ID mismatch")),
+        _ => Err(endpoints::text(412, "cluster ID mismatch")),
     }
 }
 

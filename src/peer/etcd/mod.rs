@@ -14,7 +14,7 @@
 //! client.rs     requests to an etcd member: leases, hashes, snapshots
 //! inbound.rs    an inbound connection from an etcd member
 //! requests.rs   requests that need the node: leases, hashes, promotions
-//! pages.rs      simple GET endpoints: members, versions
+//! endpoints.rs      simple GET endpoints: members, versions
 //! ```
 //!
 //! Invariants: network input never causes a panic, and memory is allocated only for bytes that have arrived. This
@@ -24,11 +24,11 @@
 mod chunks;
 mod client;
 mod decode;
+mod endpoints;
 mod http;
 mod inbound;
 pub mod limits;
 mod outbound;
-mod pages;
 mod requests;
 mod stream;
 #[cfg(test)]
@@ -36,9 +36,9 @@ mod tests;
 mod translate;
 
 pub use client::Ends;
+pub use endpoints::{LocalState, MembersQuery};
 pub use inbound::EtcdInbound;
 pub use outbound::EtcdOutbound;
-pub use pages::{LocalState, MembersQuery};
 pub use requests::{ASKER, KeysOf, connection_of};
 
 pub use super::compat::etcd::*;

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::Deserialize;
 
+use super::endpoints::{self, Page};
 use super::http::Request;
 use super::limits::REQUEST_TIMEOUT_MS;
-use super::pages::{self, Page};
 use crate::etcd::messages::{LeaseInternal, LeaseRequest, LeaseState};
 use crate::membership::{Change, Cluster, ProposedChange};
 use crate::node::{PeerMessage, Refusal, change_entry};
@@ -60,12 +60,12 @@ pub fn read(
     let (told, cluster) = (roster.told, roster.cluster);
     let context = number << CONNECTION_BITS | told.connection;
     let pending = |kind, message| Ok((PendingRequest { kind, context, since_us: None }, message));
-    let unreadable = || Err(pages::text(400, "error unmarshalling request"));
+    let unreadable = || Err(endpoints::text(400, "error unmarshalling request"));
     let of_lease = |content: Bytes| match LeaseRequest::decode(content) {
         // Not 404: the etcd member would tell its client that the lease is gone, instead of retrying.
-        _ if !told.leads => Err(pages::text(400, "not a primary lessor")),
+        _ if !told.leads => Err(endpoints::text(400, "not a primary lessor")),
         Ok(asked) => Ok(asked),
-        Err(_) => Err(pages::text(400, "error unmarshalling request")),
+        Err(_) => Err(endpoints::text(400, "error unmarshalling request")),
     };
     Some(match (request.method.as_str(), request.path.as_str()) {
         ("POST", "/leases") => of_lease(content).and_then(|LeaseRequest { id: lease, .. }| {
@@ -85,11 +85,13 @@ pub fn read(
         ("GET", "/members/hashkv") => {
             let asked: Option<HashRequest> = serde_json::from_slice(&content).ok();
             match (request.fields.id("X-Etcd-Cluster-ID"), asked) {
-                (Some(id), _) if id != cluster.id => Err(pages::text(412, "cluster ID mismatch")),
+                (Some(id), _) if id != cluster.id => {
+                    Err(endpoints::text(412, "cluster ID mismatch"))
+                }
                 (_, None) => unreadable(),
                 // Revision 0 means the current revision, so it is never compacted.
                 (_, Some(asked)) if (1..told.compacted).contains(&asked.revision) => {
-                    Err(pages::text(400, "mvcc: required revision has been compacted"))
+                    Err(endpoints::text(400, "mvcc: required revision has been compacted"))
                 }
                 (_, Some(HashRequest { revision })) => {
                     let revision = if revision == 0 { told.revision } else { revision };
@@ -111,9 +113,9 @@ pub fn read(
 
 fn promotion(id: u64, cluster: &Cluster, context: u64) -> Result<PeerMessage, Page> {
     match cluster.member(id) {
-        None => return Err(pages::text(404, "membership: ID not found")),
+        None => return Err(endpoints::text(404, "membership: ID not found")),
         Some(member) if !member.is_learner => {
-            return Err(pages::text(412, "membership: can only promote a learner member"));
+            return Err(endpoints::text(412, "membership: can only promote a learner member"));
         }
         Some(_) => {}
     }
@@ -146,7 +148,7 @@ impl PendingRequest {
             return None;
         }
         let bytes = |content: Vec<u8>| (200, "application/protobuf", content);
-        let no_lease = || pages::text(404, "lease not found");
+        let no_lease = || endpoints::text(404, "lease not found");
         match (self.kind, message) {
             (Kind::Renewal, PeerMessage::LeaseRenewed { lease, ttl_s, .. }) => Some(match ttl_s {
                 0 => no_lease(),
@@ -178,11 +180,11 @@ impl PendingRequest {
                 Some((200, "application/json", content.into_bytes()))
             }
             (Kind::Promotion { .. }, PeerMessage::Refused { refusal, .. }) => Some(match refusal {
-                Refusal::LearnerNotReady => pages::text(
+                Refusal::LearnerNotReady => endpoints::text(
                     412,
                     "etcdserver: can only promote a learner member which is in sync with leader",
                 ),
-                _ => pages::text(500, "etcdserver: the leader cannot promote a member now"),
+                _ => endpoints::text(500, "etcdserver: the leader cannot promote a member now"),
             }),
             _ => None,
         }
@@ -193,10 +195,10 @@ impl PendingRequest {
         if let Kind::Promotion { id } = self.kind
             && cluster.member(id).is_some_and(|member| !member.is_learner)
         {
-            return Some(pages::members(cluster));
+            return Some(endpoints::members(cluster));
         }
         let since_us = *self.since_us.get_or_insert(now_us);
         let is_late = now_us.saturating_sub(since_us) >= REQUEST_TIMEOUT_MS * 1000;
-        is_late.then(|| pages::text(408, "etcdserver: request timed out"))
+        is_late.then(|| endpoints::text(408, "etcdserver: request timed out"))
     }
 }

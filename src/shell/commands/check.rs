@@ -22,7 +22,7 @@ use crate::node;
 use crate::shell::commands::offline::{Log, PartialMember};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::limits::ZERO_CHUNK_BYTES;
-use crate::shell::progress;
+use crate::shell::progress_bar;
 use crate::store::{self, Map, PAGE_SIZE, PageId, Store};
 use report::{Finding, Report};
 
@@ -117,7 +117,7 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
         .map(|&(_, bytes)| bytes)
         .sum();
     // The store is read twice: once through the file, and once for its checksums.
-    let bar = progress::of_bytes(log_bytes + 2 * store_bytes);
+    let bar = progress_bar::of_bytes(log_bytes + 2 * store_bytes);
     log.bar = bar.clone();
 
     let store = check_store(&store_path, &store_file, store_bytes, &bar, &mut report);

@@ -22,7 +22,7 @@ use crate::node::Node;
 use crate::shell::commands::{command, offline};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::files;
-use crate::shell::progress;
+use crate::shell::progress_bar;
 use crate::version::minor_of;
 
 /// Number of bytes exported per step.
@@ -137,7 +137,7 @@ pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Res
     };
     while export.step(store, SLICE_BYTES, &mut plan).map_err(|error| error.to_string())? {}
     let plan = planner.finish();
-    let bar = progress::of_bytes(plan.bytes);
+    let bar = progress_bar::of_bytes(plan.bytes);
     let mut leaves = Leaves::new(&plan);
     let mut ready = plan.head;
     export.rewind();

@@ -1,5 +1,5 @@
 use super::*;
-use files::journal;
+use files::test_recorder;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 const IMAGE: &[u8] = b"an empty store";
@@ -267,13 +267,16 @@ fn initialization_recovers_from_power_loss_at_any_file_operation() {
         let first_home = temp.path().join("first");
         std::fs::create_dir(&first_home).unwrap();
         let (data, wal) = dirs(&first_home);
-        let (opened, steps) = journal::record(|| open(&data, separate.then_some(wal.as_path())));
+        let (opened, steps) =
+            test_recorder::record(|| open(&data, separate.then_some(wal.as_path())));
         let opened = opened.unwrap();
         let format = std::fs::read(opened.root.join("format")).unwrap();
         assert!(steps.len() > 20, "{steps:#?}");
         let published = steps
             .iter()
-            .position(|step| matches!(step, journal::Step::Rename(_, to) if *to == opened.root))
+            .position(
+                |step| matches!(step, test_recorder::Step::Rename(_, to) if *to == opened.root),
+            )
             .unwrap();
         for crash_at in 0..=steps.len() {
             for pattern in 0..48u64 {
@@ -289,7 +292,7 @@ fn initialization_recovers_from_power_loss_at_any_file_operation() {
                     bits = bits.rotate_right(1);
                     bits & 1 == 1
                 };
-                journal::simulate_crash(&steps[..crash_at], &first_home, &home, &mut kept);
+                test_recorder::simulate_crash(&steps[..crash_at], &first_home, &home, &mut kept);
                 let (data, wal) = dirs(&home);
                 let again = open(&data, separate.then_some(wal.as_path()))
                     .unwrap_or_else(|error| panic!("{crash_at}, {pattern}: {error}"));

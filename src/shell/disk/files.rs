@@ -9,7 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use crate::shell::limits::ZERO_CHUNK_BYTES;
-use crate::shell::refusals::{self, is_refusal};
+use crate::shell::optional_syscalls::{self, is_refusal};
 
 /// Whether a directory is missing or empty. A new file system counts as empty, although it has `lost+found`.
 pub fn is_missing_or_empty(dir: &Path) -> bool {
@@ -22,7 +22,7 @@ pub fn is_missing_or_empty(dir: &Path) -> bool {
 }
 
 #[cfg(test)]
-pub mod journal;
+pub mod test_recorder;
 
 /// Same permissions as in etcd: only the owner may read a cluster's data.
 const DIR_MODE: u32 = 0o700;
@@ -32,7 +32,7 @@ const FILE_MODE: u32 = 0o600;
 pub fn sync_dir(dir: &Path) -> io::Result<()> {
     File::open(dir)?.sync_all()?;
     #[cfg(test)]
-    journal::note(journal::Step::SyncDir(dir.to_owned()));
+    test_recorder::note(test_recorder::Step::SyncDir(dir.to_owned()));
     Ok(())
 }
 
@@ -40,7 +40,7 @@ pub fn sync_dir(dir: &Path) -> io::Result<()> {
 pub fn rename(from: &Path, to: &Path) -> io::Result<()> {
     std::fs::rename(from, to)?;
     #[cfg(test)]
-    journal::note(journal::Step::Rename(from.to_owned(), to.to_owned()));
+    test_recorder::note(test_recorder::Step::Rename(from.to_owned(), to.to_owned()));
     Ok(())
 }
 
@@ -61,7 +61,7 @@ pub fn create_dir_durably(dir: &Path) -> io::Result<()> {
         other => other?,
     }
     #[cfg(test)]
-    journal::note(journal::Step::MakeDir(dir.to_owned()));
+    test_recorder::note(test_recorder::Step::MakeDir(dir.to_owned()));
     sync_dir(parent)
 }
 
@@ -70,10 +70,10 @@ pub fn write_synced(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file = create(path)?;
     file.write_all(content)?;
     #[cfg(test)]
-    journal::note(journal::Step::Write(path.to_owned(), content.to_vec()));
+    test_recorder::note(test_recorder::Step::Write(path.to_owned(), content.to_vec()));
     file.sync_all()?;
     #[cfg(test)]
-    journal::note(journal::Step::SyncFile(path.to_owned()));
+    test_recorder::note(test_recorder::Step::SyncFile(path.to_owned()));
     Ok(())
 }
 
@@ -120,7 +120,7 @@ pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
         // The lock only serves to wait. It is released at once, because `hold` takes it through another descriptor.
         Ok(()) => file.unlock()?,
         // Some network file systems have no locks. Then in-flight writes cannot be detected.
-        Err(error) if no_locks(&error) => refusals::FLOCK.failed(&error),
+        Err(error) if no_locks(&error) => optional_syscalls::FLOCK.failed(&error),
         Err(error) => return Err(error),
     }
     // Sync before evicting, because the kernel evicts only clean pages.
@@ -136,7 +136,7 @@ fn evict_from_page_cache(file: &File) {
     // SAFETY: the only argument is an open descriptor.
     let errno = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
     if errno != 0 {
-        refusals::FADVISE.failed(&io::Error::from_raw_os_error(errno));
+        optional_syscalls::FADVISE.failed(&io::Error::from_raw_os_error(errno));
     }
 }
 
@@ -192,7 +192,7 @@ pub fn reserve(file: &File, part: Range<u64>) -> io::Result<bool> {
     match fallocate(file, 0, part) {
         Ok(()) => Ok(true),
         Err(error) if is_refusal(&error) || error.raw_os_error() == Some(libc::EOPNOTSUPP) => {
-            refusals::FALLOCATE.failed(&error);
+            optional_syscalls::FALLOCATE.failed(&error);
             Ok(false)
         }
         Err(error) => Err(error),
@@ -244,7 +244,7 @@ fn write_in_place(file: &File) {
     let error = io::Error::last_os_error();
     // Most file systems do not know the flag, which is no reason for a warning.
     if !is_set && is_refusal(&error) {
-        refusals::IOCTL.failed(&error);
+        optional_syscalls::IOCTL.failed(&error);
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::apply::import::{Import, Imported};
 use crate::bbolt::read;
 use crate::shell::disk::store_file::{StoreFile, Sync};
-use crate::shell::progress;
+use crate::shell::progress_bar;
 use crate::store::Store;
 use std::io;
 use std::path::Path;
@@ -19,7 +19,7 @@ pub fn fill_store(
     let file = read::File::open(database).map_err(damaged)?;
     let mut new = StoreFile::open(path, false, Sync::Once)?;
     let mut import = Import::default();
-    let bar = progress::of_bytes(database.len() as u64);
+    let bar = progress_bar::of_bytes(database.len() as u64);
     let mut buckets = file.buckets().map_err(damaged)?;
     while let Some(bucket) = buckets.next().map_err(damaged)? {
         let mut entries = file.open_bucket(&bucket).map_err(damaged)?;

@@ -12,7 +12,7 @@ use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::fatal;
 use crate::shell::limits::{FULL_DISK_RETRY, ZERO_CHUNK_BYTES};
-use crate::shell::refusals;
+use crate::shell::optional_syscalls;
 use crate::shell::runtime::file::{self, Access};
 use crate::shell::runtime::{Timer, blocking};
 use crate::store::{self, Warmer};
@@ -256,7 +256,7 @@ fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Resul
         return Err(error);
     }
     // Without this call, the final sync writes everything.
-    refusals::SYNC_FILE_RANGE.failed(&error);
+    optional_syscalls::SYNC_FILE_RANGE.failed(&error);
     Ok(())
 }
 

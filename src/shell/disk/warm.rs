@@ -4,7 +4,7 @@
 
 use crate::shell::disk::memory;
 use crate::shell::limits::{WARM_CHUNK_BYTES, WARM_PAUSES, WARM_SHARE};
-use crate::shell::refusals;
+use crate::shell::optional_syscalls;
 use crate::store::Warmer;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -44,9 +44,9 @@ pub fn begin(warmer: Warmer, file_len: u64) {
 /// Probes `mincore` and `madvise` and logs a warning if they are unavailable, since the store ignores their errors.
 fn log_refusals(warmer: Warmer) {
     if let Err(error) = warmer.try_mincore() {
-        refusals::MINCORE.failed(&error);
+        optional_syscalls::MINCORE.failed(&error);
     }
     if let Err(error) = warmer.try_madvise() {
-        refusals::MADVISE.failed(&error);
+        optional_syscalls::MADVISE.failed(&error);
     }
 }

@@ -57,7 +57,7 @@ fn interface_addresses() -> Vec<(String, IpAddr)> {
     let mut first: *mut libc::ifaddrs = std::ptr::null_mut();
     // SAFETY: the function writes to `first`, which lives through the call.
     if unsafe { libc::getifaddrs(&raw mut first) } != 0 {
-        crate::shell::refusals::GETIFADDRS.failed(&std::io::Error::last_os_error());
+        crate::shell::optional_syscalls::GETIFADDRS.failed(&std::io::Error::last_os_error());
         return found;
     }
     let mut next = first;

@@ -11,10 +11,10 @@ use crate::shell::limits::{
 use crate::shell::network::clients::{Clients, ListenerSettings};
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
-use crate::shell::runtime::alarm::Alarm;
 use crate::shell::runtime::clock::Clock;
 use crate::shell::runtime::mailbox::{Mailbox, Wakeup};
 use crate::shell::runtime::net::Stream;
+use crate::shell::runtime::sleep::Alarm;
 use crate::shell::runtime::{Fence, Loop};
 use std::cell::RefCell;
 use std::io;

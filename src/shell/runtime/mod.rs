@@ -2,19 +2,18 @@
 //!
 //! ```text
 //! mod.rs        the event loop, tasks, timers and blocking work
-//! choice.rs     selects the backend: io_uring through glommio, or epoll
+//! backend.rs     selects the backend: io_uring through glommio, or epoll
 //! net.rs        sockets
 //! file.rs       asynchronous file writes
 //! uring.rs      checks whether io_uring is usable
 //! epoll/        the epoll backend
-//! alarm.rs, clock.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
+//! sleep.rs, clock.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
 //! ```
 //!
 //! Invariants: only this folder uses glommio (`tests/tidy.rs`), and no code outside it depends on the backend. Tasks,
 //! timers, sockets and files stay on the thread of the loop that created them.
 
-pub mod alarm;
-mod choice;
+mod backend;
 pub mod clock;
 mod epoll;
 pub mod file;
@@ -22,6 +21,7 @@ pub mod mailbox;
 pub mod net;
 pub mod notify;
 pub mod signals;
+pub mod sleep;
 #[cfg(test)]
 mod tests;
 mod thread;

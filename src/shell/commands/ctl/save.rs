@@ -29,7 +29,7 @@ use crate::ctl::failure::{EXIT_INTERRUPTED, Failure};
 use crate::proto::etcdserverpb as pb;
 use crate::shell::client::error::reason;
 use crate::shell::commands::out;
-use crate::shell::progress;
+use crate::shell::progress_bar;
 
 /// Capacity of the queue of chunks waiting to be written. Servers send chunks of 32 to 64 KiB.
 const QUEUED_CHUNKS_MAX: usize = 64;
@@ -155,7 +155,8 @@ fn receive(context: &mut Context, target: &File) -> Result<String, Failure> {
         let chunk = pb::SnapshotResponse::decode(Bytes::copy_from_slice(message));
         let Ok(chunk) = chunk else { return stop.store(true, Ordering::Relaxed) };
         let length = chunk.blob.len() as u64;
-        bar.get_or_insert_with(|| progress::of_bytes(length + chunk.remaining_bytes)).inc(length);
+        bar.get_or_insert_with(|| progress_bar::of_bytes(length + chunk.remaining_bytes))
+            .inc(length);
         if !chunk.version.is_empty() {
             version = chunk.version;
         }

@@ -2,7 +2,7 @@
 //! member additions that cannot succeed, etcd's learner records, and lease checkpoints.
 
 use super::Node;
-use super::history::History;
+use super::cluster_identity::History;
 use super::learner_records::LearnerRecords;
 use super::level::Levels;
 use super::message::PeerMessage;
