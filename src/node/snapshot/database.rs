@@ -13,7 +13,7 @@ use crate::store::{Corruption, Store};
 pub struct Database {
     export: Export,
     stage: Stage,
-    /// Bytes that were produced but not yet returned by `read`.
+    /// Bytes of the bbolt file that were produced but not yet returned by `read`.
     ready: Vec<u8>,
 }
 
@@ -24,7 +24,8 @@ enum Stage {
 }
 
 impl Database {
-    /// Pins a read view of the store, which must have no uncommitted changes.
+    /// Begins to export the current state of the store as a bbolt file. Later writes do not affect the export. The
+    /// store must have no uncommitted changes.
     pub fn begin(applier: &mut Applier) -> Database {
         let versions = Versions {
             cluster: applier.cluster_version.clone(),
@@ -34,7 +35,8 @@ impl Database {
         Database { export, stage: Stage::Planning(Box::default()), ready: Vec::new() }
     }
 
-    /// Plans the layout for about `budget` more bytes. Returns the length of the file when planning is complete.
+    /// Continues to compute the page layout of the bbolt file, for about `budget` more bytes of store data. Returns the
+    /// file's length once the layout is complete, and `None` before.
     pub fn plan(&mut self, store: &Store, budget: usize) -> Result<Option<u64>, Corruption> {
         let Stage::Planning(planner) = &mut self.stage else { return Ok(None) };
         let step = self.export.step(store, budget, &mut |item| match item {
@@ -52,7 +54,7 @@ impl Database {
         Ok(Some(plan.bytes))
     }
 
-    /// Whether planning is complete, so that the length is known and `read` can be called.
+    /// Whether the layout of the bbolt file has been computed, so that its length is known and `read` can be called.
     pub fn is_planned(&self) -> bool {
         !matches!(self.stage, Stage::Planning(_))
     }

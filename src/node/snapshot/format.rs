@@ -15,10 +15,11 @@ use crate::store::{Corruption, ReadView, Store, TREES, Tree, View};
 
 pub const ENTRY_HEADER_BYTES: usize = 10;
 pub const END_BYTES: usize = 4;
-/// No store has a longer value. This limits how much a receiver buffers for one entry.
+/// Maximum length of a value in a snapshot, equal to the store's own limit. It bounds how much a receiver buffers for
+/// one key-value pair.
 const FIELD_BYTES_MAX: usize = crate::store::VALUE_BYTES_MAX;
 
-/// The total number of bytes that `Reader` produces for this view.
+/// The length in bytes of the snapshot that `Reader` produces for this version of the store.
 pub fn length(view: View<'_>) -> u64 {
     let of_tree = |tree: u8| {
         let (entries, bytes) = chunks::unchunked_size(view, Tree(tree));
@@ -27,11 +28,12 @@ pub fn length(view: View<'_>) -> u64 {
     (0..TREES as u8).map(of_tree).sum::<u64>() + END_BYTES as u64
 }
 
-/// Serializes a read view incrementally.
+/// Serializes one unchanging version of the store into the snapshot format, a part at a time.
 pub struct Reader {
     read_view: ReadView,
-    /// The position of the last entry read: its tree, and its key (`None` at the start of a tree).
+    /// The number of the store's B-tree that is being serialized.
     tree: u8,
+    /// The last key that was serialized from that tree. `None` at the start of a tree.
     key: Option<Vec<u8>>,
     crc: u32,
     is_done: bool,
@@ -46,7 +48,8 @@ impl Reader {
         self.is_done
     }
 
-    /// Appends entries to `out` until it has grown by at least `bytes`, or the snapshot is complete.
+    /// Appends the next serialized key-value pairs to `out`, until `out` has grown by at least `bytes` or the snapshot
+    /// is complete.
     pub fn read(
         &mut self,
         store: &Store,
@@ -110,14 +113,15 @@ impl Reader {
     }
 }
 
-/// Decodes the bytes from a `Reader`, and puts the entries into a store.
+/// Decodes the bytes of a received snapshot, and puts its key-value pairs into a store.
 #[derive(Default)]
 pub struct Writer {
-    /// The bytes of an entry that has only partly arrived.
+    /// The bytes of a key-value pair that has only partly arrived.
     rest: BytesMut,
     crc: u32,
-    /// The total length of the snapshot, and the bytes received so far.
+    /// The total length of the snapshot in bytes.
     length: u64,
+    /// Number of bytes received so far.
     taken: u64,
     may_cut: bool,
 }
@@ -165,7 +169,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Puts the first buffered entry into `store`. Returns false if that entry is incomplete.
+    /// Decodes the first buffered key-value pair, and puts it into `store`. Returns false if the pair has not fully
+    /// arrived.
     fn put_one(&mut self, store: &mut Store) -> Result<bool, Malformed> {
         let mut head = &self.rest[..];
         if head.len() < ENTRY_HEADER_BYTES {

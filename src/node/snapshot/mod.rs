@@ -35,18 +35,18 @@ use crate::store;
 /// A file operation on the store that is being built from an incoming snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SnapshotOp {
-    /// Create an empty store file next to the one in use, replacing any leftover, and pass the opened store to
-    /// `SnapshotDone::Created`.
+    /// Create an empty store file next to the one in use, replacing any file left by an earlier transfer. Report the
+    /// opened store as `SnapshotDone::Created`.
     Create,
-    /// Like `Create`, but import the database that an etcd member has sent. If it is unusable, call
-    /// `SnapshotDone::Unusable`.
+    /// Create the new store file by importing the bbolt database that an etcd member has sent. Report
+    /// `SnapshotDone::Created`, or `SnapshotDone::Unusable` if the import fails.
     Import(Box<ImportParams>),
-    /// Execute a `store::Op` on the new file.
+    /// Execute a disk operation, such as a write or a sync, on the file that receives the snapshot.
     Store(store::OpId, store::Op),
-    /// Rename the new file over the store in use, sync the directory, and call `SnapshotDone::Installed`. No operation
-    /// is in flight on either file.
+    /// Rename the file with the received snapshot over the store file in use, sync the directory, and report
+    /// `SnapshotDone::Installed`. No operation is in flight on either file.
     Install,
-    /// Remove the new file, and call `SnapshotDone::Discarded`.
+    /// Remove the file of the incoming snapshot, and report `SnapshotDone::Discarded`.
     Discard,
 }
 
@@ -59,7 +59,7 @@ pub struct Arriving {
     pub length: u64,
 }
 
-/// A progress message for operators.
+/// Formats the progress of an incoming snapshot as a message for operators.
 impl fmt::Display for Arriving {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Arriving { from, received, length } = self;
@@ -75,7 +75,7 @@ pub struct Transferred {
     pub other: NodeId,
     /// True if this member sent the snapshot, false if it received it.
     pub is_sent: bool,
-    /// Duration of the transfer, measured from the offer.
+    /// Duration of the snapshot transfer, measured from the sender's first announcement of the snapshot.
     pub took_ms: u64,
 }
 

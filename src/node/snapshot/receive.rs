@@ -16,12 +16,13 @@ use crate::store::{self, Store};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
-    /// The new store file is being created. `asked` means that the operation was handed to the driver.
+    /// The store file for the incoming snapshot is being created. `asked` means that `poll_snapshot` has already
+    /// returned the operation that creates it.
     Creating {
         asked: bool,
     },
     Receiving,
-    /// All data has arrived, and the final checkpoint is running.
+    /// The whole snapshot has arrived, and a final checkpoint is making the new store durable.
     Finishing,
     /// The snapshot is durable. It is passed to Raft as soon as a leader is known.
     Durable,
@@ -29,7 +30,8 @@ enum Stage {
     Installing {
         asked: bool,
     },
-    /// The snapshot is invalid or not needed, and the file is being removed.
+    /// The snapshot is invalid or not needed, and its file is being removed. `asked` means that `poll_snapshot` has
+    /// already returned the operation that removes it.
     Discarding {
         asked: bool,
     },
@@ -38,11 +40,12 @@ enum Stage {
 /// Parameters for importing an etcd member's snapshot as this member's store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportParams {
-    /// The cluster and member IDs of the receiving member.
+    /// The cluster ID of the receiving member.
     pub cluster_id: u64,
     pub member_id: u64,
-    /// The (index, term) of the last entry in the snapshot, and the encoded Raft configuration at that entry.
+    /// The (index, term) of the last entry in the snapshot.
     pub position: (u64, u64),
+    /// The encoded Raft configuration at the last entry in the snapshot.
     pub configuration: Bytes,
     /// The members to use if the snapshot lists none.
     pub cluster: Cluster,
@@ -54,16 +57,17 @@ pub struct Incoming {
     number: u64,
     meta: SnapshotMeta,
     writer: Writer,
-    /// Set if the snapshot comes from an etcd member. Such a snapshot is already complete in a file.
+    /// The parameters for importing the snapshot, if it comes from an etcd member. Such a snapshot has already been
+    /// saved completely in a file, so no chunks follow.
     becoming: Option<Box<ImportParams>>,
-    /// Bytes acknowledged to the sender, which may send one window beyond them.
+    /// Number of snapshot bytes acknowledged to the sender. The sender may send one flow-control window beyond them.
     acknowledged: u64,
-    /// The new store, until it is durable.
+    /// The store that is being built from the snapshot. Once it is durable, it moves into `applier`.
     store: Option<Store>,
-    /// The new store, after it became durable and was opened.
+    /// The state machine that was opened on the received store. Set once that store is durable.
     applier: Option<Applier>,
     stage: Stage,
-    /// Number of operations in flight on the new file.
+    /// Number of disk operations in flight on the file that receives the snapshot.
     ops_out: usize,
     begun_ms: u64,
     heard_ms: u64,
@@ -99,7 +103,7 @@ impl Node {
         Some(Arriving { from: incoming.from, received, length })
     }
 
-    /// Handles a leader's offer of a snapshot.
+    /// Handles the message with which a leader announces a snapshot transfer. `number` identifies the transfer.
     pub(in super::super) fn handle_offer(
         &mut self,
         from: NodeId,
@@ -222,8 +226,8 @@ impl Node {
         }
     }
 
-    /// Runs when all entries have arrived: replaces the sender's member-specific records with this member's, and begins
-    /// the final checkpoint.
+    /// Finishes a snapshot whose data has all arrived. Replaces the sender's own records in the new store, such as its
+    /// member ID, with this member's, and begins the checkpoint that makes the store durable.
     fn finish_receiving(&mut self) {
         let (own, last_proposal) = (self.options.metadata, self.next_id);
         let Some(incoming) = &mut self.incoming else { return };
@@ -299,7 +303,8 @@ impl Node {
         self.pass_snapshot_to_raft();
     }
 
-    /// Opens the received store once it is durable. It must be proven usable before it replaces the working one.
+    /// Opens the store of a received snapshot once it is durable, and discards it if that fails. This proves that the
+    /// new store is usable before it replaces the current one.
     fn open_received(&mut self) {
         let (now_ms, member_id) = (self.now_ms, self.options.metadata.member_id);
         let options = self.applier.options().clone();
@@ -411,8 +416,8 @@ impl Node {
         }
     }
 
-    /// Reports that the disk is too full to create the snapshot file, or to grow it (`op`). The transfer is aborted,
-    /// and the sender retries later.
+    /// Handles a disk that is too full for the incoming snapshot. `op` is the operation that could not grow the file,
+    /// or `None` if the file could not be created. The transfer is aborted, and the sender retries later.
     pub(in super::super) fn handle_snapshot_no_space(&mut self, op: Option<store::OpId>) {
         let Some(incoming) = &mut self.incoming else { return };
         incoming.ops_out -= 1;
@@ -451,8 +456,8 @@ impl Node {
         }
     }
 
-    /// Tells the sender the largest window and asks it to begin. A sender with version 1 of the peer protocol is not
-    /// told the window.
+    /// Asks the sender of a snapshot to begin sending chunks, and tells it the largest flow-control window that this
+    /// member accepts. A sender with version 1 of the peer protocol is not told the window.
     fn request_chunks(&mut self) {
         let Some(incoming) = &self.incoming else { return };
         let (from, transfer) = (incoming.from, incoming.number);
@@ -487,7 +492,8 @@ fn open_member(
     Ok(applier)
 }
 
-/// Whether the store can accept more chunks. Begins a checkpoint when more than `dirty_bytes` are dirty.
+/// Whether the store of an incoming snapshot has few enough dirty pages to accept more chunks: at most twice
+/// `dirty_bytes`. Also begins a checkpoint when more than `dirty_bytes` are dirty.
 fn has_capacity(store: &mut Store, dirty_bytes: u64) -> bool {
     if store.dirty_bytes() > dirty_bytes && !store.checkpoint_running() {
         // Mark 0 says that the store is incomplete. Only the final commit carries the snapshot's index.

@@ -25,21 +25,23 @@ struct Transfer {
     meta: SnapshotMeta,
     length: u64,
     source: Source,
-    /// Bytes that were read from the source but not yet split into chunks.
+    /// Serialized snapshot bytes that have not been split into chunks yet.
     buffer: BytesMut,
-    /// Unacknowledged chunks. The first `sent` of them are in flight.
+    /// The snapshot chunks that the receiver has not acknowledged yet.
     chunks: VecDeque<Chunk>,
+    /// How many chunks at the front of `chunks` are in flight. The others still have to be sent or resent.
     sent: usize,
     window: Window,
     /// The receiver has acknowledged all bytes before this offset.
     acknowledged: u64,
     /// The offset of the next new chunk.
     next_offset: u64,
-    /// The receiver has accepted the offer.
+    /// Whether the receiver has agreed to receive this snapshot, so that chunks may be sent.
     is_accepted: bool,
     begun_ms: u64,
-    /// When the last acknowledgement arrived, and when to resend the unacknowledged chunks.
+    /// The time at which the last acknowledgement arrived.
     progress_ms: u64,
+    /// The time at which to resend the unacknowledged chunks.
     resend_ms: u64,
 }
 
@@ -69,8 +71,8 @@ impl Source {
 struct Chunk {
     offset: u64,
     data: Bytes,
-    /// When the chunk was first sent. A resend does not update it, so that a late acknowledgement of the first copy
-    /// does not look like a fast one of the second.
+    /// The time at which the chunk was first sent, for measuring the round trip. A resend does not update it. Otherwise
+    /// a late acknowledgement of the first copy would look like a fast acknowledgement of the second.
     sent_ms: u64,
 }
 
@@ -84,7 +86,7 @@ impl Chunk {
 #[derive(Default)]
 pub struct Outgoing {
     transfers: Vec<Transfer>,
-    /// Members that wait for a free transfer slot.
+    /// Members that need a snapshot, and wait because `SNAPSHOTS_SENT_MAX` transfers are already running.
     waiting: VecDeque<NodeId>,
     last_number: u64,
     /// Counters of sent and received snapshots, per peer.
@@ -114,7 +116,8 @@ impl Transfer {
         self.next_offset - self.acknowledged
     }
 
-    /// Whether a ringd member has acknowledged all bytes, and has not reported the result yet.
+    /// Whether the receiver runs ringd and has acknowledged the whole snapshot, but has not yet reported whether it can
+    /// install the snapshot.
     fn awaits_installation(&self) -> bool {
         matches!(self.source, Source::State(_)) && self.acknowledged == self.length
     }
@@ -320,7 +323,7 @@ impl Node {
         self.outgoing.has_work()
     }
 
-    /// The transfer counters for a peer, for updating.
+    /// Returns the counters of snapshot transfers to and from the peer `other`, so that the caller can increment one.
     pub(super) fn count_snapshot(&mut self, other: NodeId) -> &mut SnapshotCounts {
         self.outgoing.counts.entry(other).or_default()
     }

@@ -13,10 +13,11 @@ use crate::raft::NodeId;
 
 pub(super) struct Window {
     bytes: usize,
-    /// The largest window that the receiver accepts.
+    /// The largest flow-control window that the receiver of the snapshot accepts, in bytes.
     max: usize,
-    /// The shortest and the most recent acknowledgement delay.
+    /// The shortest time so far between sending a snapshot chunk and receiving its acknowledgement.
     shortest_ms: u64,
+    /// The time between sending the most recently acknowledged chunk and receiving its acknowledgement.
     last_ms: u64,
 }
 
@@ -45,7 +46,8 @@ impl Window {
         self.max = bytes.clamp(SNAPSHOT_WINDOW_BYTES, SNAPSHOT_WINDOW_BYTES_MAX);
     }
 
-    /// Adapts the window: `bytes` were acknowledged, `took_ms` after they were first sent.
+    /// Grows or shrinks the flow-control window after an acknowledgement of `bytes` bytes, which arrived `took_ms`
+    /// after they were first sent.
     pub(super) fn acknowledged(&mut self, bytes: usize, took_ms: u64) {
         self.last_ms = took_ms;
         self.shortest_ms = self.shortest_ms.min(took_ms);
@@ -59,7 +61,7 @@ impl Window {
 }
 
 impl Node {
-    /// Handles the receiver's announcement of its maximum window.
+    /// Handles the message in which a snapshot's receiver announces the largest flow-control window that it accepts.
     pub(in super::super) fn handle_snapshot_window(
         &mut self,
         from: NodeId,
@@ -76,8 +78,9 @@ impl Node {
 mod tests {
     use super::*;
 
-    /// Simulates 10 s of sending over a link with the given round trip and rate. Returns the throughput in bytes per
-    /// millisecond, and the longest queueing delay.
+    /// Simulates 10 s of sending a snapshot over a link with the given round trip and rate. `allowed` says whether the
+    /// receiver lets the flow-control window grow. Returns the throughput in bytes per millisecond, and the longest
+    /// queueing delay in milliseconds.
     fn rate(allowed: bool, trip_ms: u64, line_bytes_per_ms: usize) -> (usize, usize) {
         let mut window = Window::default();
         if allowed {
@@ -107,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn window_saturates_a_high_latency_link_without_long_queues() {
+    fn snapshot_flow_control_saturates_a_high_latency_link_without_long_queues() {
         // 100 MB/s over 50 ms.
         let line = 100 << 10;
         assert!(rate(false, 50, line).0 < line / 4, "1 MiB a round trip");
