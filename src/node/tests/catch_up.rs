@@ -19,7 +19,7 @@ fn loaded() -> Net {
 }
 
 impl Net {
-    /// Runs `steps` steps, with `writes` puts at member `at` in each.
+    /// Advances the simulated cluster by `steps` steps, and proposes `writes` puts at member `at` in each step.
     fn write_on(&mut self, at: u64, steps: usize, writes: usize) {
         for _ in 0..steps {
             for n in 0..writes {
@@ -96,7 +96,7 @@ fn log_is_not_kept_for_an_unresponsive_joining_member() {
 }
 
 #[test]
-fn full_disk_releases_segments_kept_for_lagging_members() {
+fn wal_segments_kept_for_lagging_members_are_deleted_on_a_full_disk() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);
@@ -116,7 +116,7 @@ fn full_disk_releases_segments_kept_for_lagging_members() {
 }
 
 #[test]
-fn unreadable_log_segment_falls_back_to_another_snapshot() {
+fn lagging_member_gets_another_snapshot_if_the_leader_cannot_read_its_wal_segment() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);

@@ -5,8 +5,8 @@ use super::*;
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 
-/// Writes directly to each member's store, bypassing Raft: member `odd` gets `wrong`, and the others get `right`. All
-/// stay at the same revision.
+/// Makes one member's data differ by writing a (key, value) directly to each store, bypassing Raft. Member `odd` gets
+/// `wrong`, and the others get `right`. All members end up at the same revision.
 pub(super) fn plant(net: &mut Net, odd: u64, right: (&str, &str), wrong: (&str, &str)) {
     for fixture in &mut net.members {
         let (key, value) = if fixture.id == odd { wrong } else { right };
@@ -41,7 +41,7 @@ fn branching() -> TxnRequest {
 }
 
 #[test]
-fn an_entry_with_different_effects_raises_corrupt_within_five_seconds() {
+fn entry_with_different_effects_on_two_members_raises_corrupt_within_five_seconds() {
     let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
     let put = PutRequest { key: "k".into(), ..Default::default() };
     let cases = [
@@ -62,7 +62,7 @@ fn an_entry_with_different_effects_raises_corrupt_within_five_seconds() {
 }
 
 #[test]
-fn checksum_mismatch_raises_corrupt_while_the_third_member_is_down() {
+fn checksum_mismatch_between_two_members_raises_corrupt_even_if_the_third_is_down() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     net.stop(6 - leader - follower);
@@ -72,7 +72,7 @@ fn checksum_mismatch_raises_corrupt_while_the_third_member_is_down() {
 }
 
 #[test]
-fn revision_mismatch_after_a_restart_raises_corrupt() {
+fn follower_that_restarts_with_a_different_revision_raises_corrupt() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     let applier = &mut net.node(follower).applier;
     applier
@@ -91,7 +91,7 @@ fn revision_mismatch_after_a_restart_raises_corrupt() {
 }
 
 #[test]
-fn checksum_mismatch_from_before_a_restart_raises_corrupt() {
+fn members_that_diverged_before_a_cluster_restart_raise_corrupt_after_it() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     // Keep the leader from requesting checksums before the restart.
@@ -107,7 +107,7 @@ fn checksum_mismatch_from_before_a_restart_raises_corrupt() {
 }
 
 #[test]
-fn restarts_snapshots_and_new_leaders_raise_no_alarm() {
+fn restarts_snapshots_and_leader_changes_raise_no_false_corrupt_alarm() {
     let (mut net, ..) = Net::with_value("before", "v");
     for round in 0..6 {
         let away = round % 3 + 1;

@@ -27,7 +27,7 @@ pub(super) fn member(id: u64) -> Member {
     Member { id, peer_urls: vec![format!("http://m{id}")], ..Member::default() }
 }
 
-/// The record of a member that is about to be added.
+/// Returns the `Member` value with which a test adds member `id` to the cluster.
 pub(super) fn newcomer(id: u64, is_learner: bool) -> Member {
     Member { is_learner, ..member(id) }
 }
@@ -188,7 +188,7 @@ impl Net {
         self.fixture(at).put(key, value)
     }
 
-    /// Puts, and waits for the outcome.
+    /// Puts a key through member `at`, and runs the cluster until the put has its outcome.
     pub fn put_now(&mut self, at: u64, key: &str, value: &str) {
         let id = self.put(at, key, value);
         self.until("the outcome of a put", |net| net.outcome(at, id).is_some_and(|r| r.is_ok()));
@@ -218,7 +218,7 @@ impl Net {
         result.expect("the wait ended with a result")
     }
 
-    /// The digest of the state, which must be the same at the members 1 to 3.
+    /// Asserts that members 1 to 3 have the same hash of their applied state, and returns that hash.
     pub fn common_digest(&mut self) -> u64 {
         let digests = [1, 2, 3].map(|id| self.node(id).applier.digest().unwrap());
         assert!(digests.iter().all(|digest| *digest == digests[0]), "{digests:x?}");
@@ -421,7 +421,7 @@ fn lagging_member_catches_up_by_snapshot_and_then_by_log() {
 }
 
 #[test]
-fn snapshot_with_values_above_the_dirty_limit_is_installed() {
+fn snapshot_with_values_larger_than_the_dirty_page_limit_is_installed() {
     // The dirty limit decides whether a value arrives during a checkpoint, and at which stage of it.
     (1..40).for_each(|n| install_snapshot_with(n * (8 << 10)));
 }
@@ -620,8 +620,10 @@ fn removed_leader_hands_over_leadership_and_stops() {
     net.put_now(next, "k", "v");
 }
 
-/// Removes the leader or the follower of a two-member cluster. After `steps` steps the remaining member's disk stalls.
-/// Then `crashes` says whether the remaining and the removed member crash. A member that exits stays down.
+/// Tests the removal of one member of a two-member cluster: the leader if `is_leader`, otherwise the follower. After
+/// `steps` simulation steps, the remaining member's disk stalls. Then the remaining member crashes if `crashes[0]`, and
+/// the removed member if `crashes[1]`. Crashed members restart, except a removed member that has already exited by
+/// itself.
 fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     let mut net = Net::of(2);
     let leader = net.leader();
@@ -760,7 +762,7 @@ fn hash_check_raises_corrupt_for_a_diverged_member() {
 }
 
 #[test]
-fn digest_is_equal_after_catching_up_by_log_or_by_snapshot() {
+fn members_have_equal_state_after_catching_up_by_log_or_by_snapshot() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -782,7 +784,8 @@ fn digest_is_equal_after_catching_up_by_log_or_by_snapshot() {
 }
 
 impl Net {
-    /// Like `step`, but messages are randomly lost, duplicated and delayed, and disks are slow.
+    /// Advances the cluster by one simulation step in which messages are randomly lost, duplicated and delayed, and
+    /// disks are slow.
     fn faulty_step(&mut self, random: &mut Random) {
         self.now_ms += 10;
         for fixture in &mut self.members {
@@ -916,7 +919,8 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
     assert!(done > 1000 && leaders > 20, "{done} puts, {leaders} leaders, {snapshots} snapshots");
 }
 
-/// The simulated stores write 6 MB per second, which is slower than these puts.
+/// The simulated disk writes store pages at 6 MB per second. The puts in this test arrive faster, so the leader has to
+/// throttle them.
 #[test]
 fn forwarded_writes_wait_for_a_slow_leader_store_instead_of_failing() {
     let (mut net, leader, follower) = Net::with_value("k", "v");

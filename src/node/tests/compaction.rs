@@ -21,7 +21,8 @@ fn rewrite(number: usize) -> Vec<u8> {
     TxnRequest { success: puts.collect(), ..Default::default() }.encode_to_vec()
 }
 
-/// Runs a write load with regular compactions. Returns the number of stored changes before each compaction.
+/// Proposes `txns_per_turn` transactions per event-loop iteration, and a compaction every 20 iterations. Returns the
+/// number of key versions in the store before each compaction.
 fn history(txns_per_turn: usize) -> Vec<u64> {
     let mut fixture = Fixture::new();
     fixture.settle();
@@ -43,7 +44,7 @@ fn history(txns_per_turn: usize) -> Vec<u64> {
     sizes
 }
 
-/// Each compaction finishes before the next one is requested.
+/// Under a steady write load, each MVCC compaction must finish before the next one is requested.
 #[test]
 fn compaction_keeps_pace_with_writes() {
     for txns_per_turn in [1, 10, 60] {

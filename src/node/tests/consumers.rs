@@ -5,7 +5,7 @@ use super::cluster::Net;
 use super::disasters::checkpoint;
 use super::*;
 
-/// A cluster whose members can read their log segments.
+/// Starts a cluster whose members can read old entries back from their WAL segments.
 fn cluster(members: u64) -> Net {
     let mut net = Net::of(members);
     net.members.iter_mut().for_each(|fixture| fixture.reads_log = true);
@@ -13,7 +13,8 @@ fn cluster(members: u64) -> Net {
     net
 }
 
-/// Registers a consumer of everything that member `at` applies from now on. Also returns its applied index.
+/// Registers a reader of all entries that member `at` applies from now on. Returns the reader's ID and the member's
+/// applied index.
 fn follow(net: &mut Net, at: u64) -> (ConsumerId, LogIndex) {
     let applied = LogIndex(net.node(at).applier.applied_index());
     (net.node(at).add_consumer(applied), applied)
@@ -28,7 +29,8 @@ fn write(net: &mut Net, count: usize, value_bytes: usize) {
     net.settle();
 }
 
-/// Polls until the consumer has every applied entry after `after`. Returns the keys that those entries put.
+/// Fetches all entries that member `at` has applied after index `after`, through the registered log reader `consumer`.
+/// Returns the keys that those entries put.
 fn read_all(
     net: &mut Net,
     at: u64,
@@ -68,7 +70,7 @@ fn segments(net: &mut Net, at: u64) -> usize {
 }
 
 #[test]
-fn consumer_that_keeps_up_reads_from_memory() {
+fn local_log_reader_that_keeps_up_gets_its_entries_from_memory() {
     // This member cannot read its segments, and would otherwise keep no applied entry in memory.
     let mut net = Net::of(1);
     net.settle();
@@ -84,7 +86,7 @@ fn consumer_that_keeps_up_reads_from_memory() {
 }
 
 #[test]
-fn consumer_gets_no_entry_before_it_is_applied() {
+fn local_log_reader_gets_only_applied_entries() {
     let mut net = cluster(3);
     let leader = net.leader();
     let (consumer, after) = follow(&mut net, leader);
@@ -96,7 +98,7 @@ fn consumer_gets_no_entry_before_it_is_applied() {
 }
 
 #[test]
-fn lagging_consumer_holds_segments_until_it_releases_them() {
+fn wal_segments_are_kept_until_a_lagging_local_log_reader_has_finished_with_them() {
     for on_leader in [true, false] {
         let mut net = cluster(3);
         let at = if on_leader { net.leader() } else { net.follower() };
@@ -115,7 +117,7 @@ fn lagging_consumer_holds_segments_until_it_releases_them() {
 }
 
 #[test]
-fn removed_consumer_holds_no_segments() {
+fn wal_segments_are_deleted_after_their_local_log_reader_is_unregistered() {
     let mut net = cluster(1);
     let (consumer, _) = follow(&mut net, 1);
     write(&mut net, 400, 20_000);
@@ -125,7 +127,7 @@ fn removed_consumer_holds_no_segments() {
 }
 
 #[test]
-fn full_disk_drops_held_segments_and_reports_compacted() {
+fn lagging_local_log_reader_gets_a_compacted_error_after_the_disk_was_full() {
     let mut net = cluster(1);
     let (consumer, after) = follow(&mut net, 1);
     write(&mut net, 400, 20_000);
@@ -142,7 +144,7 @@ fn full_disk_drops_held_segments_and_reports_compacted() {
 }
 
 #[test]
-fn installed_snapshot_reports_compacted() {
+fn local_log_reader_gets_a_compacted_error_after_a_snapshot_is_installed() {
     let mut net = Net::of(3);
     let follower = net.follower();
     net.fixture(follower).reads_log = true;

@@ -11,13 +11,15 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use prost::Message;
 use simdisk::{self as disk, Fault, FileId, Loss};
 
-/// Number of requests in a run.
+/// Number of random requests that each fault-injection scenario proposes.
 const REQUESTS: usize = 200;
 const KEYS: u64 = 12;
-/// Dirty bytes at which replay begins a checkpoint. A run dirties more than this.
+/// Log replay in these tests begins a store checkpoint when this many bytes of pages are dirty. The test workload
+/// dirties more than this, so checkpoints do happen during replay.
 const REPLAY_BYTES: u64 = 32 << 10;
 
-/// With `RINGD_EXHAUSTIVE=1`, every kind of data loss is tried at every point, instead of rotating through them.
+/// Whether `RINGD_EXHAUSTIVE` is set. If so, the tests try every kind of data loss at every crash point. Otherwise they
+/// try one kind per crash point, in rotation.
 fn is_exhaustive() -> bool {
     std::env::var_os("RINGD_EXHAUSTIVE").is_some()
 }
@@ -34,7 +36,7 @@ type State = BTreeMap<String, String>;
 struct Run {
     fixture: Fixture,
     random: Random,
-    /// The proposed requests that may have been applied, in log order.
+    /// The proposed requests that may have been applied, with their proposal IDs, in log order.
     requests: Vec<(u64, Request)>,
     proposed: usize,
     /// The highest revision in any response.
@@ -42,7 +44,8 @@ struct Run {
     /// Acknowledged writes, as (key, value, revision).
     acknowledged: Vec<(String, Option<String>, i64)>,
     compacted: i64,
-    /// NOSPACE may make the member reject puts. The model can then check only the acknowledged writes.
+    /// Whether the member may refuse puts, because the test fills the disk and so causes NOSPACE. If so, the test
+    /// checks only the acknowledged writes, and not the whole state.
     may_refuse: bool,
 }
 
@@ -67,7 +70,7 @@ impl Run {
         self.proposed >= REQUESTS && self.fixture.disk.is_idle()
     }
 
-    /// Performs one random action.
+    /// Advances the fault-injection scenario by one randomly chosen action.
     fn step(&mut self) {
         match self.random.below(16) {
             0 | 1 if self.proposed < REQUESTS && self.fixture.node().is_ready() => {
@@ -126,7 +129,7 @@ impl Run {
         }
     }
 
-    /// Records the acknowledged requests.
+    /// Records the requests that the member has acknowledged, so that `check` can verify that none of them is lost.
     fn record_outcomes(&mut self) {
         for outcome in std::mem::take(&mut self.fixture.output.outcomes) {
             let request = self.requests.iter().find(|(id, _)| *id == outcome.id);
@@ -188,7 +191,8 @@ impl Run {
         }
     }
 
-    /// The model's state at revision `current`. Drops the requests after that revision, which were lost.
+    /// Computes the keys and values that the store should have at revision `current`, from the list of proposed
+    /// requests. Removes the requests after that revision from the list, because they were lost.
     fn model_state_at(&mut self, current: i64) -> State {
         let mut state = State::new();
         let mut revision = 1;
@@ -243,7 +247,7 @@ impl Run {
     }
 }
 
-/// Prints the fault being tested if the test panics.
+/// A guard that holds a description of the injected fault, and prints it if the test panics.
 struct Trying(String);
 
 impl Drop for Trying {
@@ -254,7 +258,8 @@ impl Drop for Trying {
     }
 }
 
-/// Does the run without faults, and returns the numbers of disk events and disk operations.
+/// Runs the test workload without faults, to count the points at which a fault can be injected. Returns the number of
+/// disk events (starts and completions of operations), and the number of disk operations.
 fn length_of_run(seed: u64) -> (u64, u64) {
     let mut run = Run::new(seed);
     let (mut cut, mut grown) = (false, false);
@@ -274,7 +279,8 @@ fn length_of_run(seed: u64) -> (u64, u64) {
     (run.fixture.disk.events(), run.fixture.disk.started())
 }
 
-/// The kinds of data loss that a crash can cause. The only assumption about the disk is atomic sector writes.
+/// The ways in which a simulated crash can lose writes that were not synced. The tests assume only that a sector is
+/// written atomically.
 const LOSSES: [Loss; 4] = [Loss::Sectors, Loss::All, Loss::None, Loss::Whole];
 
 #[test]
@@ -359,7 +365,8 @@ pub fn full_disk_at_any_disk_operation_loses_no_data() {
     assert!(shortages > operations / 2);
 }
 
-/// Does the first half of a run and crashes before any checkpoint, so that all its requests must be replayed.
+/// Proposes the first half of the test workload, and crashes the member before a store checkpoint covers any of it. The
+/// returned member has to replay all those requests from its log.
 fn before_replay(seed: u64) -> Run {
     let mut run = Run::new(seed);
     run.settle();
@@ -376,7 +383,8 @@ fn before_replay(seed: u64) -> Run {
     run
 }
 
-/// Replays without faults, and returns the ranges of disk events and disk operations that the replay covers.
+/// Replays the log after a crash without injecting faults, to find the points at which a fault can be injected. Returns
+/// the ranges of the numbers of the disk events (starts and completions) and disk operations during the replay.
 fn length_of_replay(seed: u64) -> (RangeInclusive<u64>, RangeInclusive<u64>) {
     let mut run = before_replay(seed);
     let (events, operations) = (run.fixture.disk.events(), run.fixture.disk.started());
@@ -427,7 +435,7 @@ pub fn io_error_during_replay_stops_the_member_without_data_loss() {
     println!("errors at {} operations", operations.count());
 }
 
-/// Deletions are how a full disk gets freed, so a member must finish replay and serve them even on a full disk.
+/// A member must finish log replay and serve requests even on a full disk, because clients free space by deleting keys.
 #[test]
 pub fn full_disk_does_not_block_replay() {
     let (_, operations) = length_of_replay(10);
@@ -444,7 +452,7 @@ pub fn full_disk_does_not_block_replay() {
 #[test]
 fn replay_respects_the_dirty_page_limit() {
     const BOUND: u64 = 256 << 10;
-    /// Allows for one more entry being applied just below the limit.
+    /// Bytes by which the dirty pages may exceed the limit, because one more entry can be applied just below the limit.
     const SLACK: u64 = 64 << 10;
     let replay = |bound| {
         let mut fixture = Fixture::new();
@@ -484,10 +492,10 @@ fn replay_respects_the_dirty_page_limit() {
     assert!(most > 4 * BOUND, "{most} bytes were to be replayed");
 }
 
-/// If the last batch is lost after it was acknowledged, the log looks as if it was never written. Only a checkpoint
-/// that contains its entries reveals the loss.
+/// If the disk loses the last WAL write after it was acknowledged, the log looks as if that write had never happened.
+/// Recovery can detect the loss only if a store checkpoint contains the lost entries.
 #[test]
-fn lost_log_tail_is_detected_if_a_checkpoint_covered_it() {
+fn loss_of_the_last_wal_entries_is_detected_if_a_store_checkpoint_contains_them() {
     let mut fixture = Fixture::new();
     fixture.settle();
     for round in 0..5 {
@@ -516,8 +524,9 @@ fn lost_log_tail_is_detected_if_a_checkpoint_covered_it() {
     panic!("four lost batches are not noticed");
 }
 
-/// A checkpoint covers all entries, so all segments could be removed. A full disk then leaves only the hard state in
-/// the new segment. Without the newest entry, that would look like a log whose end was lost.
+/// Once a store checkpoint covers all entries, all WAL segments with entries could be removed. If the disk is then
+/// full, the new segment gets only the hard state. Recovery would mistake such a log for one whose end was lost, so the
+/// segment with the newest entry must stay.
 #[test]
 fn segment_with_the_newest_entry_is_never_removed() {
     let mut alone = 0;

@@ -46,7 +46,7 @@ fn leader_with_a_stalled_disk_keeps_serving_then_transfers_leadership() {
 }
 
 #[test]
-fn member_recovers_when_its_checkpoint_is_ahead_of_its_log() {
+fn member_recovers_when_its_store_on_disk_is_ahead_of_its_wal() {
     // One member's log disk stalls while its store disk keeps working. Then the member loses power, and loses it again
     // after its log has continued.
     for by_leader in [true, false] {
@@ -99,7 +99,7 @@ fn the_commit_index_is_durable_soon_after_the_last_write() {
 }
 
 #[test]
-fn aborted_snapshot_file_is_removed_only_after_its_creation_completes() {
+fn file_of_an_aborted_snapshot_is_not_removed_while_it_is_still_being_created() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();

@@ -54,7 +54,8 @@ fn report_crash(net: &mut Net, to: u64, of: u64) {
     net.node(to).has_ended(NodeId(of), now_ms);
 }
 
-/// Each message and each log write takes 10 ms here, and the election timeout is 1,000 ms.
+/// In this test, each message and each WAL write takes 10 ms, and the election timeout is 1,000 ms. A new leader must
+/// be elected within 700 ms after the members are told of the crash.
 #[test]
 fn crashed_leader_is_replaced_before_the_election_timeout() {
     for (count, apart_ms) in [3, 5].into_iter().flat_map(|n| [0, 10, 20, 30].map(|ms| (n, ms))) {
@@ -73,7 +74,7 @@ fn crashed_leader_is_replaced_before_the_election_timeout() {
 }
 
 #[test]
-fn false_leader_crash_report_to_a_minority_causes_no_election() {
+fn follower_that_wrongly_believes_the_leader_crashed_causes_no_election() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let term = net.node(leader).raft().term();
     for round in 0..100 {
@@ -110,7 +111,7 @@ fn write_at_a_deposed_leader_applies_exactly_once() {
 }
 
 #[test]
-fn deposed_leader_does_not_forward_a_lease_expiry() {
+fn deposed_leader_does_not_forward_its_revocation_of_an_expired_lease() {
     let (mut net, leader, _) = Net::with_value("k", "v");
     let grant = LeaseGrantRequest { id: 1, ttl: 2 };
     net.node(leader).propose(Kind::LeaseGrant, &grant.encode_to_vec()).unwrap();
@@ -144,7 +145,7 @@ fn write_resent_after_a_reconnect_applies_exactly_once() {
 }
 
 #[test]
-fn abandoned_large_write_does_not_block_other_large_writes() {
+fn large_write_whose_client_has_gone_does_not_block_other_large_writes() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     net.isolate(follower);
     let id = net.put(follower, "k", &"v".repeat(1_000_000));
@@ -157,7 +158,7 @@ fn abandoned_large_write_does_not_block_other_large_writes() {
 }
 
 #[test]
-fn abandoning_own_proposals_keeps_those_relayed_for_etcd_members() {
+fn follower_still_forwards_proposals_of_etcd_members_after_cancelling_its_own() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let etcd = (1..=3).find(|id| ![leader, follower].contains(id)).unwrap();
     let own = net.put(follower, "k", "abandoned");

@@ -32,7 +32,7 @@ impl SegmentSource for Log<'_> {
     }
 }
 
-/// The values of `Options::snapshot_count` and `Options::catch_up_entries`.
+/// The limits on the in-memory Raft log in these tests, as (`Options::snapshot_count`, `Options::catch_up_entries`).
 const LOG_KEPT: (u64, u64) = (20, 10);
 
 pub struct Fixture {
@@ -41,7 +41,7 @@ pub struct Fixture {
     pub segment_bytes: u64,
     /// The value of `Options::replay_dirty_bytes` for the next start.
     pub replay_dirty_bytes: u64,
-    /// A disk operation has failed, which ends the process.
+    /// Whether a disk operation has failed with an I/O error. A real member would exit at that point.
     pub failed: bool,
     pub node: Option<Node>,
     pub output: Output,
@@ -272,7 +272,8 @@ fn is_log_write(op: &disk::Op) -> bool {
     op.file() != STORE && matches!(op, disk::Op::Write { .. })
 }
 
-/// Translates log or store work into an operation of the simulated disk, and its ID.
+/// Translates a WAL or store I/O request of the node into an operation on the simulated disk. Returns an ID for the
+/// operation, and the operation.
 fn disk_op(work: Work) -> (u64, disk::Op) {
     let file = STORE;
     match work {

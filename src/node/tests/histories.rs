@@ -5,7 +5,8 @@ use super::disasters::checkpoint;
 use super::*;
 use crate::raft::{Body, LogPosition, Message as RaftMessage};
 
-/// Asserts that members 1 to 3 have the same committed history ID, and returns it.
+/// Asserts that members 1 to 3 have committed the same random ID for this bootstrap of the cluster, and returns their
+/// common identity.
 fn common_history(net: &mut Net) -> History {
     let histories = [1, 2, 3].map(|id| net.node(id).history());
     assert!(matches!(histories[0], History::Bound { .. }), "{histories:?}");
@@ -13,7 +14,8 @@ fn common_history(net: &mut Net) -> History {
     histories[0]
 }
 
-/// Removes a member's history record, as if its store came from an earlier release.
+/// Deletes the cluster's random ID from a member's store and restarts the member, as if an earlier release had written
+/// the store.
 fn forget_history(net: &mut Net, id: u64) {
     let applier = &mut net.node(id).applier;
     applier.store.delete(store::Tree(2), b"history").unwrap();
@@ -26,7 +28,7 @@ fn forget_history(net: &mut Net, id: u64) {
 }
 
 #[test]
-fn new_cluster_commits_its_history_id_before_any_request() {
+fn new_cluster_commits_a_random_cluster_identity_before_any_request() {
     let mut net = Net::of(3);
     net.stop(3);
     assert_eq!(net.node(1).history(), History::Founding { origin: 0, candidate: 0 });
@@ -41,7 +43,7 @@ fn new_cluster_commits_its_history_id_before_any_request() {
 }
 
 #[test]
-fn upgraded_cluster_gets_a_history_id_once_all_members_are_up() {
+fn upgraded_cluster_gets_a_random_cluster_identity_once_all_members_are_up() {
     let (mut net, ..) = Net::with_value("k", "v");
     let before = common_history(&mut net);
     // Delete the old ID on all members, so that none can pass it on.
@@ -62,7 +64,7 @@ fn upgraded_cluster_gets_a_history_id_once_all_members_are_up() {
 }
 
 #[test]
-fn member_without_a_history_id_adopts_the_id_of_its_cluster() {
+fn member_without_a_cluster_identity_adopts_the_identity_of_its_peers() {
     for leads in [false, true] {
         let (mut net, leader, follower) = Net::with_value("k", "v");
         let before = common_history(&mut net);
@@ -79,7 +81,7 @@ fn member_without_a_history_id_adopts_the_id_of_its_cluster() {
 }
 
 #[test]
-fn upgraded_member_is_hash_checked_when_it_gets_a_history_id() {
+fn diverged_data_from_an_earlier_release_raises_corrupt_after_the_upgrade() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     super::checksums::plant(&mut net, follower, ("old", "right"), ("old", "wrong"));
     forget_history(&mut net, follower);
@@ -88,7 +90,7 @@ fn upgraded_member_is_hash_checked_when_it_gets_a_history_id() {
 }
 
 #[test]
-fn force_new_cluster_assigns_a_new_history_id() {
+fn force_new_cluster_assigns_a_new_random_cluster_identity() {
     let (mut net, _, follower) = Net::with_value("k", "v");
     let before = common_history(&mut net);
     net.run(500);
@@ -111,7 +113,7 @@ fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
 }
 
 #[test]
-fn member_rejects_a_leader_that_lacks_its_history_id() {
+fn member_rejects_a_leader_whose_log_lacks_the_committed_cluster_identity() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let History::Bound { origin, id } = common_history(&mut net) else { unreachable!() };
     let append = append_from(leader, follower, LogPosition::default());
@@ -122,7 +124,7 @@ fn member_rejects_a_leader_that_lacks_its_history_id() {
 }
 
 #[test]
-fn unrelated_cluster_can_overwrite_but_not_commit_an_uncommitted_history_id() {
+fn leader_of_an_unrelated_cluster_may_overwrite_but_not_extend_an_uncommitted_log() {
     let mut net = Net::of(3);
     let has_candidate = |net: &mut Net, id| {
         matches!(net.node(id).history(), History::Founding { candidate: 1.., .. })

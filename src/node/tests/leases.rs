@@ -24,7 +24,7 @@ fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseResponse {
 }
 
 #[test]
-fn a_lease_outlives_its_leader_and_then_expires() {
+fn lease_survives_a_leader_change_and_then_expires() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();

@@ -18,7 +18,7 @@ pub(super) fn is_raised(net: &Net) -> bool {
 }
 
 #[test]
-fn cluster_level_rises_when_all_members_support_it() {
+fn cluster_feature_level_rises_when_all_members_support_the_higher_level() {
     let mut net = Net::of(3);
     // A member that is not heard from might run an earlier release.
     let follower = 3;
@@ -39,7 +39,7 @@ fn cluster_level_rises_when_all_members_support_it() {
 }
 
 #[test]
-fn unstarted_learner_keeps_the_cluster_level_from_rising() {
+fn learner_that_never_started_keeps_the_cluster_feature_level_from_rising() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.change(leader, Change::Add(newcomer(9, true))).unwrap();
@@ -50,7 +50,7 @@ fn unstarted_learner_keeps_the_cluster_level_from_rising() {
 }
 
 #[test]
-fn single_member_cluster_starts_at_the_newest_cluster_level() {
+fn single_member_cluster_starts_at_the_newest_feature_level() {
     let mut net = Net::of(1);
     assert_eq!(net.node(1).applier.level, version::LEVEL);
     net.leader();
@@ -72,9 +72,11 @@ fn exported_values(applier: &mut Applier) -> Vec<Vec<u8>> {
     values
 }
 
-/// Below the level that supports lease checkpoints, renewals do not reset them, so they are out of date.
+/// A lease checkpoint (a lease's recorded remaining TTL) can be imported from etcd. Until the cluster feature level
+/// supports lease checkpoints, keep-alives do not reset it. So it is out of date when the level rises, and must be
+/// cleared.
 #[test]
-fn imported_lease_checkpoints_are_cleared_when_the_cluster_level_rises() {
+fn lease_checkpoints_imported_from_etcd_are_cleared_when_the_feature_level_rises() {
     let mut net = Net::of(3);
     let lease = Lease { id: 7, ttl: 600, remaining_ttl: 5 };
     for member in 1..=3 {
@@ -108,7 +110,7 @@ fn imported_lease_checkpoints_are_cleared_when_the_cluster_level_rises() {
 }
 
 #[test]
-fn outdated_member_stops_before_appending_an_unsupported_cluster_level() {
+fn member_stops_before_appending_an_entry_that_sets_an_unsupported_feature_level() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     let now_ms = net.fixture(follower).now_ms;
     let node = net.node(follower);

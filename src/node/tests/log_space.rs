@@ -15,7 +15,8 @@ fn write(fixture: &mut Fixture) {
     fixture.settle();
 }
 
-/// A member with two segments, none of which a checkpoint covers, on a disk without free space.
+/// Returns a member whose disk is full. It has two WAL segments, and can remove neither, because no store checkpoint
+/// covers their entries yet.
 fn on_full_disk() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.settle();
@@ -40,7 +41,7 @@ fn has_alarm(fixture: &mut Fixture) -> bool {
 }
 
 #[test]
-fn checkpoint_frees_a_log_segment_when_creation_hits_a_full_disk() {
+fn store_checkpoint_frees_a_wal_segment_when_the_disk_is_too_full_for_a_new_one() {
     let mut fixture = on_full_disk();
     for _ in 0..60 {
         write(&mut fixture);
@@ -52,7 +53,7 @@ fn checkpoint_frees_a_log_segment_when_creation_hits_a_full_disk() {
 }
 
 #[test]
-fn nospace_is_raised_if_the_checkpoint_to_free_the_log_times_out() {
+fn nospace_is_raised_if_a_store_checkpoint_does_not_free_a_wal_segment_in_time() {
     let mut fixture = on_full_disk();
     while !fixture.node().log.is_short_of_space() {
         write(&mut fixture);
@@ -76,7 +77,7 @@ fn nospace_is_raised_before_the_log_fills_if_no_checkpoint_can_start() {
 }
 
 #[test]
-fn checkpoint_frees_a_log_segment_when_a_write_hits_a_full_disk() {
+fn store_checkpoint_frees_a_wal_segment_when_a_wal_write_hits_a_full_disk() {
     let mut fixture = on_full_disk();
     write(&mut fixture);
     fixture.put("k", "v");

@@ -2,7 +2,8 @@
 
 use super::cluster::Net;
 
-/// The longest time of a log write on a slow disk. Together with the write before it, it exceeds an election timeout.
+/// Maximum duration of a WAL write on a simulated slow disk. An entry that waits for the write in flight and then for
+/// its own write can take longer than an election timeout.
 const SLOW_MS: u64 = 900;
 
 /// Puts keys through all members for 30 seconds, and checks that each put succeeds. Returns the sequence of leaders.
@@ -28,7 +29,7 @@ fn write_through_all(net: &mut Net) -> Vec<u64> {
 }
 
 #[test]
-fn leader_stays_and_writes_succeed_when_all_disks_are_slow() {
+fn leader_does_not_change_and_writes_succeed_when_all_disks_are_slow() {
     let mut net = Net::of(3);
     let leader = net.leader();
     net.slow.extend([1, 2, 3].map(|id| (id, SLOW_MS)));

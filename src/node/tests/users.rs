@@ -6,7 +6,8 @@ use crate::apply::ApplyError;
 use crate::auth::{self, AuthError, Identity};
 use crate::proto::etcdserverpb as pb;
 
-/// Proposes a request with the given field number at member `at`, and waits for its outcome.
+/// Proposes `request` at member `at` on behalf of the user `who`, and waits for its outcome. `field` is the request's
+/// field number in etcd's `InternalRaftRequest`.
 fn ask(
     net: &mut Net,
     at: u64,
@@ -114,7 +115,7 @@ fn request_with_a_stale_auth_revision_is_rejected_at_apply() {
 }
 
 #[test]
-fn installing_a_snapshot_updates_users_and_keeps_tokens() {
+fn installing_a_snapshot_updates_users_and_keeps_auth_tokens_valid() {
     let mut net = Net::of(3);
     let (leader, follower) = enabled(&mut net);
     let token = log_in(&mut net, leader, "root");
@@ -152,7 +153,7 @@ fn a_lease_expires_while_auth_is_enabled() {
 }
 
 #[test]
-fn hash_check_raises_corrupt_for_a_diverged_user() {
+fn hash_check_raises_corrupt_if_a_user_differs_between_members() {
     let mut net = Net::of(3);
     let (leader, follower) = enabled(&mut net);
     add_user(&mut net, leader, "clerk", "root");
