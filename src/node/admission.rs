@@ -30,7 +30,7 @@ impl LargeProposals {
         self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
     }
 
-    /// Whether the oldest large proposal is so slow that later ones could time out behind it.
+    /// Whether the oldest pending large proposal has waited so long that newer proposals could time out behind it.
     fn is_slow(&self, now_ms: u64) -> bool {
         // IDs increase, so the first proposal is the oldest.
         let oldest = self.open.first_key_value();
@@ -38,7 +38,8 @@ impl LargeProposals {
     }
 }
 
-/// Whether `more` bytes fit in addition to `used` bytes. A single proposal always fits, however large it is.
+/// Whether `used + more` bytes stay within `max`. Always true if `used` is 0, so that even a proposal larger than `max`
+/// can be admitted.
 fn fits(used: usize, more: usize, max: usize) -> bool {
     used == 0 || used + more <= max
 }
@@ -53,7 +54,7 @@ impl Node {
         self.proposals.large.bytes
     }
 
-    /// Whether a large request of this member's clients may be proposed now.
+    /// Whether a large client request of `bytes` bytes may be proposed now. If not, the request has to wait.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         let room =
             if self.proposals.large.is_slow(self.now_ms) { 0 } else { self.dirty_budget_bytes() };
@@ -64,7 +65,8 @@ impl Node {
             && self.backlog_allows(bytes, BACKLOG_BYTES_MAX)
     }
 
-    /// Whether this leader accepts a forwarded proposal now. If not, the sender retries.
+    /// Whether this leader has capacity now for a proposal that member `from` has forwarded. If not, `from` retries
+    /// later.
     pub(super) fn has_capacity_for_forwarded(
         &self,
         from: NodeId,
@@ -84,7 +86,8 @@ impl Node {
             && self.backlog_allows(bytes, max)
     }
 
-    /// Whether `bytes` more fit into the backlog of entries that are uncommitted or not yet on this member's disk.
+    /// Whether a new entry of `bytes` bytes keeps the backlog within `max` bytes. The backlog is the entries that are
+    /// uncommitted or not yet on this member's disk.
     fn backlog_allows(&self, bytes: usize, max: usize) -> bool {
         // An entry is usually both uncommitted and unwritten, so the sum would count it twice.
         let backlog = self.raft.uncommitted_bytes().max(self.log.pending_bytes());
@@ -92,7 +95,7 @@ impl Node {
         backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max
     }
 
-    /// Bytes of pages that large proposals may still make dirty.
+    /// How many more bytes of store pages large proposals may make dirty. A reserve for small proposals is left out.
     fn dirty_budget_bytes(&self) -> usize {
         let room = self.background.checkpoint.dirty_headroom_bytes(&self.applier.store);
         usize::try_from(room).unwrap_or(usize::MAX).saturating_sub(DIRTY_RESERVE_BYTES)

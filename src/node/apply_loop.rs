@@ -66,7 +66,7 @@ impl Node {
             && !self.holds_replay()
     }
 
-    /// Whether log replay has to pause because it dirties pages faster than the disk writes them.
+    /// Whether log replay at startup has to pause, because it dirties store pages faster than the disk writes them.
     pub(super) fn holds_replay(&self) -> bool {
         self.background.checkpoint.holds_replay(&self.applier.store)
     }

@@ -23,14 +23,15 @@ use crate::store::{Corruption, PageId};
 
 /// The node counts as idle when it has applied nothing for this long.
 const IDLE_AFTER_MS: u64 = 50;
-/// Bounds on the changes that a compaction processes per event-loop iteration, in addition to its slices. Within the
-/// bounds it processes as many as were just written. An iteration rarely applies more changes than the upper bound,
-/// which takes a few milliseconds.
+/// Bounds on how many key versions an MVCC compaction processes per event-loop iteration to keep up with writes. Within
+/// these bounds, the compaction processes as many versions as were just written, on top of its regular background
+/// steps. An iteration rarely writes more than the upper bound, which takes a few milliseconds.
 const COMPACTION_PACE: Range<u64> = 2_048..8_192;
-/// Compaction backlog, in changes, above which the server stops reading from clients. The backlog is capped at twice
-/// this value, however many changes a single entry makes.
+/// Maximum number of key versions by which an MVCC compaction may fall behind concurrent writes. Beyond that, the
+/// server stops reading from clients. The count is capped at twice this value, however many keys one entry writes.
 const COMPACTION_BEHIND_MAX: u64 = 32_768;
-/// A checkpoint is requested when this many bytes of heap pages are kept only for read views.
+/// A store checkpoint is requested when this many bytes of outdated pages stay on the heap only because readers of
+/// older store versions still need them.
 const KEPT_BYTES_MAX: u64 = 96 << 20;
 /// Retry interval for proposing the CORRUPT alarm.
 const ALARM_RETRY_MS: u64 = 1_000;
@@ -41,30 +42,32 @@ pub(super) struct Background {
     pub checkpoint: CheckpointPolicy,
     pub defrag: Defrag,
     scrub: Scrub,
-    /// The scrub window that the driver has not polled yet.
+    /// The byte range of the store file whose page checksums are verified next. `poll_scrub` takes it, to have it read
+    /// from disk first.
     scrub_window: Option<Range<u64>>,
     last_slice_ms: u64,
     last_load_ms: u64,
     pace: Pace,
     compaction_pages: PageWait,
-    /// Corruption that was found and for which the alarm has not been raised yet.
+    /// A corrupt store page that was found, and for which the CORRUPT alarm has not been raised yet.
     damage: Option<Corruption>,
     /// Corrupt pages, in the order in which they were found.
     damaged_pages: Vec<PageId>,
     propose_alarm_ms: u64,
 }
 
-/// Makes a compaction keep pace with concurrent writes.
+/// Counts how much work an MVCC compaction has to do to keep up with concurrent writes.
 #[derive(Default)]
 struct Pace {
-    /// Changes written so far.
+    /// Total number of key versions that puts and deletes had written at the last call of `step`.
     written: u64,
-    /// Backlog: changes that the compaction still has to process to keep up with those writes.
+    /// Number of key versions that the compaction still has to process to catch up with concurrent writes.
     behind: u64,
 }
 
 impl Pace {
-    /// Given the total number of changes written, returns how many changes the compaction has to process now.
+    /// Returns how many key versions the compaction has to process now. `written` is the total number of key versions
+    /// that puts and deletes have written so far.
     fn step(&mut self, written: u64) -> u64 {
         // The counter restarts at 0 when a snapshot replaces the store.
         let new = written.saturating_sub(std::mem::replace(&mut self.written, written));
@@ -100,7 +103,7 @@ impl Background {
         self.last_load_ms = now_ms;
     }
 
-    /// Resets the per-store state after a snapshot has replaced the store.
+    /// Forgets the old store's running checkpoint and corrupt pages, after a snapshot has replaced that store.
     pub fn store_replaced(&mut self, now_ms: u64) {
         // A running checkpoint of the old store will never complete.
         self.checkpoint.finished(now_ms);
@@ -118,8 +121,9 @@ impl Background {
 }
 
 impl Node {
-    /// Runs one slice of background work. Call it only after the watchers have been offered the events that `turn`
-    /// applied, because a compaction removes events that they have not seen.
+    /// Runs one short step of background work, such as compaction, defragmentation or a checkpoint. Call it only after
+    /// the watchers have been offered the events from the last `Node::turn`. Otherwise a compaction could remove events
+    /// that the watchers have not seen.
     pub fn background(&mut self, now_ms: u64) -> Result<(), Corruption> {
         self.applier.store.let_go();
         self.raise_corrupt(now_ms);
@@ -149,8 +153,8 @@ impl Node {
         Ok(())
     }
 
-    /// Advances a running compaction in proportion to the changes that were written. It dirties pages at a proportional
-    /// rate, so it is throttled by the disk together with the writes.
+    /// Advances a running MVCC compaction in proportion to the key versions that were just written. The compaction thus
+    /// dirties pages in proportion to the writes, and a slow disk throttles both together.
     fn keep_pace(&mut self) -> Result<(), Corruption> {
         let mvcc = &self.applier.mvcc;
         let is_damaged = self.background.is_damaged();
@@ -167,7 +171,8 @@ impl Node {
         Ok(())
     }
 
-    /// Compacts up to `changes` changes. Returns false if it has to wait for pages to be loaded.
+    /// Advances the MVCC compaction by up to `changes` key versions. Returns false, and does nothing, if the store
+    /// pages for that step must first be loaded from disk.
     fn compact(&mut self, changes: usize) -> Result<bool, Corruption> {
         // `waits_for_pages` borrows the whole node, so it works on a copy.
         let mut wait = self.background.compaction_pages;
@@ -215,19 +220,20 @@ impl Node {
         self.background.checkpoint.set_memory(bytes);
     }
 
-    /// Whether the server should stop reading from clients: pages get dirty faster than the disk writes them, or
-    /// changes are written faster than a compaction can follow.
+    /// Whether the server should stop reading from clients. That is so while pages get dirty faster than the disk
+    /// writes them, or while keys are written faster than a running MVCC compaction can follow.
     pub fn is_choked(&self) -> bool {
         let background = &self.background;
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }
 
-    /// Whether so many pages are dirty that proposals forwarded by other members have to wait, too.
+    /// Whether so many store pages are dirty that this leader makes other members retry their forwarded proposals
+    /// later.
     pub(super) fn is_overrun(&self) -> bool {
         self.background.checkpoint.is_overrun(&self.applier.store)
     }
 
-    /// Requests a defragmentation. Returns a ticket to pass to `defragmented`.
+    /// Requests a defragmentation. Returns a ticket number; `defragmented(ticket)` tells when the work has finished.
     pub fn start_defragment(&mut self) -> u64 {
         self.background.defrag.request_run()
     }
@@ -250,13 +256,15 @@ impl Node {
         self.background.checkpoint.hurry();
     }
 
-    /// Whether the final checkpoint is durable or impossible.
+    /// Whether shutdown may complete: the final store checkpoint is durable, or a full disk or a corrupt store prevents
+    /// it.
     pub fn is_stopped(&self) -> bool {
         let settled = self.background.checkpoint.is_settled(&self.applier.store);
         settled || self.background.is_damaged()
     }
 
-    /// Queues the next scrub window if it is due, and returns it.
+    /// If the background verification of page checksums is due, queues a disk read of the next byte range of the store
+    /// file, and returns that range.
     pub(super) fn schedule_scrub(&mut self, now_ms: u64) -> Option<Range<u64>> {
         let window = self.background.scrub.window(&self.applier.store, now_ms)?;
         self.background.scrub_window = Some(window.clone());
@@ -267,14 +275,14 @@ impl Node {
         self.background.scrub_window.take()
     }
 
-    /// Verifies the checksums of the scrub window that has just been read.
+    /// Verifies the page checksums in the part of the store file that was just read for background verification.
     pub(super) fn handle_scrub(&mut self, now_ms: u64) {
         if let Err(corruption) = self.background.scrub.verify(&self.applier.store, now_ms) {
             self.report_damage(corruption);
         }
     }
 
-    /// Reports a corrupt page that made a read fail. Raises the CORRUPT alarm, which keeps writes away from the page.
+    /// Records a corrupt store page that made a read fail. Raises the CORRUPT alarm, so that no write touches the page.
     pub fn report_damage(&mut self, corruption: Corruption) {
         tracing::error!(
             page = corruption.page.0,
@@ -294,8 +302,8 @@ impl Node {
         }
     }
 
-    /// Checks the corrupt pages again after the alarm was disarmed, as the operator may or may not have repaired them.
-    /// A page that is still corrupt raises the alarm again; otherwise background work resumes.
+    /// Verifies the known corrupt pages again after an operator has disarmed the CORRUPT alarm, because they may not
+    /// have been repaired. If a page is still corrupt, the alarm is raised again. Otherwise background work resumes.
     fn recheck_corrupt_pages(&mut self) {
         for page in std::mem::take(&mut self.background.damaged_pages) {
             if let Err(corruption) = self.applier.store.scrub_step(page, 1) {

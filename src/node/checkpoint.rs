@@ -16,41 +16,49 @@
 
 use crate::store::Store;
 
-/// Dirty pages count as mostly new if at most one in this many was written by an earlier checkpoint.
+/// The dirty pages count as "mostly new" if at most 1/`REWRITTEN_SHARE` of them are modified copies of pages that are
+/// already on disk. Checkpoints begin earlier for mostly new pages.
 const REWRITTEN_SHARE: u64 = 16;
 const NEW: Bounds = Bounds { begin: 40 << 20, at_once: 32 << 20, total: 72 << 20 };
 const CHANGED: Bounds = Bounds { begin: 104 << 20, at_once: 40 << 20, total: 144 << 20 };
-/// Random writes to a large tree dirty a whole page each, unless so many pages may be dirty that writes share them. So
-/// the bounds rise by a quarter of the store's size beyond `LARGE_BYTES`, up to `EXTRA_BYTES_MAX`.
+/// Store size above which more pages may be dirty. The dirty-page thresholds rise by a quarter of the bytes beyond this
+/// size, up to `EXTRA_BYTES_MAX`. In a large tree, each random write dirties a page of its own, unless so many pages
+/// may stay dirty that several writes hit the same page.
 const LARGE_BYTES: u64 = 1 << 30;
 const EXTRA_BYTES_MAX: u64 = 768 << 20;
-/// Extra dirty bytes allowed for requests that were already read from clients, and for forwarded proposals.
+/// How many more bytes of pages may get dirty after the server has stopped reading from clients. This margin is for
+/// requests that were already read, and for proposals that other members forward.
 const OVERRUN_BYTES: u64 = 24 << 20;
-/// Time after which a changed store is checkpointed in any case.
+/// Maximum time that a changed store waits for its next checkpoint, however few pages are dirty.
 const INTERVAL_MS: u64 = 10_000;
 /// Retry interval for a checkpoint that failed because the disk was full.
 const RETRY_MS: u64 = 1_000;
-/// Time over which the writes of a checkpoint are spread, under load and when idle.
+/// Time over which the disk writes of one checkpoint are spread while clients are writing.
 const SPREAD_MS: u64 = 8_000;
+/// Time over which the disk writes of one checkpoint are spread while no client is writing.
 const SPREAD_IDLE_MS: u64 = 500;
-/// A checkpoint up to this size does not disturb the log, so it is not paced.
+/// A checkpoint of at most this many bytes is written at full speed, because it is too small to delay WAL writes.
 const SMALL_BYTES: u64 = 1 << 20;
-/// Polling interval while a checkpoint is being paced.
+/// How often a rate-limited checkpoint checks whether it may issue its next disk write.
 const PACE_MS: u64 = 2;
-/// Limit on all heap pages: dirty ones and those that only read views keep.
+/// Maximum bytes of store pages on the heap before writers have to wait. It counts dirty pages, and outdated pages that
+/// readers still need.
 const HEAP_BYTES_MAX: u64 = 384 << 20;
-/// Limit on the dirty bytes of background work during a checkpoint, so that it does not slow down clients.
+/// Compaction and defragmentation pause when this many bytes of pages have become dirty during a running checkpoint, so
+/// that they do not slow down clients.
 const BACKGROUND_DIRTY_BYTES: u64 = 64 << 20;
 
-/// Thresholds for dirty pages, in bytes. They are just large enough for the next checkpoint to begin when one ends;
-/// larger ones would waste memory.
+/// Thresholds, in bytes of dirty pages, that start a checkpoint, speed it up and throttle clients. They are just large
+/// enough for the next checkpoint to begin when one ends; larger thresholds would waste memory.
 #[derive(Clone, Copy)]
 struct Bounds {
     /// A checkpoint begins at this many dirty bytes.
     begin: u64,
-    /// All writes of a checkpoint are issued by the time that this many more bytes have become dirty.
+    /// A running checkpoint speeds up as further pages get dirty. When this many further bytes are dirty, it may issue
+    /// all its remaining writes at once.
     at_once: u64,
-    /// Clients wait for the disk above this many dirty bytes, including those the checkpoint has not written yet.
+    /// Clients have to wait for the disk while more than this many bytes are dirty. Pages that the running checkpoint
+    /// has not written yet count as dirty.
     total: u64,
 }
 
@@ -58,27 +66,31 @@ pub struct CheckpointPolicy {
     not_before_ms: u64,
     due_ms: u64,
     demanded: bool,
-    /// The highest ticket that the running checkpoint, or else the last one, covers.
+    /// The number of the last `request_run` call that the running checkpoint satisfies. If none is running, this refers
+    /// to the previous checkpoint.
     begun: u64,
-    /// The highest ticket whose checkpoint is durable, or had nothing to write.
+    /// The number of the last `request_run` call that is fulfilled: its checkpoint is durable, or had nothing to write.
     ended: u64,
     wanted: u64,
     started_ms: u64,
-    /// How many bytes the running checkpoint may have issued for writing by now.
+    /// Rate limit of the running checkpoint: the total bytes that it may have submitted to the disk by now.
     allowed_bytes: u64,
     hurry: bool,
-    /// Until this applied index is durable, checkpoints begin immediately and are not paced.
+    /// Until the store is durable up to this applied index, checkpoints begin immediately and write at full speed.
     hurry_mark: u64,
-    /// The applied index that the running checkpoint, or else the last one, covers.
+    /// The applied index that the running checkpoint makes durable. If none is running, this refers to the previous
+    /// checkpoint.
     begun_mark: u64,
-    /// The pages of the running checkpoint are mostly new.
+    /// Whether the running checkpoint writes mostly newly allocated pages, rather than modified copies of pages on
+    /// disk.
     writes_new_pages: bool,
-    /// During log replay: the dirty bytes at which a checkpoint begins at the latest.
+    /// Set only during log replay at startup. A checkpoint then begins at the latest when this many bytes are dirty.
     replay_bytes: Option<u64>,
-    /// How far the bounds may rise for a large store, and how far they had risen when the last checkpoint began.
+    /// Maximum bytes that are added to the dirty-page thresholds when the store is large.
     extra_max: u64,
+    /// Bytes that were added to the dirty-page thresholds when the last checkpoint began.
     extra_at_begin: u64,
-    /// [`LARGE_BYTES`], except in tests.
+    /// Store size above which more pages may be dirty. It is [`LARGE_BYTES`], except in tests.
     large_bytes: u64,
 }
 
@@ -109,7 +121,8 @@ impl CheckpointPolicy {
         self.extra_max = (bytes / 8).min(EXTRA_BYTES_MAX);
     }
 
-    /// How many bytes to add to the bounds for a large store. Only rewritten pages benefit, so their size limits it.
+    /// How many bytes to add to the dirty-page thresholds because the store is large. Higher thresholds help only when
+    /// existing pages are modified, so the result is at most four times the bytes of such pages.
     fn extra(&self, store: &Store) -> u64 {
         let by_size = store.extent_bytes().saturating_sub(self.large_bytes) / 4;
         let now = by_size.min(self.extra_max).min(4 * store.rewritten_bytes());
@@ -130,7 +143,8 @@ impl CheckpointPolicy {
         new_dirty_bytes(store) < bound + self.extra(store) / 2
     }
 
-    /// Enters replay mode until `replayed` is called: a checkpoint begins at `dirty_bytes`.
+    /// Tells the policy that log replay at startup has begun. Until `replayed` is called, a checkpoint begins at the
+    /// latest when `dirty_bytes` bytes of pages are dirty.
     pub fn replay(&mut self, dirty_bytes: u64) {
         self.replay_bytes = Some(dirty_bytes);
     }
@@ -139,8 +153,9 @@ impl CheckpointPolicy {
         self.replay_bytes = None;
     }
 
-    /// Whether log replay has to wait for the disk. It never waits for a full disk: the replayed entries fitted before
-    /// the restart, and a waiting member could never serve the deletions that free space.
+    /// Whether log replay has to pause until a checkpoint has written some of the dirty pages. Replay never pauses on a
+    /// full disk: the replayed entries fitted before the restart, and a paused member could never serve the deletions
+    /// that free space.
     pub fn holds_replay(&self, store: &Store) -> bool {
         let is_ahead =
             self.replay_bytes.is_some_and(|bytes| store.dirty_bytes() >= bytes + bytes / 2);
@@ -152,7 +167,8 @@ impl CheckpointPolicy {
         self.is_beyond(store, 0)
     }
 
-    /// Whether so many pages are dirty that even requests that were already read have to be rejected.
+    /// Whether so many pages are dirty that it is not enough to stop reading from clients: requests that were already
+    /// received have to be rejected too.
     pub fn is_overrun(&self, store: &Store) -> bool {
         self.is_beyond(store, OVERRUN_BYTES)
     }
@@ -187,7 +203,8 @@ impl CheckpointPolicy {
         total + share as u64
     }
 
-    /// Chooses the bounds by whether the dirty pages are mostly new, including those of a running checkpoint.
+    /// Returns the dirty-page thresholds that apply now. They are low if the dirty pages, including those of a running
+    /// checkpoint, are mostly newly allocated. They are higher if many are modified copies of pages on disk.
     fn bounds(&self, store: &Store) -> Bounds {
         let writes_changed_pages = store.checkpoint_running() && !self.writes_new_pages;
         if !writes_changed_pages && is_mostly_new(store) {
@@ -201,20 +218,22 @@ impl CheckpointPolicy {
         }
     }
 
-    /// Requests a checkpoint that begins after this call. Returns a ticket to pass to `is_past`.
+    /// Requests a checkpoint that begins after this call. Returns a ticket number; `is_past(ticket)` tells when that
+    /// checkpoint is durable.
     pub fn request_run(&mut self) -> u64 {
         self.demanded = true;
         self.wanted += 1;
         self.wanted
     }
 
-    /// Requests the final checkpoint at shutdown, and turns pacing off.
+    /// Requests the final checkpoint at shutdown, and lets checkpoints write at full speed from now on.
     pub fn hurry(&mut self) {
         self.hurry = true;
         self.request_run();
     }
 
-    /// Makes the store durable up to the applied index `mark` at full disk speed. The store must have committed it.
+    /// Makes checkpoints run at full disk speed until the store is durable up to the applied index `mark`. The store
+    /// must already have committed the entries up to `mark`.
     pub fn hurry_to(&mut self, mark: u64) {
         self.hurry_mark = self.hurry_mark.max(mark);
     }
@@ -223,12 +242,12 @@ impl CheckpointPolicy {
         store.durable_mark() < self.hurry_mark
     }
 
-    /// Whether the running checkpoint covers the applied index `mark`.
+    /// Whether a checkpoint is running that will make the store durable up to the applied index `mark`.
     pub fn is_running_to(&self, store: &Store, mark: u64) -> bool {
         store.checkpoint_running() && self.begun_mark >= mark
     }
 
-    /// Whether the checkpoint that was requested with this ticket is durable.
+    /// Whether the checkpoint for which `request_run` returned `ticket` is durable.
     pub fn is_past(&self, ticket: u64) -> bool {
         self.ended >= ticket
     }
@@ -303,7 +322,7 @@ impl CheckpointPolicy {
         }
     }
 
-    /// Whether the store's next operation may be started.
+    /// Whether the rate limit on checkpoint writes allows the store to start its next disk operation.
     pub fn permits(&self, store: &Store) -> bool {
         let progress = store.checkpoint_progress();
         progress.is_none_or(|progress| {
@@ -316,7 +335,8 @@ impl CheckpointPolicy {
         self.due_ms = now_ms + INTERVAL_MS;
     }
 
-    /// Reports that the checkpoint was aborted. It is retried after `RETRY_MS`, for the same tickets.
+    /// Records that the running checkpoint was aborted on a full disk. It is retried after `RETRY_MS`, and the
+    /// `request_run` calls that it would have fulfilled stay pending until then.
     pub fn postponed(&mut self, now_ms: u64) {
         self.begun = self.ended;
         self.not_before_ms = now_ms + RETRY_MS;
@@ -352,12 +372,12 @@ fn new_dirty_bytes(store: &Store) -> u64 {
     store.dirty_bytes().saturating_sub(pinned)
 }
 
-/// Whether the dirty pages are mostly new, rather than pages that an earlier checkpoint has written.
+/// Whether the dirty pages are mostly newly allocated, rather than modified copies of pages that are already on disk.
 fn is_mostly_new(store: &Store) -> bool {
     store.rewritten_bytes() <= new_dirty_bytes(store) / REWRITTEN_SHARE
 }
 
-/// Extra file space that one slice of background work may need, in bytes.
+/// Bytes by which one step of compaction or defragmentation may need to extend the store file.
 const SLICE_RESERVE_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -392,7 +412,8 @@ mod tests {
             self.store.commit(self.mark);
         }
 
-        /// Puts small values that fill the given range of leaf pages, counted in MiB.
+        /// Puts the keys that fill the range `mib` of the tree's leaf pages. For example, `0..10` dirties the first 10
+        /// MiB.
         fn put(&mut self, mib: Range<u64>) {
             const PER_MIB: u64 = 128 * 4;
             for key in mib.start * PER_MIB..mib.end * PER_MIB {
@@ -459,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_starts_earlier_for_new_pages_than_for_rewritten_pages() {
+    fn checkpoint_starts_earlier_for_newly_allocated_pages_than_for_modified_pages() {
         let mut fixture = Fixture::new();
         let mib = |fixture: &Fixture| fixture.store.dirty_bytes() / MIB as u64;
         fixture.put(0..20);
@@ -513,7 +534,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_kept_only_by_read_views_do_not_count_as_dirty() {
+    fn outdated_pages_kept_only_for_readers_do_not_count_as_dirty() {
         let mut fixture = Fixture::new();
         fixture.put(0..10);
         let reader = fixture.store.read_view();
@@ -533,7 +554,7 @@ mod tests {
     /// Compaction and defragmentation change the store without advancing the applied index. They pause when too many
     /// pages are dirty, so their changes must trigger a checkpoint, too.
     #[test]
-    fn background_changes_are_checkpointed_without_new_entries() {
+    fn store_changes_by_background_work_are_checkpointed_without_new_log_entries() {
         for (mib, after_ms) in [(1, INTERVAL_MS), (130, 0)] {
             let mut fixture = Fixture::new();
             fixture.write(1);
@@ -607,7 +628,8 @@ mod tests {
         assert!(writes > 3_000, "{writes}");
     }
 
-    /// Puts 1 MiB at a time, faster than the disk writes. Returns the peak of dirty pages in MiB.
+    /// Puts 1 MiB at a time, faster than the disk writes, and returns the peak size of the dirty pages in MiB. `place`
+    /// maps the number of a put to its offset in the key space, in MiB.
     fn most_dirty(fixture: &mut Fixture, mut place: impl FnMut(u64) -> u64) -> u64 {
         let (mut puts, mut most, mut idle) = (0, 0, 0);
         while puts < 400 {

@@ -24,17 +24,19 @@ use crate::raft::{NodeId, Term};
 pub struct Checksum {
     pub from: u64,
     pub to: u64,
-    /// Checksum of the entries after index `from`.
+    /// Checksum of the effects of the entries after index `from`, up to index `to`.
     pub sum: u32,
-    /// The low 32 bits of the revision.
+    /// The low 32 bits of the MVCC revision after the entry at index `to`.
     pub revision: u32,
     pub base: u64,
-    /// Checksum of the entries after index `base`. Meaningless if `base` is greater than `to`.
+    /// Checksum of the effects of the entries after index `base`, where the member last reset its checksum, up to index
+    /// `to`. Meaningless if `base` is greater than `to`.
     pub total: u32,
 }
 
 impl Checksum {
-    /// Compares the parts that both checksums cover. Both must end at the same index.
+    /// Whether two members' checksums show no difference. The revisions are always compared, and each sum only if it
+    /// starts at the same index in both. Both checksums must end at the same index.
     fn agrees_with(&self, other: &Checksum) -> bool {
         self.revision == other.revision
             && (self.from != other.from || self.sum == other.sum)
@@ -42,10 +44,11 @@ impl Checksum {
     }
 }
 
-/// The cumulative checksum and the revision after each recent entry. History markers do not reset this checksum.
+/// Remembers, for each recently applied entry, the cumulative checksum and the MVCC revision after that entry. Unlike
+/// the applier's checksum, this sum is not reset by an entry that sets the cluster's random ID.
 struct Window {
     last_index: u64,
-    /// The applier's checksum at `last_index`.
+    /// The applier's running checksum of all entry effects, as it was after the entry at `last_index`.
     running: Running,
     after: VecDeque<(u32, u32)>,
 }
@@ -55,7 +58,8 @@ impl Window {
         self.last_index + 1 - self.after.len() as u64
     }
 
-    /// The checksum of the entries from `from` to `to`, limited to the entries in the window.
+    /// Returns the checksum of the entries after index `from` up to `to`. The range is narrowed to the recent entries
+    /// that are still remembered. `None` if `to` is older than all of them.
     fn checksum(&self, from: u64, to: u64) -> Option<Checksum> {
         let (first, to) = (self.first_index(), to.min(self.last_index));
         // This fails if `to` is older than the window: the response then cannot be compared.
@@ -69,26 +73,27 @@ impl Window {
     }
 }
 
-/// The result of the comparisons with one follower.
+/// What the leader has learned from comparing its checksums of applied entries with those of one follower.
 #[derive(Default)]
 struct Compared {
-    /// The follower and the leader agree up to this index.
+    /// The checksums of the follower and the leader are equal up to this log index.
     equal_to: u64,
     history: History,
-    /// The index at which the follower's checksum begins.
+    /// The log index at which the follower last reset its running checksum.
     base: u64,
-    /// The index at which a mismatch was found, and the time at which it was found.
+    /// Set if the follower's checksum differs from the leader's: (log index of the comparison, time of discovery in
+    /// ms).
     differs: Option<(u64, u64)>,
-    /// CORRUPT was raised for that mismatch.
+    /// Whether the CORRUPT alarm has been raised for the checksum mismatch in `differs`.
     is_raised: bool,
 }
 
 pub(super) struct Checksums {
     window: Window,
-    /// The term that `compared` and `marked_to` belong to.
+    /// The leader's term in which `compared` and `marked_to` were collected. Both are reset in a new term.
     term: Term,
     compared: BTreeMap<NodeId, Compared>,
-    /// The log has no history marker after this index.
+    /// No entry after this log index sets the cluster's random ID. Such an entry resets the members' checksums.
     marked_to: u64,
     next_ms: u64,
 }
@@ -106,7 +111,7 @@ impl Checksums {
         self.next_ms = u64::MAX;
     }
 
-    /// Adds the entry that was just applied.
+    /// Records the checksum and the revision after the entry that `applier` has just applied.
     pub fn add(&mut self, applier: &Applier) {
         let Window { last_index, running, after } = &mut self.window;
         let before = std::mem::replace(running, applier.checksum());
@@ -124,7 +129,8 @@ impl Checksums {
 }
 
 impl Node {
-    /// On the leader: evaluates the followers' last checksums, and requests new ones.
+    /// On the leader: raises CORRUPT if the followers' last checksums of their applied entries show a mismatch, and
+    /// then requests new checksums.
     pub(super) fn compare_checksums(&mut self) {
         if self.now_ms < self.checksums.next_ms || !self.raft.is_accepting() {
             return;
@@ -190,7 +196,8 @@ impl Node {
         }
     }
 
-    /// Raises CORRUPT for the leader if a majority differs from it, and otherwise for the followers that differ.
+    /// Raises the CORRUPT alarm after a checksum mismatch. The alarm names the leader if a majority of the members
+    /// differs from the leader. Otherwise it names the followers that differ.
     fn evaluate_checksums(&mut self) {
         let (cluster, compared) = (&self.applier.cluster, &self.checksums.compared);
         let half = cluster.members().len() / 2;

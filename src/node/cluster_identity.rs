@@ -23,13 +23,16 @@ use crate::apply::history::Mark;
 use crate::mutants::{self, Mutant};
 use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
-/// The history that a member belongs to. A cluster gets a new history each time it is bootstrapped or restored.
+/// Identifies the incarnation of the cluster that a member's data belongs to. Each bootstrap or restore starts a new
+/// incarnation, with a random ID, even if etcd's cluster ID stays the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum History {
-    /// The member is joining, or its data comes from an earlier release or from etcd.
+    /// The member does not know which incarnation (bootstrap or restore) of the cluster it belongs to. It is still
+    /// joining, or its data was written by an earlier ringd release or by etcd.
     #[default]
     Unknown,
-    /// No request is committed yet. `candidate` is the uncommitted history ID in the member's log, or 0.
+    /// The cluster was just bootstrapped, and has not yet committed the entry that gives it a random ID. `candidate` is
+    /// the ID in this member's uncommitted copy of that entry, or 0 if the member has no such entry.
     Founding {
         origin: u64,
         candidate: u64,
@@ -49,17 +52,20 @@ impl History {
     }
 }
 
-/// What a member tells a peer about its history, so that the peer can detect a [`Conflict`].
+/// What a member tells a peer about the incarnation (bootstrap or restore) of the cluster that its data belongs to. The
+/// peer uses this to detect that their logs are unrelated; see [`Conflict`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub history: History,
-    /// The receiver has served clients in this history, so its disk must once have held the history marker.
+    /// The sender knows that the receiver has served clients in the sender's cluster. So the receiver must once have
+    /// stored the entry with that cluster's random ID; if the entry is missing now, the receiver has lost its data.
     pub knows_receiver: bool,
-    /// The sender has lost its data, as it learned from the receiver's claim.
+    /// The sender has found out that it has lost its data: the receiver knows it as a member that has served clients,
+    /// but the sender's log lacks the entry with the cluster's random ID.
     pub has_lost_data: bool,
 }
 
-/// Why two members reject each other's messages.
+/// Why two members with the same etcd cluster ID have unrelated logs, and therefore reject each other's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
     #[error(
@@ -76,8 +82,9 @@ pub enum Conflict {
     PeerDataLost,
 }
 
-/// Checks a peer's claim against this member's history. Uses only facts that cannot change, because the claim may be
-/// seconds old.
+/// Returns why this member's log is unrelated to a peer's log, or `None` if nothing shows that. `own` identifies this
+/// member's cluster, and `theirs` is what the peer has reported about its cluster. That report may be seconds old, so
+/// only facts that cannot change are compared.
 fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
     match (own, theirs.history) {
         (History::Unknown, _) | (_, History::Unknown) => None,
@@ -94,14 +101,19 @@ fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
 }
 
 pub(super) struct Histories {
-    /// The rejected members, each with its conflict and the time at which to log it again.
+    /// The members whose messages are refused because their logs are unrelated to this member's log. Each has the
+    /// reason, and the time in ms at which to log the error again.
     refused: BTreeMap<NodeId, (Conflict, u64)>,
-    /// A peer with a committed history ID whose message matched this member's different candidate, and this member's
-    /// history at that time. This is reported but proves nothing: the claim may be newer than the message.
+    /// A peer that seems to belong to another bootstrap of this cluster, with this member's `History` at the time of
+    /// discovery. The peer's log matched this member's by index and term, but the peer's committed random cluster ID
+    /// differed from this member's uncommitted one. This is reported to operators but proves nothing, because the peer
+    /// may have announced its ID after it created the message.
     contradicted: Option<(NodeId, History)>,
-    /// A history marker may have to be appended once this member leads. Cleared when a check finds none is needed.
+    /// Whether this member, once it leads, may still have to append the entry that gives the cluster its random ID.
+    /// Cleared when `mark_new_history` finds that no such entry is needed.
     may_need_mark: bool,
-    /// `--force-new-cluster` has begun a new history.
+    /// This member was started with `--force-new-cluster`, and has yet to append the entry that replaces the cluster's
+    /// random ID.
     is_forced: bool,
 }
 
@@ -138,12 +150,13 @@ impl Node {
         }
     }
 
-    /// The first entry that is neither applied nor empty.
+    /// The first log entry that has data and is not applied yet.
     fn first_request(&self) -> Option<&Entry> {
         self.raft.unapplied().find(|entry| !entry.data.is_empty())
     }
 
-    /// The members that this member rejects because they belong to another history.
+    /// The members whose logs are unrelated to this member's log, for example after a second bootstrap or a restore,
+    /// each with the reason. This member rejects their messages.
     pub fn other_histories(&self) -> impl Iterator<Item = (NodeId, Conflict)> + '_ {
         let refused = self.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
         let contradicted = self
@@ -167,7 +180,9 @@ impl Node {
         }
     }
 
-    /// Whether a message may be passed to [`Node::receive`]. `claim` is the latest claim on its connection.
+    /// Whether `message` may be passed to [`Node::receive`]. It may not if the sender's log is unrelated to this
+    /// member's log, for example after a second bootstrap. `claim` is the cluster identity that the sender last
+    /// announced on the message's connection.
     pub(crate) fn admits(&mut self, from: NodeId, claim: Claim, message: &PeerMessage) -> bool {
         if mutants::is_on(Mutant::HistoriesMix) {
             return true;
@@ -200,9 +215,9 @@ impl Node {
         }
     }
 
-    /// Whether the message has a log position, at or after this member's history marker, that matches this member's
-    /// log, so that Raft would append or commit there. Within one history, the sender would then have the same
-    /// candidate.
+    /// Whether `message` would make Raft treat the sender as having this member's uncommitted entry with the cluster's
+    /// random ID. That is so if the message names an (index, term) that this member's log has, at or after that entry.
+    /// A sender that announces a different ID then has an unrelated log.
     fn confirms_candidate(&self, message: &PeerMessage) -> bool {
         let Some(mark) = self.first_request() else { return false };
         let is_shared = |at: LogPosition| {
@@ -248,7 +263,8 @@ impl Node {
         );
     }
 
-    /// Appends the history marker of a new cluster. Must run before this leader appends any request.
+    /// Appends the entry that gives a new cluster its random ID, if this member leads and the entry is still needed.
+    /// Must run before this leader appends any request.
     pub(super) fn mark_new_history(&mut self) {
         if !self.histories.may_need_mark || !self.raft.is_accepting() {
             return;
@@ -267,10 +283,12 @@ impl Node {
         }
     }
 
-    /// Appends a history marker for members that have no history ID yet. Returns whether it appended one.
+    /// Appends an entry with the cluster's random ID, if some members have no such ID because their data comes from an
+    /// earlier release or from etcd. Returns whether the entry was appended.
     ///
-    /// `others` has the histories of the members whose data equals the leader's, each reported after that member had
-    /// applied every marker in the log. `is_wanted` forces a marker, to make all checksums begin at the same index.
+    /// `others` has the cluster identities that followers have reported. It includes only followers whose data equals
+    /// the leader's, and that had applied all earlier entries of this kind. `is_wanted` appends the entry even if all
+    /// members have the ID, because the entry restarts all members' checksums at the same index.
     pub(super) fn mark_old_history(&mut self, others: &[History], is_wanted: bool) -> bool {
         let own = self.history();
         let mut all = others.iter().chain([&own]);
@@ -296,15 +314,17 @@ impl Node {
         self.raft.propose(mark.entry().into()).is_ok()
     }
 
-    /// A history ID that differs between members, process starts and terms.
+    /// Generates a random, nonzero ID for this bootstrap or restore of the cluster. The result differs between members,
+    /// process starts and terms.
     fn random_history_id(&self) -> u64 {
         let parts = [self.options.first_id, self.raft.id().0, self.raft.term().0];
         // 0 means "no ID".
         parts.into_iter().fold(self.options.seed, checksum::mix).max(1)
     }
 
-    /// Whether the history marker is durable, so that this member cannot be mistaken for a new one after a crash. Only
-    /// then may it publish its client URLs, because peers infer from them that it has stored the marker.
+    /// Whether the entry with the cluster's random ID is durable on this member, so that a crash cannot make the member
+    /// look new. The member may publish its client URLs only then, because peers take published URLs as proof that it
+    /// has stored that entry.
     pub(super) fn has_durable_history(&self) -> bool {
         self.applier.history().is_none_or(|record| {
             // Without an ID, `index` is the last empty entry, and the first request follows it.
@@ -335,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn history_conflict_is_detected_for_different_origin_or_id_or_lost_data() {
+    fn peer_from_another_bootstrap_or_restore_or_with_lost_data_is_detected() {
         let founding = |origin, candidate| History::Founding { origin, candidate };
         let bound = |origin, id| History::Bound { origin, id };
         let cases = [

@@ -13,27 +13,32 @@
 //!
 //! This module knows nothing about the log or the disk except how long a write takes. Times are in microseconds.
 
-/// Minimum number of pending requests for a delay. With fewer, one write per request is just as fast.
+/// Minimum number of pending requests at which the next WAL write is delayed to batch more of them. With fewer
+/// requests, one write per request is just as fast.
 const OPEN_MIN: usize = 8;
-/// The delay ends when this many sixteenths of the expected requests have arrived.
+/// A delayed WAL write begins once the number of pending requests is back at `ENOUGH_OF_16`/16 of what it was when the
+/// previous write completed.
 const ENOUGH_OF_16: usize = 14;
-/// Maximum delay after the responses were sent: the time that a client on a busy machine needs to send again.
+/// Maximum time that the next WAL write waits for new requests after the previous responses were sent. A client on a
+/// busy machine needs about this long to send its next request.
 const WAIT_MAX_US: u64 = 1_000;
-/// Maximum pause between two writes, in quarters of the average write duration.
+/// Maximum time that a commit delay may leave the disk idle between two WAL writes, in quarters of the average duration
+/// of a write.
 const PAUSE_MAX_QUARTERS: u64 = 3;
-/// Weight of the latest write in the average, as a shift.
+/// The latest WAL write has a weight of 1/2^`AVERAGE_SHIFT` in the moving average of write durations.
 const AVERAGE_SHIFT: u32 = 3;
-/// After delays that timed out, at most two to the power of this many writes skip the delay.
+/// Caps the exponential backoff of the commit delay. After delays that timed out before enough requests arrived, at
+/// most 2^`SKIP_SHIFT_MAX` WAL writes in a row begin without a delay.
 const SKIP_SHIFT_MAX: u32 = 6;
 
 #[derive(Debug, Default)]
 pub struct CommitDelay {
     state: State,
-    /// How long a write takes, on average.
+    /// Moving average of the duration of a WAL write, in microseconds.
     write_us: u64,
-    /// Consecutive delays that timed out.
+    /// Number of consecutive commit delays that timed out before enough new requests had arrived.
     losses: u32,
-    /// Number of upcoming writes that skip the delay.
+    /// Number of upcoming WAL writes that begin without a commit delay, as a backoff after a delay has timed out.
     skips: u32,
 }
 
@@ -41,7 +46,8 @@ pub struct CommitDelay {
 enum State {
     #[default]
     Free,
-    /// A write has completed, but its responses are not sent yet. `open` requests were pending at that time.
+    /// A WAL write completed at `done_us`, but the responses to its requests are not sent yet. `open` is the number of
+    /// requests that were pending at `done_us`.
     Responding {
         open: usize,
         done_us: u64,
@@ -53,7 +59,8 @@ enum State {
 }
 
 impl CommitDelay {
-    /// Records a completed write. `open` is the number of pending requests, including those that the write completes.
+    /// Records a completed WAL write that took `took_us`. `open` is the number of pending requests, including the
+    /// requests in that write.
     pub fn written(&mut self, took_us: u64, open: usize, now_us: u64) {
         let kept_us = self.write_us - (self.write_us >> AVERAGE_SHIFT);
         self.write_us = kept_us + (took_us >> AVERAGE_SHIFT);
@@ -67,7 +74,8 @@ impl CommitDelay {
         }
     }
 
-    /// Whether the next write may begin, given `open` pending requests.
+    /// Whether the next WAL write may begin now, instead of waiting for more requests. `open` is the number of pending
+    /// requests.
     pub fn may_begin(&mut self, open: usize, now_us: u64) -> bool {
         let (before, until_us) = match self.state {
             State::Free => return true,
@@ -88,7 +96,8 @@ impl CommitDelay {
         true
     }
 
-    /// Records that the responses were sent. Returns the maximum delay of the next write, or `None` for no delay.
+    /// Records that the responses for the last WAL write were sent. Returns for how many microseconds at most the next
+    /// write waits for new requests, or `None` if it does not wait.
     pub fn answered(&mut self, now_us: u64) -> Option<u64> {
         let State::Responding { open, done_us } = self.state else { return None };
         // The pause counts from the end of the write: the disk has also been idle while the responses were sent.
@@ -103,7 +112,7 @@ impl CommitDelay {
 mod tests {
     use super::*;
 
-    /// A commit delay whose writes take two milliseconds on average.
+    /// Returns a `CommitDelay` that has measured WAL writes of two milliseconds on average.
     fn slow() -> CommitDelay {
         let mut commit_delay = CommitDelay::default();
         for _ in 0..100 {
@@ -124,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_delay_ends_when_most_clients_have_sent_again() {
+    fn commit_delay_ends_when_most_clients_have_sent_their_next_request() {
         let mut commit_delay = slow();
         for _ in 0..100 {
             commit_delay.written(2_000, 200, 0);
@@ -141,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_delay_backs_off_when_clients_do_not_send_again() {
+    fn commit_delay_backs_off_when_clients_send_no_further_requests() {
         let mut commit_delay = slow();
         let mut waits = 0;
         for _ in 0..1_000 {
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn commit_delay_is_shorter_than_a_write() {
+    fn commit_delay_is_shorter_than_an_average_wal_write() {
         let mut commit_delay = slow();
         commit_delay.written(2_000, 1_000, 5_000);
         assert!(!commit_delay.may_begin(500, 5_000));

@@ -20,9 +20,10 @@ pub enum Retention {
     },
 }
 
-/// In revision mode, etcd compacts every five minutes.
+/// Interval of auto-compaction with `--auto-compaction-mode=revision`. Same as in etcd.
 const REVISION_INTERVAL_MS: u64 = 5 * 60 * 1000;
-/// etcd samples the revision ten times per interval, and an interval is at most an hour.
+/// How often periodic auto-compaction records the current revision per retention period. A period longer than an hour
+/// counts as one hour. Same as in etcd.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 const INTERVAL_MAX_MS: u64 = 60 * 60 * 1000;
 
@@ -31,7 +32,7 @@ pub struct Compactor {
     next_ms: u64,
     /// Samples of (time, current revision), oldest first.
     samples: VecDeque<(u64, i64)>,
-    /// The revision whose compaction was proposed last, until that compaction is applied.
+    /// The revision of the last auto-compaction that this member proposed. `None` once that compaction is applied.
     proposed: Option<i64>,
 }
 
@@ -58,8 +59,8 @@ impl Compactor {
         (self.retention != Retention::Off).then_some(self.next_ms)
     }
 
-    /// Returns the revision to compact, if a compaction is due. On a follower, `leads` is false: it takes samples but
-    /// always gets `None`.
+    /// Returns the revision to compact, if an auto-compaction is due. `leads` says whether this member is the leader. A
+    /// follower always gets `None`, but still records the `current` revision in case it becomes the leader.
     pub fn due(&mut self, now_ms: u64, current: i64, compacted: i64, leads: bool) -> Option<i64> {
         if let Some(revision) = self.proposed.take_if(|revision| *revision <= compacted) {
             log_auto_compaction("completed", self.retention, revision);
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn periodic_mode_compacts_the_revision_from_one_retention_ago() {
+    fn periodic_mode_compacts_revisions_older_than_the_retention_period() {
         let mut compactor = Compactor::new(Retention::Periodic { retention_ms: 1000 }, 0);
         let mut compacted = -1;
         let mut done = Vec::new();
@@ -118,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn revision_mode_keeps_the_newest_revisions_and_skips_compacted_ones() {
+    fn revision_mode_keeps_the_newest_revisions_and_never_repeats_a_compaction() {
         let mut compactor = Compactor::new(Retention::Revision { revisions: 100 }, 0);
         assert_eq!(compactor.due(REVISION_INTERVAL_MS - 1, 500, -1, true), None);
         assert_eq!(compactor.due(REVISION_INTERVAL_MS, 500, -1, true), Some(400));

@@ -20,17 +20,20 @@ use crate::raft::{Entry, LogIndex};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConsumerId(u64);
 
-/// The log no longer contains the next entry of a consumer.
+/// Error for a component that follows the applied entries: the log has already dropped the next entry that the
+/// component needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Compacted;
 
+/// The log positions of one component of this member that reads the applied entries in order, such as a backup.
 /// Invariant: `released <= delivered`.
 struct Consumer {
-    /// The last entry that `poll_entries` has returned.
+    /// Index of the last entry that `poll_entries` has returned to this reader of the log.
     delivered: LogIndex,
-    /// The log must keep the entries after this one.
+    /// This reader of the log has finished with all entries up to this index. The log must keep the later ones.
     released: LogIndex,
-    /// The last poll has found its entries neither in memory nor in a finished disk read.
+    /// Whether this reader's next entries must be read from the WAL files: its last `poll_entries` found them neither
+    /// in memory nor in a finished disk read.
     waits_for_disk: bool,
 }
 
@@ -41,7 +44,7 @@ pub(super) struct Consumers {
 }
 
 impl Consumers {
-    /// Each consumer that waits for a disk read, with the first entry that it needs.
+    /// The registered log readers that wait for entries to be read from disk, each with the first index that it needs.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (ConsumerId, LogIndex)> + '_ {
         let waiting = self.by_id.iter().filter(|(_, consumer)| consumer.waits_for_disk);
         waiting.map(|(id, consumer)| (*id, consumer.delivered.next()))
@@ -51,7 +54,7 @@ impl Consumers {
         self.by_id.get(&id).map(|consumer| consumer.delivered)
     }
 
-    /// Records that a disk read has found the next entries of a consumer.
+    /// Records that a disk read has found the entries that the log reader `id` was waiting for.
     pub(super) fn stop_waiting(&mut self, id: ConsumerId) {
         self.by_id.entry(id).and_modify(|consumer| consumer.waits_for_disk = false);
     }
@@ -62,7 +65,7 @@ impl Consumers {
 }
 
 impl Node {
-    /// Registers a consumer of the entries after index `after`.
+    /// Registers a reader, such as a backup, that fetches the applied entries after index `after` with `poll_entries`.
     pub(crate) fn add_consumer(&mut self, after: LogIndex) -> ConsumerId {
         let consumers = &mut self.consumers;
         assert!(consumers.by_id.len() < CONSUMERS_MAX, "a consumer was not removed");
@@ -77,9 +80,10 @@ impl Node {
         self.consumers.by_id.remove(&id);
     }
 
-    /// Returns the consumer's next applied entries, about one append message's worth at most.
+    /// Returns the next applied entries for the registered log reader `id`, at most about as many bytes as fit into one
+    /// Raft append message.
     ///
-    /// The result is empty if the consumer is up to date, or if its entries must first be read from disk. Poll again
+    /// The result is empty if the reader is up to date, or if its entries must first be read from disk. Poll again
     /// after the next event-loop iteration.
     pub(crate) fn poll_entries(&mut self, id: ConsumerId) -> Result<Vec<Entry>, Compacted> {
         let consumer = self.consumers.get(id);
@@ -102,14 +106,16 @@ impl Node {
         Ok(entries)
     }
 
-    /// Lets the log drop the entries up to `index`, which the consumer has received and processed.
+    /// Records that the log reader `id` has processed all entries up to `index`, so that the log need not keep them for
+    /// it.
     pub(crate) fn release_entries(&mut self, id: ConsumerId, index: LogIndex) {
         let consumer = self.consumers.get(id);
         assert!(index <= consumer.delivered, "entry {index:?} was not delivered");
         consumer.released = consumer.released.max(index);
     }
 
-    /// The highest index up to which no consumer needs the log segments.
+    /// The index up to which all readers registered with `add_consumer` have finished with the log. The WAL files must
+    /// keep the later entries. `u64::MAX` if no reader needs any.
     pub(super) fn released_by_consumers(&self) -> u64 {
         // A consumer whose entries are already gone must not hold back newer ones.
         let consumers = self.consumers.by_id.values();
@@ -117,8 +123,9 @@ impl Node {
         consumers.filter(is_served).map(|consumer| consumer.released.0).min().unwrap_or(u64::MAX)
     }
 
-    /// The highest index up to which entries may leave memory. Unread entries stay while they are few, so that a
-    /// consumer that keeps up needs no disk reads.
+    /// The index up to which the readers registered with `add_consumer` allow entries to be dropped from memory. While
+    /// the in-memory log is small, entries that a reader has not fetched stay, so that a reader that keeps up needs no
+    /// disk reads.
     pub(super) fn read_by_consumers(&self) -> u64 {
         if self.consumers.by_id.is_empty() || self.raft.log_bytes() > LOG_UNREAD_BYTES_MAX {
             return u64::MAX;

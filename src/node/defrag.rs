@@ -11,30 +11,38 @@ use crate::store::{Corruption, DefragState, PackPosition, Store};
 
 use super::checkpoint::CheckpointPolicy;
 
-/// Leaves that one slice inspects or repacks, and pages that it moves. A slice takes about 200 microseconds.
+/// Number of B-tree leaves that one defragmentation step inspects or repacks. A step takes about 200 microseconds.
 const LEAVES_PER_SLICE: u32 = 24;
+/// Number of pages that one defragmentation step moves towards the start of the store file.
 const PAGES_PER_SLICE: u32 = 16;
-/// Maximum number of checkpoints per run. A moved page frees its old location two checkpoints later, which lets more
-/// pages move. After a few rounds the remaining gain is small.
+/// Maximum number of rounds in one defragmentation. A round moves pages and then waits for a checkpoint. The old
+/// location of a moved page becomes free two checkpoints later, which lets more pages move. After a few rounds the
+/// remaining gain is small.
 const ROUNDS_MAX: u32 = 12;
-/// The first checkpoint frees the old locations of the last moved pages, and the second one truncates the file.
+/// Number of checkpoints that a defragmentation needs after its last page move to shrink the store file. The first
+/// frees the old locations of the moved pages, and the second truncates the file.
 const CHECKPOINTS_TO_SHRINK: u32 = 2;
-/// How long a run waits for read views that pin pages.
+/// Maximum time that a defragmentation waits for readers of older store versions to release their pages. It then gives
+/// up.
 const PINNED_MAX_MS: u64 = 10_000;
-/// Minimum unused space that justifies a run.
+/// Minimum bytes of unused space in the store file for which an automatic defragmentation starts.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
-/// Interval for checking whether a run is due. The node's ticks trigger the check, so it needs no timer.
+/// Interval for checking whether an automatic defragmentation is due. The check needs no timer of its own, because
+/// Raft's ticks wake the event loop.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// Time after which a run is retried even if the store seems unchanged.
+/// Time after which an automatic defragmentation may run again, even if the unused space has not grown since the last
+/// one.
 const RETRY_MS: u64 = 60_000;
-/// Under load, the threshold for repacking leaves is multiplied by this factor, because full leaves soon split again.
+/// While clients are writing, the B-tree leaves must be this many times further below their usual fill before an
+/// automatic defragmentation repacks them. Under load, full leaves would soon split again.
 const PACK_UNDER_LOAD: u64 = 3;
 
 enum Stage {
     Idle,
     Packing(PackPosition),
     Moving,
-    /// Waiting until the checkpoint with this ticket is durable.
+    /// The defragmentation has moved pages, and waits until the store checkpoint that it requested is durable. `ticket`
+    /// identifies that request. `done` means that no pages are left to move.
     Settling {
         ticket: u64,
         done: bool,
@@ -47,11 +55,13 @@ pub struct DefragCounts {
     pub moved_pages: u64,
     pub packed_pages: u64,
     pub returned_bytes: u64,
-    /// Finished runs, by reason: nothing left to do, checkpoint limit reached, or pages pinned by read views.
+    /// Number of defragmentations that ended because nothing was left to do.
     pub done: u64,
+    /// Number of defragmentations that ended because they reached the limit on checkpoints.
     pub exhausted: u64,
+    /// Number of defragmentations that gave up because readers of older store versions kept pages in use.
     pub pinned: u64,
-    /// How long read views have been blocking the current run.
+    /// For how long the running defragmentation has been blocked by readers that keep old pages in use.
     pub pinned_ms: u64,
 }
 
@@ -62,7 +72,7 @@ enum Reason {
     Pinned,
 }
 
-/// The unused space that the last run left in the store, and when that run ended.
+/// The unused bytes that the last defragmentation left in the store file, and the time at which it ended.
 #[derive(Clone, Copy)]
 struct LastRun {
     holes_bytes: u64,
@@ -74,17 +84,17 @@ pub struct Defrag {
     stage: Stage,
     rounds: u32,
     wanted: u64,
-    /// The highest ticket whose run has finished.
+    /// The number of the last `request_run` call whose defragmentation has finished.
     met: u64,
     running_for: u64,
     /// Checkpoints completed since the last page was moved.
     settled: u32,
     file_before: u64,
-    /// Since when the run has been waiting only for read views.
+    /// The time since which the defragmentation has been blocked only by readers that keep old pages in use.
     pinned_since_ms: Option<u64>,
     next_check_ms: u64,
     left: Option<LastRun>,
-    /// The result of `fill` right after leaves were last repacked.
+    /// How full the store's pages were right after the B-tree leaves were last repacked, in parts per million.
     packed_fill: Option<u64>,
     pub counts: DefragCounts,
 }
@@ -108,7 +118,8 @@ impl Defrag {
         }
     }
 
-    /// Requests a run that begins after this call. Returns a ticket to pass to `is_past`.
+    /// Requests a defragmentation that begins after this call. Returns a ticket number; `is_past(ticket)` tells when
+    /// that defragmentation has finished.
     pub fn request_run(&mut self) -> u64 {
         self.wanted += 1;
         self.wanted
@@ -118,7 +129,7 @@ impl Defrag {
         self.met >= ticket
     }
 
-    /// Whether the next slice has work to do without waiting for a checkpoint.
+    /// Whether a defragmentation has work that it can do now, without waiting for a checkpoint.
     pub fn is_moving(&self) -> bool {
         match self.stage {
             Stage::Packing(_) | Stage::Moving => true,
@@ -127,7 +138,8 @@ impl Defrag {
         }
     }
 
-    /// Runs one slice. `idle` means that there is no client load.
+    /// Runs one short step of defragmentation, or starts a defragmentation if one is due. `idle` means that no client
+    /// is writing.
     pub fn run(
         &mut self,
         applier: &mut Applier,
@@ -253,7 +265,7 @@ impl Defrag {
     }
 }
 
-/// Assumed fill factor of packed leaves, in parts per million, until a run has measured it.
+/// How full repacked B-tree leaves are assumed to be, in parts per million, until a defragmentation has measured it.
 const FILL_UNKNOWN: u64 = 850_000;
 
 /// Fill factor of the pages in use, in parts per million.
@@ -261,7 +273,7 @@ fn fill(store: &Store) -> u64 {
     store.entry_bytes().saturating_mul(1_000_000) / store.in_use_bytes().max(1)
 }
 
-/// Bytes of free pages before the last page in use.
+/// Total bytes of the free pages that lie before the last used page of the store file.
 fn holes_bytes(store: &Store) -> u64 {
     store.extent_bytes().saturating_sub(store.in_use_bytes())
 }

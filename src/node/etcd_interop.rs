@@ -27,13 +27,16 @@ use crate::raft::{
     Body, ConfChange, Entry, EntryKind, LogIndex, MEMBERS_MAX, Message, NodeId, Term,
 };
 
-/// Limits on buffered out-of-order appends, by count and by bytes. etcd has at most 512 appends in flight.
+/// Maximum number of Raft appends from an etcd leader that are buffered because they arrived out of order. etcd has at
+/// most 512 appends in flight.
 const EARLY_MAX: usize = 1_024;
+/// Maximum total bytes of the buffered out-of-order appends from an etcd leader.
 const EARLY_BYTES_MAX: usize = 32 << 20;
-/// How many heartbeat intervals an out-of-order append waits for its predecessors.
+/// For how many heartbeat intervals a Raft append that arrived out of order is buffered, waiting for the appends before
+/// it.
 const EARLY_TIMEOUT_HEARTBEATS: u64 = 2;
 
-/// Major and minor version.
+/// The (major, minor) version of an etcd release.
 type Release = (u16, u16);
 
 /// etcd's default of `--max-learners`.
@@ -42,22 +45,25 @@ const LEARNERS_MAX: usize = 1;
 pub(super) struct EtcdInterop {
     pub(super) learners_max: usize,
     releases: BTreeMap<NodeId, Release>,
-    /// The request checks that each etcd member omits, if it omits any.
+    /// For each member that runs an older etcd release: the request validations that ringd performs but that release
+    /// skips.
     omitted: BTreeMap<NodeId, Omitted>,
     /// Members whose last KV hash differed from this member's.
     hash_mismatches: BTreeSet<NodeId>,
-    /// Initial etcd members that this leader ignores; see `Node::refuses_founder`.
+    /// The etcd members whose messages this leader ignores, because they were started as initial members of a cluster
+    /// that ringd bootstrapped or restored. The set ensures that the error is logged once; see `Node::refuses_founder`.
     ignored_founders: BTreeSet<NodeId>,
     /// Learner promotions that this member has proposed: proposal ID to (learner ID, client's auth token).
     promotions: BTreeMap<u64, (u64, String)>,
-    /// Proposals of etcd members to pass on to the leader in this turn. They are kept apart from `Node::messages`,
-    /// from which the proposals without a local caller are removed.
+    /// Proposals from etcd members that this follower passes on to the leader in this event-loop iteration. They are
+    /// not in `Node::messages`, because `abandon_proposals` removes from that list all proposals that no local client
+    /// waits for.
     pub(super) relayed: Vec<(NodeId, PeerMessage)>,
     /// Out-of-order appends from the leader, keyed by the index before their first entry.
     early: BTreeMap<LogIndex, Message>,
     early_bytes: usize,
-    /// Deadline for the buffered appends. Unless some become usable by then, they are dropped and the leader gets a
-    /// rejection.
+    /// The time at which the buffered out-of-order appends expire. If the appends before them have not arrived by then,
+    /// the buffered ones are dropped, and the leader gets a rejection.
     early_until_ms: u64,
 }
 
@@ -79,8 +85,9 @@ impl Default for EtcdInterop {
 }
 
 impl EtcdInterop {
-    /// Records whether a member's hash differs, and returns true for the first mismatch in a row. An etcd member can
-    /// return a meaningless hash while it compacts, so a single mismatch raises no alarm.
+    /// Records whether the KV hash of etcd member `id` differs from this member's. Returns true if it differs now but
+    /// did not in the previous comparison. Such a first mismatch raises no alarm, because etcd can return a meaningless
+    /// hash while it compacts.
     pub(super) fn is_first_mismatch(&mut self, id: NodeId, differs: bool) -> bool {
         let was_equal = !self.hash_mismatches.remove(&id);
         if differs {
@@ -94,8 +101,8 @@ impl EtcdInterop {
         self.early_bytes = 0;
     }
 
-    /// Buffers an append whose entries follow index `before`. Two appends at the same index are merged, because one of
-    /// them may carry only a commit index.
+    /// Buffers a Raft append that arrived out of order. `before` is the index before its first entry. Two appends with
+    /// the same `before` are merged, because one of them may carry only a commit index.
     fn keep(&mut self, before: LogIndex, message: Message) {
         self.early_bytes += append_bytes(&message);
         let Some(other) = self.early.insert(before, message) else { return };
@@ -140,7 +147,8 @@ impl Node {
         self.interop.releases.values().any(|release| *release < (3, 7))
     }
 
-    /// The keys attached to a lease, which an etcd follower expects from its leader. `None` if the store is corrupt.
+    /// The keys attached to a lease, or `None` if the store is corrupt. An etcd follower expects them in the leader's
+    /// response to a TimeToLive request.
     pub fn keys_of_lease(&self, lease: i64) -> Option<Vec<Vec<u8>>> {
         let mut keys = self.applier.mvcc.reader(self.applier.store.view()).keys_of_lease(lease);
         let mut all = Vec::new();
@@ -177,12 +185,13 @@ impl Node {
         }
     }
 
-    /// The checks that any etcd member omits.
+    /// The request validations that at least one etcd member of this cluster skips, because it runs an older release.
     pub(crate) fn omitted_by_etcd(&self) -> Omitted {
         Omitted(self.interop.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
-    /// Like `omitted_by_etcd`, but assumes the worst about members that have not been heard from since startup.
+    /// The request validations that an etcd member of this cluster may skip because it runs an older release. A member
+    /// that has not been heard from since startup is assumed to skip all that the cluster version allows.
     pub(crate) fn possibly_omitted(&self) -> Omitted {
         let known = self.omitted_by_etcd();
         let version = &self.applier.cluster_version;
@@ -219,7 +228,8 @@ impl Node {
         self.forget_etcd(|id| removed.contains(&id.0));
     }
 
-    /// Forgets the etcd members that match `is_over`, because they now run ringd or were removed.
+    /// Stops treating members as etcd members if `is_over` returns true for their ID. Used when a member has switched
+    /// to ringd or was removed.
     pub(super) fn forget_etcd(&mut self, is_over: impl Fn(NodeId) -> bool) {
         let before = self.interop.releases.len();
         self.interop.releases.retain(|id, _| !is_over(*id));
@@ -286,7 +296,8 @@ impl Node {
         Some(message)
     }
 
-    /// Passes buffered appends to Raft once their predecessors have arrived or their deadline has passed.
+    /// Passes the buffered out-of-order appends from an etcd leader to Raft, once the appends before them have arrived
+    /// or their deadline has passed.
     pub(super) fn step_early(&mut self) {
         while let Some((&before, _)) = self.interop.early.first_key_value() {
             let is_late = self.interop.early_until_ms <= self.now_ms;
@@ -336,7 +347,8 @@ impl Node {
         Ok(PeerMessage::Propose { id, attempt, term, kind, entry })
     }
 
-    /// The ID of the proposal that an applied change belongs to. An etcd leader proposes promotions under its own IDs.
+    /// The proposal ID under which to report the outcome of an applied membership change. An etcd leader proposes a
+    /// learner's promotion under an ID of its own, which is mapped back to the ID of this member's pending request.
     pub(super) fn proposal_id_for(&self, applied: &ProposedChange) -> u64 {
         if self.etcd_members() == 0 || self.proposals.is_open(applied.proposal) {
             return applied.proposal;

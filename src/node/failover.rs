@@ -9,8 +9,8 @@
 use super::Node;
 use crate::raft::{NodeId, Term};
 
-/// Campaigns of two members are one heartbeat interval divided by this value apart: 20 ms by default, which is enough
-/// for two round trips and two log writes.
+/// After the leader's process has exited, the voters campaign one after another, 1/`STEPS_PER_HEARTBEAT` of a heartbeat
+/// interval apart. That is 20 ms by default, enough for two round trips and two log writes.
 const STEPS_PER_HEARTBEAT: u64 = 5;
 
 pub(super) struct Failover {
@@ -21,8 +21,9 @@ pub(super) struct Failover {
 }
 
 impl Node {
-    /// Reports that a member's process has exited: all its connections are closed and its host refuses new ones, while
-    /// a quorum is still reachable. Starts a fast failover if that member was the leader.
+    /// Reports that the process of member `id` has exited: all its connections are closed and its host refuses new
+    /// ones, while a quorum is still reachable. If `id` was the leader, an election starts without waiting for the
+    /// election timeout.
     pub fn has_ended(&mut self, id: NodeId, now_ms: u64) {
         let own = self.raft.id();
         if id == own || self.raft.leader() != Some(id) {
@@ -43,8 +44,8 @@ impl Node {
         });
     }
 
-    /// Whether there is a leader or one is expected soon: within the last election timeout, the leader has exited or
-    /// this member was deposed.
+    /// Whether there is a leader, or an election is expected to produce one soon. An election is expected for one
+    /// election timeout after the leader's process has exited, or after this member has lost the leadership.
     pub fn expects_leader(&self) -> bool {
         // `leadership` reflects a message of a higher term only after the next `turn`.
         let is_deposed =

@@ -3,7 +3,7 @@
 use super::record::{self, ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
 use crate::raft::{Entry, HardState, LogPosition};
 
-/// The log of a member that has not started yet.
+/// Writes the initial WAL of a member whose data was converted from etcd, before that member first starts.
 pub struct FoundedLog {
     pub log: wal::Writer,
 }
@@ -26,7 +26,7 @@ impl FoundedLog {
         FoundedLog { log }
     }
 
-    /// Adds the next entry.
+    /// Appends the next Raft entry to the new WAL.
     pub fn entry(&mut self, entry: &Entry) {
         self.log.append(ENTRY, entry.index.0, &[&record::entry_header(entry), &entry.data]);
     }

@@ -29,11 +29,12 @@ use crate::raft::NodeId;
 use crate::store::Corruption;
 
 struct Work {
-    /// The member that requested the hash, and its request ID.
+    /// The member that requested the KV hash.
     from: NodeId,
+    /// The ID that the requesting member gave to its request.
     context: u64,
     revision: i64,
-    /// `None` until this member has reached `revision`.
+    /// The hash computation in progress. `None` until this member has applied `revision`.
     hash: Option<HashKv>,
     until_ms: u64,
 }
@@ -41,12 +42,13 @@ struct Work {
 /// One round of comparing this member's hashes with those of its peers.
 struct Round {
     context: u64,
-    /// This member's hash, excluding the record of a revision bump.
+    /// This member's KV hash, without the empty record that etcd writes when it restores with `--bump-revision`.
     own: HashKvValue,
-    /// This member's hash as etcd would compute it.
+    /// This member's KV hash as etcd would compute it, which includes the record written by `--bump-revision`.
     own_as_etcd: u32,
     own_users: UsersValue,
-    /// When to retry the members that have not responded. Set only for the check at startup.
+    /// The time at which to resend the hash request to members that have not responded. Set only for the corruption
+    /// check at startup.
     retry_ms: Option<u64>,
     /// The peers' KV hashes, by member ID.
     hashes: BTreeMap<u64, u32>,
@@ -57,15 +59,16 @@ struct Round {
 pub(super) struct HashCheck {
     interval_ms: Option<u64>,
     next_ms: u64,
-    /// When an extra check is due for data from an earlier release or from etcd, and the earliest time for the next
-    /// extra check.
+    /// The time at which an extra hash comparison is due, if one is scheduled. Extra comparisons verify data that an
+    /// earlier ringd release or etcd has written.
     early_ms: Option<u64>,
+    /// The earliest time for another extra hash comparison, which limits how often they run.
     next_early_ms: u64,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
-    /// The check at startup: `None` if it is finished or disabled, `Some(None)` before it begins, and then its request
-    /// ID.
+    /// The state of the corruption check at startup: `Some(None)` before it begins, `Some(Some(request ID))` while it
+    /// runs, and `None` if it is finished or disabled.
     initial: Option<Option<u64>>,
 }
 
@@ -84,7 +87,8 @@ impl HashCheck {
         }
     }
 
-    /// Schedules an extra check soon. It runs once this member is the leader.
+    /// Schedules a comparison of the members' KV hashes soon, in addition to the periodic ones. It runs only once this
+    /// member is the leader.
     pub(super) fn expedite(&mut self, now_ms: u64) {
         self.early_ms.get_or_insert(self.next_early_ms.max(now_ms + HASH_EXTRA_CHECK_DELAY_MS));
     }
@@ -95,7 +99,7 @@ impl HashCheck {
 }
 
 impl Node {
-    /// Makes this member compare its state with the others before it serves clients.
+    /// Makes this member compare its KV hash with those of its peers before it serves clients.
     pub fn check_before_serving(&mut self) {
         let is_alone = self.applier.cluster.members().len() == 1;
         // A joining member has no data yet.
@@ -104,12 +108,13 @@ impl Node {
         }
     }
 
-    /// Whether the check at startup is finished or disabled.
+    /// Whether the corruption check at startup is finished or disabled, so that this member may serve clients.
     pub(super) fn permits_serving(&self) -> bool {
         self.hash_check.initial.is_none()
     }
 
-    /// Hashes one slice, and starts or finishes a round if that is due.
+    /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
+    /// the other members, if that is due.
     pub(super) fn check_hashes(&mut self) -> Result<(), Corruption> {
         let now_ms = self.now_ms;
         if self.hash_check.initial == Some(None) {
@@ -162,7 +167,8 @@ impl Node {
         Ok(())
     }
 
-    /// Abandons the check at startup if its revision was compacted meanwhile, so that no hash can be computed.
+    /// Abandons the corruption check at startup if the revision to hash was compacted meanwhile, so that no hash can be
+    /// computed.
     fn abandon_initial_check(&mut self) {
         let Some(Some(context)) = self.hash_check.initial else { return };
         let own = self.raft.id();
@@ -304,8 +310,8 @@ impl Node {
         }
     }
 
-    /// Evaluates the check at startup. This member exits if a peer's hash differs, unless a majority agrees with this
-    /// member.
+    /// Evaluates the hashes from the corruption check at startup. This member exits if a peer's hash differs from its
+    /// own, unless a majority has the same hash as this member.
     fn evaluate_initial_check(&mut self, round: &Round) {
         let members = self.applier.cluster.members().len();
         let differs = |own: u32, hashes: &BTreeMap<u64, u32>| {

@@ -12,38 +12,45 @@
 use crate::membership::Cluster;
 
 const COUNT_BITS: u32 = 48;
-/// Start of the counter range for IDs that do not follow the clock. Clock-based IDs reach it at the end of 2030.
+/// The lowest counter value for proposal IDs that are not derived from the wall clock. IDs that are derived from the
+/// clock stay below this value until the end of 2030.
 const COUNT_FIRST: u64 = 3 << (COUNT_BITS - 2);
-/// If the counter has reached this value, the next start wraps around to `COUNT_FIRST`. Those IDs are long forgotten.
+/// If the counter in the proposal IDs has reached this value, the next process start wraps it around to `COUNT_FIRST`.
+/// The IDs that are then reused are so old that no member remembers them.
 const COUNT_LAST: u64 = 15 << (COUNT_BITS - 4);
 
-/// 0.1.0 uses 40 bits of the milliseconds since 1970, shifted left by 8 bits. So the clock stays ahead of a member that
-/// makes fewer than 256,000 proposals per second.
+/// How far a proposal ID that is derived from the wall clock advances per millisecond. ringd 0.1.0 takes 40 bits of the
+/// Unix time in milliseconds, shifted left by 8 bits. So the clock stays ahead of the IDs of a member that makes fewer
+/// than 256,000 proposals per second.
 const IDS_PER_MS: u64 = 1 << 8;
-/// Minimum gap between the known IDs and the clock-based ID: more than a member can have pending
+/// Minimum distance between the highest proposal ID found on disk and the first ID that a restart derives from the
+/// clock. It exceeds the number of proposals that may have been pending, and so may be missing on disk
 /// (`Options::pending_max` is 10,000).
 const CLOCK_GAP: u64 = 1 << 15;
-/// Maximum wait at startup for the clock to pass the used IDs. The ID bound in the store and the gap add up to 384 ms,
-/// so a member waits only if it was started twice within that time, or if its clock was set back.
+/// Maximum time that startup waits until a proposal ID derived from the wall clock exceeds all IDs used before. The IDs
+/// that the store reserves ahead, plus `CLOCK_GAP`, correspond to 384 ms. So a member waits only if it was started
+/// twice within 384 ms, or if its clock was set back.
 const CLOCK_WAIT_MS_MAX: u64 = 1_000;
 
-/// A first proposal ID that is derived from the wall clock.
+/// The first proposal ID of a process, derived from the wall clock as in ringd 0.1.0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockId {
     pub id: u64,
-    /// Time until the clock reaches `id`. The member must not start earlier.
+    /// How long the member must wait before it starts, so that the wall clock reaches the time that `id` encodes.
     pub wait_ms: u64,
 }
 
-/// Whether a member should derive its IDs from the clock. Never if another member has the same low 16 bits in its
-/// member ID, because both would then use the same IDs.
+/// Whether a member should derive its proposal IDs from the wall clock, as ringd 0.1.0 does. That is so at cluster
+/// feature level 1, where members may still run 0.1.0. The exception is when two member IDs have the same low 16 bits,
+/// because both members would then use the same proposal IDs.
 pub(super) fn needs_clock(member_id: u64, cluster: &Cluster, level: u16) -> bool {
     // The shift keeps the 16 bits of a member ID that go into a proposal ID.
     let is_twin = |id: u64| id != member_id && id << COUNT_BITS == member_id << COUNT_BITS;
     level == 1 && !cluster.members().any(|member| is_twin(member.id))
 }
 
-/// The first ID that 0.1.0 would choose. `None` if the clock is too far behind this member's IDs in `known`.
+/// Derives the first proposal ID of this process from the wall clock, as ringd 0.1.0 does. `known` has the IDs that
+/// were used before. Returns `None` if the clock is too far behind this member's IDs among them.
 pub(super) fn by_clock(
     member_id: u64,
     known: impl Iterator<Item = u64>,
@@ -57,9 +64,12 @@ pub(super) fn by_clock(
     (wait_ms <= CLOCK_WAIT_MS_MAX && count < COUNT_LAST).then_some(ClockId { id, wait_ms })
 }
 
-/// Chooses a first ID without the clock, above this member's IDs in `known`. `known` may lack proposals that were in
-/// flight to the leader when the process exited, so a gap is left that exceeds the limit on pending proposals. The gap
-/// is random, because a process may exit before any of its IDs reach the disk.
+/// Chooses the first proposal ID of this process without the clock. The result is above this member's IDs in `known`,
+/// the IDs found on disk.
+///
+/// `known` may lack proposals that were in flight to the leader when the last process exited. So the result skips more
+/// IDs than can be pending. It skips a random number of them, because a process may exit before any of its IDs reach
+/// the disk.
 pub(super) fn first_id(member_id: u64, known: impl Iterator<Item = u64>, random: u64) -> u64 {
     let count = match last_count(member_id, known) {
         Some(last) if (COUNT_FIRST..COUNT_LAST).contains(&last) => {
@@ -72,7 +82,7 @@ pub(super) fn first_id(member_id: u64, known: impl Iterator<Item = u64>, random:
     member_id << COUNT_BITS | count
 }
 
-/// The highest counter among this member's ids in `known`.
+/// The highest counter (the low 48 bits) among the proposal IDs in `known` that belong to this member.
 fn last_count(member_id: u64, known: impl Iterator<Item = u64>) -> Option<u64> {
     let member = member_id << COUNT_BITS;
     known.filter(|id| id >> COUNT_BITS << COUNT_BITS == member).map(|id| id - member).max()
@@ -84,10 +94,10 @@ mod tests {
     use crate::membership::Member;
 
     const MEMBER: u64 = 0xabcd_1234;
-    /// In January 2027.
+    /// The Unix time that the tests use as the present, in January 2027.
     const NOW_MS: u64 = 1_800_000_000_000;
 
-    /// The first ID that 0.1.0 chooses when it starts at `unix_ms`.
+    /// The first proposal ID that ringd 0.1.0 chooses when it starts at `unix_ms`.
     fn of_first_release(unix_ms: u64) -> u64 {
         (MEMBER & 0xffff) << 48 | (unix_ms & ((1 << 40) - 1)) << 8
     }
@@ -113,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_waits_if_the_clock_is_slightly_behind_the_used_ids() {
+    fn startup_waits_until_a_clock_derived_proposal_id_exceeds_all_used_ids() {
         let last = of_first_release(NOW_MS);
         let ClockId { id, wait_ms } = at(NOW_MS - 500, &[last]).unwrap();
         assert!(id > last + 10_000);
@@ -122,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clock_is_not_used_if_it_is_far_behind_the_used_ids() {
+    fn proposal_ids_are_not_derived_from_a_clock_that_was_set_far_back() {
         let last = of_first_release(NOW_MS);
         assert_eq!(at(NOW_MS - 60_000, &[last]), None, "the clock was set back");
         let without_clock = first_id(MEMBER, [last].into_iter(), 0);
@@ -132,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn clock_based_ids_need_cluster_level_one_and_distinct_member_id_bits() {
+    fn proposal_ids_follow_the_clock_only_at_feature_level_1_and_if_members_cannot_collide() {
         let cluster = |other| {
             Cluster::restore(1, [MEMBER, other].map(|id| Member { id, ..Default::default() }))
         };

@@ -16,31 +16,33 @@ use super::{LogRead, Node, PageLoad, SnapshotOp};
 use crate::auth::password;
 use crate::store::{self, FrameMemory, Store};
 
-/// The driver's monotonic time.
+/// The current monotonic time, as supplied by the event loop or by a test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Now {
     pub ms: u64,
-    /// Only the commit delay of the log uses microseconds. `u64::MAX` disables the delay.
+    /// The time in microseconds. It is used only for the commit delay, the short wait that lets more entries join a WAL
+    /// write. `u64::MAX` disables that delay.
     pub us: u64,
 }
 
 impl Now {
-    /// The time `ms`, for a driver that never delays a log write.
+    /// Returns the time `ms` in a form that makes WAL writes begin at once, without waiting for more entries.
     pub fn without_commit_delay(ms: u64) -> Now {
         Now { ms, us: u64::MAX }
     }
 }
 
-/// A source of work. The queues are separate so that a driver can order and limit each kind of work.
+/// A kind of I/O work that the event loop can poll from a member. The queues are separate so that the event loop can
+/// order and limit each kind.
 ///
-/// A driver may ignore `LogRead`, `PageLoad`, `Scrub` and `Memory`. The member then works without them.
+/// Polling `LogRead`, `PageLoad`, `Scrub` and `Memory` is optional: the member also works if they are never polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Queue {
     /// Operations on log segments. At most one write is in flight.
     Log,
-    /// Like `Log`, but also hands out one write to queue behind the write in flight. Later entries cannot join that
-    /// write, so poll this queue only before a long event-loop iteration.
+    /// Operations on WAL segments, as in `Log`, plus one more write that waits behind the write in flight. Entries that
+    /// arrive later cannot join that waiting write, so poll this queue only before a long event-loop iteration.
     LogAhead,
     LogRead,
     PageLoad,
@@ -48,13 +50,14 @@ pub enum Queue {
     Scrub,
     Memory,
     Snapshot,
-    /// Only `rpc::Server` has password operations and jobs.
+    /// Password hashing and token signing. Only `rpc::Server` has such work; a bare `Node` has none.
     Password,
+    /// Closures to run on a thread that may block. Only `rpc::Server` has such work.
     Job,
 }
 
 impl Queue {
-    /// All queues but those of the log's writes, which drivers poll earlier.
+    /// All queues except `Log` and `LogAhead`. The event loop polls these after it has started the WAL writes.
     pub(crate) const AFTER_LOG: [Queue; 8] = [
         Queue::LogRead,
         Queue::PageLoad,
@@ -67,22 +70,24 @@ impl Queue {
     ];
 }
 
-/// An operation that the driver must perform. Each one gets exactly one [`Done`].
+/// An I/O operation that a member asks its event loop to perform. The event loop reports each one's result with exactly
+/// one [`Done`].
 #[non_exhaustive]
 pub enum Work {
-    /// Create, write or remove a log segment. A write must be durable when it is done.
+    /// Create, write or remove a WAL segment. Report a write as done only when it is durable.
     Log(wal::OpId, wal::Op),
     /// A log write that must start only after the write in flight is durable. Its result is `Done::Log`.
     LogAhead(wal::OpId, wal::Op),
     /// Read old entries from a log segment.
     LogRead(LogRead),
-    /// Read the store pages that requests wait for into the page cache.
+    /// Read parts of the store file into the OS page cache, because requests are waiting for those pages.
     PageLoad(PageLoad),
     /// Grow, write, sync or truncate the store file.
     Store(store::OpId, store::Op),
-    /// Read this byte range of the store file into the page cache, so that the scrubber can verify it.
+    /// Read this byte range of the store file into the OS page cache, so that the background verification of its page
+    /// checksums does not wait for the disk.
     Scrub(Range<u64>),
-    /// Call [`FrameMemory::prepare`] on another thread.
+    /// Preallocate memory for dirty store pages, by calling [`FrameMemory::prepare`] on another thread.
     Memory,
     /// Operate on the file of an incoming snapshot.
     Snapshot(SnapshotOp),
@@ -92,7 +97,7 @@ pub enum Work {
     Job(Box<dyn FnOnce() + Send>),
 }
 
-/// The result of the [`Work`] with the same name.
+/// The result of an I/O operation. Each variant answers the [`Work`] variant whose name it starts with.
 #[non_exhaustive]
 pub enum Done {
     Log(wal::OpId),
@@ -100,15 +105,15 @@ pub enum Done {
     LogNoSpace(wal::OpId),
     /// A log write waits for disk space. It stays in flight, and `Done::Log` follows later.
     LogWriteBlocked,
-    /// The bytes that were read, or `None` if the read failed.
+    /// The bytes that were read from a WAL segment, or `None` if the read failed.
     LogRead(Option<Bytes>),
-    /// Holds [`PageLoad::number`].
+    /// The requested store pages were read into the page cache. The value is the request's [`PageLoad::number`].
     PageLoad(u64),
     Store(store::OpId),
     /// The store file could not grow because the disk is full.
     StoreNoSpace(store::OpId),
     Scrub,
-    /// The preallocated memory, or `None` if the kernel provided none.
+    /// The memory that was preallocated for dirty store pages, or `None` if the kernel provided none.
     Memory(Option<FrameMemory>),
     Snapshot(SnapshotDone),
     Password(u64, password::Done),
@@ -118,29 +123,33 @@ pub enum Done {
 /// The result of a [`SnapshotOp`].
 #[non_exhaustive]
 pub enum SnapshotDone {
-    /// The file was created or imported, and holds this store.
+    /// The file for an incoming snapshot was created, or was imported from etcd's format. The value is the store in
+    /// that file.
     Created(Box<Store>),
     /// The snapshot from an etcd member could not be imported.
     Unusable,
     Store(store::OpId),
-    /// The disk is too full to create the file (`None`), or for this operation on it.
+    /// The disk is too full for the incoming snapshot. The value is the store operation that failed, or `None` if the
+    /// snapshot's file could not be created.
     NoSpace(Option<store::OpId>),
-    /// The file has durably replaced the store file.
+    /// The file of the received snapshot has durably replaced the store file.
     Installed,
     Discarded,
 }
 
-/// A state machine that needs I/O: [`Node`], and `rpc::Server` around it.
+/// The interface through which an event loop performs I/O for a state machine: it polls for operations, and reports
+/// their results. [`Node`] implements it, and so does `rpc::Server`, which wraps a node.
 pub trait Io {
-    /// Returns the next work of `queue`, if any may start now.
+    /// Returns the next I/O operation from `queue`, or `None` if no operation may start now.
     fn poll_io(&mut self, queue: Queue, now: Now) -> Option<Work>;
 
-    /// Takes the result of earlier work.
+    /// Reports the result of an operation that `poll_io` returned earlier.
     fn handle_io(&mut self, done: Done, now: Now);
 
-    /// Passes the next work of `queue` to `perform`. Returns false if there is none.
+    /// Polls one operation from `queue`, and executes it with `perform`. Returns false if the queue has none.
     ///
-    /// `perform` returns the result, or `None` to leave the work in flight and call `handle_io` later.
+    /// `perform` returns the operation's result. It may return `None` instead to leave the operation in flight; the
+    /// caller then passes the result to `handle_io` later.
     fn drive_one(
         &mut self,
         queue: Queue,

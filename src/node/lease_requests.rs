@@ -41,7 +41,7 @@ enum RequestKind {
 pub enum LeaseResponse {
     /// The lease was renewed for `ttl_s` seconds. 0 means that the lease does not exist.
     Renewed { ttl_s: i64 },
-    /// Both values are -1 if the lease does not exist.
+    /// The granted and the remaining TTL of the lease, in seconds. Both are -1 if the lease does not exist.
     TimeToLive { granted_s: i64, remaining_s: i64 },
     /// The leader did not respond in time.
     Lost,
@@ -49,8 +49,9 @@ pub enum LeaseResponse {
 
 #[derive(Clone, Copy)]
 struct LeaseRequest {
-    /// The requesting member, and the ID that it gave to the request.
+    /// The member that made the lease request.
     from: NodeId,
+    /// The ID that the requesting member gave to the request.
     number: u64,
     kind: RequestKind,
     lease: LeaseId,
@@ -60,29 +61,36 @@ struct LeaseRequest {
 struct Pending {
     request: LeaseRequest,
     since_ms: u64,
-    /// When to retry.
+    /// The time at which to send the request to the leader again.
     retry_ms: u64,
 }
 
 #[derive(Default)]
 pub(super) struct LeaseRequests {
-    /// The last request ID. Each process start uses a different range, so late responses from before a restart match
-    /// nothing.
+    /// The ID of this member's most recent lease request. Each process start uses a different range of IDs, so a late
+    /// response from before a restart matches no request.
     last_number: u64,
     /// This member's pending requests by ID, which is also their order of arrival.
     pending: BTreeMap<u64, Pending>,
-    /// On the leader: requests that arrived since the last `turn`, and requests that wait for a read index, by read ID.
+    /// On the leader: the lease requests that arrived in this event-loop iteration, and have no read index request yet.
     new: Vec<LeaseRequest>,
+    /// On the leader: the lease requests that wait for a read index to confirm its leadership, grouped by the read's
+    /// ID.
     confirming: VecDeque<(u64, Vec<LeaseRequest>)>,
-    /// Renewals of expired leases, which wait for the revocation.
+    /// On the leader: keep-alive requests for leases that have already expired. They get their response when the lease
+    /// has been revoked.
     expiring: BTreeMap<LeaseId, Vec<LeaseRequest>>,
-    /// Renewals that wait for a lease checkpoint to be cleared, with the ID of the proposal that clears it.
+    /// On the leader: keep-alive requests that wait until the lease's checkpoint (its remaining TTL, as recorded
+    /// through the log) is cleared. Each lease has the ID of the proposal that clears it, and the waiting requests.
     renewing: BTreeMap<LeaseId, (u64, Vec<LeaseRequest>)>,
-    /// The leases whose checkpoints this leader has cleared on etcd members, and the term in which it did.
+    /// The leases whose checkpointed remaining TTL this leader has already cleared on the etcd members, and the term in
+    /// which it cleared them.
     ended_for_etcd: (Term, BTreeSet<LeaseId>),
-    /// Interval of lease checkpoints. `None` if they are disabled.
+    /// Interval at which the leader records the remaining TTLs of leases in the log. `None` if lease checkpoints are
+    /// disabled.
     checkpoint_ms: Option<u64>,
-    /// The last term in which this member, as leader, restored the remaining TTLs from lease checkpoints.
+    /// The last term in which this member, as a new leader, set the leases' remaining TTLs to the values that earlier
+    /// leaders had recorded in the log (lease checkpoints).
     resumed_term: Term,
     next_scan_ms: u64,
     responses: Vec<(u64, LeaseResponse)>,
@@ -93,7 +101,7 @@ impl LeaseRequests {
         LeaseRequests { last_number: first_number, ..LeaseRequests::default() }
     }
 
-    /// Retries all pending requests immediately, because there is a new leader.
+    /// Makes all pending lease requests due for a retry now. Called when there is a new leader.
     pub(super) fn expedite(&mut self) {
         self.next_scan_ms = 0;
         self.pending.values_mut().for_each(|pending| pending.retry_ms = 0);
@@ -106,7 +114,8 @@ impl Node {
         self.start_lease_request(RequestKind::Renew, lease)
     }
 
-    /// Requests the remaining TTL of a lease. Returns the request ID, like `renew_lease`.
+    /// Requests the remaining TTL of a lease. Returns the request ID under which the response appears in
+    /// `Output::lease_answers`.
     pub fn lease_time_to_live(&mut self, lease: LeaseId) -> u64 {
         self.start_lease_request(RequestKind::TimeToLive, lease)
     }
@@ -164,7 +173,8 @@ impl Node {
         number
     }
 
-    /// Sends a pending lease request to the leader, if there is one.
+    /// Sends the pending lease request with ID `number` to the leader. Without a known leader, the request waits for
+    /// its next retry.
     fn forward_lease_request(&mut self, number: u64) {
         let Some(pending) = self.lease_requests.pending.get_mut(&number) else { return };
         pending.retry_ms = self.now_ms + LEASE_RETRY_MS;
@@ -208,7 +218,8 @@ impl Node {
         }
     }
 
-    /// Starts one read index request that confirms leadership for all lease requests since the last `turn`.
+    /// Starts one read index request for all lease requests that arrived in this event-loop iteration. It confirms that
+    /// this member still leads before it responds to them.
     pub(super) fn confirm_lease_requests(&mut self) {
         self.retry_lease_requests();
         if self.lease_requests.new.is_empty() {
@@ -251,7 +262,8 @@ impl Node {
         }
     }
 
-    /// Handles a confirmed or lost read index request. Returns whether it was made for lease requests.
+    /// Serves the lease requests that waited for the read index request `read`, or drops them if leadership was not
+    /// confirmed. Returns false if no lease requests waited for `read`.
     pub(super) fn lease_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
         let confirming = &mut self.lease_requests.confirming;
         let Some(index) = confirming.iter().position(|(id, _)| *id == read) else {
@@ -309,7 +321,8 @@ impl Node {
             && !(*term == self.raft.term() && ended.contains(&lease))
     }
 
-    /// Proposes to clear a lease checkpoint. The renewal gets its response when that entry is applied.
+    /// Proposes an entry that clears the checkpointed remaining TTL of the lease that `request` renews. The renewal
+    /// gets its response when that entry is applied.
     fn clear_lease_checkpoint(&mut self, request: LeaseRequest) {
         let lease = request.lease;
         // One entry serves all renewals of this lease that arrive until it is applied.
@@ -329,7 +342,8 @@ impl Node {
         }
     }
 
-    /// Completes the renewals whose lease checkpoints have been cleared.
+    /// Serves the keep-alive requests that were waiting for their lease's checkpointed remaining TTL to be cleared, if
+    /// it is cleared now.
     fn renew_after_checkpoints(&mut self) {
         if self.lease_requests.renewing.is_empty() {
             return;
@@ -380,7 +394,8 @@ impl Node {
         }
     }
 
-    /// Responds to renewals that waited for a lease checkpoint or a revocation, and moves all responses to `output`.
+    /// Moves all responses to this member's lease requests into `output`. Before that, it responds to the keep-alive
+    /// requests whose wait is over, because their lease's checkpoint was cleared or their lease was revoked.
     pub(super) fn collect_lease_responses(&mut self, output: &mut Output) {
         self.renew_after_checkpoints();
         if !self.raft.is_leader() {

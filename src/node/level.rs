@@ -17,15 +17,17 @@ use crate::apply::envelope::{self, Kind, LevelSetRequest};
 use crate::raft::{Entry, EntryKind, NodeId};
 use crate::version::{self, TooOld};
 
-/// The highest cluster level that this release supports. Members announce it to each other when they connect.
+/// The highest cluster feature level (the version of the rules for applying entries) that this release supports.
+/// Members announce it to each other when they connect.
 pub const SUPPORTED_LEVEL: u16 = version::LEVEL;
 
 #[derive(Default)]
 pub(super) struct Levels {
     next_ms: u64,
-    /// The leader that this member last saw. A new one has to be told which level this member supports.
+    /// The leader that this member last saw. When the leader changes, this member tells the new one which cluster
+    /// feature level it supports.
     leader: Option<NodeId>,
-    /// The level that each peer supports, and when the peer announced it.
+    /// The highest cluster feature level that each peer supports, and the time in ms at which the peer announced it.
     supported: BTreeMap<NodeId, (u16, u64)>,
 }
 
@@ -35,7 +37,7 @@ impl Node {
         version::peer_protocol_min(self.applier.level)
     }
 
-    /// Records which cluster level a peer supports.
+    /// Records the highest cluster feature level that peer `from` supports.
     pub(super) fn handle_supports(&mut self, from: NodeId, level: u16) {
         // Only ringd members send this message, so the sender may have just migrated from etcd.
         self.forget_etcd(|id| id == from);
@@ -49,7 +51,7 @@ impl Node {
         }
     }
 
-    /// Forgets a member's supported level, because the member now runs etcd.
+    /// Forgets which cluster feature level a member supports, because the member now runs etcd.
     pub(super) fn forget_support(&mut self, id: NodeId) {
         self.upkeep.levels.supported.remove(&id);
     }
@@ -74,8 +76,8 @@ impl Node {
         }
     }
 
-    /// Whether this leader may raise the level now. Not during a membership change: a new member has not announced its
-    /// level yet.
+    /// Whether this leader may raise the cluster feature level now. It may not during a membership change, because a
+    /// new member has not yet announced which level it supports.
     fn may_raise_level(&self) -> bool {
         let is_changing = || self.raft.unapplied().any(|entry| entry.kind == EntryKind::ConfChange);
         self.raft.is_accepting() && self.is_caught_up() && !is_changing()
@@ -101,13 +103,13 @@ impl Node {
         self.propose_as_leader(None, Kind::Level, &request.encode_to_vec());
     }
 
-    /// Whether a member has announced its level. Only ringd members do.
+    /// Whether a member has announced which cluster feature level it supports. Only ringd members announce one.
     pub(super) fn has_announced_level(&self, id: NodeId) -> bool {
         self.upkeep.levels.supported.contains_key(&id)
     }
 
-    /// The highest level that a member supports. 0 if it has announced none, or has been unreachable since then: it may
-    /// have restarted with an earlier release.
+    /// The highest cluster feature level that a member supports. 0 if the member has announced none. Also 0 if it has
+    /// been unreachable since its announcement, because it may have restarted with an earlier release.
     fn supported_by(&self, id: NodeId) -> u16 {
         if id == self.raft.id() {
             return self.applier.options().level_max;
@@ -117,8 +119,8 @@ impl Node {
         supported.map_or(0, |(level, _)| *level)
     }
 
-    /// Whether entries from a peer may be appended to the log. They must be checked now, because entries in the log are
-    /// applied without a check, also at every restart.
+    /// Whether this release can decode and apply the `entries` that a peer has sent, so that they may be appended to
+    /// the log. The check must come before the append: entries in the log are applied unchecked, also at every restart.
     pub(super) fn can_append(&mut self, from: NodeId, entries: &[Entry]) -> bool {
         if !entries.iter().all(members::is_decodable) {
             // The leader resends the entries again and again, so log this only once.

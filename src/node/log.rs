@@ -84,8 +84,9 @@ impl Node {
         self.raft.compact(LogIndex(until.min(self.read_by_consumers())));
     }
 
-    /// The next log operation. Returns `None` during a commit delay, in which more entries can join the write;
-    /// `responses_sent` returns its length. Passing `u64::MAX` as the time disables the delay.
+    /// Returns the next disk operation for the WAL. Returns `None` if there is none, or while the next write is delayed
+    /// so that more entries can join it; `responses_sent` returns the length of that delay. Passing `u64::MAX` as
+    /// `now_us` disables the delay.
     pub(super) fn poll_log(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
         // The delay applies only between two writes. While one is in flight, entries join the next batch anyway.
         if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
@@ -100,22 +101,24 @@ impl Node {
         Some((id, op))
     }
 
-    /// A write to queue behind the one in flight, so that it starts without waiting for the event loop. Later entries
-    /// cannot join it, so it is worth requesting only before a long event-loop iteration.
+    /// Returns a WAL write to queue behind the one in flight, so that the disk starts it without waiting for the event
+    /// loop. Entries that arrive later cannot join the queued write, so call this only before a long event-loop
+    /// iteration.
     pub(super) fn poll_log_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
         self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
     }
 
-    /// The number of proposals that stay pending after this event-loop iteration. Only a sole voter subtracts the
-    /// committed entries: in a cluster, they belong to an earlier write than the one that just completed.
+    /// The number of proposals that will still be pending after this event-loop iteration. On a sole voter, the
+    /// committed entries are about to get their responses, and are subtracted. With several voters they are not
+    /// subtracted, because they belong to an earlier WAL write than the one that just completed.
     fn unanswered(&self) -> usize {
         let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
         let answered = if is_alone { self.committed.len() } else { 0 };
         self.proposals.len().saturating_sub(answered)
     }
 
-    /// Reports that the responses were sent. If the next log write is delayed, returns the maximum delay in
-    /// microseconds.
+    /// Tells the node that the responses of this event-loop iteration were sent to the clients. If the next WAL write
+    /// now waits for more requests, returns the maximum wait in microseconds.
     pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
         self.commit_delay.answered(now_us)
     }

@@ -9,17 +9,20 @@ use super::limits::{LOG_CHECKPOINT_WAIT_MS, LOG_RESERVE_SHARE, LOG_RETRY_MS};
 
 #[derive(Default)]
 pub(super) struct LogSpace {
-    /// When to try again to create a segment.
+    /// The time at which to try again to create a WAL segment, after a full disk made the creation fail.
     pub retry_ms: Option<u64>,
-    /// A segment removal has begun since the last failed attempt to create a segment.
+    /// Whether the removal of a WAL segment has begun since a segment creation last failed on a full disk. If so, a
+    /// retry may find free space.
     pub has_removed: bool,
-    /// Set while the NOSPACE alarm is postponed for a checkpoint that frees a segment.
+    /// Set while the disk is full but the NOSPACE alarm is postponed, because a store checkpoint is about to free a WAL
+    /// segment.
     wait: Option<Wait>,
 }
 
 #[derive(Clone, Copy)]
 struct Wait {
-    /// The last entry of the segment that the checkpoint will free.
+    /// Index of the last entry in the oldest WAL segment. The segment can be removed once a store checkpoint covers
+    /// this index.
     index: u64,
     until_ms: u64,
 }
@@ -46,16 +49,17 @@ impl Node {
         }
     }
 
-    /// Reports that a write to an existing segment is waiting for disk space. That happens if the file shares its
-    /// blocks with a copy, or on a copy-on-write file system. No alarm is raised, because it could not be written
-    /// either.
+    /// Handles a write to an existing WAL segment that is waiting for disk space, by trying to free old segments. Such
+    /// a write needs space if the file shares its blocks with a copy, or on a copy-on-write file system. NOSPACE is not
+    /// raised, because the alarm's entry could not be written either.
     pub(super) fn handle_log_write_blocked(&mut self) {
         if !self.release_held_log() {
             self.checkpoint_oldest_segment();
         }
     }
 
-    /// Asks for a checkpoint at full speed, if one would free the oldest segment. Returns that segment's last entry.
+    /// Requests a store checkpoint at full speed, if that would allow the oldest WAL segment to be removed. Returns the
+    /// index of that segment's last entry, or `None` if a checkpoint would not help.
     fn checkpoint_oldest_segment(&mut self) -> Option<u64> {
         // The newest segment and the newest entry always stay.
         self.log.segments().nth(1)?;
@@ -72,7 +76,8 @@ impl Node {
         })
     }
 
-    /// Retries a failed segment creation, and raises NOSPACE if the checkpoint takes too long.
+    /// On a full disk, retries the creation of a WAL segment when that is due. Raises NOSPACE if the store checkpoint
+    /// that should free a segment takes too long.
     pub(super) fn check_log_space(&mut self) {
         if self.log_space.retry_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_some() {
             self.log.retry_space();

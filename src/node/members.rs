@@ -18,14 +18,16 @@ use crate::raft::{
 };
 use crate::store::Corruption;
 
-/// How long a member must have been in contact to count as connected. Same as in etcd.
+/// How long a member must have been in continuous contact to count as connected, when a membership change is checked
+/// for risks to the quorum. Same as in etcd.
 const HEALTH_MS: u64 = 5_000;
 
 fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The configuration in effect at the applied index. Fails if this release does not support the level of the cluster.
+/// The Raft configuration (voters and learners) at the applied index. Fails if this release does not support the
+/// cluster's feature level.
 pub(super) fn configuration(applier: &Applier) -> Result<Configuration, OpenError> {
     applier.expect_support()?;
     let cluster = &applier.cluster;
@@ -46,21 +48,23 @@ pub(super) fn configuration(applier: &Applier) -> Result<Configuration, OpenErro
     if agree { Ok(configuration) } else { Err(OpenError::Configuration) }
 }
 
-/// The entry that proposes a change to the members in `cluster`.
+/// Encodes a membership change as the data of a Raft `ConfChange` entry. `cluster` has the members before the change.
 pub fn change_entry(cluster: &Cluster, proposed: &ProposedChange) -> Bytes {
     let step = step_of(cluster, &proposed.change);
     let context = proposed.encode().into();
     ConfChange { steps: smallvec![step], context, ..ConfChange::default() }.encode()
 }
 
-/// Like `change_entry`, but the change is subject to the learner limit that etcd members enforce.
+/// Encodes a membership change as the data of a Raft `ConfChange` entry, with a flag that makes members enforce
+/// `--max-learners` when they apply it, as etcd members do.
 pub fn limited_change_entry(cluster: &Cluster, proposed: &ProposedChange) -> Bytes {
     let step = step_of(cluster, &proposed.change);
     let context = proposed.encode_limited().into();
     ConfChange { steps: smallvec![step], context, ..ConfChange::default() }.encode()
 }
 
-/// The Raft configuration step for a membership change.
+/// Translates a membership change into the operation on Raft's configuration: add a voter, add a learner, or remove a
+/// member.
 fn step_of(cluster: &Cluster, change: &Change) -> ChangeStep {
     match change {
         Change::Add(member) if member.is_learner => ChangeStep::AddLearner(NodeId(member.id)),
@@ -110,7 +114,8 @@ impl Node {
         self.propose_change_for("", change)
     }
 
-    /// Like `propose_change`, with the client's auth token, which an etcd leader requires.
+    /// Proposes a membership change on behalf of a client, and returns the proposal ID. `token` is the client's auth
+    /// token, which an etcd leader requires to promote a learner.
     pub fn propose_change_for(&mut self, token: &str, change: Change) -> Result<u64, ProposeError> {
         self.check_pending_limit()?;
         let id = self.fresh_id();
@@ -211,14 +216,16 @@ impl Node {
     }
 
     /// Rejects the promotion of a learner that has not caught up, because writes may have to wait for it once it votes.
-    /// etcd requires only 90 % of the log, but the rest can take minutes.
+    /// This is stricter than etcd, which accepts a learner with 90 % of the log, although the last 10 % can take
+    /// minutes.
     fn check_learner_ready(&self, id: NodeId) -> Result<(), Refusal> {
         let is_ready = self.is_heard(id) && self.raft.is_following(id);
         if is_ready { Ok(()) } else { Err(Refusal::LearnerNotReady) }
     }
 
-    /// The number of voters, including this member, that have been in contact for `HEALTH_MS` without a break. For a
-    /// new leader, that period begins one election timeout after its election.
+    /// The number of voters, including this member, that have been in contact for the last `HEALTH_MS` without a break.
+    /// A new leader requires contact only from one election timeout after its election on, because it did not hear from
+    /// the other followers before.
     fn voters_connected(&self) -> usize {
         // Followers do not talk to each other, so a new leader has not heard from the others before its election.
         let listens_ms = self.leadership.since_ms + self.options.election_ms;
@@ -296,8 +303,8 @@ impl Node {
         Ok(Outcome { id: self.proposal_id_for(&proposed), ..outcome })
     }
 
-    /// The learner limit that etcd members check when they apply a change. `--max-learners` has to be the same on all
-    /// members.
+    /// Fails if `change` adds a learner beyond `--max-learners`, and the entry's `context` asks for that limit. etcd
+    /// members make the same check when they apply a change, so the flag must have the same value on all members.
     fn check_learners(&self, context: &[u8], change: &Change) -> Result<(), ChangeError> {
         let is_learner = matches!(change, Change::Add(member) if member.is_learner);
         let learners = self.applier.cluster.members().filter(|member| member.is_learner).count();
@@ -365,15 +372,17 @@ impl Node {
         }
     }
 
-    /// The index of the last member removal, or `None` until the durable commit index covers it. Until then the removed
-    /// member must not be told: after a crash, it may be the only one that knows of the commit, and its vote may be
+    /// The log index of the last member removal, or `None` until the commit index on this member's disk has reached it.
+    /// While this is `None`, the removed member must not be told that it was removed, because it would exit. After a
+    /// crash of this member, the removed one may be the only member that knows of the commit, and its vote may be
     /// needed to commit the removal again.
     pub fn settled_removal(&self) -> Option<LogIndex> {
         (self.durable_commit >= self.last_removal).then_some(self.last_removal)
     }
 
-    /// A member that has applied its own removal keeps running until a peer confirms it, because peers may need to
-    /// learn of the commit from this member. It asks by sending vote requests, which carry its commit index.
+    /// If this member has applied its own removal, asks the peers to confirm the removal by sending them vote requests,
+    /// which carry its commit index. The member keeps running until a peer confirms, because the peers may need to
+    /// learn from it that the removal is committed.
     pub(super) fn ask_whether_removed(&mut self) {
         let id = self.options.metadata.member_id;
         if self.applier.cluster.is_removed(id) && !self.raft.is_leader() {

@@ -15,15 +15,16 @@ use crate::store::{self, MemoryDisk};
 const SECTOR: usize = 512;
 const STORE_BYTES_MAX: u64 = 256 << 20;
 
-/// The log segments, with at most one write in flight.
+/// An in-memory disk for the WAL segments in tests. At most one write is in flight.
 #[derive(Default)]
 pub struct LogDisk {
     pub files: BTreeMap<SegmentId, Vec<u8>>,
     pub in_flight: Option<(wal::OpId, SegmentId, u64, Vec<u8>)>,
-    /// The disk is full, so creating a segment fails. `refused` counts the failed attempts.
+    /// Simulates a full disk: creating a segment fails.
     pub is_full: bool,
+    /// Number of segment creations that failed because `is_full` was set.
     pub refused: u32,
-    /// Store no data, to save time and memory. The member cannot restart then.
+    /// If true, the disk discards all written data, to save time and memory. The member then cannot restart.
     pub discards: bool,
     /// If set, collects the bytes of all writes.
     pub written: Option<Vec<u8>>,
@@ -113,17 +114,18 @@ impl MemoryDisks {
         MemoryDisks { log: LogDisk::default(), store, incoming: None, member_id }
     }
 
-    /// Performs all work of `queues`.
+    /// Performs all pending I/O operations in the given `queues` of `member` on these in-memory disks.
     pub fn drive(&mut self, member: &mut impl Io, queues: &[Queue], now: Now) {
         member.drive(queues, now, |work| self.perform(work, now));
     }
 
-    /// Performs the next work of `queue`. Returns false if there is none.
+    /// Performs the next I/O operation in the given `queue` of `member`. Returns false if there is none.
     pub fn drive_one(&mut self, member: &mut impl Io, queue: Queue, now: Now) -> bool {
         member.drive_one(queue, now, |work| self.perform(work, now))
     }
 
-    /// Returns the result of `work`, or `None` for a log write, which stays in flight.
+    /// Performs an I/O operation on the in-memory disks, and returns its result. A WAL write returns `None`: it stays
+    /// in flight until the test completes it.
     pub fn perform(&mut self, work: Work, now: Now) -> Option<Done> {
         Some(match work {
             Work::Log(id, op) | Work::LogAhead(id, op) => return self.log.perform(id, op),

@@ -20,7 +20,7 @@ pub enum PeerMessage {
         kind: EntryKind,
         entry: Bytes,
     },
-    /// This attempt of proposal `id` was not appended, and never will be.
+    /// Response to `Propose`: this attempt of proposal `id` was not appended to the log, and never will be.
     Refused {
         id: u64,
         attempt: u64,
@@ -61,20 +61,21 @@ pub enum PeerMessage {
         revision: i64,
         compact_revision: i64,
         hash: u32,
-        /// The current auth revision. `users_hash` covers users and roles, and is comparable only at the same auth
-        /// revision.
+        /// The sender's current auth revision.
         auth_revision: u64,
+        /// A hash of the sender's users and roles. Two such hashes are comparable only at the same `auth_revision`.
         users_hash: u32,
     },
     /// The receiver has been permanently removed from the cluster.
     Gone,
-    /// The newest cluster level whose entries the sender can apply.
+    /// Announces the highest cluster feature level (the version of the rules for applying entries) that the sender
+    /// supports.
     Supports {
         level: u16,
     },
-    /// Asks an etcd leader to promote a learner, on behalf of the client with `token`. A plain `Propose` would not do:
-    /// only the leader knows whether the learner is ready, and it does not check proposals. The response may be
-    /// `Refused`, as for `Propose`.
+    /// Asks an etcd leader to promote a learner, on behalf of the client whose auth token is `token`. A plain `Propose`
+    /// would not do: only the leader knows whether the learner has caught up, and an etcd leader appends proposals
+    /// without checking them. The leader may respond with `Refused`.
     Promote {
         id: u64,
         attempt: u64,
@@ -83,19 +84,22 @@ pub enum PeerMessage {
     },
     /// The sender runs etcd. The local transport generates this message; it is never sent over the network.
     IsEtcd {
-        /// Major and minor version.
+        /// The (major, minor) version of the sender's etcd release.
         release: (u16, u16),
     },
-    /// Follows `IsEtcd` if that etcd release omits request checks. The bits are the same as in field 2003 of an entry.
+    /// Lists the request validations that the sender's older etcd release skips, as the bits of `Omitted`. Log entries
+    /// carry the same bits in protobuf field 2003. This message follows `IsEtcd` if the release skips any.
     EtcdOmits(u8),
-    /// The sender's history, valid for all later messages on the connection. The transport sends and stores it.
+    /// Announces which incarnation (bootstrap or restore) of the cluster the sender's data belongs to. It applies to
+    /// all later messages on the connection. The peer transport sends and stores it; the node ignores it.
     History(Claim),
-    /// Requests the checksum of the entries after index `from` up to `to`.
+    /// Asks a follower for its checksum of the effects of the applied entries after index `from`, up to index `to`.
     Checksum {
         from: u64,
         to: u64,
     },
-    /// Response to `Checksum`. Covers as much of the requested range as the sender has.
+    /// Response to `Checksum`: the sender's checksum of its applied entries, for as much of the requested index range
+    /// as the sender still remembers.
     ChecksumIs {
         checksum: Checksum,
         history: History,
@@ -117,8 +121,9 @@ pub enum Refusal {
     NotEnoughStarted,
     /// The learner to be promoted is too far behind.
     LearnerNotReady,
-    /// From an etcd leader: the member to be promoted does not exist, or is not a learner.
+    /// From an etcd leader: the member to be promoted does not exist.
     NoMember,
+    /// From an etcd leader: the member to be promoted is not a learner.
     NoLearner,
 }
 
@@ -138,8 +143,8 @@ pub enum SnapshotMessage {
         offset: u64,
         data: Bytes,
     },
-    /// Acknowledges all bytes before `offset`, and allows one more window of bytes. The receiver repeats it as a
-    /// keep-alive while the sender has to wait.
+    /// Acknowledges all snapshot bytes before `offset`, which lets the sender send one flow-control window beyond it.
+    /// While the receiver waits for its disk, it repeats this message as a keep-alive.
     Received {
         transfer: u64,
         offset: u64,
@@ -148,12 +153,13 @@ pub enum SnapshotMessage {
     Complete {
         transfer: u64,
     },
-    /// The transfer is aborted: the receiver does not know it, or the sender cannot continue.
+    /// Aborts the snapshot transfer. Either the receiver does not know the transfer or has discarded it, or the sender
+    /// cannot continue.
     Over {
         transfer: u64,
     },
-    /// Like `Offer`, but for an etcd member: a bbolt file follows. etcd up to 3.6 also needs the members and the
-    /// cluster version outside of that file.
+    /// Announces a snapshot for an etcd member, which is sent as a bbolt database file of `length` bytes. `cluster` and
+    /// `version` are included because etcd up to 3.6 needs the members and the cluster version outside of that file.
     OfferDatabase {
         transfer: u64,
         term: raft::Term,
@@ -162,8 +168,8 @@ pub enum SnapshotMessage {
         cluster: Cluster,
         version: String,
     },
-    /// A snapshot from an etcd member has been saved to a file completely. `cluster` is used if the file lists no
-    /// members.
+    /// Reports that a snapshot from an etcd member has arrived completely, and is saved in a file. `cluster` provides
+    /// the member list if that file has none.
     Database {
         transfer: u64,
         meta: SnapshotMeta,
@@ -179,11 +185,11 @@ pub enum SnapshotMessage {
 /// The priority of a message. It decides what a congested peer connection sends first, and what it may drop first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Class {
-    /// Elections, heartbeats and reads: small messages that never queue behind the other classes.
+    /// Elections, heartbeats and read index requests: small messages that never wait behind entries or snapshot chunks.
     Urgent,
-    /// Entries and proposals.
+    /// The middle priority, for messages that carry log entries or forwarded proposals.
     Data,
-    /// Snapshot chunks.
+    /// The lowest priority, for the chunks of a snapshot.
     Bulk,
 }
 

@@ -130,14 +130,16 @@ pub struct Options {
     pub retention: Retention,
     /// Percentage of unused space in the store file that starts a defragmentation; 0 disables it.
     pub defrag_threshold_percent: u32,
-    /// Applied entries between two compactions of the in-memory log, and entries that a compaction keeps for slow
-    /// followers (`--snapshot-count`, `--snapshot-catchup-entries`).
+    /// Number of applied entries between two compactions of the in-memory Raft log (`--snapshot-count`).
     pub snapshot_count: u64,
+    /// Number of entries that a compaction of the in-memory Raft log keeps for slow followers
+    /// (`--snapshot-catchup-entries`).
     pub catch_up_entries: u64,
-    /// Dirty bytes at which log replay at startup begins a checkpoint. Replay pauses at 1.5 times this value.
-    /// [`REPLAY_DIRTY_BYTES`], except in tests with small stores.
+    /// Log replay at startup begins a store checkpoint when this many bytes of pages are dirty, and pauses at 1.5 times
+    /// this value. It is [`REPLAY_DIRTY_BYTES`], except in tests with small stores.
     pub replay_dirty_bytes: u64,
-    /// Dirty bytes at which an incoming snapshot is checkpointed. At twice this value the sender has to wait.
+    /// The receiver of a snapshot begins a checkpoint when this many bytes of the new store's pages are dirty. At twice
+    /// this value, the sender has to wait.
     pub snapshot_dirty_bytes: u64,
     /// Interval at which the members compare hashes of their key-value history.
     pub corrupt_check_ms: Option<u64>,
@@ -152,8 +154,8 @@ pub struct Options {
 }
 
 impl Options {
-    /// How much of the log `Recovered::new` should keep for lagging followers, as (entries, bytes). A single-member
-    /// cluster has no followers, and keeps one entry.
+    /// How many applied entries recovery should keep in memory for lagging followers, as the limits (entries, bytes)
+    /// for `Recovered::new`. A cluster of one member has no followers, and keeps one entry.
     pub fn kept_log(&self, members: usize) -> (usize, usize) {
         let entries = if members == 1 { 1 } else { self.catch_up_entries };
         (usize::try_from(entries).unwrap_or(usize::MAX), LOG_KEPT_BYTES_MAX / 2)
@@ -165,10 +167,10 @@ impl Options {
 pub enum StopReason {
     #[error("the member has been permanently removed from the cluster")]
     Removed,
-    /// A member's Raft state contradicts what it has acknowledged earlier.
+    /// Raft received a message that contradicts what a member has acknowledged earlier, so continuing would be unsafe.
     #[error("{0}")]
     Contradiction(StepError),
-    /// The cluster is at a level that this release does not support.
+    /// The cluster has a feature level that this ringd release is too old to support.
     #[error(transparent)]
     TooOld(TooOld),
     /// The corruption check at startup found that this member's data differs from that of its peers.
@@ -176,7 +178,8 @@ pub enum StopReason {
     Inconsistent,
 }
 
-/// The results of [`Node::turn`], for the driver to act on.
+/// What one event-loop iteration ([`Node::turn`]) has produced for the caller to act on, such as outcomes of proposals,
+/// confirmed reads and messages to peers.
 #[derive(Default)]
 pub struct Output {
     pub outcomes: Vec<Outcome>,
@@ -187,7 +190,7 @@ pub struct Output {
     pub notices: Vec<Notice>,
     /// Responses to lease requests, with their request IDs.
     pub lease_answers: Vec<(u64, LeaseResponse)>,
-    /// Rejected proposals, which will never become entries.
+    /// The IDs of proposals that were refused, each with the reason. They will never become log entries.
     pub refusals: Vec<(u64, Refusal)>,
     /// Completed snapshot transfers, both sent and received.
     pub transferred: Vec<Transferred>,
@@ -211,23 +214,25 @@ pub struct Node {
     log_write_ahead: Option<wal::OpId>,
     /// Log batches that are not durable yet and that Raft is waiting for, oldest first.
     pending_batches: VecDeque<PendingBatch>,
-    /// The last commit index that was written to the log, and the last one that is durable.
+    /// The last commit index that was appended to the WAL, which may not be durable yet.
     written_commit: LogIndex,
+    /// The last commit index that is durable in the WAL.
     durable_commit: LogIndex,
     /// Index of the last member removal that was applied since startup.
     last_removal: LogIndex,
-    /// The last entry that `--force-new-cluster` committed without a quorum. No checkpoint is written until this entry
-    /// is durable in the log. Otherwise, after a crash, the store would contain an entry that no log ever had.
+    /// Index of the last entry that `--force-new-cluster` committed without a quorum. No store checkpoint is written
+    /// until this entry is durable in the WAL. Otherwise, after a crash, the store would contain an entry that no log
+    /// ever had.
     forced_to: LogIndex,
     /// A peer has sent entries that this release cannot decode, and the error has been logged.
     logged_undecodable_entries: bool,
-    /// Earliest time of the next leadership transfer that is caused by a slow disk.
+    /// The earliest time at which this leader may again transfer leadership because its disk is slow.
     next_handover_ms: u64,
     /// Committed entries that were not applied yet.
     committed: VecDeque<Entry>,
     /// Index of the last entry that was in the log at startup. `None` once replay has applied it.
     replays_to: Option<u64>,
-    /// Reads that wait for an applied index.
+    /// Linearizable reads that wait until their read index is applied, as (read ID, read index).
     reads: VecDeque<(u64, LogIndex)>,
     lost_reads: Vec<u64>,
     last_read: u64,
@@ -266,15 +271,16 @@ pub struct Node {
     cold: Cold,
     /// Number of store operations in flight.
     store_ops_out: usize,
-    /// Whether a `Work::Memory` is in flight.
+    /// Whether another thread is preallocating memory for dirty store pages (`Work::Memory`).
     is_preparing_memory: bool,
     /// Another member has reported that this member was removed from the cluster.
     is_removal_confirmed: bool,
     stop_reason: Option<StopReason>,
     compactor: Compactor,
     background: Background,
-    /// Earliest times for proposing the NOSPACE alarm and this member's attributes again.
+    /// The earliest time at which to propose the NOSPACE alarm again.
     nospace_retry_ms: u64,
+    /// The earliest time at which to propose this member's name and client URLs again.
     publish_retry_ms: u64,
     log_space: LogSpace,
     /// Number of expired leases that this member has proposed to revoke as leader, for metrics.
@@ -286,9 +292,9 @@ pub struct Node {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     pub leader: Option<NodeId>,
-    /// When `leader` last changed.
+    /// The time at which `leader` last changed.
     pub since_ms: u64,
-    /// When a leader was last elected.
+    /// The time at which this member last learned of a newly elected leader.
     pub elected_ms: u64,
     /// Number of leader changes that this member has seen.
     pub changes: u64,
@@ -446,7 +452,7 @@ impl Node {
         self.options.metadata
     }
 
-    /// The time that was passed to the last call of `turn` or `receive`.
+    /// The current time as the node knows it: the latest `now_ms` passed to `Node::turn` or `Node::receive`.
     pub fn now_ms(&self) -> u64 {
         self.now_ms
     }
@@ -564,8 +570,9 @@ impl Node {
         }
     }
 
-    /// Runs the first part of [`Node::turn`]: produces new log writes and peer messages, but applies nothing. The
-    /// driver may start both before it calls `turn`, so that the disk and the peers need not wait for the apply.
+    /// Runs the first part of an event-loop iteration ([`Node::turn`]): prepares WAL writes and peer messages, but
+    /// applies no entries. The caller may start those writes and send those messages before it calls `turn`, so that
+    /// the disk and the peers need not wait while entries are applied.
     pub fn begin_turn(&mut self, now_ms: u64, messages: &mut Vec<(NodeId, PeerMessage)>) {
         self.now_ms = self.now_ms.max(now_ms);
         self.tick(now_ms);
@@ -575,7 +582,8 @@ impl Node {
         messages.append(&mut self.interop.relayed);
     }
 
-    /// Does all work that is possible without waiting for the disk. Called once per event-loop iteration.
+    /// Runs one event-loop iteration of this member: advances Raft, applies committed entries, and does all other work
+    /// that needs no wait for the disk. The results are added to `output`.
     pub fn turn(&mut self, now_ms: u64, output: &mut Output) -> Result<(), Corruption> {
         self.begin_turn(now_ms, &mut output.messages);
         self.check_log_space();
@@ -626,7 +634,7 @@ impl Node {
         Ok(())
     }
 
-    /// The latest time at which `turn` has to be called again.
+    /// The time by which the event loop has to call `Node::turn` again, even if no message or I/O result arrives.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         // No I/O completion will announce this work, so the driver must not sleep.
         if self.can_apply() || self.hash_check.is_busy() || self.is_sending() || self.has_read() {
@@ -693,9 +701,9 @@ impl Node {
         }
     }
 
-    /// Whether this member may revoke expired leases. A new leader must extend all leases first. A leader that no
-    /// longer accepts proposals must not revoke: the next leader could append the revocation after it has renewed the
-    /// lease.
+    /// Whether this member may revoke expired leases. It must be the leader, must have extended all leases after its
+    /// election, and must still accept proposals. Otherwise its revocation could reach the next leader, which might
+    /// append it after having renewed the lease.
     fn may_expire_leases(&self) -> bool {
         self.raft.is_accepting() && self.leadership.led_term == self.raft.term()
     }

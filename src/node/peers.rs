@@ -9,14 +9,14 @@ use crate::apply::omitted::Omitted;
 use crate::mvcc::HashKvValue;
 use crate::raft::{self, Body, NodeId};
 
-/// The period in which a member has been heard from, with no gap longer than an election timeout.
+/// The latest period during which messages from one member kept arriving, with no gap longer than an election timeout.
 pub(super) struct ContactPeriod {
     id: NodeId,
     since_ms: u64,
     last_ms: u64,
 }
 
-/// Messages with log entries that leaders have sent to this member, for metrics.
+/// Counters of the Raft append messages that this member has received from leaders, for metrics.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AppendCounts {
     pub received: u64,
@@ -100,13 +100,15 @@ impl Node {
         self.raft.unreachable(id);
     }
 
-    /// Reports that the peer connection for urgent messages to a member has been established or lost.
+    /// Records that the connection that carries heartbeats and votes to member `id` was established (`is_linked` is
+    /// true) or lost.
     pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
         self.linked.retain(|(other, _)| *other != id);
         self.linked.extend(is_linked.then_some((id, self.now_ms)));
     }
 
-    /// Reports that a ringd member has connected. `is_older` means that its release has no history IDs or checksums.
+    /// Records that the ringd member `id` has connected. `is_older` means that it runs a release before 0.3.0, which
+    /// has neither random cluster IDs nor checksums of applied entries.
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
         if is_older && self.applier.cluster.member(id.0).is_some() {
             self.older.insert(id);
@@ -124,8 +126,8 @@ impl Node {
         !self.older.is_empty() || self.etcd_members() > 0
     }
 
-    /// Whether a member has been connected continuously since `since_ms`. Followers exchange no messages, so they use
-    /// the state of the peer connection instead.
+    /// Whether member `id` has been connected continuously since `since_ms`. The leader judges by the messages that it
+    /// has received. A follower judges by the state of its connection to `id`, because followers exchange no messages.
     pub(super) fn is_connected_since(&self, id: NodeId, since_ms: u64) -> bool {
         if self.raft.is_leader() || id == self.raft.id() {
             return self.is_heard_since(id, since_ms);

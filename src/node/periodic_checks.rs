@@ -14,11 +14,12 @@ pub(super) struct PeriodicChecks {
     pub versions: VersionCheck,
     pub levels: Levels,
     pub learner_records: LearnerRecords,
-    /// The value of `Counts::growing` at the last quota check.
+    /// How many requests that can grow the store had been applied (`Counts::growing`) when the storage quota was last
+    /// checked.
     grown: u64,
-    /// When to check again for member additions that cannot succeed.
+    /// The time of the next check for pending MemberAdd requests that must fail because there is no quorum.
     additions_ms: u64,
-    /// The last term in which this member announced its revision bump to the others.
+    /// The last term in which this member told the others about the revision set by a restore with `--bump-revision`.
     pub bump_announced_term: Term,
 }
 
@@ -36,8 +37,9 @@ impl Node {
         self.announce_bump();
     }
 
-    /// Proposes the revision bump entry (`src/apply/bump.rs`) once per term, and again when a member connects. Its
-    /// outcome is ignored.
+    /// If this store was restored with `--bump-revision`, proposes an entry that tells all members the bumped revision
+    /// (`src/apply/bump.rs`). Releases before 0.3.0 dropped that record on import. The entry is proposed once per term,
+    /// and again when a member connects. Its outcome is ignored.
     fn announce_bump(&mut self) {
         let (term, kind) = (self.raft.term(), EntryKind::Normal);
         if self.upkeep.bump_announced_term == term || !self.hears_leader() || !self.is_caught_up() {
@@ -75,7 +77,7 @@ impl Node {
         }
     }
 
-    /// Fails pending member additions early if there is no quorum.
+    /// Fails pending MemberAdd requests if there is no quorum, instead of letting them time out.
     fn check_additions(&mut self) {
         if self.now_ms >= self.upkeep.additions_ms {
             self.upkeep.additions_ms = self.now_ms + self.options.heartbeat_ms;

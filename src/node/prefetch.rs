@@ -23,7 +23,8 @@ use crate::mvcc::ResidencyProbe;
 use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Missing;
 
-/// Byte ranges of the store file to read into memory. Pass `number` to `Done::PageLoad` afterwards.
+/// A batch of byte ranges of the store file to prefetch into the OS page cache. When they are read, report
+/// `Done::PageLoad(number)`.
 #[derive(Debug)]
 pub struct PageLoad {
     pub number: u64,
@@ -32,17 +33,20 @@ pub struct PageLoad {
 
 #[derive(Default)]
 pub(super) struct Cold {
-    /// Until this time, every request is probed.
+    /// Until this time, every request is checked for store pages that are not in memory. Afterwards only a sample of
+    /// the requests is checked.
     until_ms: u64,
     sample_ms: u64,
     forget_ms: u64,
-    /// The byte ranges of the next load, and the number of that load.
+    /// The byte ranges of the store file that have been collected for the next prefetch batch.
     wanted: Vec<Range<u64>>,
+    /// The sequence number of the next prefetch batch.
     next: u64,
     in_flight: BTreeMap<u64, Vec<Range<u64>>>,
-    /// The driver polls for loads. Offline commands never do.
+    /// Whether the event loop polls for pages to prefetch. Offline commands never do, so nothing may wait for a
+    /// prefetch there.
     has_loader: bool,
-    /// Entries that must not be applied until their pages are loaded.
+    /// Log entries that must not be applied until the store pages that they change have been prefetched.
     entries: BTreeMap<LogIndex, Waiting>,
 }
 
@@ -52,7 +56,8 @@ struct Waiting {
     since_ms: u64,
 }
 
-/// The page load that a long-running job is waiting for, and when the wait began.
+/// The prefetch of store pages that a long-running job, such as a compaction, is waiting for: (number of the prefetch
+/// batch, start of the wait in ms). `None` if the job is not waiting.
 #[derive(Clone, Copy, Default)]
 pub struct PageWait(Option<(u64, u64)>);
 
@@ -63,8 +68,9 @@ impl Cold {
 }
 
 impl Node {
-    /// Probes a request that has been waiting since `since_ms`. If it needs pages that are not in memory, returns the
-    /// number of the load to wait for.
+    /// Checks whether a request needs store pages that are not in memory, and schedules their prefetch. Returns the
+    /// number of the prefetch batch to wait for, or `None` if the request can be served now. `since_ms` is the time at
+    /// which the request began to wait.
     pub fn load_for(
         &mut self,
         since_ms: u64,
@@ -75,8 +81,9 @@ impl Node {
         })
     }
 
-    /// Whether the next slice of a long-running job has to wait for pages. The closure `slice` probes it. The driver
-    /// calls `turn` after each load.
+    /// Whether the next step of a long-running job, such as a compaction, has to wait until store pages are prefetched.
+    /// The closure `slice` does a dry run of that step's reads, to find the missing pages. The job can ask again in the
+    /// event-loop iteration that follows each completed prefetch.
     pub fn waits_for_pages(&mut self, wait: &mut PageWait, slice: impl FnOnce(&Applier)) -> bool {
         // Without a driver that loads pages, the job would wait forever.
         if self.cold.has_loader && !self.is_loading(*wait) {
@@ -87,7 +94,7 @@ impl Node {
         wait.0.is_some()
     }
 
-    /// Whether a recent probe found a page that was not in memory.
+    /// Whether a request or job has recently needed a store page that was not in memory.
     pub fn is_cold(&self) -> bool {
         self.now_ms < self.cold.until_ms
     }
@@ -156,7 +163,8 @@ impl Node {
         }
     }
 
-    /// Prefetches the pages for committed entries that are replayed from the log, and so were never probed.
+    /// Prefetches the store pages for committed entries that are replayed at startup. Other entries get their prefetch
+    /// when they are appended to the log.
     pub(super) fn load_for_replay(&mut self, entries: &[Entry]) {
         if let Some(last) = self.replays_to.filter(|_| self.cold.has_loader) {
             self.load_for_entries(

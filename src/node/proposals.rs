@@ -39,40 +39,47 @@ pub enum ProposeError {
 struct Pending {
     id: u64,
     since_ms: u64,
-    /// Completed, and still in the queue only because an older proposal is pending.
+    /// Whether the proposal is complete. A complete proposal stays in the queue until all older proposals are complete
+    /// too.
     is_closed: bool,
-    /// Waiting for a retry.
+    /// Whether the proposal is waiting to be sent to a leader again.
     is_waiting: bool,
-    /// Number of the current attempt. A rejection of an earlier attempt is ignored.
+    /// How many times this proposal has been submitted so far. A rejection names the attempt that it answers, and is
+    /// ignored unless that number equals this one.
     attempt: u64,
-    /// The only term in which this attempt can become an entry. `None` if that is unknown, or if this member might not
-    /// see the entry.
+    /// The only term in which the current attempt of this proposal can become a log entry. If an entry of a later term
+    /// is applied first, the attempt is lost and can be retried. `None` if the term is unknown, or if this member might
+    /// not see the entry being applied.
     term: Option<Term>,
-    /// The entry, kept for as long as it may be resent.
+    /// The log entry to propose, kept for as long as it may have to be sent to a leader again.
     entry: Option<(EntryKind, Bytes)>,
-    /// The entry is not resent from this time on.
+    /// The time from which the proposal is no longer sent to a leader again, because the client has given up.
     deadline_ms: u64,
-    /// `Proposals::attempts_sent` when this attempt was sent to a ringd leader; 0 if it was not.
+    /// The sequence number of the current attempt among all that this member has sent (`Proposals::attempts_sent`). 0
+    /// if the attempt was not sent to a ringd leader.
     sent_as: u64,
-    /// This attempt was sent twice. A former leader may then reject the duplicate although the original is in a log.
+    /// Whether the current attempt was sent a second time, after a reconnect. A "not leader" rejection then does not
+    /// prove that the attempt failed, because the first copy may already be in a log.
     is_duplicated: bool,
-    /// Retry only after a rejection, never after a lost attempt.
+    /// If true, the proposal is retried only after a leader has explicitly rejected it, and never because it seems
+    /// lost.
     is_once: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Proposals {
-    /// Sorted by ID, which also means oldest first.
+    /// This member's proposals, sorted by ID, which also means oldest first.
     queue: VecDeque<Pending>,
     open: usize,
     bytes: usize,
     /// IDs of the proposals that wait for a retry.
     waiting: Vec<u64>,
-    /// Earliest time of the next retry.
+    /// The earliest time at which the proposals in `waiting` are sent to the leader again.
     retry_ms: u64,
-    /// Attempts from terms before this one have already been scheduled for a retry.
+    /// The applied term at the last search for lost proposals. Proposals that were sent in earlier terms are already
+    /// scheduled for a retry.
     checked_term: Term,
-    /// Counts the attempts that were sent to leaders.
+    /// Total number of times that this member has forwarded a proposal to a leader, including retries.
     attempts_sent: u64,
     pub(super) large: LargeProposals,
     pub(super) failed_total: u64,
@@ -113,7 +120,7 @@ impl Proposals {
         index.is_ok_and(|index| !self.queue[index].is_closed)
     }
 
-    /// Completes a proposal. Returns whether it was pending.
+    /// Marks the proposal `id` as no longer pending, and frees its entry. Returns false if it was not pending.
     pub(super) fn close(&mut self, id: u64) -> bool {
         let Some(open) = self.find(id) else { return false };
         // Removing from the middle would shift the queue, so the slot is only marked until it reaches the front.
@@ -126,7 +133,8 @@ impl Proposals {
         true
     }
 
-    /// Drops the entry of a proposal, so that it cannot be sent again. Its outcome is still reported.
+    /// Drops the encoded entry of a pending proposal, so that the proposal cannot be sent again. If an earlier attempt
+    /// is applied, its outcome is still reported.
     fn abandon(&mut self, id: u64) {
         let entry = self.find(id).and_then(|open| open.entry.take());
         self.bytes -= entry.map_or(0, |(_, data)| data.len());
@@ -136,18 +144,19 @@ impl Proposals {
         self.open
     }
 
-    /// Retries waiting proposals immediately, because there is a new leader.
+    /// Makes the proposals that wait for a retry due now. Called when there is a new leader.
     pub(super) fn expedite(&mut self) {
         self.retry_ms = 0;
     }
 
-    /// Stops treating pending proposals as lost after a term change, because an installed snapshot may contain them.
+    /// Forgets in which term each pending proposal was sent, so that a later term does not cause a retry. Called after
+    /// a snapshot was installed: the snapshot may already contain these proposals, and a retry would apply them twice.
     pub(super) fn forget_attempt_terms(&mut self) {
         self.queue.iter_mut().for_each(|open| open.term = None);
     }
 
-    /// Schedules a retry for attempts from terms before `applied`. Once an entry of that term is applied, they can
-    /// never be committed.
+    /// Schedules a retry of the pending proposals that were sent in a term before `applied`, the term of the last
+    /// applied entry. Those attempts can no longer be committed.
     fn retry_lost(&mut self, applied: Term) {
         // This runs in every turn, so scan the queue only when the applied term has changed.
         if std::mem::replace(&mut self.checked_term, applied) == applied {
@@ -204,22 +213,24 @@ pub(super) struct Deduplicator {
 #[derive(Default)]
 struct Seen {
     by_id: BTreeMap<u64, Known>,
-    /// Proposal IDs in order of arrival, each with a sequence number. An ID that was accepted twice appears twice.
+    /// The accepted proposals of one sender in order of arrival, as (proposal ID, sequence number). A proposal of which
+    /// two attempts were accepted appears twice.
     order: VecDeque<(u64, u64)>,
     last_number: u64,
-    /// For a removed member: all IDs up to this one count as duplicates.
+    /// Set when the sender is removed from the cluster: all its proposal IDs up to this one count as duplicates.
     floor: u64,
 }
 
 struct Known {
-    /// The last attempt that was accepted.
+    /// The number of the latest attempt of this forwarded proposal that this member has accepted as leader.
     attempt: u64,
-    /// The sequence number of that attempt in `Seen::order`.
+    /// The sequence number under which the latest accepted attempt is listed in `Seen::order`.
     number: u64,
 }
 
 impl Deduplicator {
-    /// Whether this attempt or a later one was already accepted, so that it needs no further response.
+    /// Whether this member has already accepted this attempt, or a later one, of proposal `id` from member `from`. Such
+    /// a duplicate gets no response.
     fn is_known(&self, from: NodeId, id: u64, attempt: u64) -> bool {
         // The entry that passes on a bumped revision has ID 0 every time. Applying it twice is harmless.
         id != 0
@@ -229,7 +240,8 @@ impl Deduplicator {
             })
     }
 
-    /// Records an attempt. Returns false if it is a duplicate, which must not be appended.
+    /// Records an attempt of proposal `id` that member `from` has forwarded. Returns false if the attempt is a
+    /// duplicate, which must not be appended to the log.
     fn take(&mut self, from: NodeId, id: u64, attempt: u64) -> bool {
         if self.is_known(from, id, attempt) {
             return false;
@@ -250,7 +262,8 @@ impl Deduplicator {
         true
     }
 
-    /// Keeps only the highest proposal ID of each removed member. All IDs up to it count as duplicates.
+    /// Frees the remembered proposal IDs of removed members, except for each member's highest ID. All IDs up to that
+    /// one then count as duplicates.
     pub(super) fn forget_removed_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         for (_, seen) in self.by.iter_mut().filter(|(id, _)| !is_member(**id)) {
             if let Some((last, _)) = seen.by_id.pop_last() {
@@ -277,7 +290,8 @@ impl Node {
         self.propose_for(None, kind as u32, request)
     }
 
-    /// Like `propose`, on behalf of the user `who`. `kind` is the field number of the request in the entry.
+    /// Proposes an encoded request on behalf of the user `who`, and returns the proposal ID. `kind` is the request's
+    /// field number in etcd's `InternalRaftRequest`.
     pub fn propose_for(
         &mut self,
         who: Option<&Identity>,
@@ -301,8 +315,9 @@ impl Node {
         Ok(id)
     }
 
-    /// Proposes a decision that this member made as leader. It is never retried with another leader, because it may be
-    /// outdated by then.
+    /// Proposes a request that this member has decided on as leader, such as revoking an expired lease. Returns the
+    /// proposal ID, or `None` if the request cannot be appended now. It is never retried with another leader, because
+    /// the decision may be outdated by then.
     pub(super) fn propose_as_leader(
         &mut self,
         who: Option<&Identity>,
@@ -323,7 +338,7 @@ impl Node {
         Some(id)
     }
 
-    /// Prevents further attempts of a proposal from `deadline_ms` on.
+    /// Sets the time from which the pending proposal `id` is no longer sent to a leader.
     pub(crate) fn set_proposal_deadline(&mut self, id: u64, deadline_ms: u64) {
         if let Some(open) = self.proposals.find(id)
             && !mutants::is_on(Mutant::AbandonedWriteRepeated)
@@ -332,7 +347,8 @@ impl Node {
         }
     }
 
-    /// Disables the retry of a proposal that may have been lost. It still waits for a leader as usual.
+    /// Prevents a retry of proposal `id` if it seems lost in a leader change. The proposal still waits if there is no
+    /// leader, and is still retried after an explicit rejection.
     pub(crate) fn propose_only_once(&mut self, id: u64) {
         if let Some(open) = self.proposals.find(id) {
             (open.is_once, open.term) = (true, None);
@@ -436,8 +452,8 @@ impl Node {
         self.refused(id, attempt, refusal);
     }
 
-    /// Resends the pending attempts after a reconnect to `to`, if it is the leader. They may have been lost with the
-    /// old connection. The leader ignores duplicates for as long as it remembers them.
+    /// Sends the pending proposals to member `to` again after a reconnect, if `to` is the leader. They may have been
+    /// lost with the old connection. The leader recognizes recent duplicates and ignores them.
     pub(crate) fn resend_proposals(&mut self, to: NodeId) {
         // An etcd leader does not detect duplicates, and would append them.
         if self.raft.leader() != Some(to) || self.is_etcd(to) {
@@ -520,7 +536,8 @@ impl Node {
         }
     }
 
-    /// Handles the rejection of an attempt: schedules a retry, or fails the proposal.
+    /// Handles the refusal of one attempt to append proposal `id`. Schedules a retry if the reason is temporary, and
+    /// otherwise fails the proposal.
     pub(super) fn refused(&mut self, id: u64, attempt: u64, refusal: Refusal) {
         let Some(open) = self.proposals.find(id) else { return };
         // A late rejection of an earlier attempt says nothing about the current one.
@@ -591,7 +608,7 @@ impl Node {
         }
     }
 
-    /// Whether `id` is in the range of IDs that this process has issued since it started.
+    /// Whether the proposal ID `id` is in the range that this process has issued since it started.
     fn is_own(&self, id: u64) -> bool {
         id > self.options.first_id && id <= self.next_id
     }
@@ -640,7 +657,7 @@ mod tests {
     }
 
     #[test]
-    fn retried_proposal_stays_deduplicated_after_its_first_attempt_is_evicted() {
+    fn duplicate_of_a_retried_proposal_is_detected_after_the_first_attempt_is_forgotten() {
         let mut dedup = Deduplicator::default();
         let from = NodeId(1);
         assert!(dedup.take(from, 7, 1));

@@ -28,9 +28,11 @@ pub struct LogRead {
     pub bytes: usize,
 }
 
-/// Passes log reads to the driver, and their results back to the node. At most one read is in flight.
+/// Passes requests to read WAL segments from the node to the event loop, and the data back. At most one read is in
+/// flight.
 ///
-/// If the driver never calls `next`, the node assumes that it cannot read, and sends snapshots instead.
+/// If the event loop never calls `next`, the node assumes that WAL segments cannot be read, and sends snapshots to
+/// lagging members instead.
 #[derive(Default)]
 pub struct LogReads {
     is_served: Cell<bool>,
@@ -44,7 +46,8 @@ impl LogReads {
         self.next.take()
     }
 
-    /// Delivers the data that was read, or `None` if the read failed. The next `turn` processes it.
+    /// Delivers the data of a WAL segment read, or `None` if the read failed. The next event-loop iteration processes
+    /// it.
     pub fn done(&self, data: Option<Bytes>) {
         self.done.replace(Some(data));
     }
@@ -54,7 +57,8 @@ impl LogReads {
     }
 }
 
-/// For whom entries are read.
+/// Who needs old entries from the WAL files: a lagging member, or a local component that follows the log, such as a
+/// backup.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Reader {
     Member(NodeId),
@@ -65,39 +69,42 @@ enum Reader {
 pub(super) struct ReadBack {
     pub reads: LogReads,
     scans: Vec<Scan>,
-    /// The reader for which the current read, or else the last one, was made.
+    /// The member or local component for which the WAL read in flight was made. If none is in flight, this refers to
+    /// the previous read.
     reader: Option<Reader>,
     is_reading: bool,
-    /// The log has released all entries up to this index.
+    /// The WAL has been told that it may delete the entries up to this index.
     cut: u64,
 }
 
 impl ReadBack {
-    /// Takes entries from `first` on that were read for a consumer, if there are any.
+    /// Removes and returns the entries that were read from disk for the local log reader `id`. Returns `None` unless
+    /// they begin at index `first`.
     pub(super) fn take_entries(&mut self, id: ConsumerId, first: LogIndex) -> Option<Vec<Entry>> {
         let scan = self.scans.iter_mut().find(|scan| scan.to == Reader::Consumer(id))?;
         (scan.entries.front()?.index == first).then(|| scan.page())
     }
 }
 
-/// A sequential scan of the log segments for one reader.
+/// The state of reading the WAL segments sequentially, to find old entries for one lagging member or local log reader.
 struct Scan {
     to: Reader,
-    /// Entries that were read but not sent yet.
+    /// Entries that were read from the WAL files, but not yet passed on to the member or local reader that needs them.
     entries: VecDeque<Entry>,
-    /// The index of the next entry to find, and the position at which the search continues.
+    /// The index of the next entry to find in the WAL segments.
     next: LogIndex,
+    /// The segment and offset at which the search continues.
     at: Position,
-    /// The sequence number of the previous batch. `None` at the start of the scan.
+    /// The sequence number of the last WAL batch that was parsed. `None` before the first one.
     last: Option<BatchSeq>,
-    /// Size of the next read.
+    /// Number of bytes to request in the next read from the WAL segment.
     bytes: usize,
-    /// All entries up to this index were on disk when the current read began. Later entries may be torn in the data
-    /// that was read, although they are complete by now.
+    /// All entries up to this index were on disk when the current read of the WAL began. Later entries must be ignored,
+    /// because the read may have caught them half written.
     durable: LogIndex,
 }
 
-/// The scan failed to find its entries in the log segments.
+/// Error: the entries that a lagging member or local log reader needs were not found in the WAL segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Lost;
 
@@ -109,7 +116,7 @@ impl Scan {
         Some(Scan { to, entries, next, at, last, bytes, durable: LogIndex(0) })
     }
 
-    /// Continues the scan with `data`, which was read from the current position.
+    /// Parses `data`, which was read from the WAL at the position `self.at`, and collects the wanted entries from it.
     fn take(&mut self, data: &Bytes, raft: &Raft, log: &wal::Writer) -> Result<(), Lost> {
         // A short read means that the segment ends within this data.
         let is_end = data.len() < self.bytes;
@@ -166,7 +173,7 @@ impl Scan {
         Ok(())
     }
 
-    /// Skips the entries before `first`, because the member turned out to have them already.
+    /// Skips the entries before index `first`, because the lagging member turned out to have them already.
     fn skip_to(&mut self, first: LogIndex) {
         while self.entries.pop_front_if(|entry| entry.index < first).is_some() {}
         if self.entries.is_empty() {
@@ -174,7 +181,8 @@ impl Scan {
         }
     }
 
-    /// Removes and returns the entries for the next append message.
+    /// Removes and returns as many of the entries read from disk as fit into one Raft append message, but at least one
+    /// if there are any.
     fn page(&mut self) -> Vec<Entry> {
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
@@ -188,7 +196,8 @@ impl Scan {
 }
 
 impl Node {
-    /// Processes a completed log read, sends its entries, and requests the next read.
+    /// Serves lagging members from the WAL files: processes a completed disk read, sends its entries, and requests the
+    /// next read.
     pub(super) fn read_back(&mut self) {
         let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
         self.raft.set_reads_back(reads.is_served.get());
@@ -218,7 +227,8 @@ impl Node {
         self.ask_for_entries();
     }
 
-    /// Passes the entries that were read to Raft for sending. Returns whether there were any.
+    /// Gives Raft the entries that were read from the WAL files, to send to lagging members. Returns whether there were
+    /// any.
     fn send_read(&mut self) -> bool {
         let mut sends = false;
         for scan in &mut self.read_back.scans {
@@ -275,7 +285,8 @@ impl Node {
         (*reader, *is_reading) = (Some(to), true);
     }
 
-    /// Gives up reading the entries that are no longer in memory. A member that needs them gets a snapshot.
+    /// Gives up reading old entries from the WAL files, after the read at position `at` has failed. A member that needs
+    /// those entries gets a snapshot instead.
     fn abandon_read_back(&mut self, at: Position) {
         self.raft.forget_past(self.raft.start_index());
         self.read_back.scans.clear();
@@ -294,7 +305,8 @@ impl Node {
         self.read_back.reads.is_done()
     }
 
-    /// Releases the log entries that the durable store contains and that no responsive member still needs.
+    /// Lets the WAL delete the entries that the store has checkpointed, up to index `durable`. Entries that a lagging
+    /// member still needs are kept, as long as that member responds.
     pub(super) fn release_log(&mut self, durable: u64) {
         // Also keep the entries that are still in memory: followers may need them after a restart.
         let unneeded = durable.min(self.raft.start_index().0);
@@ -302,8 +314,8 @@ impl Node {
         self.cut_log(cut);
     }
 
-    /// On a full disk, releases the segments kept for lagging members, so that clients can keep writing. Those members
-    /// get a snapshot instead. Returns false if that frees no segment.
+    /// On a full disk, lets the WAL delete the segments that it keeps for lagging members, so that clients can keep
+    /// writing. Those members get a snapshot instead. Returns false if no segment can be deleted.
     pub(super) fn release_held_log(&mut self) -> bool {
         let before = self.read_back.cut;
         self.cut_log(self.applier.store.durable_mark().min(self.raft.start_index().0));
@@ -312,7 +324,7 @@ impl Node {
         self.log.segments().any(|segment| gone.contains(&segment.index_max))
     }
 
-    /// Releases the log entries up to and including `cut`.
+    /// Lets the WAL delete the entries up to and including index `cut`. The newest entry is always kept.
     pub(super) fn cut_log(&mut self, cut: u64) {
         // The newest entry stays: without it the log would look like one whose end was lost.
         let cut = (cut + 1).min(self.raft.persisted_index().0).saturating_sub(1);
@@ -321,7 +333,8 @@ impl Node {
         self.read_back.cut = self.read_back.cut.max(cut);
     }
 
-    /// The highest index up to which no consumer and no lagging but responsive member needs the log.
+    /// The index up to which the WAL may be deleted without harming those who still read it. These are the lagging
+    /// members that still respond, and local log readers such as a backup.
     fn needed_log(&self) -> u64 {
         let silence_ticks = SNAPSHOT_IDLE_TIMEOUT_MS / self.options.heartbeat_ms.max(1);
         let members = self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0);
@@ -337,8 +350,9 @@ impl Node {
     }
 }
 
-/// Maximum disk space for segments kept for lagging members: the size of the store. A member whose network is slower
-/// than the write rate would not catch up with a higher limit either.
+/// Maximum disk space for the WAL segments that are kept for lagging members: the size of the store (`state_bytes`),
+/// but at least `LOG_HELD_BYTES_MIN`. A higher limit would not help, because a member whose network is slower than the
+/// write rate never catches up.
 fn held_bytes_max(state_bytes: u64) -> u64 {
     state_bytes.max(LOG_HELD_BYTES_MIN)
 }

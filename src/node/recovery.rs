@@ -53,20 +53,22 @@ pub struct Recovered {
     kept_bytes: usize,
     pub(super) metadata: Option<Metadata>,
     hard_state: HardState,
-    /// Consecutive entries. The first ones may already be applied.
+    /// The consecutive entries recovered so far. The store may already have applied the first ones.
     entries: VecDeque<Entry>,
-    /// The log's entry at the applied index has a different term than the entry that the store applied.
+    /// Whether the log contradicts the store: the log's entry at the store's applied index has a different term than
+    /// the entry that the store applied.
     is_diverged: bool,
     /// `--force-new-cluster`: the other members are permanently lost, and this member continues alone.
     pub(super) forces_new_cluster: bool,
-    /// Index of the newest entry or snapshot record.
+    /// The Raft index of the last entry or snapshot record that was read from the WAL.
     last: u64,
     error: Option<OpenError>,
 }
 
 impl Recovered {
-    /// `applied` is the (index, term) of the last entry that the store has applied. At most `keep_entries` applied
-    /// entries, of at most `keep_bytes` in total, are kept for lagging followers.
+    /// Creates an empty collector for the WAL's records. `applied` is the (index, term) of the last entry that the
+    /// store has applied. Of the applied entries, at most `keep_entries` with at most `keep_bytes` in total are kept
+    /// for lagging followers.
     pub fn new(applied: (u64, u64), keep_entries: usize, keep_bytes: usize) -> Recovered {
         Recovered {
             applied: LogPosition { index: LogIndex(applied.0), term: Term(applied.1) },
@@ -97,8 +99,8 @@ impl Recovered {
         ids::first_id(applier.member_id(), self.known_ids(applier), random)
     }
 
-    /// A first proposal ID that lets the member downgrade to 0.1.0. If there is one, use it instead of
-    /// [`Recovered::first_id`].
+    /// Derives the first proposal ID for this process from the wall clock, so that the member can still be downgraded
+    /// to ringd 0.1.0. If the result is `Some`, use it instead of [`Recovered::first_id`].
     pub fn first_id_by_clock(&self, applier: &Applier, unix_ms: u64) -> Option<ids::ClockId> {
         ids::needs_clock(applier.member_id(), &applier.cluster, applier.level)
             .then(|| ids::by_clock(applier.member_id(), self.known_ids(applier), unix_ms))?
@@ -114,10 +116,11 @@ impl Recovered {
         entries.find(|entry| entry.index > self.applied.index).map(|entry| entry.index.0)
     }
 
-    /// Fails if the end of the log was lost. A lost last write looks like a torn write, which recovery truncates. The
-    /// loss shows only when the store contains entries that the log lacks.
+    /// Fails if the store has applied entries beyond the end of the log, which means that the disk has lost
+    /// acknowledged log writes. The log alone cannot reveal this: a lost last write looks like a torn write, which
+    /// recovery truncates.
     ///
-    /// This check is valid only for a sole voter. Otherwise the store may have come from another member.
+    /// This check is valid only for a sole voter. With more voters, the store may be a snapshot from another member.
     pub(super) fn expect_end(&self) -> Result<(), OpenError> {
         let (last, applied) = (self.last, self.applied.index.0);
         // No log contains the implicit first entry, so an empty log is valid at that index.
@@ -213,8 +216,8 @@ impl Recovered {
         HardState { commit: self.hard_state.commit.min(end), ..self.hard_state }
     }
 
-    /// Whether the log has entries that do not lead to the store's state. If so, a SNAPSHOT record has to be written
-    /// before any new entry.
+    /// Whether the log's entries do not match the store: they end before the store's applied index, or have a different
+    /// term at that index. If so, a SNAPSHOT record, which invalidates them, has to be written before any new entry.
     pub(super) fn has_stale_entries(&self) -> bool {
         self.is_diverged || (!self.entries.is_empty() && !self.reaches_applied())
     }
@@ -308,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_record_separates_stale_entries_from_new_ones() {
+    fn recovery_ignores_stale_entries_before_a_snapshot_record_and_keeps_later_ones() {
         for others in [1..=6, 1..=40] {
             let applied = (30, 5);
             let mut recovered = Recovered::new(applied, 100, 1 << 20);
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn log_from_a_newer_release_fails_with_the_required_version() {
+    fn log_from_a_newer_release_fails_with_an_error_that_names_the_required_release() {
         let raise = |level: u16| {
             let release = "9.8.7".to_owned();
             let request = envelope::LevelSetRequest { level: level.into(), release };

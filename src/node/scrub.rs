@@ -6,14 +6,15 @@ use std::ops::Range;
 
 use crate::store::{Corruption, PAGE_SIZE, PageId, Store};
 
-/// Pages per window. Verifying their checksums takes about 200 microseconds.
+/// Number of store pages whose checksums one background verification step checks. That takes about 200 microseconds.
 const WINDOW_PAGES: u32 = 64;
-/// Time between two windows. That is 5 MiB per second, and far less than 1 % of a core.
+/// Time between two steps of the background checksum verification. At this rate it reads 5 MiB per second, and uses far
+/// less than 1 % of a core.
 const WINDOW_MS: u64 = 100;
-/// Pause between two passes over the store.
+/// Pause after the checksums of the whole store have been verified, before the verification starts over.
 const PASS_MS: u64 = 10 * 60_000;
 
-/// Scrubber counters since startup.
+/// Counters of the background verification of store page checksums, since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ScrubCounts {
     pub verified_pages: u64,
@@ -42,7 +43,8 @@ impl Scrub {
         if self.reading { u64::MAX } else { self.due_ms }
     }
 
-    /// If a window is due, returns the byte range to read into the page cache before [`Scrub::verify`] is called.
+    /// If the next verification step is due, returns the byte range of the store file that it checks. The caller reads
+    /// that range into the page cache, and then calls [`Scrub::verify`].
     pub fn window(&mut self, store: &Store, now_ms: u64) -> Option<Range<u64>> {
         if self.reading || now_ms < self.due_ms {
             return None;
@@ -56,7 +58,8 @@ impl Scrub {
         Some(start..end.min(store.file_len()))
     }
 
-    /// Verifies the current window. On a corrupt page it returns an error, and the next window begins after that page.
+    /// Verifies the checksums of the next `WINDOW_PAGES` pages of the store. Returns an error for a corrupt page; the
+    /// next call then continues after that page.
     pub fn verify(&mut self, store: &Store, now_ms: u64) -> Result<(), Corruption> {
         self.reading = false;
         self.due_ms = now_ms + WINDOW_MS;

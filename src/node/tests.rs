@@ -43,15 +43,15 @@ struct Fixture {
     now_ms: u64,
     starts: u64,
     id: u64,
-    /// The initial members for a new store.
+    /// The initial member list of the cluster. It is used when this member starts with an empty store.
     founding: Cluster,
     joins: bool,
-    /// The values of `Options::snapshot_count` and `Options::catch_up_entries`.
+    /// The limits on the in-memory Raft log, as (`Options::snapshot_count`, `Options::catch_up_entries`).
     log_kept: (u64, u64),
     snapshot_dirty_bytes: u64,
     forces_new_cluster: bool,
     defrag_threshold_percent: u32,
-    /// Serve the node's reads of log segments for lagging members.
+    /// Whether the fixture performs the node's reads of WAL segments. If not, lagging members get snapshots instead.
     reads_log: bool,
 }
 
@@ -100,7 +100,7 @@ impl Fixture {
         }
     }
 
-    /// Runs one full pass of the scrubber.
+    /// Runs the node until its background verification has checked the checksums of all store pages once.
     fn scrub(&mut self) {
         let passes = self.node().scrub_counts().passes;
         while self.node().scrub_counts().passes == passes {
@@ -171,18 +171,18 @@ impl Fixture {
         node.background(*now_ms).unwrap();
     }
 
-    /// Performs the next work of `queue`. Returns false if there is none.
+    /// Performs the node's next I/O operation from `queue`. Returns false if there is none.
     fn drive_one(&mut self, queue: Queue, now_us: u64) -> bool {
         let node = self.node.as_mut().expect("started");
         self.disks.drive_one(node, queue, Now { ms: self.now_ms, us: now_us })
     }
 
-    /// Starts the pending log operations. A write stays in flight.
+    /// Starts the node's pending WAL operations. A write stays in flight until `finish_log_write` is called.
     fn start_log_ops(&mut self) {
         while self.drive_one(Queue::Log, u64::MAX) {}
     }
 
-    /// Starts the next log write, if the node has one ready at `now_us`.
+    /// Starts the next WAL write, if the node has one ready at `now_us`. Returns whether a write was started.
     fn begin_log_write(&mut self, now_us: u64) -> bool {
         while self.drive_one(Queue::Log, now_us) {
             if self.disks.log.in_flight.is_some() {
@@ -310,7 +310,7 @@ fn between_two_writes(write_us: u64) -> (Fixture, u64) {
 }
 
 #[test]
-fn next_log_write_waits_for_clients_until_the_commit_delay_ends() {
+fn next_wal_write_waits_for_more_requests_until_the_commit_delay_ends() {
     let (mut fixture, now_us) = between_two_writes(2_000);
     assert!(!fixture.begin_log_write(now_us), "200 responses are about to be sent");
     fixture.turn();
@@ -321,7 +321,7 @@ fn next_log_write_waits_for_clients_until_the_commit_delay_ends() {
 }
 
 #[test]
-fn without_commit_delay_next_log_write_starts_before_apply() {
+fn without_commit_delay_the_next_wal_write_starts_before_earlier_entries_are_applied() {
     let (mut fixture, mut now_us) = between_two_writes(80);
     // No client sends again in so short a time, so this delay times out.
     fixture.turn();
@@ -483,7 +483,7 @@ fn defragmentation_shrinks_the_file_after_a_compaction() {
 }
 
 #[test]
-fn log_segments_are_removed_only_after_a_durable_checkpoint() {
+fn wal_segments_are_removed_only_after_a_durable_store_checkpoint() {
     let mut fixture = Fixture::new();
     fixture.settle();
     for round in 0..200 {
@@ -555,7 +555,7 @@ fn auto_defragmentation_shrinks_a_mostly_unused_file() {
 }
 
 #[test]
-fn defragmentation_gives_up_when_a_read_view_pins_pages() {
+fn defragmentation_gives_up_when_a_long_running_reader_keeps_old_pages_in_use() {
     let mut fixture = Fixture::new();
     fixture.settle();
     for round in 0..8_000 {
@@ -633,7 +633,7 @@ fn clean_shutdown_leaves_nothing_to_replay() {
 }
 
 #[test]
-fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
+fn background_verification_finds_a_corrupt_page_and_raises_the_corrupt_alarm() {
     let mut fixture = Fixture::new();
     fixture.settle();
     for round in 0..2_000 {
@@ -713,7 +713,8 @@ fn scrubber_finds_a_corrupt_page_and_raises_the_alarm() {
     assert!(fixture.node().defrag_counts().done > 0 && fixture.node().defragmented(ticket));
 }
 
-/// Makes 400 changes to 30 keys. Returns the expected (key, revision, value) for the newest revisions.
+/// Makes 400 puts and deletes on 30 keys. For each of the last 50 revisions, returns a sample (key, revision, value)
+/// that a read must see. The value is `None` if the key does not exist at that revision.
 fn history(fixture: &mut Fixture) -> Vec<(String, i64, Option<String>)> {
     let mut model: BTreeMap<String, String> = BTreeMap::new();
     let mut shown = Vec::new();

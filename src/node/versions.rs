@@ -16,7 +16,7 @@ use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, minor_of};
 #[derive(Default)]
 pub(super) struct VersionCheck {
     next_ms: u64,
-    /// The term of the last check.
+    /// The Raft term in which this leader last checked whether the cluster version should change.
     term: Term,
 }
 
