@@ -13,7 +13,8 @@ use crate::rpc::method::Method;
 
 const HTML: &str = "text/html; charset=utf-8";
 
-/// The names of Go's profiles, each with the tool to use instead.
+/// The names of Go's pprof profiles, which this server cannot produce. Each comes with the tool or metric that its
+/// `/debug/pprof/` page recommends instead.
 const PROFILES: &[(&str, &str)] = &[
     ("allocs", MEMORY),
     ("block", WAITING),
@@ -30,7 +31,8 @@ const WAITING: &str = "there are no locks; see ringd_turn_duration_seconds and r
 const THREADS: &str =
     "gdb -p $(pidof ringd) -batch -ex 'thread apply all bt', or ls /proc/$(pidof ringd)/task";
 
-/// A completed call. The content of its request and response is not kept.
+/// The record of one completed call, for the `/debug/requests` page. The content of its request and response is not
+/// kept.
 struct Trace {
     method: Method,
     since_ms: u64,
@@ -43,7 +45,7 @@ struct Trace {
 #[derive(Default)]
 pub struct Traces {
     last: VecDeque<Trace>,
-    /// Slowest first.
+    /// The slowest calls so far, in order of decreasing duration.
     slowest: Vec<Trace>,
 }
 
@@ -162,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn traces_keep_only_recent_and_slowest_calls() {
+    fn debug_requests_page_keeps_only_recent_and_slowest_calls() {
         let mut traces = Traces::default();
         for n in 0..10_000 {
             // The first calls are the slowest.

@@ -22,16 +22,18 @@ use crate::rpc::transport::connection::{ConnId, Connection, Protocol, Sender};
 use crate::rpc::transport::dispatch;
 use crate::rpc::{ListenerKind, Server, limits};
 
-/// The gateway's state for one call, kept in addition to the normal call state.
+/// The JSON gateway's state for one call, kept in addition to the state that every gRPC call has.
 pub struct GatewayCall {
     method: &'static schema::Method,
     requests: Requests,
     request: Request,
     /// The CORS headers to add to the response.
     cors: Fields,
-    /// The request message of a call that takes only one, kept until the HTTP request has ended.
+    /// The request message, converted to protobuf, if the RPC takes a single message. It is kept here until the HTTP
+    /// request has ended.
     message: Option<Vec<u8>>,
-    /// The error to respond with when the HTTP request has ended. No call is started.
+    /// The error with which the request was refused, if any. It is sent once the HTTP request has ended, and no gRPC
+    /// call is started.
     refused: Option<RpcError>,
     /// No more request messages are accepted, because the body has ended or is malformed.
     input_ended: bool,
@@ -45,7 +47,7 @@ pub struct GatewayCall {
     /// The `Content-Length` of the request.
     body_bytes: Option<usize>,
     deadline_ms: u64,
-    /// The last result of `count_kept`.
+    /// The number of buffered request bytes that `count_kept` last reported to the connection for this call.
     counted: usize,
 }
 
@@ -53,7 +55,8 @@ pub struct GatewayCall {
 #[derive(Clone, Default)]
 pub struct GatewayBuffers(Rc<Cell<usize>>);
 
-/// The buffered parts of a streamed response. They count towards the server-wide total until they are dropped.
+/// The parts of one large response, buffered until the whole message can be converted to JSON. Their size counts
+/// towards the server-wide limit on gateway buffers until they are dropped.
 struct Parts {
     bytes: Vec<u8>,
     all: GatewayBuffers,
@@ -85,7 +88,8 @@ const NOT_FOUND: RpcError = RpcError::new(Code::NotFound, "Not Found");
 const MALFORMED: RpcError = RpcError::new(Code::Internal, "failed to marshal a message");
 const TOO_LARGE: RpcError =
     RpcError::new(Code::ResourceExhausted, "the answer is too large for the gateway: use a limit");
-/// The error for limits that etcd does not have. Its code maps to HTTP status 429.
+/// The error for a gateway call that exceeds a limit on buffered requests or responses. etcd has no such limits. The
+/// gRPC code maps to HTTP status 429.
 const FULL: RpcError = RpcError::new(Code::ResourceExhausted, "etcdserver: too many requests");
 const JSON: (&str, &str) = ("Content-Type", "application/json");
 
@@ -272,7 +276,8 @@ impl Server {
         }
     }
 
-    /// Passes the complete JSON messages of a stream on as gRPC data. Malformed JSON ends the stream's input.
+    /// Converts the complete JSON messages of a client-streaming call to protobuf, and passes them to the gRPC request
+    /// handling. After malformed JSON, the call accepts no more messages.
     fn gateway_messages(&mut self, id: ConnId, stream: StreamId) {
         let bytes_max = self.core.message_bytes_max() * limits::JSON_BYTES_PER_BYTE;
         while let Some(connection) = self.connections.get(id)
@@ -288,7 +293,8 @@ impl Server {
         }
     }
 
-    /// Handles the end of the request body: sends a pending error, starts the call, or half-closes its stream.
+    /// Handles the end of the HTTP request body. A refused request now gets its error response, a call with a single
+    /// request message starts, and a client-streaming call is half-closed.
     pub(in crate::rpc) fn end_gateway(&mut self, id: ConnId, stream: StreamId, now_ms: u64) {
         let Some(connection) = self.connections.touch(id) else { return };
         let Some(call) = connection.gateway.get_mut(&stream) else { return };
@@ -336,7 +342,7 @@ impl Server {
 }
 
 impl GatewayCall {
-    /// Rejects the request: frees its buffers, and stores the error for the response.
+    /// Refuses the request: frees its buffers, and stores the error to send once the HTTP request has ended.
     fn refuse(&mut self, error: RpcError) {
         self.requests = Requests::new(self.method);
         self.request.fields = Vec::new();
@@ -345,7 +351,8 @@ impl GatewayCall {
         self.refused = Some(error);
     }
 
-    /// Returns the previous and the current number of buffered request bytes, so that the caller can update its total.
+    /// Counts the request bytes that this call buffers. Returns both the previous count and the new one, so that the
+    /// connection can adjust its total by the difference.
     pub fn count_kept(&mut self) -> Counted {
         let message_bytes = self.message.as_ref().map_or(0, Vec::len);
         let now = self.header_bytes + self.requests.buffered_bytes() + message_bytes;
@@ -370,12 +377,13 @@ fn framed(message: &[u8]) -> Bytes {
     [&grpc::encode_prefix(message.len())[..], message].concat().into()
 }
 
-/// Browsers cannot set `Authorization` on a WebSocket. They send `Bearer, <token>` in `Sec-WebSocket-Protocol` instead.
+/// The prefix that marks an auth token in `Sec-WebSocket-Protocol`. Browsers cannot set `Authorization` on a WebSocket,
+/// so they send `Bearer, <token>` in the protocol header instead.
 const BEARER: &str = "Bearer";
 
 impl Connection {
-    /// Accepts a WebSocket upgrade. Returns false if the request asks for none, or if its method does not stream
-    /// responses.
+    /// Upgrades the connection to a WebSocket. Returns false if the request does not ask for an upgrade, or if the
+    /// requested RPC does not stream its responses.
     fn upgrade(&mut self, request: &Request, route: &Route) -> bool {
         let Protocol::Http1(http1) = &mut self.protocol else { return false };
         let Route::Method(method) = route else { return false };
@@ -392,7 +400,8 @@ impl Connection {
     }
 }
 
-/// The output of gateway calls. Each `gateway_*` method replaces the [`Connection`] method with a similar name.
+/// Methods that send the responses of JSON gateway calls. Each `gateway_*` method is the JSON counterpart of a
+/// [`Connection`] method that sends gRPC output.
 impl Connection {
     pub fn is_gateway(&self, stream: StreamId) -> bool {
         // gRPC responses pass this check too, so skip the hash lookup if there is no gateway call.
@@ -446,8 +455,9 @@ impl Connection {
         }
     }
 
-    /// The `Grpc-Metadata-*` response headers. With TLS, etcd's gateway makes its gRPC calls through etcd's HTTP
-    /// server, so the headers that this server adds appear as metadata too.
+    /// Builds the `Grpc-Metadata-*` response headers, as etcd's gateway sends them. With TLS, etcd's gateway makes its
+    /// gRPC calls through etcd's own HTTP server. The trailer and CORS headers of that inner response then appear as
+    /// metadata too.
     fn gateway_metadata(&self, cors: &Fields) -> Fields {
         let mut fields: Fields = vec![("Grpc-Metadata-Content-Type", "application/grpc".into())];
         if self.is_secure {

@@ -10,9 +10,10 @@ use crate::rpc::{Core, limits};
 
 const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 
-/// The checks of `/livez` and `/readyz`, in the order in which they are reported.
+/// The names of the checks that `/livez` runs, in the order in which it reports them.
 pub(super) const LIVEZ: &[&str] = &["serializable_read"];
 
+/// The names of the checks that `/readyz` runs, in the order in which it reports them.
 pub(super) const READYZ: &[&str] =
     &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
@@ -71,7 +72,7 @@ impl Core {
         Response::text(503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
     }
 
-    /// Checks that the store can be read, with a one-key range.
+    /// Checks that the store can be read, by running a Range request for one key.
     fn probe(&mut self) -> Result<(), RpcError> {
         // The key `\0` stands in for etcd's empty key. Whether it exists does not matter.
         let request =

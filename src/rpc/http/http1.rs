@@ -16,7 +16,8 @@ use crate::rpc::limits;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     Head(StreamId, Request),
-    /// The headers of a request that gets a redirect. Its path is already the new location.
+    /// The headers of a request that must be answered with a redirect. The request's path has been replaced by the
+    /// redirect's target.
     Moved(StreamId, Request),
     Data(StreamId, Bytes),
     End(StreamId),
@@ -45,7 +46,8 @@ pub struct Connection {
     searched: usize,
     output: BytesMut,
     reading: Reading,
-    /// The sequence number of the current request, which serves as its stream ID.
+    /// The sequence number of the current request on this connection. HTTP/1.1 has no streams, so this number serves as
+    /// the request's stream ID.
     stream: StreamId,
     /// The current request has not been answered yet.
     busy: bool,
@@ -53,9 +55,9 @@ pub struct Connection {
     close: bool,
     /// The client uses HTTP/1.0, which has no chunked encoding.
     is_http10: bool,
-    /// Parsing is paused by `hold`.
+    /// Whether parsing of input is paused for backpressure. `hold` pauses it, and `release` resumes it.
     held: bool,
-    /// Parsing was resumed by `release`, and `poll_event` has not run since.
+    /// Whether parsing has just been resumed after a pause, so that buffered input may still wait for `poll_event`.
     released: bool,
     /// The frame parser, if the connection was upgraded to a WebSocket.
     websocket: Option<Frames>,
@@ -104,7 +106,8 @@ impl Connection {
         self.output.len() < limits::HTTP1_OUTPUT_MAX_BYTES && self.input.len() < input_max
     }
 
-    /// Whether buffered input can be parsed now, after it waited for an earlier response or for `release`.
+    /// Whether there is buffered input that can be parsed now. Input stays buffered while an earlier request is
+    /// unanswered, or while parsing is paused.
     pub fn has_more(&self) -> bool {
         let has_some = !self.input.is_empty() || self.reading == Reading::End;
         has_some && !self.closed && !self.held && (!self.busy || self.released)
@@ -209,8 +212,8 @@ impl Connection {
         }
     }
 
-    /// Takes the next line of chunked framing, without its CR LF. A bare CR or LF is rejected: servers that disagree
-    /// about line ends are open to request smuggling.
+    /// Takes the next framing line of a chunked body, such as a chunk size, without its CR LF. A bare CR or LF is
+    /// rejected: servers that disagree about line ends are open to request smuggling.
     fn next_line(&mut self) -> Option<Bytes> {
         let Some(len) = self.input.iter().position(|c| *c == b'\n') else {
             if self.input.len() > limits::HTTP1_CHUNK_LINE_MAX_BYTES {
@@ -228,8 +231,8 @@ impl Connection {
         }
     }
 
-    /// Whether `input` contains the complete request headers. Each byte is searched only once, however slowly they
-    /// arrive.
+    /// Whether `input` contains the complete request headers. The search for their end continues where it last stopped,
+    /// so headers that arrive slowly are not scanned again and again.
     fn has_head(&mut self) -> bool {
         // Empty lines before a request line are ignored (RFC 9112, 2.2).
         let breaks = self.input.iter().take_while(|c| matches!(c, b'\r' | b'\n')).count();
@@ -457,7 +460,8 @@ impl Connection {
         self.closed = true;
     }
 
-    /// Closes the connection after a response that precedes the end of its request, because the rest is not read.
+    /// Marks the connection for closing if the response is sent before the whole request has been read. The rest of the
+    /// request will never be read.
     fn close_if_unread(&mut self) {
         self.close |= self.reading != Reading::Head;
     }
@@ -560,7 +564,7 @@ mod tests {
     }
 
     #[test]
-    fn long_headers_parse_for_any_chunk_size() {
+    fn long_headers_parse_however_the_input_is_split() {
         let head = format!("GET / HTTP/1.1\r\nCookie: {}\r\n\r\n", "c".repeat(900_000));
         for piece_len in [1, 4_000, 65_536, 1 << 20] {
             let mut connection = Connection::default();

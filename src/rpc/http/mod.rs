@@ -117,8 +117,8 @@ impl Response {
         }
     }
 
-    /// etcd's response to a gateway request with a client certificate: the gateway does not accept its common name as a
-    /// user.
+    /// The error response (status 400) to a JSON gateway request that comes with a client certificate. As in etcd, the
+    /// gateway cannot use the certificate's common name as the user name, so it rejects the request.
     pub fn common_name_ignored() -> Response {
         Response::text(
             400,
@@ -185,8 +185,8 @@ impl Core {
         }
     }
 
-    /// Builds and sends the response. `read_result` is the result of the linearizable read, or `Ok` if the request
-    /// needs none.
+    /// Builds and sends the response to a plain HTTP request, such as a health check. `read_result` is the result of
+    /// the linearizable read that the request waited for, or `Ok` if it needed none.
     pub(crate) fn respond_http(
         &mut self,
         connections: &mut Connections,

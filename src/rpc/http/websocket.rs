@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::{Buf, Bytes, BytesMut};
 use sha1::{Digest, Sha1};
 
-/// The constant that RFC 6455 appends to the client's key.
+/// The constant that is appended to the client's `Sec-WebSocket-Key` to compute `Sec-WebSocket-Accept` (RFC 6455).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const TEXT: u8 = 1;
@@ -46,7 +46,7 @@ pub struct Frames {
 struct Payload {
     left: u64,
     mask: [u8; 4],
-    /// Index of the next byte of the mask.
+    /// Index of the byte in the 4-byte masking key that applies to the next payload byte.
     at: usize,
     is_final: bool,
 }
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_parse_for_any_chunk_size() {
+    fn frames_parse_however_the_input_is_split() {
         let long = vec![b'x'; 300];
         let bytes = [
             masked(FINAL | TEXT, b"hello"),
