@@ -38,8 +38,8 @@ pub enum Timing {
     StateSave,
 }
 
-/// A histogram's name, help text, first bucket and number of buckets. As in etcd, each bucket is twice the previous
-/// one.
+/// A histogram's name, help text, upper bound of the first bucket, and number of buckets. As in etcd, each bucket's
+/// bound is twice the previous one.
 type Buckets = (&'static str, &'static str, f64, usize);
 
 const TIMINGS: [Buckets; 16] = [
@@ -171,7 +171,8 @@ struct OfMethod {
     handled_ok: IntCounter,
     received: IntCounter,
     sent: IntCounter,
-    /// Indexed by success (0: failed, 1: succeeded), and created on first use.
+    /// The method's histograms of request duration: index 0 for failed calls, 1 for successful ones. Each is created on
+    /// first use.
     request_seconds: [Option<Histogram>; 2],
     apply_seconds: [Option<Histogram>; 2],
 }
@@ -182,14 +183,16 @@ pub struct Metrics {
     handled: IntCounterVec,
     request_seconds: HistogramVec,
     apply_seconds: HistogramVec,
-    /// Indexed by success (0: failed, 1: succeeded).
+    /// Histograms of the time spent on one Range read: index 0 for failed reads, 1 for successful ones.
     range_seconds: [Histogram; 2],
-    /// Durations of snapshot transfers (0: received, 1: sent).
+    /// Histograms of the duration of snapshot transfers: index 0 for received snapshots, 1 for sent ones.
     transfer_seconds: [HistogramVec; 2],
-    /// With `--metrics=extensive` only.
+    /// The histogram `grpc_server_handling_seconds` of call latency by method. `None` unless `--metrics=extensive` is
+    /// set.
     handling_seconds: Option<HistogramVec>,
     client_requests: IntCounterVec,
-    /// Request counters (unary, stream) for each `client-api-version` seen.
+    /// Each value of the `client-api-version` header seen so far, with its two request counters: for unary calls, and
+    /// for streams.
     client_versions: Vec<(Vec<u8>, [IntCounter; 2])>,
     timings: Vec<Histogram>,
     counts: Vec<IntCounter>,
@@ -210,12 +213,13 @@ pub struct Metrics {
 /// stall.
 const TURN_BUCKETS: [f64; 9] = [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.1, 1.0];
 
-/// Maximum number of client API versions that get their own label. etcd has no limit.
+/// Maximum number of distinct `client-api-version` values that get their own Prometheus label value. Further versions
+/// are counted as `other`. etcd has no limit.
 const CLIENT_VERSIONS_MAX: usize = 16;
 
 impl Metrics {
-    /// `process` is called on each scrape, and returns the process metrics. `clock` returns a monotonic time in
-    /// seconds.
+    /// Creates and registers all metrics. `process` is called on each scrape, and returns the process metrics as text.
+    /// `clock` returns a monotonic time in seconds.
     pub fn new(
         member_id: u64,
         process: Box<dyn Fn() -> String>,
@@ -518,7 +522,7 @@ impl Metrics {
     }
 }
 
-/// etcd's name for a method in the `type` and `op` labels.
+/// The name that etcd gives an RPC method in the Prometheus labels `type` and `op`.
 fn operation(method: Method) -> &'static str {
     match method {
         Method::Compact => "Compaction",

@@ -252,8 +252,9 @@ const ABSENT: &[(Kind, &str)] = &[
     (Counter, "etcd_server_heartbeat_send_failures_total"),
 ];
 
-/// etcd's feature gates: name, stage, and whether it is reported as enabled. A gate is reported as enabled if ringd
-/// always behaves that way, whatever `--feature-gates` says.
+/// etcd's feature gates, for the metrics: each gate's name, its stage (such as alpha or beta), and whether it is
+/// reported as enabled. A gate is reported as enabled if ringd always has the gate's behaviour. `--feature-gates` does
+/// not change this.
 const FEATURES: &[(&str, &str, bool)] = &[
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),
