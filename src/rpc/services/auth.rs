@@ -30,20 +30,23 @@ use crate::rpc::{Core, Server, limits};
 pub struct Login {
     name: String,
     password: Secret,
-    /// The auth revision at which the password was checked.
+    /// The auth revision at the time when the password was checked. The login only succeeds if the auth revision is
+    /// still the same when the login is applied.
     revision: u64,
 }
 
-/// The request that waits for a password operation.
+/// The purpose of a password operation that runs on another thread, with the data needed to continue its call
+/// afterwards.
 enum PasswordUse {
     Login(Box<Login>),
     UserAdd(Box<AuthUserAddRequest>),
     ChangePassword(Box<AuthUserChangePasswordRequest>),
-    /// A JWT is being signed. The response header gets this revision.
+    /// The operation signs a JWT for a login. The `i64` is the store revision for the response header.
     Token(i64),
 }
 
-/// Operations on passwords, and the calls that wait for them.
+/// The slow operations that run on other threads (hashing or comparing a password, signing a JWT), and the calls that
+/// wait for them.
 #[derive(Default)]
 pub struct Passwords {
     queue: VecDeque<(u64, Op)>,
@@ -57,8 +60,8 @@ impl Passwords {
         self.waiting.is_empty()
     }
 
-    /// Queues a password operation. The queue is bounded, so the server's request timeout is suspended until the
-    /// operation is done. The client's deadline still applies.
+    /// Queues a password operation, such as bcrypt hashing. The server's request timeout is suspended until the
+    /// operation is done, which is safe because the queue's length is limited. The client's deadline still applies.
     fn push(&mut self, mut caller: Caller, op: Op, purpose: PasswordUse) -> Result<(), RpcError> {
         if self.queue.len() >= limits::PASSWORDS_WAITING_MAX {
             return Err(error::TOO_MANY_REQUESTS);
@@ -79,17 +82,18 @@ impl Passwords {
     }
 }
 
-/// The state of this service.
+/// The state of the Auth service.
 #[derive(Default)]
 pub(crate) struct Service {
     pub passwords: Passwords,
     pub verified: Verified,
-    /// Calls that wait until this member has applied the entry that created their token.
+    /// Calls that wait until this member has applied the log entry of the login that created their auth token.
     pub parked: BTreeMap<StreamKey, Parked>,
 }
 
 impl Server {
-    /// The next password operation to run on another thread. Pass its result to `handle_password`.
+    /// Takes the next password operation, such as bcrypt hashing, to run on another thread. Pass its result to
+    /// `handle_password`, together with the returned ID.
     pub(in crate::rpc) fn poll_password(&mut self) -> Option<(u64, Op)> {
         let passwords = &mut self.core.auth.passwords;
         while passwords.in_flight < limits::PASSWORDS_IN_FLIGHT_MAX {
@@ -272,8 +276,8 @@ impl Core {
         }
     }
 
-    /// Proposes the login after the password has matched, so that all members learn the token. The entry contains no
-    /// password.
+    /// Proposes the login to Raft after the password has matched, so that all members learn the auth token. The log
+    /// entry contains no password.
     fn log_in(&mut self, caller: Caller, login: Box<Login>, prefix: String) -> UnaryResult {
         let simple_token = match &self.options.auth.tokens {
             TokenKind::Simple => prefix,
@@ -297,7 +301,8 @@ impl Core {
         )
     }
 
-    /// Finishes a login whose entry was applied. A simple token is already in `reply`. A JWT still has to be signed.
+    /// Finishes an Authenticate call whose log entry was applied. With simple tokens, `reply` already contains the
+    /// token and is sent at once. With JWTs, the token is first signed on another thread.
     pub(crate) fn logged_in(
         &mut self,
         connections: &mut Connections,

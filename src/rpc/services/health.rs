@@ -39,7 +39,8 @@ impl Core {
         UnaryResult::Now(Ok(list))
     }
 
-    /// Sends the status once and keeps the stream open. The status does not change while the process serves.
+    /// Handles the gRPC health `Watch` call: sends the serving status once, and keeps the stream open. No update
+    /// follows, because the status never changes while the process serves clients.
     pub(crate) fn health_watch(
         &mut self,
         connections: &mut Connections,

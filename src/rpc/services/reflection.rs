@@ -23,7 +23,7 @@ use crate::rpc::transport::connection::{Call, Caller, Connections};
 pub struct ReflectionCall {
     pub method: Method,
     pub decoder: grpc::Decoder,
-    /// Names of the files that were already sent on this stream.
+    /// Names of the `.proto` files whose descriptors were already sent on this reflection stream.
     sent: BTreeSet<&'static str>,
 }
 
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn method_lookup_returns_its_file_with_all_imports() {
+    fn looking_up_a_method_returns_its_proto_file_with_all_imports() {
         for known in METHODS {
             let symbol = format!("{}.{}", known.service, known.name);
             let files = sent(call().reply_to(&Query::FileContainingSymbol(symbol)));
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn every_file_is_found_by_its_name_and_by_each_of_its_symbols() {
+    fn every_proto_file_is_found_by_its_name_and_by_each_of_its_symbols() {
         for file in FILES {
             let found = sent(call().reply_to(&Query::FileByFilename(file.name.to_owned())));
             assert_eq!(found[0].name(), file.name);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn file_is_resent_on_a_stream_only_if_requested() {
+    fn proto_file_is_sent_again_on_a_stream_only_if_requested_directly() {
         let mut call = call();
         let kv = Query::FileContainingSymbol("etcdserverpb.KV".to_owned());
         let lease = Query::FileContainingSymbol("etcdserverpb.Lease".to_owned());

@@ -46,14 +46,15 @@ pub struct WatchCall {
     pub decoder: grpc::Decoder,
     watchers: FxHashMap<i64, Watching>,
     next_id: i64,
-    /// When the next progress notifications are due on this stream.
+    /// The time at which the next progress notifications are due on this stream.
     due_ms: u64,
-    /// A large response that is being streamed.
+    /// The watch response that is being sent on this stream in several steps, because it is too large to build at once.
     pub long: Option<Box<LargeWatchResponse>>,
 }
 
 struct Watching {
-    /// `None` once a compaction has cancelled the watcher. Its ID stays in use until the client cancels it.
+    /// The watcher's handle in the registry of all watchers. `None` once a compaction has cancelled the watcher; its
+    /// watch ID stays in use until the client cancels it too.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
 }
@@ -111,7 +112,7 @@ impl Control {
     }
 }
 
-/// The response to a create request that was rejected.
+/// Builds the `WatchResponse` that refuses a request to create a watcher.
 fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     Control {
         watch_id: NO_WATCHER,
@@ -122,19 +123,21 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     }
 }
 
-/// Running read jobs for unsynced watchers, by stream. The oldest is first, so that streams are served fairly.
+/// The reads of past events that other threads are running for unsynced watchers, each with its watch stream. The
+/// oldest read is first, so that streams are served fairly.
 type Backlogs = Vec<(StreamKey, JobHandle<Result<Backlog, MvccError>>)>;
 
-/// The state of this service.
+/// The state of the Watch service.
 pub(crate) struct Service {
     pub hub: WatchHub<StreamKey>,
-    /// Streams whose large response has ended, and whose pending requests can now be processed.
+    /// Watch streams that have just finished sending a large response. The client requests that waited meanwhile can
+    /// now be processed.
     pub resumable: Vec<StreamKey>,
     /// All watch streams, ordered by the time of their next progress notification.
     pub progress: BTreeMap<(u64, StreamKey), ()>,
-    /// Watchers have more events to send, so the next iteration is due at once.
+    /// Whether some watchers have more events to send, so that the next event-loop iteration must run at once.
     pub is_behind: bool,
-    /// Streams with a watcher whose events another thread is reading.
+    /// The reads of past events that other threads are running for unsynced watchers, at most one per stream.
     backlogs: Backlogs,
 }
 
@@ -372,21 +375,24 @@ impl Core {
     }
 }
 
-/// Receives events from the watch hub, and queues them as responses on their streams.
+/// Receives the events that were matched to watchers, and queues them as responses on the watchers' streams.
 struct StreamSink<'a> {
     connections: &'a mut Connections,
     header: Header,
     /// Events for the internal watchers of lock and election calls.
     woken: Vec<LockEvents>,
-    /// Number of messages sent.
+    /// The number of watch responses with events that this sink has queued, for the metrics.
     sent: u64,
     fragment_bytes: usize,
-    /// Streams on which a large response was created in this iteration.
+    /// Watch streams that got a response in this event-loop iteration that is too large to build at once, and must be
+    /// sent in steps.
     long: Vec<StreamKey>,
     backlogs: &'a Backlogs,
-    /// Catch-up reads to start after this pass, each with the I/O worker that serves its stream.
+    /// Reads of past events for unsynced watchers, by stream, to start on other threads once all watchers have been
+    /// visited. The `Option<usize>` is the I/O worker thread that serves the stream, if any.
     ordered: BTreeMap<StreamKey, (Option<usize>, Backlog)>,
-    /// Pages were recently missing from memory, so catch-up reads run on another thread even without I/O workers.
+    /// Whether a store page was recently found not to be in memory. Past events are then always read on another thread
+    /// if possible, because the read may wait for the disk.
     is_cold: bool,
     now_ms: u64,
 }
@@ -451,8 +457,8 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
     }
 
-    /// As in etcd, each response to an unsynced watcher carries the newest revision in its header, even if more events
-    /// follow.
+    /// Sends past events to an unsynced watcher. As in etcd, the response header carries the newest revision, even if
+    /// more past events follow.
     fn late_events(&mut self, to: Recipient<StreamKey>, _: i64, events: &[&[u8]]) {
         self.events(to, self.header.revision, events);
     }
@@ -486,8 +492,8 @@ impl Sink<StreamKey> for StreamSink<'_> {
         }
     }
 
-    /// Moves a catch-up read to another thread, if possible. A stream has one such read at a time, because the first
-    /// response would leave no free space for a second one.
+    /// Schedules the read of an unsynced watcher's past events on another thread, if possible, and returns true if it
+    /// did. A stream has only one of these reads at a time, because one result can fill the stream's output queue.
     fn read_elsewhere(&mut self, key: StreamKey, order: &dyn Fn() -> Backlog) -> bool {
         let Some((connection, _)) = self.connections.stream(key) else { return false };
         let worker = connection.worker();

@@ -12,7 +12,8 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 
 pub struct DecodedRequest {
-    /// The request's quota cost in bytes. etcd checks the quota before it validates a request.
+    /// Estimated bytes that the request adds to the store, for the storage quota check. It is set even for an invalid
+    /// request, because etcd checks the quota first.
     pub cost: u64,
     pub request: Result<ValidRequest, RpcError>,
 }

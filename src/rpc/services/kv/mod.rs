@@ -22,16 +22,17 @@ use crate::rpc::unary::{AfterApply, UnaryResult, apply_error, attempt};
 use crate::rpc::{Core, limits};
 use decode::{DecodedRequest, ValidRequest, txn_of};
 
-/// The state of this service.
+/// The state of the KV service.
 #[derive(Default)]
 pub(crate) struct Service {
-    /// Compact calls with `physical` set that wait for the compaction to finish, each with its response revision.
+    /// Compact calls with `physical` set, which wait for the compaction to finish. The `i64` is the revision for the
+    /// call's response header.
     pub physical: Vec<(Caller, i64)>,
     /// Start time of the running compaction.
     pub compacting_since_ms: Option<u64>,
-    /// Reads that wait for pages to be loaded from disk, by load number.
+    /// Reads that wait for store pages to be loaded from disk, keyed by the ID of the disk load that they wait for.
     pub cold: BTreeMap<u64, Vec<Read>>,
-    /// Reads whose pages have been loaded.
+    /// Reads that waited for store pages to be loaded from disk, and can now be served.
     pub loaded: VecDeque<Read>,
 }
 
@@ -65,7 +66,8 @@ impl Core {
         }
     }
 
-    /// Rejects a write transaction that etcd members would apply differently.
+    /// Rejects a write transaction that members running the original etcd would apply differently from ringd. This
+    /// matters only in a cluster that has both kinds of members.
     fn check_for_etcd(
         &mut self,
         credentials: &Credentials,
@@ -94,7 +96,8 @@ impl Core {
         self.propose(credentials, caller, Kind::Compaction, &message, then)
     }
 
-    /// Records the duration of a compaction that has ended, and responds to the `physical` calls that waited for it.
+    /// Records the duration of a compaction that has ended, and responds to the Compact calls that waited for it
+    /// because they had `physical` set.
     pub(crate) fn finish_compactions(&mut self, connections: &mut Connections) {
         let is_compacting = self.node.applier.mvcc.compaction_pending();
         match self.kv.compacting_since_ms {
@@ -151,8 +154,8 @@ impl Core {
         }
     }
 
-    /// Serves a batch of the reads whose pages have been loaded. Batches are small, so that other requests are not
-    /// delayed.
+    /// Serves some of the reads that waited for store pages from disk and can now continue. It serves only a few at a
+    /// time, so that other requests are not delayed.
     pub(crate) fn serve_loaded_reads(&mut self, connections: &mut Connections) {
         // Take a fixed share of a long queue, so that it cannot grow without limit.
         for _ in 0..limits::LOADED_READS_PER_ITERATION.max(self.kv.loaded.len() / 16) {
@@ -219,7 +222,8 @@ impl Core {
         }
     }
 
-    /// Converts a read error into a client error. If a page is corrupt, the next iteration raises the CORRUPT alarm.
+    /// Converts an error from reading the store into the error for the client. If a store page is corrupt, the next
+    /// event-loop iteration raises the CORRUPT alarm.
     pub(crate) fn read_error(&self, error: MvccError) -> RpcError {
         if let MvccError::Corruption(corruption) = &error {
             self.damage.set(Some(*corruption));

@@ -15,13 +15,15 @@ use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedRe
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
-/// Minimum cost that a chunk is charged against the iteration's budget.
+/// Minimum share of an event-loop iteration's work budget that one RangeStream message uses up. A smaller message is
+/// counted as this many bytes.
 const CHUNK_COST_BYTES_MIN: usize = 4 << 10;
 
 pub struct RangeStreamCall {
-    /// `None` once the read has started.
+    /// The range to read. `None` once the read has started.
     request: Option<RangeRequest>,
-    /// `None` until the read has started. A linearizable read first waits for its read index.
+    /// The response that is being produced. `None` until the read has started, which for a linearizable read is after
+    /// its read index has been applied.
     streamed: Option<StreamedResponse>,
     started: bool,
     /// The auth revision at which the range was authorized; 0 if auth was disabled.
@@ -62,7 +64,8 @@ impl Core {
         Ok(())
     }
 
-    /// Starts the read: at once if it is serializable, otherwise when its read index has been applied.
+    /// Starts reading the range of a RangeStream call. It is called at once for a serializable read, and otherwise when
+    /// the read index has been applied.
     pub(crate) fn start_range_stream(&mut self, connections: &mut Connections, caller: Caller) {
         let credentials = &self.credentials(connections, caller);
         let Some(connection) = connections.get(caller.connection) else { return };
@@ -116,7 +119,7 @@ impl Core {
     }
 }
 
-/// Produces one `RangeStreamResponse` per slice.
+/// Produces the messages of a RangeStream call, one `RangeStreamResponse` in each step.
 struct Chunks {
     range: RangeStream,
     header: Header,

@@ -25,16 +25,19 @@ pub struct KeepAliveCall {
     pub decoder: grpc::Decoder,
     queue: VecDeque<Renewal>,
     ended: bool,
-    /// The stream's position in the queue for the next iteration, if it is waiting.
+    /// The stream's position in the queue of streams that wait for the next event-loop iteration, because this
+    /// iteration's limit on permission checks is reached. `None` if the stream is not waiting.
     position: Option<u64>,
 }
 
-/// The budget for permission checks that all keep-alive streams share, and the streams that wait for it.
+/// Limits how many keys have their permissions checked for lease keep-alives in one event-loop iteration, over all
+/// streams. Also queues the streams that must wait for the next iteration.
 #[derive(Default)]
 pub struct KeyCheckBudget {
-    /// Lease keys that may still be checked in this iteration.
+    /// The number of keys attached to leases whose permissions may still be checked in this event-loop iteration.
     keys_left: u64,
-    /// Streams that wait for the next iteration, by queue position.
+    /// Keep-alive streams that wait for the next event-loop iteration to have their permissions checked, keyed by queue
+    /// position.
     waiting: BTreeMap<u64, StreamKey>,
     last_position: u64,
 }
@@ -46,10 +49,10 @@ impl KeyCheckBudget {
 }
 
 struct Renewal {
-    /// The number that the node assigned to this renewal.
+    /// The request ID that the Raft node assigned to this lease renewal. The leader's answer is matched by this ID.
     number: u64,
     lease: LeaseId,
-    /// The response header. As in etcd, it is taken before the renewal.
+    /// The header for the keep-alive response. As in etcd, its values are captured before the lease is renewed.
     header: Header,
     ttl_s: Option<i64>,
 }
@@ -71,8 +74,8 @@ impl KeepAliveCall {
 }
 
 impl Core {
-    /// Processes the keep-alive requests of a stream. The stream is paused through flow control while it has too many
-    /// pending renewals, or while it waits for the next iteration's budget.
+    /// Processes the keep-alive requests of a stream. Flow control pauses the stream while it has too many unanswered
+    /// renewals, or when this event-loop iteration's limit on permission checks is reached.
     pub(crate) fn keep_alive(
         &mut self,
         connections: &mut Connections,
@@ -124,7 +127,8 @@ impl Core {
         }
     }
 
-    /// Resets the budget at the start of an iteration, and resumes waiting streams until it is spent.
+    /// Resets the limit on keep-alive permission checks at the start of an event-loop iteration. Then resumes the
+    /// streams that waited for it, until the limit is reached again.
     pub(crate) fn resume_keep_alives(&mut self, connections: &mut Connections) {
         self.lease.key_checks.keys_left = limits::KEEP_ALIVE_KEYS_PER_ITERATION;
         while self.lease.key_checks.keys_left > 0
@@ -138,14 +142,15 @@ impl Core {
         }
     }
 
-    /// Removes a stream that has ended from the queue for the next iteration.
+    /// Removes an ended keep-alive stream from the queue of streams that wait for their permission checks.
     pub(crate) fn abandon_keep_alive(&mut self, call: &KeepAliveCall) {
         if let Some(position) = call.position {
             self.lease.key_checks.waiting.remove(&position);
         }
     }
 
-    /// Charges a renewal that has checked `keys` keys against this iteration's budget.
+    /// Counts the permission checks of one lease renewal towards the limit of this event-loop iteration. `keys` is the
+    /// number of the lease's keys that were checked.
     pub(crate) fn charge_key_checks(&mut self, keys: u64) {
         let left = &mut self.lease.key_checks.keys_left;
         *left = left.saturating_sub(keys + 1);
@@ -188,7 +193,8 @@ impl Core {
         self.conclude_keep_alive(connections, key, result);
     }
 
-    /// Ends the stream if it is finished or has failed.
+    /// Ends a keep-alive stream if `result` is an error, or if the client has half-closed it and all renewals are
+    /// answered.
     fn conclude_keep_alive(
         &mut self,
         connections: &mut Connections,

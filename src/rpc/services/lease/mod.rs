@@ -29,15 +29,16 @@ use keep_alive::KeyCheckBudget;
 /// Field number of `keys` in a `LeaseTimeToLiveResponse`.
 const TIME_TO_LIVE_KEYS: u8 = 5;
 
-/// Leases that one slice of a LeaseLeases call collects or encodes. Chosen: a fraction of a millisecond, or one to two
-/// milliseconds with permission checks on their keys.
+/// Maximum number of leases that a LeaseLeases call collects or encodes in one step. Chosen so that a step takes a
+/// fraction of a millisecond, or one to two milliseconds if permissions on the leases' keys are checked.
 const LEASES_PER_SLICE: usize = 2_048;
 
 /// A LeaseLeases call in progress.
 pub struct LeaseListTask {
     caller: Caller,
     list: LeaseList,
-    /// The response so far. `None` until all leases have been collected.
+    /// The response encoded so far. `None` until the IDs of all leases have been collected, which is when encoding
+    /// starts.
     answer: Option<Message>,
 }
 
@@ -47,13 +48,14 @@ impl LeaseListTask {
     }
 }
 
-/// The state of this service.
+/// The state of the Lease service.
 #[derive(Default)]
 pub(crate) struct Service {
     /// Pending LeaseLeases calls. Only the first one makes progress.
     pub lists: VecDeque<LeaseListTask>,
-    /// Renewals that the leader has not answered yet, by request number. `queries` has the same for TTL requests.
+    /// The stream of each lease renewal that the leader has not answered yet, by request ID.
     pub keep_alives: FxHashMap<u64, StreamKey>,
+    /// The LeaseTimeToLive calls that the leader has not answered yet, by request ID.
     pub queries: FxHashMap<u64, (Caller, LeaseTimeToLiveRequest)>,
     pub key_checks: KeyCheckBudget,
 }
@@ -185,7 +187,7 @@ impl Core {
         UnaryResult::Later
     }
 
-    /// Runs one slice of the oldest LeaseLeases call.
+    /// Advances the oldest LeaseLeases call by one step, which handles a limited number of leases.
     pub(crate) fn step_lease_lists(&mut self, connections: &mut Connections) {
         let Some(mut task) = self.lease.lists.pop_front() else { return };
         let caller = task.caller;
@@ -211,7 +213,8 @@ impl Core {
         }
     }
 
-    /// Runs one slice of a LeaseLeases call. Returns the response once it is complete.
+    /// Advances a LeaseLeases call by one step, which collects or encodes a limited number of leases. Returns the
+    /// response once it is complete.
     fn step_lease_list(
         &mut self,
         credentials: &Credentials,

@@ -43,7 +43,8 @@ use crate::rpc::{Core, limits};
 use ownership::{Latest, OwnWrite};
 use search::{Search, Wanted};
 
-/// etcd's `defaultSessionTTL`: the TTL of the lease that is granted for a request without one.
+/// The TTL of the lease that the server grants when a lock or election request names no lease (etcd's
+/// `defaultSessionTTL`).
 const SESSION_TTL_S: i64 = 60;
 
 /// The watch ID of the internal watchers of lock and election calls. Clients cannot use it.
@@ -65,7 +66,8 @@ enum Goal {
     Observe { announced: Bytes },
 }
 
-/// The step of a lock or election call that a proposal completes.
+/// The step of a lock or election call that a Raft proposal performs, such as granting a lease or creating the call's
+/// key. It decides how the call continues once the proposal is applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Granted,
@@ -78,10 +80,10 @@ pub enum Step {
 pub struct LockCall {
     caller: Caller,
     goal: Goal,
-    /// The name followed by a slash: the prefix of all keys of this lock or election.
+    /// The name of the lock or election, followed by a slash. All keys of its holder and waiters have this prefix.
     prefix: Bytes,
     lease: i64,
-    /// The caller's own key. `revision` is its create revision, or 0 until that is known.
+    /// The key that represents this caller in the lock or election.
     key: Bytes,
     revision: i64,
     write: OwnWrite,
@@ -92,20 +94,23 @@ pub struct LockCall {
 }
 
 impl LockCall {
-    /// Builds the operation that puts the call's own key.
+    /// Builds the transaction operation that writes `value` to this call's lock or election key, attached to the call's
+    /// lease.
     fn put(&self, value: Bytes) -> RequestOp {
         let (key, lease) = (self.key.clone(), self.lease);
         let put = PutRequest { key, value, lease, ..PutRequest::default() };
         RequestOp { request: Some(request_op::Request::RequestPut(put)) }
     }
 
-    /// Builds the transaction that updates the key's value, if the key still has the same create revision.
+    /// Builds the transaction for Proclaim: it sets the value of the election leader's key, if that key still has the
+    /// create revision that the caller knows.
     fn proclamation(&self, value: Bytes) -> TxnRequest {
         let compare = vec![created_at(&self.key, self.revision)];
         TxnRequest { compare, success: vec![self.put(value)], failure: vec![] }
     }
 
-    /// The key to search for below the prefix: the call's predecessor, or the current leader.
+    /// Which key of the lock or election this call must find. Lock and Campaign need the key created just before their
+    /// own. Other calls need the oldest key, which is the leader's.
     fn wanted(&self) -> Wanted {
         match self.goal {
             Goal::Lock | Goal::Campaign { .. } => Wanted::Before(self.revision),
@@ -117,7 +122,8 @@ impl LockCall {
         self.caller.method
     }
 
-    /// Whether this is an Observe call, whose response headers were already sent.
+    /// Whether this is an Observe call, the only streaming RPC of the Lock and Election services. Its response headers
+    /// are sent when it starts.
     pub fn is_stream(&self) -> bool {
         matches!(self.goal, Goal::Observe { .. })
     }
@@ -130,16 +136,18 @@ impl Method {
     }
 }
 
-/// The state of this service.
+/// The state of the Lock and Election services.
 #[derive(Default)]
 pub(crate) struct Service {
     /// Number of lock and election calls in progress.
     pub count: usize,
-    /// Calls that are searching for a key.
+    /// Calls that are scanning the keys of their lock or election, to find the leader or the waiter just ahead of them.
     pub searches: Searches,
-    /// Mod revisions that successful calls have written.
+    /// The mod revisions of recent writes to lock or election keys by calls that succeeded. The server deletes the keys
+    /// of failed calls, but never a key with one of these mod revisions.
     kept: Latest,
-    /// IDs of key-writing proposals whose calls have timed out. They may still be applied.
+    /// IDs of proposals that write a lock or election key, and whose calls have timed out. If one is still applied, its
+    /// key may have to be deleted again.
     pub timed_out: Latest,
 }
 
@@ -239,7 +247,8 @@ impl Core {
         Ok(())
     }
 
-    /// Proposes the call's write, once the call has a lease.
+    /// Proposes the write that a lock or election call needs: creating, updating or deleting its key. If the call needs
+    /// a lease, it has one by now.
     fn lock_propose_write(&mut self, connections: &mut Connections, caller: Caller) {
         let request = with_lock_call(connections, caller, |call| {
             let (value, owner) = match &call.goal {
@@ -323,7 +332,8 @@ impl Core {
         }
     }
 
-    /// Continues a call after its proposal for `step` was applied, successfully or not.
+    /// Continues a lock or election call after one of its proposals was applied, successfully or not. `step` says which
+    /// proposal it was.
     pub(crate) fn lock_step_applied(
         &mut self,
         connections: &mut Connections,
@@ -350,9 +360,11 @@ impl Core {
         }
     }
 
-    /// Watches the key `before`, which is the call's predecessor. Without a predecessor, the call is first in line.
+    /// Makes a Lock or Campaign call wait for the deletion of `before`, the key created just before the call's own. If
+    /// `before` is `None`, the call is first in line and need not wait.
     ///
-    /// The local applied state is recent enough for this: keys older than the call's own can only disappear.
+    /// `before` may come from this member's applied state even if that lags: keys older than the call's own can only
+    /// disappear.
     fn lock_wait_for(
         &mut self,
         connections: &mut Connections,
@@ -385,7 +397,7 @@ impl Core {
         });
     }
 
-    /// Queues a linearizable read. The call continues in `lock_read_ready`.
+    /// Makes a lock or election call wait for a read index. The call continues in `lock_read_ready`.
     fn lock_read_later(&mut self, connections: &mut Connections, caller: Caller) {
         match self.reads.push(Read::LockOrElection(self.caller_for_step(caller))) {
             Ok(()) => {}
@@ -396,7 +408,8 @@ impl Core {
         }
     }
 
-    /// Ends a call because one of its steps failed.
+    /// Ends a lock or election call because one of its steps, such as a read, has failed. An Observe stream ends
+    /// without an error, as in etcd.
     pub(crate) fn fail_lock_call(
         &mut self,
         connections: &mut Connections,
@@ -428,7 +441,8 @@ impl Core {
         }
     }
 
-    /// Creates the call's watcher, and cancels its previous one.
+    /// Creates the watcher through which a lock or election call waits for key changes, and cancels the call's previous
+    /// watcher.
     fn set_lock_watcher(
         &mut self,
         connections: &mut Connections,
@@ -472,7 +486,7 @@ impl Core {
         }
     }
 
-    /// Continues a call whose read index has been applied.
+    /// Continues a lock or election call whose read index has been applied.
     pub(crate) fn lock_read_ready(&mut self, connections: &mut Connections, caller: Caller) {
         // Use the call's own `Caller`: the argument has the deadline of the read only.
         let known = with_lock_call(connections, caller, |call| (call.caller, call.key.clone()));
@@ -491,7 +505,8 @@ impl Core {
         self.lock_first_in_line(connections, caller);
     }
 
-    /// Continues a call whose search has finished, with or without finding a key.
+    /// Continues a lock or election call after the scan for the leader's key, or for the key of the waiter just ahead
+    /// of the call, has finished. The scan may have found no key.
     fn lock_search_done(&mut self, connections: &mut Connections, caller: Caller, search: Search) {
         let revision = search.revision();
         if matches!(caller.method, Method::Lock | Method::Campaign) {
@@ -508,8 +523,8 @@ impl Core {
         }
     }
 
-    /// Sends the current leader to an observer, and watches the leader's key. Without a leader, it watches all keys of
-    /// the election.
+    /// Sends the election's current leader to an Observe call, and watches the leader's key. If there is no leader, it
+    /// watches all keys of the election instead.
     fn observe(
         &mut self,
         connections: &mut Connections,
@@ -544,8 +559,9 @@ impl Core {
         }
     }
 
-    /// Looks up the next leader after the observed one is gone. Until then the call has no watcher, because the same
-    /// key may be created again behind other candidates.
+    /// Starts looking up the election's next leader for an Observe call, after the previous leader is gone. The watcher
+    /// on the old leader's key is cancelled first: that key may be created again, and would then belong to a waiting
+    /// candidate.
     fn observe_next_leader(&mut self, connections: &mut Connections, caller: Caller) {
         let watcher = with_lock_call(connections, caller, |call| call.watcher.take());
         if let Some(slot) = watcher.flatten() {
@@ -629,8 +645,8 @@ impl Core {
         }
     }
 
-    /// Releases the state of a call that is about to get its response. Errors get the code Unknown, as from etcd's
-    /// client.
+    /// Releases the state of a lock or election call that is about to get its response, and returns the result to send.
+    /// Most errors are changed to the gRPC code Unknown, because etcd reports them that way.
     pub(crate) fn end_lock_call(
         &mut self,
         connections: &mut Connections,
@@ -651,7 +667,8 @@ impl Core {
         })
     }
 
-    /// Releases the state of a call that has ended, and deletes its key if the call did not succeed.
+    /// Releases the state of a lock or election call that has ended. If the call did not succeed and is responsible for
+    /// its key, this also proposes the key's deletion.
     pub(crate) fn abandon_lock_call(&mut self, call: LockCall) {
         self.locks.count -= 1;
         if let Some(slot) = call.watcher {
@@ -697,7 +714,8 @@ fn hex(lease: i64) -> String {
     format!("{sign}{:x}", lease.unsigned_abs())
 }
 
-/// Compares the create revision of a key with `revision`. 0 means that the key does not exist.
+/// Builds a transaction comparison that holds if the key's create revision equals `revision`. With 0, it holds if the
+/// key does not exist.
 fn created_at(key: &Bytes, revision: i64) -> Compare {
     Compare {
         result: CompareResult::Equal as i32,

@@ -35,10 +35,12 @@ use crate::rpc::error::RpcError;
 use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Caller, Connections};
 
-/// Capacity of a [`Latest`]. Chosen: the maximum number of pending proposals.
+/// Maximum number of revisions or proposal IDs that a [`Latest`] set remembers. Chosen to equal the maximum number of
+/// pending proposals.
 const LATEST_MAX: usize = crate::rpc::PENDING_PROPOSALS_MAX;
 
-/// A bounded set of increasing numbers. When it is full, it drops the lowest.
+/// A set that remembers the most recent revisions or proposal IDs. When it is full, it drops the lowest number, which
+/// is the oldest.
 #[derive(Default)]
 pub struct Latest(BTreeSet<u64>);
 
@@ -55,16 +57,18 @@ impl Latest {
     }
 }
 
-/// The last write of a call to its key.
+/// What a Lock or Campaign call knows about its own last write to its key.
 #[derive(Clone, Copy, Default)]
 pub struct OwnWrite {
-    /// The mod revision; 0 before the first write.
+    /// The mod revision of the call's last write to its key; 0 before the first write.
     revision: i64,
-    /// The key is deleted if the call ends without success.
+    /// Whether the server must delete the call's lock or election key if the call ends without success.
     pub needs_cleanup: bool,
-    /// The write was proposed when no older key was left.
+    /// Whether the call proposed this write when its key was already the oldest of the lock or election, so that nobody
+    /// was ahead of it.
     is_final: bool,
-    /// The key already existed with a value that differs from this campaign's.
+    /// Whether a Campaign call found that its key already existed, with a value other than the one that the call wants
+    /// to set.
     has_old_value: bool,
 }
 
@@ -75,8 +79,9 @@ impl OwnWrite {
 }
 
 impl LockCall {
-    /// Builds the transaction that writes the key again, if its create revision is unchanged. The response contains the
-    /// key, and `older` if that still exists.
+    /// Builds the transaction that writes the call's key again, if the key's create revision is unchanged. The
+    /// transaction also reads that key and `older`, the key of the waiter just ahead, so that the response shows
+    /// whether `older` still exists.
     fn rewrite(&self, older: Option<Bytes>) -> TxnRequest {
         let key = self.key.clone();
         let put = match &self.goal {
@@ -98,7 +103,8 @@ impl LockCall {
 }
 
 impl Core {
-    /// Continues a call that has created its key, or has found that it already exists.
+    /// Continues a Lock or Campaign call after its first transaction, which has either created the call's key or found
+    /// that the key already exists.
     pub(super) fn lock_key_acquired(
         &mut self,
         connections: &mut Connections,
@@ -126,7 +132,9 @@ impl Core {
         }
     }
 
-    /// Proposes to write the call's key again (rule 2). `older` is the key that the call would have to wait for.
+    /// Proposes to write the call's existing key again. The new mod revision makes the key safe from a late deletion on
+    /// behalf of an earlier, failed call with the same lease. `older` is the key of the waiter just ahead of this call,
+    /// if any.
     pub(super) fn rewrite_lock_key(
         &mut self,
         connections: &mut Connections,
@@ -142,8 +150,8 @@ impl Core {
         self.lock_propose(connections, caller, validation, Step::Rewritten, Kind::Txn, &txn);
     }
 
-    /// Continues a call after its rewrite was applied at `revision`. The transaction fails if the key was deleted
-    /// before.
+    /// Continues a Lock or Campaign call after the transaction that writes its existing key again was applied at
+    /// `revision`. If the key had been deleted by then, `txn.succeeded` is false.
     pub(super) fn lock_key_rewritten(
         &mut self,
         connections: &mut Connections,
@@ -167,7 +175,9 @@ impl Core {
         }
     }
 
-    /// Continues a call whose key is the oldest. The call succeeds if its key exists and no cleanup can delete it.
+    /// Continues a Lock or Campaign call whose key is the oldest, so that nobody is ahead of it. The call succeeds if
+    /// its key still exists, and cannot be removed by a late deletion on behalf of an earlier, failed call with the
+    /// same lease.
     pub(super) fn lock_first_in_line(&mut self, connections: &mut Connections, caller: Caller) {
         let known = |call: &mut LockCall| (call.key.clone(), call.revision, call.write);
         let Some((key, created, write)) = with_lock_call(connections, caller, known) else {
@@ -195,7 +205,8 @@ impl Core {
         }
     }
 
-    /// Records that a successful call wrote this mod revision, so that no cleanup will ever refer to it.
+    /// Records that a successful call wrote its lock or election key at this mod revision. The server deletes only the
+    /// writes of failed calls, so a key with this mod revision is safe.
     pub(super) fn keep(&mut self, revision: i64) {
         self.locks.kept.insert(revision as u64);
     }
@@ -215,8 +226,8 @@ impl Core {
         Ok(found.map_err(|error| self.read_error(error))?.kvs.into_iter().next())
     }
 
-    /// Handles a proposal that was applied after its call had timed out: cleans up the key if it belonged to a lock or
-    /// election.
+    /// Handles a proposal that was applied after its call had timed out. If the proposal wrote a lock or election key
+    /// that is now abandoned, this proposes the key's deletion.
     pub(crate) fn applied_late(&mut self, id: u64, reply: Reply) {
         if self.locks.timed_out.remove(id)
             && let Ok(reply) = self.materialize(reply)
@@ -226,21 +237,25 @@ impl Core {
         }
     }
 
-    /// Deletes the key written by a transaction whose call had already ended.
+    /// Proposes to delete the lock or election key that `txn` wrote, because its call had already ended. The key stays
+    /// if another call may hold the lock through it.
     fn undo_write(&mut self, txn: &TxnResponse) {
         if let Some(own) = key_to_clean_up(txn) {
             self.propose_cleanup(&own.key, own.create_revision, own.mod_revision);
         }
     }
 
-    /// Deletes the key of a call that has ended without success.
+    /// Proposes to delete the key of a Lock or Campaign call that has ended without success, if the call is responsible
+    /// for that key.
     pub(super) fn clean_up(&mut self, call: &LockCall) {
         if call.write.needs_cleanup {
             self.propose_cleanup(&call.key, call.revision, call.write.revision);
         }
     }
 
-    /// Proposes the deletion of a key. If that fails, the key is deleted when its lease ends.
+    /// Proposes to delete the lock or election key of a failed call, provided that the key still has the create
+    /// revision `created` and the mod revision `written`. If the proposal fails, the key is deleted when its lease
+    /// ends.
     fn propose_cleanup(&mut self, key: &Bytes, created: i64, written: i64) {
         let mut txn = resignation(key, created);
         if !mutants::is_on(Mutant::CleanupUndoesAcquisition) {
@@ -264,7 +279,9 @@ impl Core {
     }
 }
 
-/// The key that a transaction wrote, if it needs cleanup: the transaction created it, or saw an older key (rule 3).
+/// Returns the lock or election key that `txn` wrote, if that key must be deleted when the call fails. That is so if
+/// `txn` created the key, or saw an older key ahead of it. Otherwise another call with the same lease may hold the lock
+/// through this key.
 fn key_to_clean_up(txn: &TxnResponse) -> Option<&KeyValue> {
     // In a successful transaction, response 0 is the put, 1 is the call's key, and 2 may be an older key.
     let own = first_kv(txn, 1).filter(|_| txn.succeeded)?;

@@ -15,25 +15,29 @@ use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::store::ReadView;
 
-/// Keys that a search may scan before it has to queue, and (below) keys that searches may scan in one iteration. New
-/// and queued searches each have that budget. Chosen: 5,000 keys take one to two milliseconds.
+/// Maximum number of keys that a new search through the keys of a lock or election scans immediately. A search that
+/// needs more is queued, and runs over several event-loop iterations.
 const AT_ONCE_KEYS: u64 = 1_000;
+/// Maximum number of lock and election keys that all new searches together scan in one event-loop iteration. Queued
+/// searches have a separate limit of the same size. Chosen so that scanning this many takes one to two milliseconds.
 const ITERATION_KEYS: u64 = 5_000;
 
-/// Bytes that one step reads (a few hundred keys), and (below) the minimum number of keys that a step is charged for.
+/// Bytes that one step of a search through the keys of a lock or election reads. That is a few hundred keys.
 const STEP_BYTES: usize = 32 << 10;
+/// One step of a search counts as at least this many keys towards the limit on keys scanned per event-loop iteration.
 const STEP_KEYS_MIN: u64 = 10;
 
-/// The key that a search looks for below the prefix.
+/// The key that a search looks for among all keys of one lock or election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wanted {
     /// The key with the lowest create revision.
     Oldest,
-    /// The key with the highest create revision below this one.
+    /// The newest key whose create revision is lower than the given revision.
     Before(i64),
 }
 
-/// A scan over the keys of one read view.
+/// A scan over all keys of one lock or election, to find the oldest key or the key just ahead of a waiter. It reads one
+/// unchanging version of the store.
 pub struct Search {
     wanted: Wanted,
     stream: RangeStream,
@@ -43,10 +47,11 @@ pub struct Search {
     found: Option<(i64, Bytes)>,
 }
 
-/// The queue of long searches. They run one at a time, because each pins a read view.
+/// The queue of searches through locks or elections that have too many keys to scan at once. They run one at a time,
+/// because each keeps an old version of the store alive.
 #[derive(Default)]
 pub struct Searches {
-    /// Keys that new searches may still scan in this iteration.
+    /// The number of keys that newly started searches may still scan in this event-loop iteration.
     keys_left: u64,
     waiting: VecDeque<Caller>,
     current: Option<(Caller, Search)>,
@@ -71,7 +76,7 @@ impl Searches {
 }
 
 impl Search {
-    /// The revision of the read view that is searched.
+    /// The store revision at which this search reads the keys.
     pub fn revision(&self) -> i64 {
         self.revisions.current
     }
@@ -80,7 +85,8 @@ impl Search {
         self.found.as_ref().map(|(_, key)| key)
     }
 
-    /// Scans the next keys, and subtracts their number from `budget`. Returns true when the scan is complete.
+    /// Scans the next batch of keys, and subtracts their number from `budget`, the number of keys that may still be
+    /// scanned. Returns true when the scan is complete.
     fn step(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
         let applier = &core.node.applier;
         let view = applier.store.view_at(&self.read_view);
@@ -104,7 +110,8 @@ impl Search {
         Ok(matches!(chunk, Chunk::Last { .. }))
     }
 
-    /// Runs steps until `budget` is spent. Returns true if the scan is complete.
+    /// Scans keys until the search is complete, or `budget` (a number of keys) is used up. Returns true if the search
+    /// is complete.
     fn steps(&mut self, core: &Core, budget: &mut u64) -> Result<bool, MvccError> {
         while *budget > 0 {
             if self.step(core, budget)? {
@@ -116,7 +123,8 @@ impl Search {
 }
 
 impl Core {
-    /// Starts the search for a call's predecessor, or for the leader. The call continues in `lock_search_done`.
+    /// Starts scanning the keys of a call's lock or election, to find the waiter just ahead of the call, or the leader.
+    /// The call continues in `lock_search_done`.
     pub(super) fn start_lock_search(&mut self, connections: &mut Connections, caller: Caller) {
         let begun =
             with_lock_call(connections, caller, |call| (call.wanted(), call.prefix.clone()));
@@ -155,12 +163,14 @@ impl Core {
         }
     }
 
-    /// Resets the budget for new searches. Call this at the start of each iteration.
+    /// Resets the number of lock and election keys that new searches may scan. Call this at the start of each
+    /// event-loop iteration.
     pub(crate) fn reset_search_budget(&mut self) {
         self.locks.searches.keys_left = ITERATION_KEYS;
     }
 
-    /// Advances the queued searches, within this iteration's budget.
+    /// Advances the queued searches through lock and election keys, up to the limit on keys scanned per event-loop
+    /// iteration.
     pub(crate) fn feed_searches(&mut self, connections: &mut Connections) {
         let mut budget = ITERATION_KEYS;
         while budget > 0 {
@@ -193,7 +203,8 @@ impl Core {
         }
     }
 
-    /// Restarts the running search after a snapshot has replaced the store, which invalidates its read view.
+    /// Restarts the running search through lock or election keys after a Raft snapshot was installed, because the
+    /// version of the store that it was reading is gone.
     pub(crate) fn restart_search(&mut self) {
         if let Some((caller, _)) = self.locks.searches.current.take() {
             self.locks.searches.waiting.push_front(caller);

@@ -22,7 +22,7 @@ use crate::rpc::streaming::stall_timeout::StallTimeout;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
-/// etcd's `snapshotSendBufferSize`.
+/// Bytes of the backup file that one `SnapshotResponse` carries (etcd's `snapshotSendBufferSize`).
 const BLOB_BYTES: usize = 32 << 10;
 
 pub struct BackupCall {
@@ -44,8 +44,10 @@ struct Backup {
     hash: Sha256,
     /// The storage version, which each message carries.
     version: String,
-    /// Bytes of the file that were produced but not sent yet. `remaining` counts all unsent bytes of the file.
+    /// Bytes of the backup file that were produced, but not yet put into a response message.
     ready: Vec<u8>,
+    /// The number of bytes of the backup file that were not yet put into a response message, including those not
+    /// produced yet.
     remaining: u64,
     /// The whole file has been produced.
     is_made: bool,
@@ -96,7 +98,8 @@ impl Core {
         Ok(())
     }
 
-    /// Sends the finished slices of each backup, and starts the next ones if the client keeps reading.
+    /// Sends the data that another thread has produced for each running backup, and requests more data if the client
+    /// keeps reading.
     pub(crate) fn feed_backups(&mut self, connections: &mut Connections) {
         // One pass only: unfinished backups go back into the same queue.
         for _ in 0..self.maintenance.backups.len() {
@@ -107,7 +110,8 @@ impl Core {
         }
     }
 
-    /// Ends all backups after a snapshot has replaced the store, which invalidates their read views.
+    /// Fails all running backups after a Raft snapshot was installed, because the version of the store that they were
+    /// reading is gone.
     pub(crate) fn end_backups(&mut self, connections: &mut Connections) {
         for key in std::mem::take(&mut self.maintenance.backups) {
             let Some((connection, stream)) = connections.touch_stream(key) else { continue };
@@ -207,7 +211,8 @@ impl Backup {
         self.ready = plan.head;
     }
 
-    /// Turns `ready` into messages of `BLOB_BYTES`. Only the file's last message may be smaller.
+    /// Turns the buffered bytes of the backup file into response messages of `BLOB_BYTES` each. Only the file's last
+    /// message may be smaller.
     fn blobs(&mut self, output: &mut SliceOutput) {
         let mut len = self.ready.len().min(2 * limits::BACKUP_SLICE_BYTES);
         if !self.is_made || len < self.ready.len() {

@@ -29,9 +29,10 @@ use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::version;
 
-/// Revisions that one slice of a hash reads. Chosen: a slice takes far less than a millisecond.
+/// Maximum number of revisions that a Hash or HashKV call reads in one step. Chosen so that a step takes far less than
+/// a millisecond.
 const HASH_SLICE: usize = 512;
-/// Maximum number of concurrent hash calls. Each reads the whole history.
+/// Maximum number of concurrent Hash and HashKV calls. Each reads all stored revisions.
 const HASHES_MAX: usize = 16;
 
 /// A version as (major, minor).
@@ -77,8 +78,8 @@ enum HashKind {
     Bucket(HashBucket),
 }
 
-/// Formats an alarm as Go prints the protobuf message. Depending on its build, etcd has one or two spaces between the
-/// fields.
+/// Formats an alarm for the `errors` of a Status response, as Go prints an `AlarmMember` message. The fields are
+/// separated by one space; etcd uses one or two, depending on its build.
 fn alarm_text(raised: &AlarmMember) -> String {
     let member = (raised.member_id != 0).then(|| format!("memberID:{}", raised.member_id));
     let alarm = match AlarmType::try_from(raised.alarm) {
@@ -89,7 +90,7 @@ fn alarm_text(raised: &AlarmMember) -> String {
     [member, alarm].into_iter().flatten().collect::<Vec<_>>().join(" ")
 }
 
-/// The state of this service.
+/// The state of the Maintenance service.
 #[derive(Default)]
 pub(crate) struct Service {
     pub defragments: Vec<(Caller, u64)>,
@@ -136,7 +137,8 @@ impl Core {
         UnaryResult::Now(Ok(Message::new(&self.current_header(), &body)))
     }
 
-    /// One message for each member that is rejected because it belongs to a different cluster history.
+    /// Returns one error text for each peer that this member rejects for having the same cluster ID but an unrelated
+    /// Raft log. That happens when a cluster is bootstrapped again, for example from a backup.
     pub(crate) fn other_histories(&self) -> impl Iterator<Item = String> + '_ {
         let refused = self.node.other_histories();
         refused.map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
@@ -159,8 +161,9 @@ impl Core {
         &self.node.applier.cluster_version
     }
 
-    /// Handles Downgrade. Enabling a downgrade only changes the versions that members report: there is no older ringd,
-    /// and an older etcd member gets its data through a snapshot.
+    /// Handles the Downgrade RPC. Enabling a downgrade only changes the versions that members report. No data is
+    /// converted: there is no ringd for an older etcd version, and a member that runs an older etcd gets its data
+    /// through a snapshot.
     pub(crate) fn downgrade(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: DowngradeRequest = attempt!(decode(message));
         let target = || target_of(&request.version).ok_or(error::BAD_DOWNGRADE_FORMAT);
@@ -236,7 +239,8 @@ impl Core {
         }
     }
 
-    /// Logs a change of the cluster version with etcd's messages, which operators wait for.
+    /// Logs a change of the cluster version. The log lines have etcd's wording, because operators wait for them during
+    /// an upgrade or downgrade.
     pub(crate) fn cluster_version_changed(&self, from: &str) {
         let to = self.cluster_version();
         tracing::info!(from, to, "updated cluster version");
@@ -299,7 +303,7 @@ impl Core {
         self.now_ms.saturating_sub(caller.since_ms) as f64 / 1e3
     }
 
-    /// Runs one slice of the hash call that has waited longest.
+    /// Advances the Hash or HashKV call that has waited longest by one step, which reads a limited number of revisions.
     pub(crate) fn step_hashes(&mut self, connections: &mut Connections) {
         let Some(mut task) = self.maintenance.hashes.pop_front() else { return };
         let from = match &task.work {
