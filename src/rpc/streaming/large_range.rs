@@ -35,7 +35,8 @@ struct RangeProducer {
 }
 
 impl Core {
-    /// Starts streaming the response to a large read of the current state.
+    /// Starts the response to a read of the current state that is too large to build at once. The response is then
+    /// produced step by step, as the client reads it.
     pub(crate) fn start_large_read(
         &mut self,
         connections: &mut Connections,
@@ -58,7 +59,8 @@ impl Core {
         }
     }
 
-    /// Pins a read view, and adds the response to the streaming queue.
+    /// Queues a large response to be produced step by step. It holds a read view, so that all steps see the same
+    /// version of the store.
     pub(crate) fn start_large_response(
         &mut self,
         connections: &mut Connections,
@@ -83,7 +85,8 @@ impl Core {
         self.streaming.is_behind = true;
     }
 
-    /// Produces and sends the next slice of a response. `budget` is the work left in this iteration for all responses.
+    /// Produces and sends the next part of a large response. `budget` is the work, counted in bytes, that all streamed
+    /// responses may still do in this event-loop iteration.
     pub(crate) fn feed_large_range(
         &mut self,
         connections: &mut Connections,
@@ -203,7 +206,8 @@ impl Producer for RangeProducer {
 }
 
 impl RangeProducer {
-    /// Ends the measuring phase. Returns the start of the message: the gRPC length prefix and the response header.
+    /// Returns the start of the response message, now that the length `len` of its body has been computed: the gRPC
+    /// length prefix and the response header.
     fn begin(&mut self, len: u64) -> Result<Vec<u8>, RpcError> {
         self.is_measured = true;
         let len = self.header.field_len() as u64 + len;

@@ -22,9 +22,10 @@ use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, S
 use crate::rpc::{Core, Server, error, limits};
 
 pub struct LargeWatchResponse {
-    /// Its read view is pinned by `start_large_watch_response`, after the watch hub has run.
+    /// The state of producing the response step by step. It has no read view (fixed version of the store) until
+    /// `start_large_watch_response` sets one, later in the same event-loop iteration.
     streamed: StreamedResponse,
-    /// Messages that wait until the response has ended.
+    /// Other messages for the same watch stream, which wait until this large response has been sent completely.
     held: Vec<Message>,
     stall_timeout: StallTimeout,
 }
@@ -38,12 +39,13 @@ struct WatchProducer {
 }
 
 enum Form {
-    /// One message, whose length is not known yet.
+    /// The response is sent as one gRPC message, whose length is still being computed.
     Measuring,
-    /// One message whose length prefix has been produced. Its events follow in chunks.
+    /// The response is sent as one gRPC message, whose length prefix has been produced. Its events follow in chunks.
     Chunks,
     Fragments,
-    /// One message that is buffered completely, because the gateway converts it to JSON.
+    /// The response is collected in this message until it is complete, because the JSON gateway can only convert whole
+    /// messages.
     Buffered(Message),
 }
 
@@ -70,7 +72,7 @@ impl LargeWatchResponse {
         LargeWatchResponse { streamed, held: Vec::new(), stall_timeout }
     }
 
-    /// Holds back a message until this response has ended.
+    /// Holds back another message for the same watch stream until this large response has been sent completely.
     pub fn hold(&mut self, message: Message) {
         self.held.push(message);
     }
@@ -153,7 +155,8 @@ impl Connection {
 }
 
 impl Core {
-    /// Pins a read view for a response that the watch hub has created, and adds it to the streaming queue.
+    /// Queues the large watch response of a stream to be produced step by step. It holds a read view, so that all steps
+    /// see the same version of the store.
     pub(crate) fn start_large_watch_response(
         &mut self,
         connections: &mut Connections,
@@ -167,7 +170,8 @@ impl Core {
         self.streaming.is_behind = true;
     }
 
-    /// Produces and sends the next slice of a response. `budget` is the work left in this iteration for all responses.
+    /// Produces and sends the next part of a large watch response. `budget` is the work, counted in bytes, that all
+    /// streamed responses may still do in this event-loop iteration.
     pub(crate) fn feed_large_watch_response(
         &mut self,
         connections: &mut Connections,

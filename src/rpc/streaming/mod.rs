@@ -23,28 +23,30 @@ use super::{Core, limits};
 use crate::grpc::Code;
 use crate::h2::ErrorCode;
 
-/// The responses that are being streamed.
+/// The responses that are too large to build at once, and are being produced step by step as their clients read.
 #[derive(Default)]
 pub(crate) struct Responses {
-    /// The stream of each response, in round-robin order.
+    /// The stream of each unfinished large response, in the round-robin order in which the responses are advanced.
     pub queue: VecDeque<StreamKey>,
-    /// A response can advance without waiting, so the next iteration is due at once.
+    /// Whether some response could produce more output right now, so that the next event-loop iteration must run at
+    /// once.
     pub is_behind: bool,
 }
 
-/// The state of a streamed response after an attempt to send its next slice.
+/// The state of a large response after an attempt to produce and send its next part.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SliceStatus {
-    /// The response has more slices.
+    /// The response has made progress, and has more parts to send.
     More,
-    /// The response waits for the client to read, for pages to be loaded, or for another thread.
+    /// The response cannot advance now. It waits for the client to read, for store pages to be loaded from disk, or for
+    /// another thread.
     Waits,
     Finished,
 }
 
 impl Core {
-    /// Advances the queued responses round-robin, until this iteration's budget is spent or all of them wait. Responses
-    /// that were not reached go first in the next iteration.
+    /// Produces the next parts of the queued large responses, round-robin, until the work limit of this event-loop
+    /// iteration is reached or none can advance. Responses that were not reached go first in the next iteration.
     pub(crate) fn feed_streams(&mut self, connections: &mut Connections) {
         let mut budget = limits::ITERATION_BUDGET_BYTES;
         // Number of consecutive responses that could not advance.
@@ -91,8 +93,8 @@ impl Core {
         SliceStatus::Finished
     }
 
-    /// Ends large range and watch responses after a snapshot has replaced the store, which invalidates their read
-    /// views.
+    /// Fails the unfinished large range and watch responses after a Raft snapshot was installed, because the version of
+    /// the store that they were reading is gone.
     pub(crate) fn end_large_responses(&mut self, connections: &mut Connections) {
         for key in std::mem::take(&mut self.streaming.queue) {
             let Some((connection, stream)) = connections.stream(key) else { continue };
@@ -110,9 +112,11 @@ impl Core {
     }
 }
 
-/// The RST_STREAM code for a read that fails in the middle of a message, where grpc-go would report any trailers as
-/// `Internal`. Clients report REFUSED_STREAM as `Unavailable`. They may also retry automatically, so it must never be
-/// sent for a write.
+/// Chooses the RST_STREAM code for a read that fails in the middle of a response message. Trailers cannot carry the
+/// error there, because grpc-go would report it as `Internal`.
+///
+/// `Unavailable` becomes REFUSED_STREAM, which clients report as `Unavailable`. Clients may retry a refused stream
+/// automatically, so never use this function for a write.
 fn reset_code_for_read(code: Code) -> ErrorCode {
     if code == Code::Unavailable { ErrorCode::REFUSED_STREAM } else { ErrorCode::INTERNAL_ERROR }
 }

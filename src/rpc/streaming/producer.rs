@@ -16,9 +16,10 @@ use crate::rpc::transport::connection::Connection;
 use crate::rpc::{Core, limits};
 use crate::store::ReadView;
 
-/// Produces one response in slices. It only needs a reader, so any thread can continue it.
+/// Produces one large response in small steps. Each step needs only read access to the store, so any thread can run it.
 pub trait Producer: Send {
-    /// Appends one slice of at most about `free_bytes` bytes to `output`. Returns true after the last slice.
+    /// Runs one step: appends the next part of the response to `output`, at most about `free_bytes` bytes. Returns true
+    /// after the last part.
     fn slice(
         &mut self,
         reader: &Reader<'_>,
@@ -26,11 +27,12 @@ pub trait Producer: Send {
         output: &mut SliceOutput,
     ) -> Result<bool, Failure>;
 
-    /// Probes whether the pages for the next slice are in memory. A producer that reads sequentially can omit this, and
-    /// rely on the store's read-ahead.
+    /// Finds out which store pages the next step needs and that are not in memory, without reading them from disk. A
+    /// producer that reads sequentially can omit this, and rely on the store's read-ahead.
     fn probe_slice(&self, _reader: &Reader<'_>) {}
 
-    /// Whether the next slice needs free space on the stream. False while slices produce almost no output.
+    /// Whether the next step needs free space in the stream's output queue. False for steps that produce almost no
+    /// output, such as those that compute the response's length.
     fn needs_capacity(&self) -> bool {
         true
     }
@@ -52,18 +54,19 @@ enum OutputChunk {
     Message(Message),
 }
 
-/// The output of one or more slices.
+/// The output of one or more steps of producing a large response.
 #[derive(Default)]
 pub struct SliceOutput {
     chunks: Vec<OutputChunk>,
     pub bytes: usize,
     pub messages: u64,
-    /// The work done, in the unit of [`limits::ITERATION_BUDGET_BYTES`].
+    /// The work that producing this output took, expressed in bytes. It counts towards the limit per event-loop
+    /// iteration ([`limits::ITERATION_BUDGET_BYTES`]).
     pub cost: usize,
 }
 
 impl SliceOutput {
-    /// Adds a part of a message.
+    /// Appends bytes that are only a part of a gRPC message.
     pub fn part(&mut self, bytes: Vec<u8>) {
         self.bytes += bytes.len();
         self.chunks.push(OutputChunk::Part(bytes));
@@ -76,21 +79,23 @@ impl SliceOutput {
     }
 }
 
-/// The new output, and the call's final status if the response has ended.
+/// The newly produced output of a large response, and the call's final status if the response has ended.
 pub type Slices = (SliceOutput, Option<Result<(), RpcError>>);
 
-/// The result of a read job: the producer, its output, and the result of its last slice.
+/// What another thread returns after producing part of a response: the producer, its output, and the result of its last
+/// step (`Ok(true)` if the response is complete).
 type JobResult = (Box<dyn Producer>, SliceOutput, Result<bool, Failure>);
 
-/// A response in progress: its producer, its read view, and its running read job, if any.
+/// A large response that is being produced step by step, on the main thread or on another thread.
 pub struct StreamedResponse {
-    /// `None` while a read job owns the producer.
+    /// The object that produces the response's next parts. `None` while another thread is running it.
     producer: Option<Box<dyn Producer>>,
     read_job: Option<(JobHandle<JobResult>, StreamCapacity)>,
-    /// The read view to use. With `None`, each slice reads the newest state.
+    /// The fixed version of the store that all steps of the response read. With `None`, each step reads the newest
+    /// state.
     pub pinned: Option<(ReadView, Revisions)>,
     pages: PageWait,
-    /// Slices are produced on a blocking thread, which may wait for the disk.
+    /// Whether the response is produced on a thread that serves no connections, and so may wait for the disk.
     is_blocking: bool,
 }
 
@@ -108,17 +113,19 @@ impl StreamedResponse {
         }
     }
 
-    /// Runs the producer on a blocking thread, so that it delays no connection.
+    /// Makes the response be produced on a thread that serves no connections, so that waiting for the disk delays no
+    /// other client.
     pub fn blocking(self) -> StreamedResponse {
         StreamedResponse { is_blocking: true, ..self }
     }
 }
 
-/// A stream's free output capacity, and the I/O worker that serves the stream.
+/// The free space in a stream's output queue, and the I/O worker thread that serves the stream, if any.
 pub struct StreamCapacity {
     free_bytes: usize,
     worker: Option<usize>,
-    /// While a read job holds this handle, the connection reserves capacity for the job's output.
+    /// A clone of the connection's `reservations` counter. While it exists, the connection sets aside output space for
+    /// the data that another thread is producing for this stream.
     _reservation: Rc<()>,
 }
 
@@ -131,8 +138,8 @@ impl Connection {
         }
     }
 
-    /// Sends the output of slices, preceded by the response headers if `starts` is set. Fails if a limit of the JSON
-    /// gateway is exceeded.
+    /// Sends the newly produced parts of a large response, preceded by the response headers if `starts` is set. Fails
+    /// if a buffer limit of the JSON gateway is exceeded.
     pub fn send_slices(
         &mut self,
         stream: StreamId,
@@ -153,8 +160,9 @@ impl Connection {
 }
 
 impl Core {
-    /// Returns the next slices of a response, or `None` while it waits for free space, pages or another thread.
-    /// `budget` is the work left in this iteration for all responses.
+    /// Returns the next parts of a large response. Returns `None` while the response waits for its client to read, for
+    /// store pages from disk, or for another thread. `budget` is the work, counted in bytes, that all streamed
+    /// responses may still do in this event-loop iteration.
     pub(crate) fn next_slices(
         &mut self,
         streamed: &mut StreamedResponse,
@@ -191,8 +199,9 @@ impl Core {
         }
     }
 
-    /// Hands the producer to another thread if that is better. Returns true if this thread should produce the next
-    /// slice.
+    /// Decides which thread produces the next part of a large response, and starts the work if that is another thread.
+    /// Returns true if the calling thread should produce the part now, and false if another thread does or the response
+    /// must wait.
     fn delegate(&mut self, streamed: &mut StreamedResponse, capacity: StreamCapacity) -> bool {
         let Some(producer) = streamed
             .producer
@@ -237,8 +246,8 @@ fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (ReadView, Revisions)>
     }
 }
 
-/// The body of a read job: produces slices until the response ends, `free_bytes` is filled, or the job's budget is
-/// spent.
+/// Produces parts of a large response, on a thread other than the main one. It stops when the response is complete, the
+/// output has reached `free_bytes`, or the work limit of one job is reached.
 fn run(
     mut producer: Box<dyn Producer>,
     guarded: &GuardedReader,

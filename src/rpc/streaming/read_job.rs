@@ -10,7 +10,8 @@ use crate::mvcc::{GuardedReader, Revisions};
 use crate::rpc::Core;
 use crate::store::ReadView;
 
-/// A read job that can run on any thread. Call `Server::turn` after it has run.
+/// A short read from a fixed version of the store, which can run on any thread. After running it, call `Server::turn`,
+/// so that the server picks up the result.
 pub struct ReadJob {
     producer: Box<dyn FnOnce() + Send>,
     handle: Weak<dyn Send + Sync>,
@@ -26,7 +27,8 @@ impl ReadJob {
     }
 }
 
-/// Receives the result of a read job. Dropping the handle cancels a job that has not started.
+/// Receives the result of a store read that runs on another thread. Dropping the handle cancels the read if it has not
+/// started.
 pub struct JobHandle<T>(Arc<Mutex<Option<T>>>);
 
 impl<T> JobHandle<T> {
@@ -35,7 +37,7 @@ impl<T> JobHandle<T> {
     }
 }
 
-/// The thread that runs a read job.
+/// The kind of thread on which a store read is run outside the main thread.
 #[derive(Clone, Copy)]
 pub enum Runner {
     Worker(usize),
@@ -43,7 +45,8 @@ pub enum Runner {
     Blocking,
 }
 
-/// Read jobs that wait for their thread. Cancelled jobs are removed before the queue grows.
+/// Store reads that wait to be run on a thread other than the main one. Cancelled reads are removed whenever the queue
+/// would otherwise have to grow.
 #[derive(Default)]
 pub struct ReadJobQueue(VecDeque<ReadJob>);
 

@@ -10,8 +10,9 @@ use crate::rpc::limits;
 use crate::rpc::transport::connection::Caller;
 
 pub struct StallTimeout {
-    /// Bytes queued on the connection so far. `sent_bytes` is how many of them had been sent at the last check.
+    /// Total bytes of this response that have been added to the connection's output queue so far.
     queued_bytes: u64,
+    /// Total bytes of this response that had left the connection's output queue at the last check.
     sent_bytes: u64,
     progress_ms: u64,
     /// The client's deadline.
@@ -24,12 +25,14 @@ impl StallTimeout {
         StallTimeout { queued_bytes: 0, sent_bytes: 0, progress_ms: now_ms, deadline_ms }
     }
 
-    /// Creates the timeout for a stream without a deadline.
+    /// Creates the timeout for a stream whose client has set no deadline. It then only expires if the client stops
+    /// reading.
     pub fn endless(now_ms: u64) -> StallTimeout {
         StallTimeout { queued_bytes: 0, sent_bytes: 0, progress_ms: now_ms, deadline_ms: u64::MAX }
     }
 
-    /// Counts bytes that were queued on the connection. Returns true if they are the first.
+    /// Records that `bytes` more bytes of the response were added to the connection's output queue. Returns true if
+    /// they are the response's first bytes.
     pub fn record_queued(&mut self, bytes: usize) -> bool {
         self.queued_bytes += bytes as u64;
         bytes > 0 && self.queued_bytes == bytes as u64
