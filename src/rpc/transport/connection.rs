@@ -32,7 +32,8 @@ use crate::rpc::services::watch::WatchCall;
 use crate::rpc::streaming::large_range::LargeRangeCall;
 use crate::rpc::{ListenerKind, limits};
 
-/// Identifies a connection. The generation keeps it distinct from later connections in the same slot.
+/// Identifies a connection by its index in the connection table and a generation number. The generation keeps the ID
+/// distinct from those of later connections that reuse the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     index: u32,
@@ -40,7 +41,8 @@ pub struct ConnId {
 }
 
 impl ConnId {
-    /// Creates an ID from an I/O worker's connection counter.
+    /// Creates the ID that an I/O worker thread uses for a connection. `number` comes from the worker's running count
+    /// of its connections.
     pub(crate) fn numbered(number: u64) -> ConnId {
         ConnId { index: number as u32, generation: (number >> 32) as u32 }
     }
@@ -55,7 +57,7 @@ pub struct Caller {
     pub deadline_ms: u64,
     /// The deadline comes from the client (`grpc-timeout`), not from the server's request timeout.
     pub is_clients_deadline: bool,
-    /// When the request message was complete.
+    /// The time at which the request message had been received completely.
     pub since_ms: u64,
 }
 
@@ -66,7 +68,8 @@ impl Caller {
     }
 }
 
-/// Identifies a stream across all connections. It never matches a stream of a later connection in the same slot.
+/// Identifies a stream across all connections, by connection ID and stream ID. It never matches a stream of a later
+/// connection, because connection IDs include a generation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamKey {
     connection: ConnId,
@@ -95,8 +98,9 @@ pub enum Call {
     Reflection(Box<ReflectionCall>),
     /// A call of the Lock or Election service.
     LockOrElection(Box<LockCall>),
-    /// A plain HTTP request, whose body is discarded. It is answered only after it has ended: an earlier response would
-    /// close the stream before the rest of the request could be found malformed.
+    /// A plain HTTP request (neither gRPC nor JSON gateway), whose body is discarded. It is answered only after the
+    /// whole request has arrived. An earlier response would close the stream, and a malformed rest of the request would
+    /// go unnoticed.
     Plain(Plain),
 }
 
@@ -105,7 +109,8 @@ pub enum Call {
 pub enum Plain {
     Http1(Box<Request>),
     Http2(Arc<RequestHeaders>),
-    /// Gets a redirect to the request's `path`, which already holds the new location.
+    /// A request that must be answered with a redirect. The request's `path` has been replaced by the redirect's
+    /// target.
     Moved(Box<Request>),
 }
 
@@ -133,7 +138,8 @@ impl Call {
         }
     }
 
-    /// The call's method, if its state records it.
+    /// The RPC method of the call. `None` for a plain HTTP request, and for a unary call that only waits for its
+    /// response.
     pub fn method(&self) -> Option<Method> {
         match self {
             Call::Open(call) => Some(call.method),
@@ -149,7 +155,7 @@ impl Call {
         }
     }
 
-    /// Bytes of request headers that the call keeps in memory.
+    /// Bytes of request headers that the call keeps in memory. Only plain HTTP requests keep their headers here.
     fn header_bytes(&self) -> usize {
         match self {
             Call::Plain(Plain::Http2(head)) => head.bytes(),
@@ -181,7 +187,8 @@ pub struct OpenCall {
     pub decoder: grpc::Decoder,
     pub deadline_ms: u64,
     pub is_clients_deadline: bool,
-    /// The client's deadline, even if the request timeout comes first.
+    /// The deadline that the client set with `grpc-timeout`. It is kept here even if the server's request timeout
+    /// expires earlier.
     pub client_deadline_ms: u64,
 }
 
@@ -189,7 +196,7 @@ pub enum Protocol {
     /// Too few bytes have arrived to detect the protocol.
     Unknown(BytesMut),
     Http2(Box<h2::Connection>),
-    /// An I/O worker handles HTTP/2 for this connection.
+    /// The connection speaks HTTP/2, and an I/O worker on another thread holds its protocol state.
     RemoteHttp2,
     Http1(Box<http1::Connection>),
 }
@@ -204,10 +211,11 @@ pub enum Sender<'c> {
 pub struct Connection {
     pub id: ConnId,
     pub protocol: Protocol,
-    /// The link to the I/O worker that owns the socket, if any.
+    /// The handle for sending commands to the I/O worker thread that owns this connection's socket. `None` if the main
+    /// thread owns the socket.
     pub remote: Option<Remote>,
-    /// Each read job that produces output for this connection holds a clone. `free_capacity` reserves capacity for each
-    /// clone.
+    /// Counts, through its reference count, the jobs on other threads that are producing output for this connection:
+    /// each job holds a clone. `free_capacity` sets aside output space for each of them.
     pub reservations: Rc<()>,
     pub calls: FxHashMap<StreamId, Call>,
     /// Streams that must fail if there is no leader (`hasleader` metadata).
@@ -224,9 +232,11 @@ pub struct Connection {
     pub gateway: FxHashMap<StreamId, Box<GatewayCall>>,
     pub kind: ListenerKind,
     pub spoke_tls: bool,
-    /// Calls that are postponed because of too much unsent output. `waiting` counts them too.
+    /// Calls that are not started yet because the connection has too much unsent output. They are included in the
+    /// `waiting` count of unanswered unary calls.
     pub postponed: Postponed,
-    /// Large requests that are not served yet. `waiting` counts the complete ones, too.
+    /// The connection's large requests that are not served yet. Those that were received completely are included in the
+    /// `waiting` count of unanswered unary calls.
     pub(crate) large: LargeRequests,
     waiting: usize,
     /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request
@@ -293,7 +303,8 @@ impl Connection {
         }
     }
 
-    /// The HTTP/2 state, if this thread owns it.
+    /// The connection's HTTP/2 state. `None` if the connection does not speak HTTP/2, or if an I/O worker thread holds
+    /// that state.
     pub fn own_h2(&mut self) -> Option<&mut h2::Connection> {
         match &mut self.protocol {
             Protocol::Http2(connection) => Some(connection),
@@ -301,7 +312,8 @@ impl Connection {
         }
     }
 
-    /// Detects the protocol once enough bytes have arrived. Returns the bytes to process, if any.
+    /// Detects from the connection's first bytes whether it speaks HTTP/2 or HTTP/1.1. Returns the input that is ready
+    /// for the protocol's parser, or `None` if the protocol is still unknown or is not served.
     pub fn sniff(&mut self, input: Bytes, limits: &h2::Limits) -> Option<Bytes> {
         let Protocol::Unknown(seen) = &mut self.protocol else { return Some(input) };
         seen.extend_from_slice(&input);
@@ -369,7 +381,8 @@ impl Connection {
         self.is_within_budget()
     }
 
-    /// Updates the count of buffered input for a gateway call. Returns false if the connection buffers too much input.
+    /// Recounts the input that the JSON gateway buffers for a stream, and updates the connection's total. Returns false
+    /// if the total exceeds its limit.
     pub fn count_gateway(&mut self, stream: StreamId) -> bool {
         let Some(call) = self.gateway.get_mut(&stream) else { return true };
         let counted = call.count_kept();
@@ -410,7 +423,8 @@ impl Connection {
         }
     }
 
-    /// The next complete request message of a stream. A watch stream yields none while it sends a large response.
+    /// Takes the next complete request message of a stream. A watch stream returns `None` while it is sending a large
+    /// response, so that its requests wait.
     pub fn next_message(&mut self, stream: StreamId) -> Result<Option<Bytes>, grpc::Status> {
         let Some(call) = self.calls.get_mut(&stream) else { return Ok(None) };
         if matches!(call, Call::Watch(call) if call.long.is_some()) {
@@ -519,7 +533,7 @@ impl Connection {
         }
     }
 
-    /// Bytes of one stream that were not sent yet.
+    /// The number of output bytes that are queued on one stream and not sent yet.
     pub fn queued(&mut self, stream: StreamId) -> usize {
         match self.sender() {
             Sender::Http2(h2) => h2.queued(stream),
@@ -528,7 +542,7 @@ impl Connection {
         }
     }
 
-    /// Bytes of all streams that were not sent yet.
+    /// The number of output bytes that are queued on all streams of the connection and not sent yet.
     pub fn queued_total(&mut self) -> usize {
         match self.sender() {
             Sender::Http2(h2) => h2.queued_total(),
@@ -537,7 +551,8 @@ impl Connection {
         }
     }
 
-    /// Free output capacity of a stream, in bytes. It shrinks as the whole connection fills up.
+    /// The number of bytes that may still be added to a stream's output queue. The allowance shrinks as the unsent
+    /// output of the whole connection grows.
     pub fn free_capacity(&mut self, stream: StreamId) -> usize {
         // Each running read job may add a full stream's worth of output. One reference is the connection's own.
         let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
@@ -552,7 +567,8 @@ impl Connection {
         max.saturating_sub(self.queued(stream))
     }
 
-    /// Maximum size of a response that may be built at once. `None` if the connection's output queue is full.
+    /// Maximum size in bytes of a response that may now be built in one piece; a larger one must be streamed. `None` if
+    /// the connection's output queue is full.
     pub fn at_once(&mut self) -> Option<usize> {
         let waiting = self.queued_total();
         if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
@@ -631,7 +647,8 @@ impl Connections {
         Some(self.slab.remove(id.index as usize))
     }
 
-    /// Runs the timers of all connections: protocol detection, and the handshake, keepalive and linger of HTTP/2.
+    /// Runs the timers of all connections: the timeout for a new connection's first bytes, and HTTP/2's timers for the
+    /// handshake, keepalive pings and the delay before closing.
     pub fn timeout(&mut self, now_ms: u64) {
         if now_ms < self.next_timeout_ms {
             return;
@@ -742,7 +759,8 @@ impl Connections {
         }
     }
 
-    /// Sends an error on a stream that has no registered call and no response headers yet.
+    /// Refuses a request by sending `error` as its whole response. The stream must have no call state on the
+    /// connection, and no response headers may have been sent.
     pub fn refuse(&mut self, id: ConnId, stream: StreamId, error: RpcError) {
         if let Some(connection) = self.touch(id) {
             connection.finish_unary(stream, Err(error));

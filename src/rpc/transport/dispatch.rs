@@ -68,7 +68,8 @@ impl Server {
         }
     }
 
-    /// Handles a request that an I/O worker has already decoded from the first DATA frame of a stream.
+    /// Handles a KV request that fit into the first DATA frame of its stream, and that an I/O worker thread has already
+    /// decoded.
     pub(in crate::rpc) fn decoded_request(
         &mut self,
         id: ConnId,
@@ -182,8 +183,9 @@ impl Server {
         }
     }
 
-    /// Makes the client retry the call on another member. REFUSED_STREAM tells it that any call is safe to retry.
-    /// GOAWAY comes first, so that the client does not pick this connection again.
+    /// Rejects a call because this member is not ready, in a way that makes the client retry on another member. It
+    /// first sends GOAWAY, so that the client does not pick this connection again. It then resets the stream with
+    /// REFUSED_STREAM, which means that the call is safe to retry.
     fn reject_as_not_ready(&mut self, id: ConnId, stream: StreamId) {
         let Some(connection) = self.connections.touch(id) else { return };
         if let Some(mut h2) = connection.h2() {
@@ -192,7 +194,8 @@ impl Server {
         connection.reset(stream, ErrorCode::REFUSED_STREAM);
     }
 
-    /// Starts a call. Returns false if the call was rejected.
+    /// Starts a gRPC call from its request headers, and creates its state on the connection. Returns false if the call
+    /// was rejected with an error response.
     pub(in crate::rpc) fn begin(
         &mut self,
         id: ConnId,
@@ -463,7 +466,8 @@ impl Server {
 }
 
 impl Connection {
-    /// Whether an HTTP/2 request that is not a gRPC call is for the HTTP pages. If not, it is a malformed call.
+    /// Whether an HTTP/2 request that is not a valid gRPC call should be served as plain HTTP, like `/health` or
+    /// `/metrics`. If false, the request is treated as a malformed gRPC call.
     fn is_http(&self, head: &RequestHeaders, fields: &CallFields<'_>) -> bool {
         let is_read = matches!(head.method.as_ref(), b"GET" | b"HEAD");
         match self.kind {
@@ -477,13 +481,14 @@ impl Connection {
 }
 
 impl Core {
-    /// A joining member answers requests for its status, and no others.
+    /// Whether this member serves `method` now. A member that is not ready yet, as while it joins the cluster, serves
+    /// only Status.
     fn can_respond(&self, method: Method) -> bool {
         !self.is_early || method == Method::Status
     }
 
-    /// Checks the headers of a call, in the order of etcd's interceptors. Returns the call, and whether it requires a
-    /// leader.
+    /// Checks the request headers of a gRPC call, in the order of etcd's interceptors. Returns the call's initial
+    /// state, and whether the client requires a Raft leader (`hasleader` metadata).
     fn admit(
         &self,
         known: &'static Description,
@@ -603,8 +608,8 @@ impl<'h> CallFields<'h> {
         Credentials::new(self.token, self.authorization, self.gateway.is_some())
     }
 
-    /// Extracts the headers that the gateway forwards: `authorization`, `grpc-timeout`, and gRPC metadata with the
-    /// prefix `grpc-metadata-`.
+    /// Extracts the call's headers from an HTTP request to the JSON gateway: `authorization`, `grpc-timeout`, and gRPC
+    /// metadata with the prefix `grpc-metadata-`.
     pub(crate) fn of_gateway(request: &'h Request) -> CallFields<'h> {
         let mut found = CallFields { gateway: Some(b"json"), ..CallFields::default() };
         for (name, value) in &request.fields {
@@ -626,7 +631,8 @@ impl<'h> CallFields<'h> {
     }
 }
 
-/// Looks up the method for a request's path. The result is cached in the header block, which many requests share.
+/// Looks up the RPC method for a request's path. The result is cached in `head`, which requests with identical headers
+/// share.
 pub(crate) fn known_method(head: &RequestHeaders) -> Option<&'static Description> {
     if let Some(place) = head.memo.get() {
         return method::METHODS.get(*place);

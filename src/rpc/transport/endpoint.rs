@@ -15,16 +15,17 @@ use crate::rpc::{ConnId, Server};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ListenerKind {
     Client,
-    /// gRPC only: a client listener when `--listen-client-http-urls` is set.
+    /// The listener serves only gRPC. Client listeners are of this kind when `--listen-client-http-urls` is set.
     Grpc,
-    /// `--listen-client-http-urls`: HTTP only, no gRPC.
+    /// The listener serves HTTP pages and the JSON gateway, but no gRPC (`--listen-client-http-urls`).
     Http,
-    /// `--listen-metrics-urls`: HTTP/1.1 only.
+    /// The listener serves metrics and health pages, but neither gRPC nor the JSON gateway (`--listen-metrics-urls`).
     Metrics,
 }
 
 pub trait Endpoint {
-    /// Registers a new connection, unless there are too many. `disconnect` must follow exactly once.
+    /// Registers a new connection, and returns its ID. Returns `None` if there are too many connections. `disconnect`
+    /// must be called exactly once for each returned ID.
     fn connect(&mut self, kind: ListenerKind, now_ms: u64) -> Option<ConnId>;
     /// Records that the connection uses TLS. `common_name` is the common name of the client certificate, if that
     /// identifies a user.
@@ -34,7 +35,7 @@ pub trait Endpoint {
     /// Records that the client has closed its side. It still gets the responses of the next event-loop iteration, and
     /// then the connection is closed.
     fn end_input(&mut self, id: ConnId);
-    /// Appends the connections that may have output, or may have to be closed.
+    /// Appends to `into` the IDs of the connections that may have new output, or may have to be closed.
     fn drain_dirty(&mut self, into: &mut Vec<ConnId>);
     fn take_output(&mut self, id: ConnId, max: usize, out: &mut IoVectors);
     /// Whether to close the connection. Call this only when no output is queued.
@@ -91,8 +92,8 @@ impl Server {
         }
     }
 
-    /// Appends this thread's connections that may have output. The output of other connections goes to their I/O
-    /// workers.
+    /// Appends to `into` the main thread's connections that may have new output. For a connection that an I/O worker
+    /// thread serves, the output is passed to that worker instead.
     pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
         self.connections.drain_dirty(into);
         if !self.core.workers.is_empty() {

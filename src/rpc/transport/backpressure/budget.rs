@@ -13,7 +13,7 @@ use crate::h2::StreamId;
 use crate::rpc::limits;
 use crate::rpc::transport::connection::Caller;
 
-/// The bytes that the large requests of all connections have reserved.
+/// A shared counter of the bytes of memory that are reserved for the large requests of all connections.
 #[derive(Clone, Default)]
 pub(crate) struct Budget(Rc<Cell<usize>>);
 
@@ -22,14 +22,16 @@ impl Budget {
         self.0.get()
     }
 
-    /// The number of large requests in the server: each holds a reference.
+    /// The number of large requests in the server. Each request holds a clone of this `Rc`, so the number follows from
+    /// the reference count.
     pub fn requests(&self) -> usize {
         // The server's own reference is not a request.
         Rc::strong_count(&self.0) - 1
     }
 }
 
-/// One request's share of the budget.
+/// The bytes that one large request has reserved in the server-wide memory budget. Dropping the reservation returns
+/// them.
 struct Reservation {
     budget: Budget,
     bytes: usize,
@@ -49,11 +51,13 @@ impl Drop for Reservation {
 }
 
 pub(crate) enum Stage {
-    /// The client waits for its flow-control window. `bytes` is the size of the request.
+    /// The request waits for memory to be reserved for it. Until then, its client gets no flow-control window to send
+    /// the rest. `bytes` is the size of the request.
     Queued { bytes: usize },
-    /// The request has its reservation, and the client has been allowed to send since `since_ms`.
+    /// Memory is reserved for the request, and the client has been allowed to send the rest of it since `since_ms`.
     Arriving { since_ms: u64 },
-    /// The request is complete. It waits for capacity in the node, and at least until `not_before_ms`.
+    /// The request has been received completely. It waits until the Raft node can accept another large proposal, and at
+    /// least until `not_before_ms`.
     Complete { caller: Caller, message: Bytes, not_before_ms: u64 },
 }
 
@@ -61,7 +65,8 @@ pub(crate) struct LargeRequest {
     pub stage: Stage,
     pub since_ms: u64,
     pub client_deadline_ms: u64,
-    /// The request's HTTP/1.1 socket was not read while the request was queued.
+    /// Whether the server stopped reading the request's HTTP/1.1 socket while the request waited for memory. If so, a
+    /// cancellation by the client may still be unread.
     pub was_held: bool,
     reservation: Reservation,
 }
@@ -79,14 +84,17 @@ pub(crate) struct LargeRequests {
     queued: BTreeSet<StreamId>,
     complete: usize,
     reserved_bytes: usize,
-    /// When the client last made progress. `unnoticed_bytes` counts the bytes received since then.
+    /// The time at which the client last made progress in uploading its large requests on this connection.
     pub progress_ms: u64,
+    /// Bytes of large requests received since `progress_ms`. They are still too few to count as upload progress.
     unnoticed_bytes: usize,
     /// Whether the connection is in the server's list of connections with large requests.
     pub is_listed: bool,
-    /// Whether the connection is in the server's round-robin queue for windows.
+    /// Whether the connection is in the server's round-robin queue of connections whose large requests wait for a
+    /// flow-control window.
     pub awaits_window: bool,
-    /// Whether the initial window of the connection's streams is narrowed.
+    /// Whether the connection's initial HTTP/2 stream window is currently reduced, because many large requests are
+    /// waiting.
     pub is_narrow: bool,
 }
 
@@ -111,7 +119,7 @@ impl LargeRequests {
         self.requests.get_mut(&stream)
     }
 
-    /// Adds the request of a stream that has none.
+    /// Adds a large request. Its stream must not have one already.
     pub fn insert(&mut self, stream: StreamId, mut request: LargeRequest) {
         match &request.stage {
             Stage::Queued { .. } => _ = self.queued.insert(stream),
@@ -138,7 +146,7 @@ impl LargeRequests {
         Some(request)
     }
 
-    /// The oldest queued request, and its size.
+    /// The stream and the size in bytes of the oldest request that still waits for memory to be reserved.
     pub fn first_queued(&self) -> Option<(StreamId, usize)> {
         let stream = *self.queued.first()?;
         match self.requests.get(&stream)?.stage {
@@ -147,7 +155,7 @@ impl LargeRequests {
         }
     }
 
-    /// Reserves the memory for a queued request.
+    /// Reserves memory for a large request that was waiting for it, and marks the request as arriving.
     pub fn admit(&mut self, stream: StreamId, now_ms: u64) {
         if let Some(request) = self.requests.get_mut(&stream)
             && let Stage::Queued { bytes } = request.stage
@@ -159,8 +167,8 @@ impl LargeRequests {
         }
     }
 
-    /// Records that bytes of a large request have arrived. All streams of a connection share one socket, so this counts
-    /// as progress for all of them.
+    /// Records that bytes of a large request have arrived, to detect stalled uploads. All streams of a connection share
+    /// one socket, so the bytes count as progress for every upload on the connection.
     pub fn received(&mut self, bytes: usize, now_ms: u64) {
         // Progress counts only in whole steps, so that a client cannot keep its reservation by sending single bytes.
         self.unnoticed_bytes += bytes;

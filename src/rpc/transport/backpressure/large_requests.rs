@@ -37,24 +37,28 @@ const _: () = assert!(
 #[derive(Default)]
 pub(crate) struct LargeRequestQueue {
     budget: Budget,
-    /// Connections that have large requests, or narrowed windows.
+    /// Connections that have large requests, or whose initial HTTP/2 stream window is still reduced because of them.
     listed: Vec<ConnId>,
-    /// Connections with queued requests, served round-robin.
+    /// Connections with large requests that wait for memory to be reserved, served round-robin.
     round_robin: VecDeque<ConnId>,
-    /// Complete requests, oldest first. Each scan removes those that have ended.
+    /// Large requests that were received completely and wait to be served, oldest first. The periodic timeout check
+    /// removes those whose calls have ended.
     complete: VecDeque<StreamKey>,
-    /// When the first complete request may be served, if it only waits for time to pass.
+    /// The time at which the oldest completely received request may be served. `None` if there is no such request, or
+    /// if it waits until the Raft node can accept it.
     resume_ms: Option<u64>,
-    /// The node was overloaded in the last iteration, so client sockets were not read.
+    /// Whether the server had stopped reading client sockets in the last event-loop iteration, because the store could
+    /// not keep up with writes.
     was_overloaded: bool,
     not_before_ms: u64,
-    /// The applied index, and when it last changed.
+    /// The last applied log index seen, and the time in milliseconds at which the member last applied an entry or was
+    /// idle. Waiting requests time out if that time is too long ago.
     applied: (u64, u64),
     next_scan_ms: u64,
 }
 
 impl LargeRequestQueue {
-    /// Whether a complete request waits to be served.
+    /// Whether a large request has been received completely and waits to be served.
     pub fn has_complete(&self) -> bool {
         !self.complete.is_empty()
     }
@@ -66,7 +70,8 @@ impl LargeRequestQueue {
         self.next_scan_ms.min(self.resume_ms.unwrap_or(u64::MAX))
     }
 
-    /// Narrows the connection's initial stream window if many large requests wait, because their windows would add up.
+    /// Reduces the connection's initial HTTP/2 stream window if the server holds many large requests. Each waiting
+    /// request can buffer one initial window of data, which adds up.
     fn note_waiting(&mut self, connection: &mut Connection) {
         if self.budget.requests() >= limits::WIDE_WINDOW_REQUESTS_MAX {
             connection.narrow_windows(true);
@@ -89,7 +94,8 @@ impl Connection {
         }
     }
 
-    /// Lets the client send the rest of a request that was queued.
+    /// Lets the client send the rest of a large request that had to wait: opens the HTTP/2 stream's window, or resumes
+    /// reading the HTTP/1.1 socket.
     pub(crate) fn allow_upload(&mut self, stream: StreamId) {
         match self.sender() {
             Sender::Http2(mut h2) => h2.open_window(stream),
@@ -108,7 +114,8 @@ impl Connection {
 }
 
 impl Server {
-    /// Handles `bytes` of new data that did not complete a message.
+    /// Handles the arrival of `bytes` more bytes of a gRPC request message that is still incomplete. If the message's
+    /// length prefix shows a large request, the client may have to wait before it can send the rest.
     pub(in crate::rpc) fn await_message(&mut self, id: ConnId, stream: StreamId, bytes: usize) {
         let Some(connection) = self.connections.touch(id) else { return };
         let call = match connection.calls.get(&stream) {
@@ -123,8 +130,9 @@ impl Server {
         self.await_request(id, stream, bytes, announced, client_deadline_ms);
     }
 
-    /// Handles `bytes` of new data of an incomplete request, whose total size is at most `announced`. A large request
-    /// is queued until it fits into the budget.
+    /// Handles the arrival of `bytes` more bytes of an incomplete request, whose total size is at most `announced`. If
+    /// the request is large, its client gets no more flow-control window until memory is reserved for the whole
+    /// request.
     pub(in crate::rpc) fn await_request(
         &mut self,
         id: ConnId,
@@ -166,7 +174,8 @@ impl Server {
         }
     }
 
-    /// Advances large requests to their next stage, as far as the budget and the node allow.
+    /// Advances the waiting large requests. It serves completely received ones that the Raft node can accept, ends
+    /// those that have timed out, and lets more clients upload if memory is free.
     pub(in crate::rpc) fn resume_large_requests(&mut self) {
         let core = &mut self.core;
         if core.large_requests.listed.is_empty() {
@@ -180,7 +189,8 @@ impl Server {
         self.core.admit_queued(&mut self.connections);
     }
 
-    /// Ends requests that have timed out, and restores narrowed windows once no request waits.
+    /// Ends the large requests that have timed out. Once no large request waits, it also restores the initial HTTP/2
+    /// stream windows that were reduced.
     fn scan_large_requests(&mut self) {
         let Core { large_requests, node, options, now_ms, .. } = &mut self.core;
         let now_ms = *now_ms;
@@ -270,7 +280,8 @@ impl Server {
 }
 
 impl Core {
-    /// Opens the windows of queued requests that fit into the budget, round-robin by connection.
+    /// Reserves memory for waiting large requests, as far as the limits allow, and lets their clients send the rest.
+    /// Connections are served round-robin.
     fn admit_queued(&mut self, connections: &mut Connections) {
         let large_requests = &mut self.large_requests;
         // Number of consecutive connections that have used up their share.
@@ -307,8 +318,8 @@ impl Core {
         }
     }
 
-    /// Serves a large unary request, or queues it until the node has capacity. `arrived` is its record from the earlier
-    /// stages, if it went through them.
+    /// Serves a large unary request that has been received completely, or queues it until the Raft node can accept it.
+    /// `arrived` is the state that was kept during the upload; it is `None` if the request arrived all at once.
     pub(crate) fn call_large(
         &mut self,
         connections: &mut Connections,
@@ -365,7 +376,8 @@ impl Core {
         Caller { deadline_ms: own_ms.min(client_deadline_ms), is_clients_deadline, ..caller }
     }
 
-    /// Serves complete requests in order, until the node is full or this iteration's budget is spent.
+    /// Serves completely received large requests, oldest first. It stops when the Raft node can accept no more, or the
+    /// byte limit of this event-loop iteration is reached.
     fn serve_complete(&mut self, connections: &mut Connections) {
         let is_choked = self.node.is_choked();
         // Sockets are not read while the node is overloaded. Give unread cancellations time to arrive before their

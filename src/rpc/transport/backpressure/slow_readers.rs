@@ -13,13 +13,14 @@ use crate::rpc::method::Method;
 use crate::rpc::transport::connection::{Caller, ConnId, Connections};
 use crate::rpc::{Core, error, limits};
 
-/// The postponed calls of one connection, by stream. A call is removed as soon as it ends.
+/// The calls of one connection that have not been started because the connection has too much unsent output. A call is
+/// removed as soon as it ends.
 #[derive(Default)]
 pub struct Postponed {
     ranges: BTreeMap<StreamId, Waiting>,
     others: BTreeMap<StreamId, Waiting>,
     bytes: usize,
-    /// Whether the connection is listed in [`BlockedConnections`].
+    /// Whether the connection is in the server's queue of connections with postponed calls ([`BlockedConnections`]).
     is_listed: bool,
 }
 
@@ -52,7 +53,8 @@ impl Postponed {
         }
     }
 
-    /// Adds a call. Returns false if the postponed calls would exceed their memory limit.
+    /// Postpones a call until its client has read more output. Returns false if the connection's postponed calls would
+    /// exceed their memory limit.
     fn push(&mut self, caller: Caller, message: &Bytes, until_ms: u64) -> bool {
         // Copy the message: a slice would keep the whole receive buffer alive.
         let message = Bytes::copy_from_slice(message);
@@ -71,8 +73,8 @@ impl Postponed {
         self.bytes -= call.map_or(0, |call| call.bytes());
     }
 
-    /// Removes and returns the first call that can start or has timed out. `queued` is the connection's unsent output
-    /// in bytes.
+    /// Removes and returns the first postponed call that can now start or has timed out. `queued` is the connection's
+    /// unsent output in bytes.
     fn next(&mut self, queued: usize, now_ms: u64) -> Option<Waiting> {
         // `Put` stands for all methods other than Range, which share one queue.
         for method in [Method::Range, Method::Put] {
@@ -89,11 +91,13 @@ impl Postponed {
     }
 }
 
-/// The connections that have postponed calls, served round-robin.
+/// The connections whose calls are postponed because the client has too much output left to read. They are served
+/// round-robin.
 #[derive(Default)]
 pub struct BlockedConnections {
     connections: VecDeque<ConnId>,
-    /// The last iteration ran out of budget while calls were ready to start.
+    /// Whether the last event-loop iteration reached its work limit before it had started all postponed calls that were
+    /// ready.
     pub is_behind: bool,
 }
 
@@ -103,7 +107,8 @@ impl BlockedConnections {
     }
 }
 
-/// The amount of unsent output, in bytes, at which calls of this method are postponed.
+/// The amount of unsent output on a connection, in bytes, at which new calls of `method` are postponed until the client
+/// reads.
 pub fn output_limit_for(method: Method) -> usize {
     match method {
         Method::Range => limits::CONNECTION_OUTPUT_MAX_BYTES,
@@ -112,7 +117,8 @@ pub fn output_limit_for(method: Method) -> usize {
 }
 
 impl Core {
-    /// Queues a call until its client has read enough output. Rejects the call if that queue is full.
+    /// Queues a call until its client has read enough of the connection's output. Rejects the call if the connection's
+    /// postponed calls already take too much memory.
     pub(crate) fn postpone(
         &mut self,
         connections: &mut Connections,
@@ -129,8 +135,8 @@ impl Core {
         }
     }
 
-    /// Starts postponed calls whose connection has free space again, round-robin, until this iteration's budget is
-    /// spent.
+    /// Starts the postponed calls of connections whose clients have now read enough output. Connections are served
+    /// round-robin, until the work limit of this event-loop iteration is reached.
     pub(crate) fn resume_postponed(&mut self, connections: &mut Connections) {
         let mut budget = limits::ITERATION_BUDGET_BYTES;
         // Number of consecutive connections that are still full.

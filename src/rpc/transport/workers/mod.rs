@@ -7,8 +7,8 @@
 //!                                           <- commands --
 //! ```
 //!
-//! An I/O worker ([`IoWorker`]) handles streams, but not calls: the server decides everything about a call, with the same
-//! code as for its own connections. Connections without HTTP/2 pass through as bytes.
+//! An I/O worker ([`IoWorker`]) handles streams, but not calls: the server decides everything about a call, with the
+//! same code as for its own connections. Connections without HTTP/2 pass through as bytes.
 //!
 //! Both sides are state machines. Batches must arrive in order, but may be delayed. Their size is bounded: a worker
 //! stops reading when its batch is full, and the server counts output as unsent until the worker reports it as sent.
@@ -28,26 +28,31 @@ use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::{ConnId, ListenerKind};
 
-/// A batch of events from an I/O worker to the server. Batches in both directions use the worker's connection IDs.
+/// A batch of connection events that an I/O worker thread sends to the main thread. It names connections by the
+/// worker's IDs, not by the main thread's.
 #[derive(Default)]
 pub struct WorkerEvents {
     list: Vec<(ConnId, WorkerEvent)>,
-    /// The traffic of HTTP/2 connections. The server counts other traffic itself.
+    /// Bytes that the worker has received on HTTP/2 connections since the last batch, for the metrics. The main thread
+    /// counts the traffic of other connections itself.
     received_bytes: usize,
     sent_bytes: usize,
     read_jobs_done: usize,
-    /// The output of all command batches up to this sequence number has been sent.
+    /// The sequence number of the last command batch whose output the worker has completely written to the sockets.
+    /// Only reported during shutdown.
     flushed: u64,
 }
 
 enum WorkerEvent {
     Connected(ListenerKind),
     Secured(Option<String>),
-    /// Input that is not HTTP/2. The connection is not read again before [`WorkerCommand::Read`].
+    /// Raw input of a connection that does not speak HTTP/2. The worker stops reading the connection until the main
+    /// thread sends [`WorkerCommand::Read`].
     Bytes(Bytes),
     Http2,
     Event(Event),
-    /// The first DATA frame of a stream, if it contains exactly one KV request.
+    /// A KV request that the worker has already decoded. This event replaces the first DATA frame of a stream if that
+    /// frame contains exactly one complete KV request.
     Request {
         stream: StreamId,
         data: Bytes,
@@ -62,27 +67,29 @@ enum WorkerEvent {
     Closed,
 }
 
-/// A batch of commands from the server to an I/O worker.
+/// A batch of commands from the main thread to an I/O worker thread.
 #[derive(Default)]
 pub struct WorkerCommands {
     list: Vec<(ConnId, WorkerCommand)>,
-    /// The content of all [`Output::Copied`].
+    /// One shared buffer for all small outputs of this batch. Each [`Output::Copied`] is a range of it.
     copied: Vec<u8>,
     read_jobs: Vec<ReadJob>,
     number: u64,
     server_state: ServerState,
 }
 
-/// The server-wide state that each I/O worker needs.
+/// The state that the main thread passes to each I/O worker thread: whether the server is overloaded, and whether it is
+/// stopping.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct ServerState {
     is_choked: bool,
     is_stopping: bool,
 }
 
-/// A command for one connection of an I/O worker. The `bool` of `Headers` and `Data` is END_STREAM.
+/// A command from the main thread to an I/O worker thread, for one of the worker's connections. The `bool` of `Headers`
+/// and `Data` is the END_STREAM flag.
 enum WorkerCommand {
-    /// The response message of a successful unary call.
+    /// Sends the whole response of a successful unary call: the standard headers, this message, and the trailers.
     Respond(StreamId, Output),
     Headers(StreamId, Output, bool),
     Data(StreamId, Output, bool),
@@ -92,7 +99,7 @@ enum WorkerCommand {
     OpenWindow(StreamId),
     NarrowWindows(bool),
     GoAway(&'static [u8]),
-    /// Output that is not HTTP/2.
+    /// Sends these raw bytes on a connection that does not speak HTTP/2.
     Bytes(Vec<u8>),
     Read(bool),
     Close {

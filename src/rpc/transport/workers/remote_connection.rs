@@ -13,13 +13,14 @@ use crate::rpc::{ConnId, encode, limits};
 
 pub struct Remote {
     pub worker: usize,
-    /// The worker's ID for the connection.
+    /// The ID under which the I/O worker thread knows this connection. The main thread uses a different ID.
     pub(super) id: ConnId,
     commands: Rc<RefCell<WorkerCommands>>,
-    /// Bytes that the worker has not yet reported as sent. `queued` has them per stream.
+    /// Output bytes of this connection that were handed to the I/O worker thread, and that it has not yet reported as
+    /// sent.
     pub(super) queued_total: usize,
     queued: FxHashMap<StreamId, usize>,
-    /// The worker is not reading the connection.
+    /// Whether the I/O worker thread has paused reading from this connection, until the main thread tells it to resume.
     pub(super) is_paused: bool,
 }
 

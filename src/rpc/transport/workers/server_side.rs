@@ -13,16 +13,17 @@ use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::transport::connection::Protocol;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, Server, limits};
 
-/// The server's state for one I/O worker.
+/// The state that the main thread keeps for one I/O worker thread.
 #[derive(Default)]
 pub struct Relay {
-    /// The next batch of commands. The proxies of all the worker's connections append to it.
+    /// The next batch of commands for the I/O worker thread. It is shared with the `Remote` handle of each of the
+    /// worker's connections, which appends to it.
     commands: Rc<RefCell<WorkerCommands>>,
-    /// Maps the worker's connection IDs to the server's.
+    /// Maps the connection IDs that the I/O worker thread uses to the IDs that the main thread uses.
     ids: FxHashMap<ConnId, ConnId>,
     paused: Vec<ConnId>,
     read_jobs: usize,
-    /// The sequence number of the last batch of commands.
+    /// The sequence number of the last batch of commands that was handed to the I/O worker thread.
     number: u64,
     server_state: ServerState,
     flushed: u64,
@@ -38,7 +39,8 @@ impl Relay {
         self.read_jobs >= limits::WORKER_BUSY_READ_JOBS
     }
 
-    /// Whether the worker has sent all responses. It only reports this once the server is stopping.
+    /// Whether the I/O worker thread has written all responses to its sockets. Workers report this only during
+    /// shutdown, so it is false before.
     pub fn is_flushed(&self) -> bool {
         self.server_state.is_stopping
             && self.flushed == self.number
@@ -117,7 +119,8 @@ impl Server {
         self.connections.get(id)?.remote.as_mut()
     }
 
-    /// Forwards a connection's output and state changes to its I/O worker. Returns `None` if it has no worker.
+    /// Passes a connection's output to the I/O worker thread that owns its socket, and tells the worker if it must
+    /// pause or close the connection. Returns `None` if the connection has no worker.
     pub(in crate::rpc) fn relay(&mut self, id: ConnId) -> Option<()> {
         // Only HTTP/1.1 has output here. The rest stays in the connection, where it counts towards the output limits.
         while self.remote(id)?.queued_total < limits::STREAM_OUTPUT_MAX_BYTES {
@@ -146,8 +149,8 @@ impl Server {
         Some(())
     }
 
-    /// Takes the next batch of commands for a worker. Call this after `drain_dirty`, and only if the batch can be
-    /// passed on.
+    /// Takes the next batch of commands for an I/O worker thread. Call `drain_dirty` first, which adds the connections'
+    /// output to the batch. Call this only if the batch can be delivered to the worker now.
     pub fn take_commands(&mut self, worker: usize) -> Option<WorkerCommands> {
         let server_state =
             ServerState { is_choked: self.core.node.is_choked(), is_stopping: self.core.stopping };

@@ -16,7 +16,8 @@ use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
 
-/// An I/O worker. It handles HTTP/2 for the connections of one thread, and runs their read jobs.
+/// An I/O worker: an additional thread's state for serving client connections. It handles their HTTP/2 framing, and
+/// runs store reads for their large responses. The main thread decides everything about their calls.
 pub struct IoWorker {
     h2: h2::Limits,
     txn_ops_max: usize,
@@ -25,20 +26,21 @@ pub struct IoWorker {
     dirty: Vec<ConnId>,
     outbox: Outbox,
     read_jobs: ReadJobQueue,
-    /// The sequence number of the last batch of commands.
+    /// The sequence number of the last batch of commands that this worker has received from the main thread.
     number: u64,
     server_state: ServerState,
     flushed: u64,
     next_scan_ms: u64,
 }
 
-/// The next batch of events for the server.
+/// The events that an I/O worker thread has collected for its next batch to the main thread.
 #[derive(Default)]
 struct Outbox {
     events: WorkerEvents,
     input_bytes: usize,
     stream_bytes_sent: usize,
-    /// The server may be waiting for an event in this batch. A batch that is not urgent does not wake the server.
+    /// Whether the main thread may be waiting for an event in this batch. If not, the batch is held back until it is
+    /// full, to avoid waking the main thread.
     is_urgent: bool,
 }
 
@@ -54,7 +56,8 @@ struct WorkerConnection {
     kind: ListenerKind,
     is_secure: bool,
     protocol: WireProtocol,
-    /// Bytes that the server still counts as unsent on this connection. `counted` has them per stream.
+    /// Output bytes of this connection that the main thread still counts as unsent, because the worker has not yet
+    /// reported them as sent.
     counted_total: usize,
     counted: FxHashMap<StreamId, usize>,
     is_paused: bool,
@@ -67,7 +70,7 @@ enum WireProtocol {
     /// The bytes received so far, which are too few to detect the protocol.
     Unknown(Vec<u8>),
     Http2(Box<h2::Connection>),
-    /// Any other protocol, which the server parses. The queue holds unsent output.
+    /// The connection does not speak HTTP/2, so the main thread parses its input. The queue holds its unsent output.
     Other(VecDeque<Bytes>),
 }
 
@@ -103,7 +106,8 @@ impl IoWorker {
         }
     }
 
-    /// Takes the next batch of events for the server. Call this only if the batch can be passed on.
+    /// Takes the next batch of events for the main thread, if it is urgent or full. Call this only if the batch can be
+    /// delivered now.
     pub fn take_events(&mut self) -> Option<WorkerEvents> {
         // A full batch must go even if it is not urgent, because the worker reads nothing until then.
         if !self.outbox.is_urgent && !self.is_full() {
@@ -118,7 +122,7 @@ impl IoWorker {
         self.outbox.input_bytes >= limits::REPORTED_BYTES_MAX
     }
 
-    /// Runs the next read job. Returns false if there is none.
+    /// Runs the next store read that the main thread has delegated to this worker. Returns false if none is queued.
     pub fn run_read_job(&mut self) -> bool {
         let Some(read_job) = self.read_jobs.pop() else { return false };
         read_job.run();
@@ -127,7 +131,8 @@ impl IoWorker {
         true
     }
 
-    /// Runs the timers of HTTP/2 connections, and marks pending events as urgent, so that they reach the server.
+    /// Runs the timers of the worker's HTTP/2 connections. It also marks any collected events as urgent, so that they
+    /// reach the main thread even when little else happens.
     pub fn timeout(&mut self, now_ms: u64) {
         if now_ms < self.next_scan_ms {
             return;
@@ -211,7 +216,8 @@ impl WorkerConnection {
         }
     }
 
-    /// Tells the server how much output was sent or dropped.
+    /// Adds events to `outbox` that tell the main thread how much of this connection's output was sent, or dropped by a
+    /// stream reset.
     fn report_sent(&mut self, id: ConnId, outbox: &mut Outbox) {
         let queued_total = match &self.protocol {
             WireProtocol::Unknown(_) => 0,
@@ -240,8 +246,9 @@ impl WorkerConnection {
     }
 }
 
-/// Wraps an HTTP/2 event for the server. A KV request that arrived in one frame, as nearly all do, is decoded and
-/// validated here. The server assembles other messages itself, because it enforces the limits on incomplete ones.
+/// Converts an HTTP/2 event into the event that this I/O worker passes to the main thread. A KV request that arrived in
+/// one frame, as nearly all do, is decoded and validated here. Other data is passed on unchanged, because the main
+/// thread enforces the limits on incomplete messages.
 fn event_for_server(event: Event, h2: &mut h2::Connection, txn_ops_max: usize) -> WorkerEvent {
     match event {
         Event::Headers { stream, ref head, .. } => {
