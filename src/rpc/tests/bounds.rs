@@ -268,7 +268,8 @@ fn incomplete_messages_over_the_input_limit_fail_their_call() {
     assert_eq!(peer.status(stream).0, Some("0"));
 }
 
-/// A token that refers to a log entry that will never be applied.
+/// A request header with an auth token that names a log index that will never be applied, so a call with this token
+/// waits.
 const NEVER_MADE: &[(&[u8], &[u8])] = &[(b"token", b"x.18446744073709551615")];
 const INVALID_TOKEN: (Option<&str>, &str) = (Some("16"), "etcdserver: invalid auth token");
 
@@ -348,7 +349,7 @@ fn calls_waiting_for_an_unknown_token_count_towards_the_input_limit() {
 }
 
 #[test]
-fn cancelled_call_stops_waiting_for_its_token() {
+fn cancelled_call_stops_waiting_for_its_auth_token_to_become_known() {
     let mut fixture = Fixture::ready();
     fixture.secure();
     let (mut peer, mut gone) = (fixture.connect(), fixture.connect());
@@ -367,7 +368,7 @@ fn cancelled_call_stops_waiting_for_its_token() {
 }
 
 #[test]
-fn keep_alive_permission_checks_are_spread_over_iterations() {
+fn keep_alive_permission_checks_are_spread_over_event_loop_iterations() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     // Each key has a permission of its own, which has to be looked up.
@@ -519,7 +520,7 @@ fn unsent_responses_are_limited_per_connection() {
 }
 
 #[test]
-fn postponed_call_times_out_if_the_client_never_reads() {
+fn call_delayed_by_unread_output_times_out_if_the_client_never_reads() {
     let mut fixture = filled(2_000);
     let mut peer = fixture.connect();
     peer.send(&mut fixture, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
@@ -543,9 +544,11 @@ fn postponed_call_times_out_if_the_client_never_reads() {
     assert_eq!(peer.status(last), TOO_MANY);
 }
 
-/// Postponed calls with empty messages are only bounded by the stream limit, so ended calls must be removed.
+/// Calls are postponed while their client does not read its responses. Those with empty messages take little memory, so
+/// only the HTTP/2 stream limit bounds their number. A cancelled call frees its stream, and must therefore leave the
+/// queue.
 #[test]
-fn postponed_calls_resume_in_batches_and_are_removed_on_cancel() {
+fn calls_delayed_by_unread_output_resume_in_batches_and_are_removed_on_cancel() {
     let mut fixture = filled(2_000);
     let mut peer = fixture.connect();
     peer.send(&mut fixture, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
@@ -795,7 +798,7 @@ fn http1_keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
 }
 
 #[test]
-fn buffered_gateway_responses_are_limited_in_total() {
+fn total_size_of_buffered_json_gateway_responses_is_limited() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     for key in ["a", "b", "c"] {

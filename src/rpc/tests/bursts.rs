@@ -20,7 +20,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const OK: (Option<&str>, &str) = (Some("0"), "");
 const TIMED_OUT: (Option<&str>, &str) = (Some("14"), "etcdserver: request timed out");
 const FRAME_BYTES: usize = 16_384;
-/// The most bytes of a burst that a server may accept while its disk completes no write.
+/// Maximum number of request bytes that the server may accept from a burst of writes while its disk completes no write.
 const TAKEN_BYTES_MAX: usize = 64 << 20;
 
 fn put(key: &str, value_bytes: usize) -> PutRequest {
@@ -75,7 +75,8 @@ impl Writer {
     }
 }
 
-/// Runs event-loop iterations in which no log write completes.
+/// Lets `writers` send as much as they may, during 100 event-loop iterations in which no write of the Raft log
+/// completes.
 fn send_to_blocked_disk(fixture: &mut Fixture, writers: &mut [Writer]) {
     for _ in 0..100 {
         writers.iter_mut().for_each(|writer| writer.send(fixture));
@@ -138,7 +139,8 @@ fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
     }
 }
 
-/// Each request fits into the normal initial window of its stream.
+/// Each request fits into the normal initial window of its stream, so withholding window updates is not enough to slow
+/// the client down.
 #[test]
 fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     let mut fixture = Fixture::ready();
@@ -155,9 +157,10 @@ fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     assert_eq!(initial_window(&writers[0]), usual);
 }
 
-/// The request timeout starts with the proposal, so a slow cluster must not build up a long queue of proposals.
+/// A write's request timeout starts when the write is proposed. So while the cluster is slow, large writes must wait
+/// before they are proposed, or they would time out in a long queue of proposals.
 #[test]
-fn large_writes_are_held_back_while_a_proposal_is_slow() {
+fn large_writes_are_not_proposed_while_an_earlier_write_is_slow_to_commit() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     peer.call(&mut fixture, PUT, &put("slow", 1_000_000));
@@ -181,7 +184,7 @@ fn stall(fixture: &mut Fixture) -> Peer {
 }
 
 #[test]
-fn clients_that_stall_within_a_message_do_not_starve_others() {
+fn clients_that_stop_sending_in_the_middle_of_a_request_do_not_starve_others() {
     let mut fixture = Fixture::ready();
     let mut first = stall(&mut fixture);
     let mut writers = [Writer::new(&mut fixture, 5, &put("large", 1_000_000))];
@@ -197,7 +200,7 @@ fn clients_that_stall_within_a_message_do_not_starve_others() {
 }
 
 #[test]
-fn a_waiting_write_is_never_proposed_after_its_caller_has_gone() {
+fn queued_write_is_never_proposed_after_its_client_cancels_times_out_or_disconnects() {
     let mut fixture = Fixture::ready();
     let mut writers = [Writer::new(&mut fixture, 30, &put("large", 1_000_000))];
     send_to_blocked_disk(&mut fixture, &mut writers);
@@ -225,7 +228,7 @@ fn a_waiting_write_is_never_proposed_after_its_caller_has_gone() {
 }
 
 #[test]
-fn queued_write_does_not_time_out_behind_slow_senders() {
+fn large_write_does_not_time_out_while_queued_behind_slow_uploads() {
     let mut fixture = Fixture::ready();
     let request = put("large", 1_000_000);
     let mut slow = [(); 7].map(|()| Writer::new(&mut fixture, 8, &request));
@@ -335,7 +338,7 @@ fn a_burst_of_large_json_writes_is_throttled() {
     }
 }
 
-/// Five followers forward 16 MB each, and the leader's disk completes no write.
+/// Five followers each forward 16 MB of writes to the leader, while the leader's disk completes no write.
 #[test]
 fn overloaded_leader_defers_large_forwarded_writes_but_accepts_small_ones() {
     let mut fixture = Fixture::ready();

@@ -253,7 +253,8 @@ fn path_with_double_slash_is_redirected_over_http1_and_http2() {
     assert!(found.iter().any(is_link), "{found:?}");
 }
 
-/// Alerts use `increase()`, which misses the first error if the counter only appears with it.
+/// Prometheus alerts use `increase()`, which misses the first error if the counter was not exported as 0 before that
+/// error.
 #[test]
 fn grpc_status_counters_are_exported_as_zero_from_the_start() {
     let mut fixture = Fixture::ready();

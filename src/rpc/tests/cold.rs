@@ -49,7 +49,8 @@ fn is_answered(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> bool {
     peer.status(stream).0.is_some()
 }
 
-/// Runs the page loads that the server requests, until the call is answered. Returns the number of loads.
+/// Completes the loads of store pages from disk that the server requests, until the call on `stream` is answered.
+/// Returns the number of loads.
 fn load_for(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> usize {
     let mut loads = 0;
     while !is_answered(fixture, peer, stream) {
@@ -80,7 +81,7 @@ fn a_read_that_waits_for_the_disk_delays_no_other_read() {
 }
 
 #[test]
-fn writes_wait_for_their_pages_and_keep_their_order() {
+fn writes_wait_for_store_pages_from_disk_and_keep_their_order() {
     let (mut fixture, mut peer) = cold();
     let streams = [10, 200, 90].map(|key| peer.call(&mut fixture, PUT, &put(key)));
     assert!(load_for(&mut fixture, &mut peer, streams[2]) > 1);
@@ -89,7 +90,8 @@ fn writes_wait_for_their_pages_and_keep_their_order() {
     assert_eq!(answers.map(|answer| answer.header.unwrap().revision - i64::from(KEYS)), [2, 3, 4]);
 }
 
-/// Each call gets its own server, so that the loads of one cannot help another.
+/// The test evicts store pages again as soon as they are loaded from disk. Each call gets its own server, so that pages
+/// loaded for one call cannot help another.
 #[test]
 fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     let calls: [fn(&mut Fixture, &mut Peer) -> u32; 3] = [
@@ -118,7 +120,8 @@ fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     assert_eq!(outcomes, [true; 3]);
 }
 
-/// Asserts that a long-running call loads nearly all values before it ends.
+/// Makes a call on a server that has no store pages in memory. Asserts that the call succeeds, and that it has
+/// requested disk loads for nearly all stored values.
 fn expect_loads(
     path: &str,
     request: &impl prost::Message,
@@ -147,7 +150,7 @@ fn expect_loads(
 }
 
 #[test]
-fn streams_hashes_and_compactions_wait_for_their_pages() {
+fn range_streams_hashes_and_compactions_wait_for_store_pages_from_disk() {
     let all = RangeRequest { range_end: "l".into(), ..get(0) };
     expect_loads("/etcdserverpb.KV/RangeStream", &all, |_, _| {});
     expect_loads("/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default(), |_, _| {});

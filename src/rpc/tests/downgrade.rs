@@ -12,7 +12,8 @@ use crate::rpc::method::Method;
 const BAD_TARGET: Outcome<'static> = Err("etcdserver: invalid downgrade target version");
 const BAD_FORMAT: Outcome<'static> = Err("etcdserver: wrong downgrade target version format");
 const IN_PROGRESS: Outcome<'static> = Err("etcdserver: cluster has a downgrade job in progress");
-/// Longer than the interval of the leader's version check.
+/// Time that the tests let pass so that the leader runs its periodic check of the members' versions. It is longer than
+/// the interval of that check.
 const LOOK_MS: u64 = 4_100;
 
 type Outcome<'a> = Result<&'a str, &'a str>;

@@ -16,7 +16,7 @@ fn get(fixture: &mut Fixture, peer: &mut Peer, path: &[u8], stream: u32) -> Stri
 }
 
 #[test]
-fn unready_member_reports_its_progress_and_rejects_other_calls() {
+fn member_that_is_not_ready_reports_catch_up_progress_and_rejects_other_calls() {
     const STATUS: &str = "/etcdserverpb.Maintenance/Status";
     const PUT: &str = "/etcdserverpb.KV/Put";
     let put = PutRequest { key: "k".into(), ..Default::default() };

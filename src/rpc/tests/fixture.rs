@@ -25,13 +25,14 @@ use crate::rpc::{
 };
 
 pub const MEMBER: u64 = 7;
-/// etcd's 5 s and two election timeouts.
+/// The server's request timeout in tests. As in etcd, it is 5 s plus two election timeouts.
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 
 /// A server under test, with its simulated disks and clock.
 pub struct Fixture {
     pub server: Server,
-    /// An optional I/O worker that serves all clients. It exchanges batches with the server in each iteration.
+    /// An optional I/O worker (normally another thread) that serves all client connections. The fixture passes events
+    /// and commands between it and the server in each event-loop iteration.
     pub worker: Option<IoWorker>,
     pub id: u64,
     pub disks: MemoryDisks,
@@ -52,8 +53,8 @@ impl Fixture {
         Fixture::start(MEMBER, Cluster::restore(1, members), false)
     }
 
-    /// A member that can restart, with etcd's request size limit. Its log is short, so that a lagging member gets a
-    /// snapshot.
+    /// Creates a cluster member that the test can restart, with etcd's request size limit. It keeps only a short Raft
+    /// log, so that a lagging follower must be sent a snapshot.
     pub fn member(id: u64, members: impl IntoIterator<Item = Member>) -> Fixture {
         Fixture::start(id, Cluster::restore(1, members), true)
     }
@@ -153,7 +154,7 @@ impl Fixture {
         fixture
     }
 
-    /// A leader whose first entry is not durable yet, so that it cannot serve linearizable reads.
+    /// Creates a Raft leader whose first log entry is not durable yet, so that it cannot serve linearizable reads.
     pub fn unready() -> Fixture {
         let mut fixture = Fixture::new();
         loop {
@@ -195,7 +196,8 @@ impl Fixture {
         self.disks.drive(&mut self.server, &queues, Now::without_commit_delay(self.now_ms));
     }
 
-    /// Takes the next work of `queue`, for a test that decides itself when the work completes.
+    /// Takes the server's next background operation from `queue`, such as a disk write, without running it. The test
+    /// can then decide when the operation completes.
     pub fn poll(&mut self, queue: Queue) -> Option<Work> {
         self.server.poll_io(queue, Now::without_commit_delay(self.now_ms))
     }
@@ -204,7 +206,7 @@ impl Fixture {
         self.server.handle_io(done, Now::without_commit_delay(self.now_ms));
     }
 
-    /// Performs work that was taken with `poll`.
+    /// Runs a background operation that was taken with `poll`, and reports its completion to the server.
     pub fn perform(&mut self, work: Work) {
         if let Some(done) = self.disks.perform(work, Now::without_commit_delay(self.now_ms)) {
             self.complete(done);
@@ -224,7 +226,7 @@ impl Fixture {
         self.disks.log.finish_write(&mut self.server, Now::without_commit_delay(self.now_ms));
     }
 
-    /// Runs a few iterations, and completes each log write at once.
+    /// Runs a few event-loop iterations, and completes each write of the Raft log at once.
     pub fn settle(&mut self) {
         for _ in 0..8 {
             self.turn();
@@ -260,7 +262,7 @@ impl Fixture {
         peer.auth(self, "UserGrantRole", &grant);
     }
 
-    /// Grants a user from `add_writer` write permission on one more key.
+    /// Grants write permission on one more key to a user that `add_writer` has created.
     pub fn permit(&mut self, name: &str, key: String) {
         let perm_type = Type::Write as i32;
         let perm = Some(Permission { perm_type, key: key.into(), ..Default::default() });
@@ -317,7 +319,7 @@ pub struct Received {
     pub reset: Option<u32>,
     /// The sum of the WINDOW_UPDATE increments received.
     pub given: u64,
-    /// Only on stream 0: the server's last SETTINGS_INITIAL_WINDOW_SIZE.
+    /// The last SETTINGS_INITIAL_WINDOW_SIZE that the server has sent. It is set only in the record for stream 0.
     pub initial_window: Option<u32>,
 }
 

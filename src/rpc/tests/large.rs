@@ -56,7 +56,8 @@ fn open_windows(fixture: &mut Fixture, peer: &mut Peer) {
     peer.send(fixture, &frame(8, 0, 0, &0x7000_0000u32.to_be_bytes()));
 }
 
-/// Runs iterations until a call is answered. Returns their number, and the most bytes received in one of them.
+/// Runs event-loop iterations until the call on `stream` is answered. Returns the number of iterations, and the largest
+/// number of response bytes received in a single iteration.
 fn turns(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> (usize, usize) {
     let (mut turns, mut most) = (0, 0);
     while peer.status(stream).0.is_none() {
@@ -72,9 +73,9 @@ fn turns(fixture: &mut Fixture, peer: &mut Peer, stream: u32) -> (usize, usize) 
     (turns, most)
 }
 
-/// The response would have 4.4 GB.
+/// The transaction's response would have 4.4 GB, which exceeds the 32-bit length of a gRPC message.
 #[test]
-fn response_over_4_gib_fails_but_its_write_is_applied() {
+fn transaction_with_a_response_over_4_gib_returns_an_error_but_its_write_is_applied() {
     let (mut fixture, mut peer) = filled(60, |_| vec![b'v'; 1_000_000]);
     let reads = vec![op(Request::RequestRange(all())); 73];
     let write = op(Request::RequestPut(put("other".to_owned(), Vec::new())));
@@ -148,9 +149,10 @@ fn large_delete_response_with_prev_kv_is_streamed() {
     assert!(answer.prev_kvs.windows(2).all(|pair| pair[0].key < pair[1].key));
 }
 
-/// One iteration runs one sorting slice, which reads two thousand keys at most.
+/// The server sorts at most about two thousand keys per event-loop iteration, so a large sorted range must take many
+/// iterations.
 #[test]
-fn range_sorted_by_value_is_spread_over_iterations() {
+fn sorting_a_range_by_value_is_spread_over_event_loop_iterations() {
     const KEYS: usize = 30_000;
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
@@ -220,7 +222,7 @@ fn long_key_list_of_a_lease_is_streamed() {
 }
 
 #[test]
-fn listing_many_leases_is_spread_over_iterations() {
+fn listing_many_leases_is_spread_over_event_loop_iterations() {
     const LEASES: i64 = 20_000;
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
@@ -246,7 +248,7 @@ fn listing_many_leases_is_spread_over_iterations() {
     assert_eq!(peer.status(gone), (None, ""));
 }
 
-/// One revision deletes 6 MB.
+/// A single revision deletes keys with 6 MB of values, so all their events belong to one watch response.
 #[test]
 fn large_watch_response_is_streamed() {
     const KEYS: usize = 1_500;
@@ -307,9 +309,11 @@ fn large_watch_response_is_streamed() {
     }
 }
 
-/// Clients report REFUSED_STREAM as `Unavailable`, and may retry automatically. That must not happen to a write.
+/// Installing a Raft snapshot interrupts large responses. A read is then reset with REFUSED_STREAM, which clients
+/// report as `Unavailable` and may retry automatically. A write must get another code, because it has already been
+/// applied.
 #[test]
-fn responses_that_a_snapshot_interrupts_can_be_retried_unless_they_wrote() {
+fn snapshot_install_fails_large_reads_as_retryable_and_large_writes_as_not_retryable() {
     let (mut fixture, _) = filled(1_500, |_| vec![b'v'; 4_000]);
     // This client opens no window, so each response stops within a message.
     let mut peer = fixture.connect();

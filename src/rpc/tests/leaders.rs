@@ -34,7 +34,7 @@ fn one_of_three() -> Fixture {
     Fixture::of([member(MEMBER, false), member(OTHER, false), member(THIRD, false)])
 }
 
-/// Delivers a heartbeat that makes `OTHER` the known leader.
+/// Delivers a Raft heartbeat from the member `OTHER`, so that the server under test knows `OTHER` as its leader.
 fn hear_the_leader(fixture: &mut Fixture, commit: u64) {
     let (from, to) = (NodeId(OTHER), NodeId(MEMBER));
     let body = Body::Heartbeat { commit: LogIndex(commit), round: 0 };
@@ -125,7 +125,7 @@ fn streams_that_require_a_leader_end_after_three_election_timeouts_without_one()
 }
 
 #[test]
-fn range_stream_that_loses_its_leader_before_any_message_gets_a_valid_response() {
+fn range_stream_gets_the_no_leader_error_if_the_leader_is_lost_before_its_first_message() {
     let mut fixture = one_of_three();
     hear_the_leader(&mut fixture, 1);
     let mut peer = fixture.connect();
@@ -138,7 +138,7 @@ fn range_stream_that_loses_its_leader_before_any_message_gets_a_valid_response()
 }
 
 #[test]
-fn learner_fails_the_non_learner_check() {
+fn learner_fails_the_readyz_check_named_non_learner() {
     let mut fixture = Fixture::of([member(MEMBER, true), member(OTHER, false)]);
     hear_the_leader(&mut fixture, 1);
     let id = get(&mut fixture, "/readyz/non_learner");

@@ -143,7 +143,7 @@ fn lock_fails_if_the_waiters_key_was_deleted() {
 }
 
 #[test]
-fn lock_without_a_lease_is_granted_one() {
+fn lock_request_without_a_lease_gets_a_new_lease() {
     let mut clients = Clients::new();
     let lock = clients.lock(0);
     let key = clients.key(lock);
@@ -153,7 +153,7 @@ fn lock_without_a_lease_is_granted_one() {
 }
 
 #[test]
-fn full_read_queue_fails_lock_and_observe_calls() {
+fn lock_and_observe_calls_fail_when_too_many_linearizable_reads_are_pending() {
     let mut clients = Clients::new();
     clients.lock(1);
     let waits = clients.lock(2);
@@ -180,7 +180,7 @@ fn full_read_queue_fails_lock_and_observe_calls() {
 }
 
 #[test]
-fn leader_call_that_times_out_during_its_read_is_released() {
+fn election_leader_query_frees_its_state_if_it_times_out_waiting_for_a_read_index() {
     let mut fixture = Fixture::unready();
     let mut peer = fixture.connect();
     let path = "/v3electionpb.Election/Leader";
@@ -196,7 +196,7 @@ fn leader_call_that_times_out_during_its_read_is_released() {
 }
 
 #[test]
-fn observer_sees_each_election_leader() {
+fn observe_call_reports_each_election_leader() {
     let mut clients = Clients::new();
     let observe = clients.peer.open(&mut clients.fixture, "/v3electionpb.Election/Observe", &[]);
     let request = LeaderRequest { name: "e".into() };
@@ -243,7 +243,7 @@ fn leaders(peer: &Peer, stream: u32) -> Vec<LeaderResponse> {
 }
 
 #[test]
-fn compacted_observer_does_not_cancel_another_clients_watch() {
+fn election_observer_that_falls_behind_a_compaction_does_not_cancel_another_clients_watch() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
@@ -292,7 +292,7 @@ fn compacted_observer_does_not_cancel_another_clients_watch() {
 }
 
 #[test]
-fn compacted_observer_receives_the_current_leader() {
+fn election_observer_that_falls_behind_a_compaction_receives_the_current_leader() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;

@@ -21,7 +21,8 @@ use crate::rpc::access::{Rule, rule};
 use crate::rpc::method::{METHODS, Method};
 use std::sync::Arc;
 
-/// The keys, and points between and around them, in order.
+/// The keys at which the reference model checks permissions, in order: the stored keys `a`, `b` and `c`, and keys
+/// before, between and after them.
 const POINTS: [&str; 8] = ["A", "a", "a!", "b", "b!", "c", "c!", "d"];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
@@ -44,7 +45,7 @@ const RANGES: [(&str, &str); 12] = [
 /// A permission of a role: type, `key` and `range_end`.
 type Grant = (Type, &'static str, &'static str);
 
-/// The users, each with one list of permissions per role.
+/// The test users: each user's name and roles. A role is given as its list of permissions.
 const USERS: [(&str, &[&[Grant]]); 9] = [
     ("nothing", &[]),
     ("reads-a", &[&[(Type::Read, "a", "")]]),
@@ -77,7 +78,9 @@ fn is_open(end: &str) -> bool {
     end == "\0"
 }
 
-/// The oracle: whether the user's permissions cover each point of the range, and its open end if it has one.
+/// The reference model for permission checks: whether `user` may read (or, with `write`, write) the range. The user's
+/// permissions must cover each of the sample keys (`POINTS`) in the range. An open-ended range also needs an open-ended
+/// permission.
 fn may(user: &str, write: bool, key: &str, end: &str) -> bool {
     let Some((_, roles)) = USERS.iter().find(|(name, _)| *name == user) else {
         return user == "root";
@@ -282,7 +285,8 @@ fn op(request: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(request) }
 }
 
-/// The positions of an operation within a transaction.
+/// The places in a transaction at which the tests put an operation: in either branch, directly or inside nested
+/// transactions.
 const PLACES: [&str; 5] =
     ["success", "failure", "nested success", "nested failure", "twice nested"];
 
@@ -305,7 +309,7 @@ fn at(place: &str, inner: Op) -> pb::TxnRequest {
 }
 
 #[test]
-fn range_permissions_match_a_key_by_key_oracle() {
+fn range_permission_checks_match_a_reference_model_that_checks_each_key() {
     let mut world = World::new();
     let mut checked = 0;
     for user in users() {
@@ -426,7 +430,7 @@ fn lease_operations_require_permission_on_all_attached_keys() {
 }
 
 #[test]
-fn every_rpc_enforces_its_access_rule() {
+fn every_rpc_enforces_the_permission_that_it_requires() {
     let mut world = World::new();
     for known in METHODS {
         let path = known.path;
@@ -526,7 +530,8 @@ impl Message for Raw {
     }
 }
 
-/// GHSA-528j-9r78-wffx: a password stayed in memory, and the debug endpoint showed it.
+/// Regression test for etcd's advisory GHSA-528j-9r78-wffx: a password stayed in memory, and the debug endpoint showed
+/// it.
 #[test]
 fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     let secret = crate::auth::password::Secret::new(PASSWORD.to_owned());
@@ -569,7 +574,7 @@ fn cve_2021_28235_passwords_appear_in_neither_wal_nor_debug_output() {
     assert!(!has(PASSWORD));
 }
 
-/// etcd issue 14571: whether auth is enabled was not the same on all members after a snapshot.
+/// Regression test for etcd issue 14571: after a snapshot, members disagreed about whether auth was enabled.
 #[test]
 fn issue_14571_auth_enabled_flag_is_replicated_state() {
     let mut world = World::new();
@@ -612,7 +617,7 @@ fn issue_15619_empty_range_still_requires_permission() {
     }
 }
 
-/// GHSA-q8m4-xhhv-38mg: calls that anybody could make without a token.
+/// Regression test for etcd's advisory GHSA-q8m4-xhhv-38mg: anybody could make certain calls without a token.
 #[test]
 fn cve_2026_33413_anonymous_calls_are_rejected() {
     let mut world = World::new();
@@ -686,7 +691,8 @@ fn cve_2026_44283_prev_kv_and_leases_in_nested_puts_are_authorized() {
     }
 }
 
-/// Permission to read one key allowed watching all keys from that key on.
+/// Regression test for an etcd vulnerability: permission to read one key allowed a user to watch all keys from that key
+/// on.
 #[test]
 fn ghsa_xg4h_6gfc_h4m8_open_ended_watch_requires_permission_on_the_whole_range() {
     let mut world = World::new();
@@ -766,7 +772,8 @@ fn certificate_common_name_authenticates_except_through_the_gateway() {
     assert!(!world.permitted("", "KV/Range", &range("a", "")));
 }
 
-/// The wall clock can be adjusted, and keeps running while the machine sleeps and the monotonic clock stands still.
+/// JWT expiry must use the wall clock, because it can diverge from the monotonic clock: it can be adjusted, and it
+/// keeps running while the machine sleeps.
 #[test]
 fn jwt_expiry_follows_the_wall_clock() {
     const UNIX_MS: u64 = 1_700_000_000_000;

@@ -42,7 +42,7 @@ fn reflection_v1_and_v1alpha_are_served_until_half_close() {
 }
 
 #[test]
-fn reflection_client_that_never_reads_is_rejected() {
+fn reflection_stream_fails_if_its_client_never_reads_the_responses() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     let path = "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo";

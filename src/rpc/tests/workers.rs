@@ -47,7 +47,8 @@ fn front(fixture: &mut Fixture) -> &mut IoWorker {
     fixture.worker.as_mut().unwrap()
 }
 
-/// Runs the server and the worker until all work is done. Returns the number of read jobs.
+/// Runs the server and its I/O worker until all work is done. Returns the number of store reads that the worker has run
+/// for the server.
 fn work(fixture: &mut Fixture, peer: &mut Peer) -> usize {
     let mut read_jobs = 0;
     for _ in 0..100 {
@@ -68,7 +69,7 @@ fn queued(fixture: &mut Fixture) -> usize {
 }
 
 #[test]
-fn io_worker_streams_a_large_range_from_its_read_view() {
+fn large_range_streamed_by_an_io_worker_does_not_see_later_writes() {
     let (mut fixture, mut peer) = filled();
     let stream = peer.call(&mut fixture, RANGE, &all());
     peer.grant(&mut fixture, stream, 1 << 30);
@@ -159,7 +160,7 @@ fn unsynced_watchers_on_an_io_worker_are_served_round_robin() {
 }
 
 #[test]
-fn io_worker_stops_reading_on_a_full_batch_or_too_many_calls() {
+fn io_worker_stops_reading_when_too_much_input_or_too_many_calls_are_pending() {
     let (mut fixture, mut peer) = filled();
     for _ in 0..=limits::REPORTED_BYTES_MAX / 10_000 {
         peer.call(&mut fixture, PUT, &put(0, 2));
@@ -211,7 +212,7 @@ fn http1_client_that_half_closes_still_gets_its_response() {
 }
 
 #[test]
-fn backups_wait_for_another_thread_and_cancelled_ones_do_not_pile_up() {
+fn backups_run_off_the_main_thread_and_cancelled_ones_do_not_pile_up_in_the_job_queue() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     for _ in 0..500 {

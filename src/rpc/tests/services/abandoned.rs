@@ -78,7 +78,7 @@ impl Client {
     }
 }
 
-/// A cluster of three: its leader and both followers.
+/// Starts a cluster of three members. Returns the cluster, the index of its leader, and the indexes of both followers.
 fn cluster() -> (Net, usize, [usize; 2]) {
     let mut net = Net::new(3);
     run(&mut net, 4_000);
@@ -87,7 +87,8 @@ fn cluster() -> (Net, usize, [usize; 2]) {
     (net, leader, [(leader + 1) % 3, (leader + 2) % 3])
 }
 
-/// A cluster of three with the leases 1 to 3.
+/// Starts a cluster of three members, and grants the leases 1 to 3. Returns the cluster, the index of its leader, and
+/// the indexes of both followers.
 fn cluster_with_leases() -> (Net, usize, [usize; 2]) {
     let (mut net, leader, followers) = cluster();
     let mut client = Client::new(&mut net, leader);
@@ -116,7 +117,7 @@ fn put(value: &'static str) -> PutRequest {
 }
 
 #[test]
-fn an_abandoned_write_does_not_replace_a_newer_one() {
+fn cancelled_or_timed_out_write_never_overwrites_a_newer_one() {
     for (how, first) in ALL_WAYS.into_iter().flat_map(|how| [(how, 0), (how, 1)]) {
         let (mut net, leader, followers) = cluster();
         net.pause(leader, 60_000);
@@ -132,7 +133,7 @@ fn an_abandoned_write_does_not_replace_a_newer_one() {
 }
 
 #[test]
-fn an_abandoned_write_is_not_sent_to_the_first_leader_that_appears() {
+fn write_that_its_client_gave_up_on_is_not_forwarded_once_a_leader_is_elected() {
     for how in ALL_WAYS {
         let mut net = Net::new(3);
         let mut client = Client::new(&mut net, 0);
@@ -144,7 +145,7 @@ fn an_abandoned_write_is_not_sent_to_the_first_leader_that_appears() {
 }
 
 #[test]
-fn user_add_abandoned_during_password_hashing_is_not_proposed() {
+fn user_add_is_not_proposed_if_its_client_disconnects_during_password_hashing() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     let (name, password) = ("u".to_owned(), "old".to_owned());
@@ -158,7 +159,7 @@ fn user_add_abandoned_during_password_hashing_is_not_proposed() {
 }
 
 #[test]
-fn a_late_cleanup_does_not_release_a_lock_that_was_acquired_again() {
+fn delayed_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock() {
     for (is_election, first) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
         let (mut net, leader, followers) = cluster_with_leases();
         let mut x = Client::new(&mut net, followers[first]);
@@ -181,7 +182,7 @@ fn a_late_cleanup_does_not_release_a_lock_that_was_acquired_again() {
 }
 
 #[test]
-fn a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect() {
+fn resent_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock() {
     let (mut net, leader, [x, y]) = cluster_with_leases();
     let (mut x, mut y) = (Client::new(&mut net, x), Client::new(&mut net, y));
     y.acquire(&mut net, false, 1);
@@ -203,7 +204,7 @@ fn a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect() {
 }
 
 #[test]
-fn lock_cleanup_is_not_retried_if_a_member_runs_an_older_release() {
+fn key_deletion_for_a_cancelled_lock_call_is_not_retried_if_a_member_runs_an_older_version() {
     for (waits_ms, expected) in [(0, &["l/1=", "l/2="][..]), (2_500, &["l/1="])] {
         let (mut net, leader, [x, y]) = cluster_with_leases();
         Client::new(&mut net, y).acquire(&mut net, false, 1);
@@ -223,7 +224,7 @@ fn lock_cleanup_is_not_retried_if_a_member_runs_an_older_release() {
 }
 
 #[test]
-fn a_cancelled_call_does_not_release_a_lock_that_its_lease_holds() {
+fn cancelling_a_second_lock_call_with_the_holders_lease_does_not_release_the_lock() {
     for steps in 0..12 {
         let (mut net, _, followers) = cluster_with_leases();
         let mut holder = Client::new(&mut net, followers[0]);
@@ -240,7 +241,7 @@ fn a_cancelled_call_does_not_release_a_lock_that_its_lease_holds() {
 }
 
 #[test]
-fn cancelled_lock_waiter_deletes_the_existing_key_that_it_reused() {
+fn cancelled_lock_waiter_deletes_its_key_even_if_an_earlier_call_created_it() {
     let (mut net, leader, followers) = cluster_with_leases();
     let mut client = Client::new(&mut net, leader);
     client.acquire(&mut net, false, 1);
@@ -255,7 +256,7 @@ fn cancelled_lock_waiter_deletes_the_existing_key_that_it_reused() {
 }
 
 #[test]
-fn no_key_stays_when_two_waiters_with_one_lease_are_cancelled() {
+fn lock_key_is_deleted_when_both_waiters_that_share_its_lease_are_cancelled() {
     for steps in 0..20 {
         let (mut net, leader, followers) = cluster_with_leases();
         Client::new(&mut net, leader).acquire(&mut net, false, 1);
@@ -273,7 +274,7 @@ fn no_key_stays_when_two_waiters_with_one_lease_are_cancelled() {
 }
 
 #[test]
-fn all_waiters_with_one_lease_get_the_lock_with_two_writes_each() {
+fn waiters_that_share_a_lease_all_get_the_lock_with_at_most_two_writes_each() {
     let (mut net, leader, _) = cluster_with_leases();
     let mut holder = Client::new(&mut net, leader);
     holder.acquire(&mut net, false, 1);
@@ -304,7 +305,7 @@ fn a_candidate_whose_lease_has_ended_is_not_elected() {
 }
 
 #[test]
-fn an_abandoned_lock_that_is_committed_later_is_released() {
+fn lock_is_released_if_its_request_commits_after_the_client_gave_up() {
     // The second pause is longer than the request timeout.
     for (how, pause_ms) in ALL_WAYS.into_iter().flat_map(|how| [(how, 500), (how, 9_000)]) {
         let (mut net, leader, [stopped, paused]) = cluster_with_leases();
@@ -320,22 +321,23 @@ fn an_abandoned_lock_that_is_committed_later_is_released() {
     }
 }
 
-/// `cargo test --lib mutants`
+/// Switches on deliberate bugs (mutants) one at a time, and checks that a test of abandoned calls fails for each. Run
+/// it with `cargo test --lib mutants`.
 #[test]
-fn mutants_of_abandoned_calls_are_found() {
+fn tests_of_abandoned_calls_fail_on_mutants_with_injected_bugs() {
     let tests: [(Mutant, fn()); 4] = [
         (
             Mutant::CleanupUndoesAcquisition,
-            a_cleanup_that_arrives_after_the_next_acquisition_has_no_effect,
+            resent_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock,
         ),
-        (Mutant::AbandonedWriteRepeated, an_abandoned_write_does_not_replace_a_newer_one),
+        (Mutant::AbandonedWriteRepeated, cancelled_or_timed_out_write_never_overwrites_a_newer_one),
         (
             Mutant::AbandonedWriteRepeated,
-            an_abandoned_write_is_not_sent_to_the_first_leader_that_appears,
+            write_that_its_client_gave_up_on_is_not_forwarded_once_a_leader_is_elected,
         ),
         (
             Mutant::CleanupUndoesAcquisition,
-            a_late_cleanup_does_not_release_a_lock_that_was_acquired_again,
+            delayed_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock,
         ),
     ];
     for (mutant, test) in tests {

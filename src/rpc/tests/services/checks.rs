@@ -14,7 +14,7 @@ use crate::proto::mvccpb::{KeyValue, event::EventType};
 use crate::proto::v3electionpb::LeaderResponse;
 use crate::rpc::tests::fixture::REQUEST_TIMEOUT_MS;
 
-/// The time by which a call may exceed its deadline.
+/// The time by which a call may exceed its deadline before the test fails.
 const SLACK_MS: u64 = 500;
 
 fn decode<M: prost::Message + Default>(message: Bytes) -> M {
@@ -22,7 +22,7 @@ fn decode<M: prost::Message + Default>(message: Bytes) -> M {
 }
 
 impl World {
-    /// Lets all clients read their output, and checks it.
+    /// Lets all simulated clients read what the servers have sent them, and checks these responses.
     pub fn hear(&mut self) -> Check {
         let now_ms = self.net.now_ms;
         let mut heard = Vec::new();
@@ -128,8 +128,8 @@ impl World {
 }
 
 impl History {
-    /// Checks that a range response matches the history, and includes all writes that were acknowledged before the
-    /// request.
+    /// Checks a range response against the test's record of all key changes. The response must also include all writes
+    /// up to the revision `floor`, which were acknowledged before the request was sent.
     fn check_range(&self, request: &RangeRequest, floor: i64, found: &RangeResponse) -> Check {
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         if revision < floor {

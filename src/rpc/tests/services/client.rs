@@ -17,15 +17,16 @@ pub enum StreamItem {
 }
 
 pub struct Client {
-    /// Index of the machine.
+    /// Index of the simulated machine that this client is connected to.
     pub at: usize,
-    /// The generation of the server process that the client is connected to.
+    /// Identifies the run of the server process that the client is connected to. After the server restarts, the number
+    /// no longer matches, and the connection is lost.
     process: u64,
     peer: Peer,
     decoders: BTreeMap<u32, grpc::Decoder>,
     /// The client reads nothing until this time.
     pub slow_until_ms: u64,
-    /// Since this time, the member has been running and the client reading without a pause.
+    /// The time since which this client has been reading, and its member has been running, without any pause.
     pub served_since_ms: u64,
 }
 

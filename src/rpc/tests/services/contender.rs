@@ -13,20 +13,21 @@ pub enum Kind {
     Election,
 }
 
-/// The state of a contender.
+/// The state of a contender: a simulated client that repeatedly acquires a lock or campaigns in an election.
 #[derive(Clone, Debug, PartialEq)]
 pub enum State {
-    /// The contender has no lease yet.
+    /// The lock or election client has no lease yet.
     New,
     HasLease,
-    /// The contender waits for the lock, or to be elected.
+    /// The client waits for the lock, or to be elected.
     Waits,
-    /// The contender holds the lock or is the leader, and releases it at `until_ms`.
+    /// The client holds the lock or leads the election, and gives that up at `until_ms`.
     Has {
         until_ms: u64,
         key: LeaderKey,
     },
-    /// The contender has sent its release, or lost its call. It revokes its lease before it starts again.
+    /// The client is giving up the lock or leadership: it has sent its release request, or its pending call will never
+    /// be answered. It revokes its lease before it competes again.
     Leaves,
 }
 
@@ -35,7 +36,7 @@ pub struct Contender {
     pub name: &'static str,
     pub lease: i64,
     pub state: State,
-    /// The session and stream of the contender's pending call.
+    /// The pending call of this lock or election client, if any: the ID of its simulated connection, and its stream ID.
     pub asked: Option<(u64, u32)>,
 }
 
@@ -66,8 +67,9 @@ impl Request {
 }
 
 impl Contender {
-    /// The contender's next request, if it has one now. `value` is the value that it proclaims as leader. `goes_on`
-    /// says whether it starts another round.
+    /// Returns the next request of this lock or election client, if one is due. `value` is the value to proclaim if the
+    /// client leads an election. `goes_on` says whether the client competes again after it has released the lock or
+    /// leadership.
     pub fn ask(
         &mut self,
         holders: &mut Holders,
@@ -118,8 +120,8 @@ impl Contender {
         }
     }
 
-    /// Handles the response or error message of the pending call. Fails if two contenders hold the same lock or
-    /// leadership.
+    /// Handles the response to this client's pending call, or the call's error message. Fails if two clients now hold
+    /// the same lock or lead the same election.
     pub fn hear(
         &mut self,
         answer: Result<Bytes, &str>,

@@ -9,7 +9,7 @@ use crate::rpc::tests::fixture::Fixture;
 #[derive(Default)]
 pub struct History {
     pub changes: Vec<Event>,
-    /// The history is complete up to this revision.
+    /// The revision up to which all key changes have been recorded.
     pub revision: i64,
 }
 
@@ -22,7 +22,7 @@ pub fn key_of(event: &Event) -> &[u8] {
 }
 
 impl History {
-    /// Records the changes that this member is the first to have applied.
+    /// Records the key changes that the member `fixture` has applied, and that are not yet recorded from any member.
     pub fn note(&mut self, fixture: &Fixture) {
         let applier = &fixture.server.node().applier;
         if applier.mvcc.current_revision() <= self.revision {
@@ -44,7 +44,8 @@ impl History {
         self.changes.partition_point(|event| revision_of(event) < revision)
     }
 
-    /// The oldest key with this prefix at each of the given revisions.
+    /// For each of the given revisions, returns the key with this prefix that had the lowest create revision at that
+    /// point. For an election, that key is the leader.
     pub fn oldest(&self, prefix: &[u8], revisions: std::ops::RangeInclusive<i64>) -> Vec<KeyValue> {
         let mut there: std::collections::BTreeMap<Bytes, KeyValue> = Default::default();
         let mut found = Vec::new();

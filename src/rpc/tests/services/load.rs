@@ -9,7 +9,7 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::v3electionpb::LeaderRequest;
 
-/// A few values of this size fill an observer's output queue.
+/// The size of the large values in this test. A few of them fill the output queue of an election's Observe stream.
 const LARGE_VALUE_BYTES: usize = 150_000;
 const OBSERVERS_MAX: usize = 4;
 const WATCHERS_MAX: usize = 5;
@@ -125,7 +125,8 @@ impl World {
         }
     }
 
-    /// Sends a request on the watch stream of a session, which is opened if there is none.
+    /// Sends a random request on the watch stream of a simulated client. If the client has no watch stream, one is
+    /// opened first.
     fn watch(&mut self, from: &str, to: &str) {
         let Some(id) = self.pick() else { return };
         let current = self.history.revision;
@@ -166,7 +167,7 @@ impl World {
         client.send(fixture, stream, &request);
     }
 
-    /// Lets the contenders send their next requests.
+    /// Lets the simulated clients that compete for locks and elections send their next requests.
     pub fn contend(&mut self) {
         for index in 0..self.contenders.len() {
             if self.contenders[index].asked.is_some() || !self.random.one_in(10) {

@@ -36,7 +36,7 @@ use crate::proto::v3electionpb::CampaignRequest;
 use crate::proto::v3lockpb::LockRequest;
 use crate::raft::NodeId;
 
-/// The default number of seeds. `RINGD_SERVICES_SEEDS` overrides it.
+/// The default number of random seeds that the randomized test runs. `RINGD_SERVICES_SEEDS` overrides it.
 const SEEDS: u64 = 12;
 
 fn seeds() -> u64 {
@@ -53,9 +53,10 @@ fn service_invariants_hold_under_random_faults() {
     }
 }
 
-/// `cargo test --lib mutants`
+/// Switches on a deliberate bug (a mutant) that cancels the wrong watcher, and checks that the randomized test detects
+/// it. Run it with `cargo test --lib mutants`.
 #[test]
-fn mutants_of_watchers_are_found() {
+fn randomized_test_detects_mutants_that_cancel_the_wrong_watcher() {
     use crate::mutants::{Mutant, set};
     set(Some(Mutant::CancelTakesSuccessor));
     let found = (0..10 * SEEDS).find_map(|seed| World::new(seed).run().err());
@@ -63,7 +64,7 @@ fn mutants_of_watchers_are_found() {
     assert!(found.is_some(), "the mutant that cancels other watchers is not found");
 }
 
-/// Three ready members, and the index of a follower.
+/// Starts a cluster of three ready members. Returns the cluster and the index of one follower.
 fn follower() -> (Net, usize) {
     let mut net = Net::new(3);
     while !net.is_settled() {

@@ -8,9 +8,10 @@ pub const STEP_MS: u64 = 10;
 
 pub struct Machine {
     pub fixture: Fixture,
-    /// The generation of the server process. A connection is only valid for one generation.
+    /// Identifies the current run of this machine's server process. It changes with each restart, which invalidates the
+    /// clients' connections.
     pub process: u64,
-    /// The restart time, if the process is stopped.
+    /// The time at which the stopped server process starts again. `None` unless it is stopped.
     starts_ms: Option<u64>,
     /// The process is paused until this time.
     paused_until_ms: u64,

@@ -16,7 +16,7 @@ struct Watcher {
     range: KeyRange,
     /// The watcher's start revision; 0 until its creation is confirmed.
     first: i64,
-    /// Index in the history just after the last change that the watcher has received.
+    /// Position in the test's record of all key changes, just after the last change that this watcher has received.
     heard: usize,
 }
 
@@ -41,7 +41,7 @@ impl Watcher {
             && self.range.contains(key_of(event))
     }
 
-    /// Index in the history of the next change that the watcher should receive.
+    /// Position, in the test's record of all key changes, of the next change that this watcher should receive.
     fn next(&self, history: &History) -> Option<usize> {
         let rest = history.changes.get(self.heard..).unwrap_or_default();
         rest.iter().position(|event| self.wants(event)).map(|at| self.heard + at)
@@ -72,7 +72,7 @@ impl Watches {
         self.watchers.len()
     }
 
-    /// Checks a watch response against the history.
+    /// Checks a watch response against `history`, the test's record of all key changes.
     pub fn hear(&mut self, response: WatchResponse, history: &History) -> Result<(), String> {
         let told = response.header.as_ref().map_or(0, |header| header.revision);
         let id = response.watch_id;

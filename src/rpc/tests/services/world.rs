@@ -16,9 +16,10 @@ pub const MEMBERS: u64 = 3;
 pub const ELECTION: &str = "e";
 pub const KEYS: [&str; 6] = ["a", "a1", "a2", "b", "b1", "c"];
 const CLIENTS: usize = 8;
-/// Number of steps with faults. Each takes [`super::net::STEP_MS`].
+/// The number of simulation steps during which faults are injected. Each step advances the simulated time by
+/// [`super::net::STEP_MS`].
 const STEPS: u64 = 2_500;
-/// Maximum number of steps to wait for a condition.
+/// Maximum number of simulation steps to wait for a condition.
 const WAIT_STEPS_MAX: u64 = 20_000;
 
 pub type Check = Result<(), String>;
@@ -28,11 +29,11 @@ pub enum Call {
     /// The response is not checked, but the call must end.
     Any,
     Write,
-    /// A range, with the highest revision that was acknowledged before it was sent.
+    /// A Range call. The `i64` is the highest revision that any write response had carried before the request was sent.
     Range(RangeRequest, i64),
     Contender(usize),
     Watch(Watches),
-    /// An observer, with the last leader value that it received.
+    /// An Observe call on an election, with the value of the last leader that it has received.
     Observe(Bytes),
     KeepAlive,
 }
@@ -44,7 +45,7 @@ impl Call {
     }
 }
 
-/// A client and its pending calls, each with its start time.
+/// A simulated client, and its pending calls by stream ID, each with its start time.
 pub struct Session {
     pub client: Client,
     pub calls: BTreeMap<u32, (u64, Call)>,
@@ -65,10 +66,10 @@ pub struct World {
     pub holders: Holders,
     pub last_lease: i64,
     last_value: u64,
-    /// The highest revision in any write response.
+    /// The highest revision that any client has received in the response to a write.
     pub acknowledged: i64,
     pub compacted: i64,
-    /// Whether contenders start another round after releasing their lock or leadership.
+    /// Whether the simulated lock and election clients compete again after releasing their lock or leadership.
     pub goes_on: bool,
 }
 
@@ -125,7 +126,8 @@ impl World {
         self.check_deadlines()
     }
 
-    /// Ends all faults, and checks that every waiter succeeds and every watcher and observer catches up.
+    /// Ends all injected faults. Then checks that every client that waits for a lock or an election succeeds, and that
+    /// all Watch and Observe calls catch up.
     fn end(mut self) -> Check {
         self.net.heal();
         for session in self.sessions.values_mut() {
@@ -201,7 +203,7 @@ impl World {
         }
     }
 
-    /// Records that the pending calls of a session will never get responses.
+    /// Records that a simulated client has lost its connection, so that its pending calls will never get responses.
     pub fn lose(&mut self, session: Session) {
         for (_, call) in session.calls.into_values() {
             if let Call::Contender(index) = call
@@ -212,7 +214,7 @@ impl World {
         }
     }
 
-    /// Picks a random session whose member is running.
+    /// Picks a random simulated client whose member is running, and returns its ID.
     pub fn pick(&mut self) -> Option<u64> {
         let runs = |session: &Session| self.net.machines[session.client.at].runs(self.net.now_ms);
         let usable = self.sessions.iter().filter(|(_, session)| runs(session));
@@ -220,7 +222,7 @@ impl World {
         one_of(&mut self.random, &ids)
     }
 
-    /// Makes a call on a random session, if any member is running.
+    /// Makes a call from a random simulated client whose member is running. Does nothing if there is none.
     pub fn call(&mut self, path: &str, message: &impl prost::Message, call: Call) {
         let Some(id) = self.pick() else { return };
         let Some(Session { client, calls }) = self.sessions.get_mut(&id) else { return };
