@@ -26,21 +26,23 @@ use crate::proto::etcdserverpb::{AlarmRequest, MemberAddRequest, RangeRequest, T
 /// The permission that an RPC requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rule {
-    /// No permission: the RPC is needed before login, or reveals nothing.
+    /// Anybody may call the RPC, because clients need it before login, or because it reveals nothing.
     Anybody,
-    /// Any authenticated user.
+    /// Any authenticated user may call the RPC.
     User,
-    /// The root role.
+    /// The caller must have the root role.
     Admin,
     /// Any user may list alarms. Changing them requires the root role.
     Alarm,
-    /// Read permission on the keys, checked when they are read.
+    /// The caller needs read permission on the requested keys. It is checked when the keys are read.
     Read,
-    /// Checked when the log entry is applied ([`crate::auth::access`], [`crate::auth::Auth::admit`]).
+    /// The RPC becomes a Raft log entry, and permissions are checked when that entry is applied
+    /// ([`crate::auth::access`], [`crate::auth::Auth::admit`]).
     Entry,
-    /// Like `Entry`, and the caller must be authenticated before the entry is proposed.
+    /// The caller must be authenticated before the request is proposed to Raft. Further permissions are checked when
+    /// its log entry is applied.
     UserAndEntry,
-    /// Checked separately for each message of the stream.
+    /// Permissions are checked separately for each request message of the stream.
     EachMessage,
 }
 
@@ -109,7 +111,7 @@ pub enum TokenKind {
 pub struct Options {
     pub tokens: TokenKind,
     pub bcrypt_cost: u32,
-    /// Whether the common name of a client's certificate is a user (`--client-cert-auth`).
+    /// Whether the common name of a client's TLS certificate is accepted as its user name (`--client-cert-auth`).
     pub client_cert_auth: bool,
 }
 
@@ -128,12 +130,14 @@ pub struct Credentials {
     pub by_gateway: bool,
     /// The common name of the connection's certificate.
     common_name: Option<Rc<str>>,
-    /// Bytes that the token counts towards the connection's input limit; 0 for a short token.
+    /// The token's length, which counts towards the connection's limit on buffered input. 0 if the token is short
+    /// enough to be exempt.
     pub token_bytes: usize,
 }
 
 impl Credentials {
-    /// `token` and `authorization` are the values of these request headers. `token` takes precedence.
+    /// Builds the credentials from the values of the `token` and `authorization` request headers. If both are present,
+    /// `token` is used.
     pub fn new(
         token: Option<&[u8]>,
         authorization: Option<&[u8]>,
@@ -171,7 +175,7 @@ impl Connection {
     }
 }
 
-/// A call that waits until this member has applied the entry that created its token.
+/// A call that waits until this member has applied the log entry of the login that created the call's auth token.
 pub struct Parked {
     index: u64,
     until_ms: u64,
@@ -184,8 +188,8 @@ impl Server {
         &mut self.core.options.auth
     }
 
-    /// Parks a call if the entry that created its token has not been applied here yet, and returns whether it did. The
-    /// call waits for the request timeout at most.
+    /// Makes a call wait if its auth token comes from a login whose log entry this member has not applied yet. Returns
+    /// true if the call waits. It waits for the request timeout at most.
     pub(super) fn waits_for_token(&mut self, id: ConnId, stream: StreamId) -> bool {
         let core = &mut self.core;
         let Some(connection) = self.connections.get(id) else { return false };
@@ -217,7 +221,8 @@ impl Server {
         true
     }
 
-    /// Resumes parked calls whose token entry has been applied, or whose wait has timed out.
+    /// Resumes the calls that waited for this member to apply the login that created their auth token. A call resumes
+    /// once that log entry is applied, or its wait has timed out.
     pub(super) fn resume_parked(&mut self) {
         let core = &mut self.core;
         if core.auth.parked.is_empty() {
@@ -297,7 +302,8 @@ impl Core {
         Ok(by_certificate.map(|name| Identity { user: name.to_string(), revision }))
     }
 
-    /// Applies the method's [`Rule`], as far as that is possible without knowing the request's keys.
+    /// Checks that the caller has the permission that the method requires ([`Rule`]). Permissions on individual keys
+    /// are checked later.
     pub(super) fn authorize(
         &mut self,
         credentials: &Credentials,
@@ -337,7 +343,8 @@ impl Core {
         self.node.applier.auth.require_admin(&who).map_err(error::of_auth)
     }
 
-    /// Checks that the caller has every permission that `walk` reports as needed.
+    /// Checks that the caller has every permission that a request needs. `walk` lists these permissions, by passing
+    /// each one to its callback.
     fn permit<'r>(
         &mut self,
         credentials: &Credentials,
@@ -371,7 +378,7 @@ impl Core {
         self.permit(credentials, |visit| access::txn(request, visit))
     }
 
-    /// A watch requires read permission on its key range.
+    /// Checks that the caller may create a watch, which requires read permission on the watched key range.
     pub(super) fn permit_watch(
         &mut self,
         credentials: &Credentials,
@@ -424,7 +431,8 @@ impl Core {
         if self.is_auth_enabled() { self.require_user(credentials) } else { Ok(()) }
     }
 
-    /// Checks in advance that the caller may make an auth request. Used where expensive work precedes the proposal.
+    /// Checks that the caller may make a request of the Auth service, before the request is proposed. This avoids
+    /// hashing a password for an unauthorized caller.
     pub(super) fn admit_request(
         &mut self,
         credentials: &Credentials,

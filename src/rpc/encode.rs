@@ -80,14 +80,14 @@ impl Header {
         }
     }
 
-    /// Length of what `encode` appends.
+    /// The number of bytes that `encode` appends: this header as a protobuf field, including its tag and length.
     pub fn field_len(&self) -> usize {
         let len = self.encoded_len();
         key_len(1) + encoded_len_varint(len as u64) + len
     }
 }
 
-/// A gRPC message under construction: the prefix is filled in when it is finished.
+/// A gRPC message under construction. Its 5-byte length prefix is filled in by `finish`.
 pub struct Message {
     bytes: Vec<u8>,
 }

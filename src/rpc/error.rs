@@ -28,7 +28,7 @@ impl From<Status> for RpcError {
     }
 }
 
-/// grpc-go's error for a message whose length does not fit into its prefix.
+/// grpc-go's error for a message that is too long for the 32-bit length prefix of gRPC.
 pub fn message_too_large(len: u64) -> RpcError {
     let text = format!("grpc: message too large ({len} bytes)");
     RpcError::with(Code::ResourceExhausted, text)

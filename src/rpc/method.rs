@@ -9,7 +9,7 @@ pub enum Kind {
 }
 
 impl Kind {
-    /// The value of the label `grpc_type`.
+    /// The value of the Prometheus label `grpc_type` for this kind of RPC.
     pub fn label(self) -> &'static str {
         match self {
             Kind::Unary => "unary",
@@ -111,7 +111,7 @@ impl Method {
     }
 }
 
-/// grpc-go's `Unimplemented` message for a path that is not in the table.
+/// grpc-go's `Unimplemented` error message for a request path that names none of this server's RPCs.
 pub fn unknown(path: &[u8]) -> String {
     let text = String::from_utf8_lossy(path);
     let Some((service, name)) = text.strip_prefix('/').and_then(|rest| rest.rsplit_once('/'))

@@ -86,7 +86,7 @@ use transport::connection::Connections;
 use transport::workers::Relay;
 use unary::Proposal;
 
-/// The settings of the request layer.
+/// The settings for serving client requests.
 #[derive(Clone, Debug)]
 pub struct Options {
     pub max_txn_ops: usize,
@@ -103,8 +103,9 @@ pub struct Options {
     pub warning_request_ms: u64,
     pub warning_apply_ms: u64,
     pub access: Access,
-    /// Whether `/debug/pprof/` is enabled. `traces` does the same for `/debug/requests`.
+    /// Whether the `/debug/pprof/` pages are enabled.
     pub pprof: bool,
+    /// Whether the `/debug/requests` page is enabled.
     pub traces: bool,
     /// The command line, which `/debug/vars` shows.
     pub command_line: Vec<String>,
@@ -113,21 +114,22 @@ pub struct Options {
     pub h2: h2::Limits,
 }
 
-/// The request layer of one member. It owns the node and all client connections.
+/// The part of a member that serves client requests. It owns the Raft node with its store, and all client connections.
 pub struct Server {
     core: Core,
     connections: Connections,
 }
 
-/// All server state except the connections, so that both can be borrowed at once. State that only one service needs is
-/// in that service's `Service` struct.
+/// All server state except the connections, which are kept apart so that code can borrow both mutably at once. State
+/// that only one gRPC service needs is in that service's `Service` struct.
 struct Core {
     node: Node,
     options: Options,
     metrics: Metrics,
     traces: Traces,
     proposals: FxHashMap<u64, Proposal>,
-    /// A call that may have a pending proposal has ended. `abandon_proposals` must look for that proposal.
+    /// Whether a call has ended that may still have a pending proposal. If so, `abandon_proposals` must find that
+    /// proposal and tell the Raft node that nobody waits for it.
     has_lost_callers: bool,
     reads: Reads,
     kv: kv::Service,
@@ -143,22 +145,23 @@ struct Core {
     workers: Vec<Relay>,
     read_jobs: ReadJobQueue,
     stopping: bool,
-    /// The member accepts connections, but is not ready to serve calls yet.
+    /// Whether the member accepts connections although it is not ready yet. Status is then the only RPC that it serves.
     is_early: bool,
     gateway_buffers: GatewayBuffers,
     output: Output,
-    /// Outgoing peer messages, until the shell takes them.
+    /// Outgoing messages for other members, queued until the networking code collects them with `take_messages`.
     messages: Vec<(NodeId, PeerMessage)>,
-    /// The membership has changed since the shell last asked.
+    /// Whether the cluster membership has changed since the last call of `take_peers_changed`.
     peers_changed: bool,
-    /// Corruption that a read has found since the last event-loop iteration.
+    /// Store corruption that a client's read has found, and that has not been reported to the Raft node yet.
     damage: Cell<Option<Corruption>>,
     next_scan_ms: u64,
-    /// The most recent time that the shell has passed in.
+    /// The current monotonic time, as last passed in by the event loop. The server reads no clock for it.
     now_ms: u64,
     /// Wall-clock offset: `unix_ms_at_zero + now_ms` is the Unix time in milliseconds.
     unix_ms_at_zero: u64,
-    /// A connection has sent output while work was waiting for free space, so the next iteration is due at once.
+    /// Whether a connection has just sent output while some response was waiting for space in an output queue. If so,
+    /// the next event-loop iteration must run at once.
     drained: bool,
 }
 
@@ -216,7 +219,8 @@ impl Server {
         node.is_ready() || (has_state && (is_alone || node.is_leaderless()))
     }
 
-    /// Turns early serving on or off. While it is on, the member only reports its status and catch-up progress.
+    /// Sets whether the member accepts clients although it is not ready yet. In that mode, it only reports its status
+    /// and its progress in catching up with the cluster.
     pub fn serve_early(&mut self, is_early: bool) {
         self.core.is_early = is_early;
     }
@@ -229,7 +233,7 @@ impl Server {
         &self.core.node
     }
 
-    /// Mutable access for the peer transport, which reports the state of peer connections to the node.
+    /// Returns the Raft node, so that the networking code can tell it the state of connections to other members.
     pub fn node_mut(&mut self) -> &mut Node {
         &mut self.core.node
     }
@@ -251,8 +255,8 @@ impl Server {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
     }
 
-    /// Runs the latency-critical start of an event-loop iteration: prepares log writes and peer messages before
-    /// anything is applied. Returns the number of entries that wait to be applied.
+    /// Runs the latency-critical start of an event-loop iteration: prepares log writes and messages to other members
+    /// before any entry is applied. Returns the number of log entries that wait to be applied.
     pub fn begin_turn(&mut self, now_ms: u64) -> usize {
         let core = &mut self.core;
         core.now_ms = now_ms;
@@ -386,7 +390,7 @@ impl Server {
         self.core.node.is_stopped()
     }
 
-    /// The latest time at which `turn` must be called again.
+    /// The time by which the next event-loop iteration (`turn`) must run, even if no input arrives.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
         let behind = core.watch.is_behind || core.streaming.is_behind;
@@ -436,12 +440,12 @@ impl Server {
         std::mem::take(&mut self.core.peers_changed)
     }
 
-    /// The reason why this member must stop, if any. Check it after each `turn`.
+    /// The reason why this member must stop, if any. Check it after each event-loop iteration.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.core.node.stop_reason()
     }
 
-    /// Whether the next event-loop iteration will take about as long as a log write, or longer.
+    /// Whether the next event-loop iteration will take about as long as a synced write of the Raft log, or longer.
     pub fn has_long_work(&self) -> bool {
         let core = &self.core;
         core.node.unapplied() >= limits::LONG_ITERATION_ENTRIES
@@ -449,13 +453,14 @@ impl Server {
             || core.watch.is_behind
     }
 
-    /// Reports that the responses of this iteration were sent. If the next log write is delayed, returns the maximum
-    /// delay in microseconds.
+    /// Tells the server that this event-loop iteration's responses were sent. The server may then delay its next Raft
+    /// log write, so that more entries join it. If it does, this returns the maximum delay in microseconds.
     pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
         self.core.node.responses_sent(now_us)
     }
 
-    /// Resumes the requests that waited for page load `number`.
+    /// Resumes the requests that waited for store pages to be read from disk. `number` identifies the disk read that
+    /// has finished.
     fn handle_page_load(&mut self, number: u64) {
         self.core
             .node
@@ -466,7 +471,8 @@ impl Server {
     }
 }
 
-/// The server adds its own work to that of the node.
+/// Hands out the background work to run, and takes its results. The server adds password operations and store reads for
+/// other threads to the Raft node's disk I/O.
 impl Io for Server {
     #[inline]
     fn poll_io(&mut self, queue: Queue, now: Now) -> Option<Work> {
@@ -511,7 +517,8 @@ impl Core {
         self.options.max_request_bytes + limits::GRPC_OVERHEAD_BYTES
     }
 
-    /// Reacts to a side effect of applying an entry or installing a snapshot.
+    /// Updates calls and metrics after the Raft node has reported an event, such as a granted lease, a membership
+    /// change or an installed snapshot.
     fn notice(&mut self, connections: &mut Connections, notice: &Notice) {
         match notice {
             Notice::LeaseRevoked(_) | Notice::AlarmsChanged => {}

@@ -24,7 +24,7 @@ pub enum Read {
     Login(Caller, Box<Login>),
     LockOrElection(Caller),
     Downgrade(Caller, Downgrade),
-    /// A health check over plain HTTP, and its deadline.
+    /// An HTTP health check that needs a linearizable read. The `u64` is its deadline in milliseconds.
     Http(ConnId, StreamId, http::Request, u64),
 }
 
@@ -44,7 +44,7 @@ impl Read {
         }
     }
 
-    /// Whether the read's call is still open.
+    /// Whether the call that requested this read is still open.
     pub fn is_awaited(&self, connections: &mut Connections) -> bool {
         match self {
             Read::Http(id, ..) => connections.get(*id).is_some(),
@@ -66,11 +66,13 @@ impl Read {
 /// All pending linearizable reads. They share one queue, so that one limit covers them all.
 #[derive(Default)]
 pub struct Reads {
-    /// Reads that arrived since the last iteration.
+    /// Reads that arrived since the last event-loop iteration, and for which no read index has been requested yet.
     new: Vec<Read>,
-    /// Batches whose read index has been requested, each with the context of its request.
+    /// Batches of reads whose read index has been requested. The `u64` is the context (ID) of the batch's read index
+    /// request.
     asked: VecDeque<(u64, Vec<Read>)>,
-    /// Reads whose read index request was lost. The next iteration retries them, but is not scheduled earlier for that.
+    /// Reads whose read index request was lost. They join the request of the next event-loop iteration, but do not make
+    /// that iteration run sooner.
     lost: Vec<Read>,
 }
 
@@ -94,18 +96,18 @@ impl Reads {
         self.new.is_empty() && self.none_in_flight()
     }
 
-    /// Whether new reads need a read index request.
+    /// Whether reads have arrived for which no read index has been requested yet.
     pub fn has_new(&self) -> bool {
         !self.new.is_empty()
     }
 
-    /// Whether no read index request is outstanding or waiting for a retry.
+    /// Whether all read index requests have finished: none is outstanding, and none waits for a retry.
     pub fn none_in_flight(&self) -> bool {
         self.asked.is_empty() && self.lost.is_empty()
     }
 
-    /// Requests one read index for all new and lost reads, if there are any. `ask` makes the request and returns its
-    /// context.
+    /// Requests one read index for all reads that are new or whose earlier request was lost, if there are any. The
+    /// closure `ask` makes the request, and returns the context (ID) that identifies it.
     pub fn ask(&mut self, ask: impl FnOnce() -> u64) {
         self.new.append(&mut self.lost);
         if !self.new.is_empty() {
@@ -121,7 +123,7 @@ impl Reads {
         }
     }
 
-    /// Removes and returns the batch of reads with this context.
+    /// Removes and returns the reads that wait for the read index request with the ID `context`.
     pub fn reached(&mut self, context: u64) -> Vec<Read> {
         // The batch may be gone already: `expire` drops a batch once all its reads have ended.
         let at = self.asked.iter().position(|(asked, _)| *asked == context);
@@ -150,7 +152,7 @@ impl Core {
         }
     }
 
-    /// Requests one read index for all reads that arrived since the last iteration.
+    /// Requests one read index for all linearizable reads that arrived since the last event-loop iteration.
     pub(crate) fn request_read_index(&mut self) {
         self.reads.ask(|| self.node.read());
     }
@@ -162,7 +164,7 @@ impl Core {
         }
     }
 
-    /// Passes a read that is ready to the handler of its service.
+    /// Serves a linearizable read whose read index has been applied, by passing it to the handler of its RPC.
     pub(crate) fn serve_read(&mut self, connections: &mut Connections, read: Read) {
         let (caller, result) = match read {
             Read::Range(caller, request) => {

@@ -90,8 +90,8 @@ impl Core {
         }
     }
 
-    /// Returns `caller` with the deadline for one step of a multi-step call. The whole call may last until the client's
-    /// deadline, but each step only for the request timeout.
+    /// Returns a copy of `caller` whose deadline is one request timeout from now. It is for one step, such as a
+    /// proposal, of a call that has several. The whole call may last until the client's deadline.
     pub(crate) fn caller_for_step(&self, caller: Caller) -> Caller {
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         Caller { deadline_ms, is_clients_deadline: false, ..caller }
@@ -99,8 +99,8 @@ impl Core {
 }
 
 impl Server {
-    /// Fails the streams that require a leader (`hasleader` metadata). Called when there has been no leader for a
-    /// while.
+    /// Fails the streams whose clients require a Raft leader (`hasleader` metadata). Called when there has been no
+    /// leader for three election timeouts.
     pub(super) fn end_streams_without_leader(&mut self) {
         // This runs in every iteration without a leader, so avoid allocating the list of IDs.
         if !self.connections.any_needs_leader() {

@@ -73,11 +73,12 @@ pub enum AfterApply {
     Members,
     /// Respond with the member list and the new member, which has this ID.
     MemberAdded(u64),
-    /// Respond with a token, unless the auth revision has changed since the password check.
+    /// Respond to the Authenticate call with a token, but only if the auth revision has not changed since the password
+    /// was checked.
     LoggedIn(Box<Login>),
-    /// Respond with the current cluster version.
+    /// Respond to the Downgrade call with the current cluster version.
     Downgraded,
-    /// Continue a lock or election call after this step.
+    /// Continue the lock or election call. `Step` says which of the call's proposals was applied.
     LockOrElection(Step),
 }
 
@@ -219,7 +220,8 @@ impl Core {
         self.propose_field(credentials, caller, kind as u32, message, then)
     }
 
-    /// Like `propose`, but takes the request's field number in `InternalRaftRequest`.
+    /// Proposes an encoded request to Raft. `field` gives the request's type, as its field number in etcd's
+    /// `InternalRaftRequest`. The call gets its response when the entry has been applied.
     pub(crate) fn propose_field(
         &mut self,
         credentials: &Credentials,
@@ -242,7 +244,8 @@ impl Core {
         self.await_outcome(proposed, caller, then)
     }
 
-    /// Registers a call as waiting for the result of its proposal, or returns the error if the node rejected it.
+    /// Registers a call as waiting for its proposal to be applied. `proposed` is the proposal's ID, or the error with
+    /// which the Raft node rejected the proposal; that error becomes the call's result.
     pub(crate) fn await_outcome(
         &mut self,
         proposed: Result<u64, ProposeError>,
@@ -262,7 +265,8 @@ impl Core {
         }
     }
 
-    /// Tells the node which proposals have lost their callers. Must run before the node sends anything.
+    /// Tells the Raft node which pending proposals belong to calls that have ended, so that it does not send them to
+    /// the leader again. This must run before the node sends any message.
     pub(crate) fn abandon_proposals(&mut self, connections: &mut Connections) {
         // Proposals are not indexed by call. The flag avoids this scan in iterations in which no call was lost.
         if std::mem::take(&mut self.has_lost_callers) {
@@ -351,8 +355,8 @@ impl Core {
         self.reply(connections, caller, result);
     }
 
-    /// Builds the whole body of a reply that would otherwise be streamed. Use it only for replies that are known to be
-    /// small.
+    /// Builds the complete body of a reply in memory, even if that body would normally be produced step by step. Use it
+    /// only for replies that are known to be small.
     pub(crate) fn materialize(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
         if let Some(large) = reply.large.take() {
             let applier = &self.node.applier;
