@@ -77,7 +77,7 @@ pub enum DataDirError {
     Mismatch { dir: PathBuf, wal: PathBuf, what: String },
 }
 
-/// An open data directory. The lock is held until this is dropped or the process ends.
+/// An open data directory. Its lock file stays locked until this value is dropped or the process ends.
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
@@ -187,7 +187,8 @@ impl DataDir {
         Ok(DataDir { root: paths.root, wal: paths.wal, unclean, _lock: lock })
     }
 
-    /// Whether `path`, relative to `<data-dir>/member`, is reserved for ringd's files other than the log.
+    /// Whether `path`, relative to `<data-dir>/member`, collides with a name that ringd uses there, such as `lock` or
+    /// `ringd`. Such a path cannot be the `--wal-dir`.
     pub(crate) fn uses_in_member(path: &Path) -> bool {
         let own = ["lock", "snap", "restoring", "ringd", "ringd.tmp"];
         path.iter().next().is_none_or(|first| own.iter().any(|name| first == *name))
@@ -206,12 +207,14 @@ impl DataDir {
         &self.wal
     }
 
-    /// Whether the previous process ended without a clean stop, so that one of its writes may have failed.
+    /// Whether the previous process on this directory ended without a clean stop. If so, one of its disk writes may
+    /// have failed.
     pub fn was_unclean(&self) -> bool {
         self.unclean
     }
 
-    /// Records a clean stop: this process ends without any failed write.
+    /// Records in the data directory that this process stops cleanly, with no failed disk write. The next start can
+    /// then trust the page cache.
     pub fn mark_stopped(&self) -> io::Result<()> {
         files::rename(&self.root.join("running"), &self.root.join("stopped"))?;
         files::sync_dir(&self.root)
@@ -225,20 +228,21 @@ pub struct Parts {
     pub wal: PathBuf,
 }
 
-/// The steps of initializing a data directory. After a crash before `Publish`, the next start begins again with the
-/// first step. After `Publish`, the directory is complete.
+/// The steps of initializing a data directory, in order. If the process crashes before the last step, `Publish`, the
+/// next start repeats all steps. After `Publish`, the directory is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
-    /// Remove the leftovers of an interrupted attempt.
+    /// Remove the temporary directory that an interrupted initialization may have left.
     Clear,
     MakeRoot,
     WriteStore,
     MakeLog,
-    /// Write the log's identity. With `--wal-dir` the final rename does not cover this file, so it must come first.
+    /// Write the WAL directory's `format` file, whose random id ties the WAL to this store. This must precede
+    /// `Publish`: a separate `--wal-dir` is not part of the directory that `Publish` renames atomically.
     WriteLogFormat,
     WriteFormat,
     SyncRoot,
-    /// Rename the temporary directory, which makes everything visible atomically.
+    /// Rename the temporary directory to `member/ringd`, so that all its files appear atomically.
     Publish,
 }
 
@@ -262,7 +266,7 @@ struct Paths {
     temp: PathBuf,
     restoring: PathBuf,
     root: PathBuf,
-    /// The log directory after initialization.
+    /// The final path of the WAL directory: `--wal-dir`, or else `<data-dir>/member/ringd/wal`.
     wal: PathBuf,
     wal_is_separate: bool,
 }
@@ -327,7 +331,8 @@ impl Paths {
         Ok(filled)
     }
 
-    /// The log directory during initialization.
+    /// The path of the WAL directory while the data directory is initialized: `--wal-dir`, or else `wal` in the
+    /// temporary directory.
     fn new_wal(&self) -> PathBuf {
         if self.wal_is_separate { self.wal.clone() } else { self.temp.join("wal") }
     }
@@ -348,9 +353,9 @@ impl Paths {
         }
     }
 
-    /// Creates the marker files that keep etcd from starting here. Without them, etcd would find none of its files and
-    /// silently start an empty cluster next to ringd's data. With a file in place of its `snap` directory, etcd exits
-    /// with an error that names the file.
+    /// Creates marker files that keep etcd from starting in this data directory. Without them, etcd would find none of
+    /// its own files and silently start an empty cluster next to ringd's data. One marker is a regular file at
+    /// `member/snap`, where etcd needs a directory, so etcd exits with an error that names the file.
     fn keep_etcd_out(&self) -> io::Result<()> {
         const TEXT: &[u8] = b"\
 This is the data directory of ringd. This file keeps etcd from starting here.
@@ -426,8 +431,8 @@ To restore from the data directory of a stopped member, or from a copy of all of
         })
     }
 
-    /// Validates an initialized directory: the format version matches, the store exists, and the log has the same
-    /// identity.
+    /// Validates an initialized data directory: its format version is the supported one, the store file exists, and the
+    /// WAL directory carries the same random id as the data directory.
     fn check(&self) -> Result<(), DataDirError> {
         let path = self.root.join("format");
         let text = read_text(&path).map_err(|what| self.damaged(&path, what))?;
@@ -493,7 +498,8 @@ fn format_text(identity: Identity) -> String {
     format!("{FORMAT_HEAD}\nformat {FORMAT}\nidentity {:032x}\n", u128::from_be_bytes(identity))
 }
 
-/// Parses a `format` file into version and identity. Later versions may append lines, but keep the first three.
+/// Parses a `format` file into the format version and the data directory's random id. Later format versions may append
+/// lines, but must keep the first three.
 fn parse_format(text: &str) -> Option<(u32, Identity)> {
     let mut lines = text.lines();
     if lines.next()? != FORMAT_HEAD {

@@ -227,7 +227,7 @@ fn initialization_recovers_from_a_crash_after_any_step() {
 }
 
 #[test]
-fn stop_is_clean_only_after_mark_stopped() {
+fn shutdown_counts_as_unclean_unless_a_clean_stop_was_recorded() {
     let temp = tempfile::tempdir().unwrap();
     let first = open(temp.path(), None).unwrap();
     assert!(!first.was_unclean(), "a new directory has no past");
@@ -256,8 +256,9 @@ fn format_file_round_trips_and_truncation_is_detected() {
     }
 }
 
-/// Simulates a power loss after each file operation of the first start, losing any part of the unsynced data. The next
-/// start must produce a complete directory, and must keep the first identity if initialization had finished.
+/// Simulates a power loss after each file operation of a member's first start, losing any part of the unsynced data.
+/// The next start must produce a complete data directory. If the first start had finished initializing, the directory
+/// must keep its random id.
 #[test]
 fn initialization_recovers_from_power_loss_at_any_file_operation() {
     let mut crashes = 0;

@@ -24,7 +24,7 @@ pub fn is_missing_or_empty(dir: &Path) -> bool {
 #[cfg(test)]
 pub mod test_recorder;
 
-/// Same permissions as in etcd: only the owner may read a cluster's data.
+/// Permissions of new directories. As in etcd, only the owner may access a cluster's data.
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
@@ -106,15 +106,16 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Syncs a file before it is first read. Unsynced writes of the previous process may exist only in the page cache, and
-/// a later power loss would undo them.
+/// Syncs a file before this process first reads it. Unsynced writes of the previous ringd process may exist only in the
+/// page cache, and a later power loss would undo them.
 ///
-/// First waits until the previous process has no write in flight. A killed process releases its lock on the data
-/// directory while the kernel may still be executing one of its io_uring writes, which could overwrite newer data. Such
-/// a write keeps its file open, and with it the lock taken by [`hold`].
+/// Before the sync, waits for the file lock that the previous process took with [`hold`]. A killed process releases the
+/// data directory while the kernel may still be executing one of its io_uring writes, which could overwrite newer data.
+/// That write keeps the file open and locked until it completes.
 ///
-/// After an unclean stop, the file is also evicted from the page cache. A page whose writeback failed looks clean
-/// although it is newer than the disk, and only the previous process got the error.
+/// If `unclean` is set, the previous process did not stop cleanly, and the file is also evicted from the page cache. A
+/// page whose writeback failed looks clean although it is newer than the disk, and only the previous process got the
+/// error.
 pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     match file.lock() {
         // The lock only serves to wait. It is released at once, because `hold` takes it through another descriptor.
@@ -140,8 +141,9 @@ fn evict_from_page_cache(file: &File) {
     }
 }
 
-/// Locks a file that is used for writing. The lock lasts until the file is closed and its last write has completed, and
-/// [`settle`] waits for it.
+/// Takes an exclusive `flock` on a file that this process will write. The lock lasts until the file is closed and its
+/// last write has completed. After a crash, the next process waits for this lock in [`settle`] before it reads the
+/// file.
 pub fn hold(file: &impl AsRawFd) -> io::Result<()> {
     // SAFETY: no pointers are passed, and the caller's file is open.
     if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } == 0 {
@@ -156,9 +158,9 @@ fn no_locks(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOLCK | libc::EOPNOTSUPP | libc::ENOSYS))
 }
 
-/// Opens an existing file for reading, and also for writing if permitted. On overlayfs, the first open for writing
-/// copies the file up from a lower layer, and earlier descriptors and mappings keep seeing the old file. On NFS, only a
-/// file that is open for writing can be locked.
+/// Opens an existing file in order to read it, but asks for write access too if that is permitted. There are two
+/// reasons. On overlayfs, a later open for writing would copy the file, and this descriptor and its memory mappings
+/// would keep seeing the old copy. On NFS, only a file that is open for writing can be locked.
 pub fn open_to_read(path: &Path) -> io::Result<File> {
     let refused = |error: &io::Error| {
         matches!(error.raw_os_error(), Some(libc::EACCES | libc::EPERM | libc::EROFS))
@@ -170,7 +172,7 @@ pub fn open_to_read(path: &Path) -> io::Result<File> {
 }
 
 /// Extends a file to `len` bytes and allocates the new blocks, by writing zeros if `fallocate` is unavailable. The
-/// existing part is left alone, because some file systems would reserve space for it a second time.
+/// existing bytes are not allocated again, because some file systems would reserve space for them twice.
 pub fn extend(file: &File, len: u64) -> io::Result<()> {
     let start = file.metadata()?.len();
     if start >= len || reserve(file, start..len)? {
@@ -199,8 +201,8 @@ pub fn reserve(file: &File, part: Range<u64>) -> io::Result<bool> {
     }
 }
 
-/// Unshares the blocks of a file that has a reflink copy, so that overwriting it needs no free space. Returns false if
-/// that failed or is unsupported.
+/// Gives a file its own disk blocks if it shares them with a reflink (copy-on-write) copy, so that overwriting the file
+/// needs no free space. Returns false if that failed or is unsupported.
 pub fn unshare(file: &File) -> bool {
     let len = file.metadata().map_or(0, |metadata| metadata.len());
     fallocate(file, libc::FALLOC_FL_UNSHARE_RANGE, 0..len).and_then(|()| file.sync_all()).is_ok()
@@ -248,7 +250,7 @@ fn write_in_place(file: &File) {
     }
 }
 
-/// Cryptographically random bytes, for identities and seeds.
+/// Returns `LEN` cryptographically random bytes from `/dev/urandom`, for ids and seeds.
 pub fn random<const LEN: usize>() -> io::Result<[u8; LEN]> {
     let mut bytes = [0; LEN];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -292,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_waits_until_the_writer_releases_the_file() {
+    fn sync_at_startup_waits_for_the_previous_writers_file_lock() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("segment");
         let writer = create(&path).unwrap();
@@ -324,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn open_to_read_falls_back_to_read_only() {
+    fn file_without_write_permission_is_opened_read_only() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("store");
         std::fs::write(&path, b"data").unwrap();

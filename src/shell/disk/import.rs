@@ -8,7 +8,8 @@ use crate::store::Store;
 use std::io;
 use std::path::Path;
 
-/// Imports an etcd database into the empty store at `path`. `finish` is called after the last entry.
+/// Imports etcd's bbolt `database` into the empty store at `path`. `finish` is called after the last record is
+/// imported, before the store is synced.
 pub fn fill_store(
     path: &Path,
     database: &[u8],
@@ -42,7 +43,8 @@ pub fn fill_store(
     Ok(imported)
 }
 
-/// Rejects a user or role name that is not valid UTF-8. etcd 3.5 accepts any bytes, but ringd does not.
+/// Fails if `key` is a user or role name that is not valid UTF-8. `bucket` is the bbolt bucket that holds the key. etcd
+/// 3.5 accepts any bytes in these names, but ringd does not.
 pub(crate) fn check_name(bucket: &[u8], key: &[u8]) -> Result<(), String> {
     let kind = match bucket {
         b"authUsers" => "user",

@@ -28,15 +28,15 @@ use wal::{SEGMENT_BYTES_DEFAULT, SegmentId};
 /// How writes into the log become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Durability {
-    /// One O_DIRECT | O_DSYNC write.
+    /// Each WAL write is a single `O_DIRECT | O_DSYNC` write, which is durable when it completes.
     Direct,
-    /// A buffered write, then fdatasync.
+    /// Each WAL write goes to the page cache and is followed by `fdatasync`.
     Synced,
-    /// `--unsafe-no-fsync`: a buffered write.
+    /// WAL writes go to the page cache and are never synced (`--unsafe-no-fsync`).
     None,
 }
 
-/// Determines the durability mode that `dir` supports, by trying O_DIRECT on a temporary file.
+/// Chooses how WAL writes in `dir` are made durable, by testing whether O_DIRECT works on a temporary file there.
 pub fn probe(dir: &Path, no_fsync: bool, event_loop: &Loop) -> io::Result<Durability> {
     if no_fsync {
         return Ok(Durability::None);
@@ -103,8 +103,8 @@ fn with_block(work: impl FnOnce(&mut [u8]) -> io::Result<()>) -> io::Result<()> 
     work(memory.get_mut(skip..skip + DIRECT_ALIGN).ok_or(io::ErrorKind::InvalidInput)?)
 }
 
-/// Lists the spare segments that have the default segment size. Deletes the others, which could never be reused and
-/// would take the slots of useful spares.
+/// Lists the spares in `dir` (obsolete WAL segment files kept for reuse) that have the default segment size. Deletes
+/// spares of other sizes: they could never be reused, but would count towards the maximum number of spares.
 fn usable_spares(dir: &Path) -> io::Result<Vec<Spare>> {
     let (usable, other): (Vec<_>, Vec<_>) =
         segments::spares(dir)?.into_iter().partition(|spare| spare.bytes == SEGMENT_BYTES_DEFAULT);
@@ -112,22 +112,25 @@ fn usable_spares(dir: &Path) -> io::Result<Vec<Spare>> {
     Ok(usable)
 }
 
-/// The log's directory and its open segments.
+/// Performs the disk I/O of the write-ahead log. Holds the log's directory and its open segment files.
 pub struct LogDisk {
     dir: PathBuf,
     durability: Durability,
     open: RefCell<HashMap<SegmentId, (File, Arc<Target>)>>,
-    /// Files of durably removed segments, kept for reuse as new segments.
+    /// The files of obsolete WAL segments, kept for reuse as new segments. Their removal from the log is already
+    /// durable.
     spares: RefCell<Vec<Spare>>,
     write_in_flight: Cell<bool>,
-    /// A write by the event loop hit a full disk, and this has not been reported yet.
+    /// Whether a WAL write issued by the event loop has failed on a full disk, and the server has yet to be told.
     is_write_refused: Cell<bool>,
     thread: LogThread,
-    /// Number of writes sent to the log thread and not yet reported as durable.
+    /// Number of writes that were handed to the WAL writer thread and are not yet reported as durable.
     on_thread: Cell<usize>,
-    /// Wakes the event loop when the log thread has an event to report.
+    /// Wakes the event loop when a write on the WAL writer thread has finished, or when any WAL write has hit a full
+    /// disk.
     pub bell: Wakeup,
-    /// The disk was full at the last segment creation, and the warning has been logged.
+    /// Whether the last attempt to create a WAL segment hit a full disk. It keeps the warning from being logged
+    /// repeatedly.
     full: Cell<bool>,
     pub fence: Fence,
 }
@@ -163,8 +166,9 @@ impl LogDisk {
         self.on_thread.get() > 0
     }
 
-    /// Hands `op` to the log thread if appropriate. Returns it if the event loop should run it instead: it is not a
-    /// write, its segment is not open yet, or the loop is not busy and can write the file itself.
+    /// Hands the WAL operation `op` to the writer thread and returns `None`, or returns `op` for the event loop to run.
+    /// The thread takes only writes to segments that are already open, and only if the event loop is busy or cannot
+    /// write files itself (epoll).
     pub fn offer(&self, id: wal::OpId, op: wal::Op, is_loop_busy: bool) -> Option<wal::Op> {
         let open = self.open.borrow();
         match op {
@@ -193,8 +197,8 @@ impl LogDisk {
         Some(news)
     }
 
-    /// Creates a segment on a blocking thread, reusing a spare of the same length if possible, and opens it for
-    /// writing.
+    /// Creates and opens a WAL segment of `len` bytes, using a blocking thread. Reuses the file of an obsolete segment
+    /// of that length if there is one.
     pub async fn create(&self, segment: SegmentId, len: u64) -> Created {
         let dir = self.dir.clone();
         let direct = self.durability == Durability::Direct;
@@ -228,8 +232,8 @@ impl LogDisk {
         created
     }
 
-    /// Closes the segments that are no longer written to now that `newest` exists, so that a long log does not exhaust
-    /// the file descriptors. This must finish before any of those files is reused.
+    /// Closes the WAL segments that are full, which are all but `newest` and its predecessor. Otherwise a long log
+    /// would exhaust the file descriptors. A file must be closed before it is reused for a new segment.
     async fn close_full(&self, newest: SegmentId) {
         // The segment before `newest` stays open: `newest` is created ahead of need, so the log still writes there.
         let full = |segment: &SegmentId| segment.next() < newest;
@@ -240,12 +244,12 @@ impl LogDisk {
         }
     }
 
-    /// Writes `data` and returns when it is durable.
+    /// Writes `data` to a WAL segment and returns when it is durable.
     ///
-    /// All segments are preallocated. A write still needs free space if the segment shares its blocks with a reflink
-    /// copy, or if the file system never overwrites in place. On a full disk, the spare segments are removed first.
-    /// After that the write waits, and the node is asked to free space. Retrying is safe because the write was rejected
-    /// and left nothing in the page cache.
+    /// Segments are preallocated, but a write can still hit a full disk: the file may share its blocks with a reflink
+    /// copy, or the file system may never overwrite in place. In that case the obsolete segments kept for reuse are
+    /// deleted. If that does not help, the node is asked to free space, and the write is retried periodically. Retrying
+    /// is safe because the failed write left nothing in the page cache.
     pub async fn write(&self, segment: SegmentId, offset: u64, data: &[u8]) {
         assert!(!self.write_in_flight(), "two log writes at once");
         self.write_in_flight.set(true);
@@ -273,13 +277,14 @@ impl LogDisk {
         self.write_in_flight.set(false);
     }
 
-    /// Reads up to `bytes` bytes of a live segment. Only the part that is already durable is reliable.
+    /// Reads up to `bytes` bytes at `offset` from a segment that is still part of the WAL. The result is reliable only
+    /// for data whose write is already durable.
     pub async fn read(&self, segment: SegmentId, offset: u64, bytes: usize) -> io::Result<Bytes> {
         let (dir, direct) = (self.dir.clone(), self.durability == Durability::Direct);
         blocking(move || segments::read_part(&dir, segment, offset, bytes, direct)).await
     }
 
-    /// Removes an obsolete segment, keeping its file as a spare if possible.
+    /// Removes an obsolete segment from the WAL. If possible, its file is kept for reuse as a future segment.
     pub async fn remove(&self, segment: SegmentId) {
         // Close the file first: it may become a new segment, whose `hold` would fail on the old lock.
         let opened = self.open.borrow_mut().remove(&segment);
@@ -304,7 +309,8 @@ impl LogDisk {
         }
     }
 
-    /// Frees disk space by deleting all spare segments except `kept`. Returns false if there was none to delete.
+    /// Frees disk space by deleting spares, the obsolete WAL segment files kept for reuse. The newest `kept` spares
+    /// remain. Returns false if there was none to delete.
     pub async fn drop_spares(&self, kept: usize) -> bool {
         // Take the spares out before the await, so that `create` cannot reuse a file that is being deleted.
         let mut spares = self.spares.take();
@@ -322,7 +328,8 @@ impl LogDisk {
         true
     }
 
-    /// Takes the oldest spare of length `len`.
+    /// Takes the oldest spare (an obsolete segment file kept for reuse) that is `len` bytes long out of the list of
+    /// spares.
     fn take_spare(&self, len: u64) -> Option<Spare> {
         let mut spares = self.spares.borrow_mut();
         let at = spares.iter().position(|spare| spare.bytes == len)?;
@@ -363,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spare_segments_of_the_wrong_size_are_deleted() {
+    fn wal_segments_kept_for_reuse_are_deleted_if_their_size_is_wrong() {
         let temp = tempfile::tempdir().unwrap();
         for (segment, bytes) in
             [(1, 8192), (2, SEGMENT_BYTES_DEFAULT), (3, 2 * SEGMENT_BYTES_DEFAULT)]
@@ -381,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn o_direct_probe_succeeds_or_reports_unsupported() {
+    fn o_direct_trial_write_succeeds_or_reports_unsupported() {
         let temp = tempfile::tempdir().unwrap();
         let path = segments::write_probe(temp.path(), &[7; DIRECT_ALIGN]).unwrap();
         for tried in [try_direct_read(&path), try_direct(&path)] {

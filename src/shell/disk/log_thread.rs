@@ -16,7 +16,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
-/// An open segment file. `needs_sync` is false if the file has `O_DSYNC` or if syncing is disabled.
+/// The open WAL segment file that a write goes to. `needs_sync` says whether the write must be followed by `fdatasync`;
+/// it is false if the file has `O_DSYNC` or if syncing is disabled.
 pub struct Target {
     pub file: File,
     pub path: PathBuf,
@@ -36,7 +37,7 @@ pub enum News {
         bytes: usize,
         took: Duration,
     },
-    /// A write is waiting for free disk space.
+    /// A WAL write has hit a full disk. It is retried until there is space.
     NoSpace,
 }
 
@@ -46,7 +47,8 @@ pub struct LogThread {
 }
 
 impl LogThread {
-    /// Starts the thread. It rings `bell` after each event that it reports.
+    /// Starts the WAL writer thread. The thread wakes the event loop through `bell` whenever a write is durable or has
+    /// hit a full disk.
     pub fn start(bell: Wakeup) -> io::Result<LogThread> {
         let (writes, queue) = channel::<Write>();
         let (sender, news): (SyncSender<News>, _) = sync_channel(4);
@@ -93,7 +95,8 @@ impl Write {
     }
 }
 
-/// Handles a failed log write: ends the process unless the disk is full. A full disk is logged once per write.
+/// Handles a failed WAL write. Any error other than a full disk ends the process. A full disk is logged as a warning
+/// and sets `is_logged`, so that retries of the same write do not log it again.
 pub fn expect_no_space(
     error: &io::Error,
     path: &std::path::Path,

@@ -38,7 +38,8 @@ fn available(meminfo: &str) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// The directories of the process's cgroups, from its own up to the outermost visible one.
+/// Returns the directories of this process's memory cgroup and of its visible ancestors, innermost first, each with the
+/// file names of its cgroup version. The arguments are the texts of `/proc/self/cgroup` and `/proc/self/mountinfo`.
 fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
     let mut found = Vec::new();
     for line in cgroup.lines() {
@@ -69,7 +70,8 @@ fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
     found
 }
 
-/// Finds the cgroup mount: the cgroup path at its root, and the mount point.
+/// Finds the mount of the memory cgroup hierarchy in the text of `/proc/self/mountinfo`. Returns the path of the cgroup
+/// that is mounted, and the mount point.
 fn mount(mountinfo: &str, is_version_2: bool) -> Option<(&str, PathBuf)> {
     mountinfo.lines().find_map(|line| {
         // `36 35 98:0 /root /mounted/at options… - type source more,options`

@@ -52,14 +52,15 @@ fn temp_name(segment: SegmentId) -> String {
     format!("{:016x}{TEMP_SUFFIX}", segment.0)
 }
 
-/// Writes `content` to a temporary file, for probing what the file system supports.
+/// Writes `content` to a temporary file in `dir` and returns its path. The caller tests O_DIRECT support on that file.
 pub fn write_probe(dir: &Path, content: &[u8]) -> io::Result<PathBuf> {
     let path = dir.join(format!("probe{TEMP_SUFFIX}"));
     files::write_synced(&path, content)?;
     Ok(path)
 }
 
-/// Durably creates a segment of `len` zero bytes. Removes the temporary file on any error.
+/// Durably creates a WAL segment of `len` zero bytes. It is written under a temporary name, which is removed on any
+/// error. `direct` writes the zeros with O_DIRECT.
 pub fn create(dir: &Path, segment: SegmentId, len: u64, direct: bool) -> io::Result<()> {
     let temp = dir.join(temp_name(segment));
     // Only the first segment is needed at once. Later ones are zeroed slowly, to leave the disk to log writes.
@@ -107,13 +108,13 @@ fn write_zeros(file: &File, len: u64, paced: bool) -> io::Result<()> {
     Ok(())
 }
 
-/// Durably renames a spare file to be the new segment `segment`.
+/// Reuses `spare`, the file of an obsolete segment, as the new WAL segment `segment`, by renaming it durably.
 pub fn reuse(dir: &Path, spare: &Path, segment: SegmentId) -> io::Result<()> {
     std::fs::rename(spare, dir.join(segment.file_name()))?;
     files::sync_dir(dir)
 }
 
-/// Durably turns an obsolete segment into a spare.
+/// Removes an obsolete segment from the WAL but keeps its file for reuse, by durably renaming it to `*.log.spare`.
 pub fn retire(dir: &Path, segment: SegmentId) -> io::Result<Spare> {
     let path = dir.join(format!("{:016x}{SPARE_SUFFIX}", segment.0));
     std::fs::rename(dir.join(segment.file_name()), &path)?;
@@ -129,7 +130,7 @@ pub struct Spare {
     pub bytes: u64,
 }
 
-/// Lists the spares in a directory, oldest first.
+/// Lists the obsolete segment files in `dir` that are kept for reuse (`*.log.spare`), oldest first.
 pub fn spares(dir: &Path) -> io::Result<Vec<Spare>> {
     let mut found = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -142,12 +143,13 @@ pub fn spares(dir: &Path) -> io::Result<Vec<Spare>> {
     Ok(found)
 }
 
-/// Parses a spare's file name into the id of the segment that it used to be.
+/// Parses the name of an obsolete segment file kept for reuse (`*.log.spare`) into its former segment id. Returns
+/// `None` for any other name.
 fn of_spare(name: &OsStr) -> Option<SegmentId> {
     parse(OsStr::new(&format!("{}{SUFFIX}", name.to_str()?.strip_suffix(SPARE_SUFFIX)?)))
 }
 
-/// Whether `name` is the file name of a segment or a spare.
+/// Whether `name` is the file name of a WAL segment, either one in use or an obsolete one kept for reuse.
 pub fn is_of_log(name: &OsStr) -> bool {
     parse(name).or_else(|| of_spare(name)).is_some()
 }
@@ -159,8 +161,9 @@ pub fn remove(dir: &Path, segment: SegmentId) -> io::Result<()> {
     files::sync_dir(dir)
 }
 
-/// Removes temporary files left by a crash, and spares that are not older than the log. The latter occur if the log was
-/// replaced with an older copy; their stale content could be mistaken for valid records.
+/// Removes the temporary files that a crash has left in the WAL directory. Also removes each spare (an obsolete segment
+/// kept for reuse) unless its id is below those of all current segments. Higher ids occur if the WAL was replaced with
+/// an older copy, and the content of those spares could be mistaken for valid records.
 pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
     let oldest = list(dir)?.into_iter().map(|(segment, _)| segment).min();
     for entry in std::fs::read_dir(dir)? {
@@ -176,8 +179,9 @@ pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads up to `bytes` bytes of a segment at `offset`; fewer at the end of the file. Both must be multiples of the
-/// block size. `direct` bypasses the page cache, which should not be filled with data that is read only once.
+/// Reads up to `bytes` bytes of a WAL segment at `offset`; fewer at the end of the file. `bytes` and `offset` must be
+/// multiples of the block size. `direct` bypasses the page cache, which should not be filled with data that is read
+/// only once.
 pub fn read_part(
     dir: &Path,
     segment: SegmentId,
@@ -225,7 +229,8 @@ pub struct Segments {
 }
 
 impl Segments {
-    /// Opens the log directory for recovery, after removing the leftovers of a crash.
+    /// Opens the WAL directory for recovery, after removing the leftovers of a crash. `unclean` means that the previous
+    /// process did not stop cleanly, so the page cache is not trusted.
     pub fn open(dir: &Path, unclean: bool) -> io::Result<Segments> {
         remove_leftovers(dir)?;
         // Make the removals durable, and also any rename that the previous process did not get to sync.
@@ -255,7 +260,7 @@ impl SegmentSource for Segments {
         list(&self.dir)
     }
 
-    /// Maps a whole segment, after making the previous process's writes to it durable.
+    /// Maps a whole WAL segment into memory, after syncing any writes to it from before the restart.
     fn read(&mut self, segment: SegmentId) -> io::Result<Content> {
         let path = self.dir.join(segment.file_name());
         let file = files::open_to_read(&path)?;
@@ -337,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn open_removes_only_temporary_files() {
+    fn opening_the_wal_directory_removes_only_temporary_files() {
         let temp = tempfile::tempdir().unwrap();
         create(temp.path(), SegmentId(1), 4096, false).unwrap();
         std::fs::write(temp.path().join(temp_name(SegmentId(2))), b"half").unwrap();
@@ -349,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn create_overwrites_a_stale_temporary_file() {
+    fn creating_a_segment_overwrites_a_stale_temporary_file() {
         let temp = tempfile::tempdir().unwrap();
         std::fs::write(temp.path().join(temp_name(SegmentId(1))), [0xff; 9000]).unwrap();
         create(temp.path(), SegmentId(1), 4096, false).unwrap();
@@ -403,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn retired_segment_is_reused_with_its_old_content() {
+    fn obsolete_segment_file_keeps_its_content_when_reused() {
         let temp = tempfile::tempdir().unwrap();
         for segment in [1, 2, 3].map(SegmentId) {
             create(temp.path(), segment, 4096, false).unwrap();
@@ -420,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn spare_segment_is_removed_unless_older_than_the_log() {
+    fn file_kept_for_reuse_survives_startup_only_if_older_than_all_wal_segments() {
         let temp = tempfile::tempdir().unwrap();
         for segment in [4, 5, 6].map(SegmentId) {
             create(temp.path(), segment, 4096, false).unwrap();

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 static BASE: AtomicUsize = AtomicUsize::new(0);
 static LEN: AtomicUsize = AtomicUsize::new(0);
 
-/// Installs the handler for the store mapping `map`, replacing any earlier mapping.
+/// Installs the SIGBUS handler, which reports the file offset of an unreadable store page. `map` gives the address
+/// range of the store's memory mapping, and replaces the range from any earlier call.
 pub fn install(map: Warmer) {
     let (base, len) = map.addresses();
     BASE.store(base, Ordering::SeqCst);
@@ -86,7 +87,7 @@ mod tests {
     use crate::store::Map;
 
     #[test]
-    fn sigbus_handler_uses_the_latest_installed_map() {
+    fn sigbus_handler_uses_the_most_recently_registered_memory_mapping() {
         for bytes in [1 << 20, 1 << 21] {
             let (map, _memory) = Map::memory(bytes);
             install(map.warmer());

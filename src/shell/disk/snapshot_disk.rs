@@ -29,7 +29,7 @@ pub struct SnapshotDisk {
     incoming: PathBuf,
     disk: RefCell<Option<Rc<StoreDisk>>>,
     no_fsync: bool,
-    /// An operation is in progress.
+    /// Whether a disk operation on the incoming snapshot is in progress. Only one runs at a time.
     busy: Cell<bool>,
 }
 
@@ -53,7 +53,7 @@ impl SnapshotDisk {
         self.store.with_extension("database")
     }
 
-    /// Removes any unfinished snapshot files next to the store.
+    /// Removes the files of any partly received snapshot, which lie next to the store file `store`.
     pub fn clean(store: &Path) -> io::Result<()> {
         for extension in ["incoming", "database"] {
             match std::fs::remove_file(store.with_extension(extension)) {
@@ -64,7 +64,8 @@ impl SnapshotDisk {
         Ok(())
     }
 
-    /// Executes one operation. On a full disk, it deletes spare log segments to free space.
+    /// Executes one disk operation for a snapshot that is being received. On a full disk, frees space by deleting
+    /// obsolete WAL segments that were kept for reuse.
     pub async fn run(&self, op: SnapshotOp, log: &LogDisk) -> SnapshotDone {
         match op {
             SnapshotOp::Create => self.create(log).await,
@@ -83,7 +84,8 @@ impl SnapshotDisk {
         }
     }
 
-    /// Converts a snapshot from an etcd member into a store. This can take long, so it runs on its own thread.
+    /// Converts the bbolt snapshot received from an etcd member into a ringd store file. This can take long, so it runs
+    /// on its own thread.
     async fn import(&self, becoming: ImportParams) -> SnapshotDone {
         let (path, database) = (self.incoming.clone(), self.database());
         // The thread can only return text, so an empty string stands for success.
@@ -154,7 +156,8 @@ impl SnapshotDisk {
         SnapshotDone::Installed
     }
 
-    /// Returns the file that has just become the store, after `SnapshotDone::Installed`.
+    /// Hands over the open file of the received snapshot, which has replaced the store file. Call it only after an
+    /// operation has returned `SnapshotDone::Installed`.
     pub fn take_installed(&self) -> Rc<StoreDisk> {
         self.disk.take().expect("a snapshot was installed")
     }

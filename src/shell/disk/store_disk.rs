@@ -25,7 +25,8 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Number of spare segments that the store never deletes. On a full disk, the log can only continue in a spare.
+/// Number of obsolete WAL segment files that are kept for reuse even when the store needs their disk space. On a full
+/// disk, the WAL can continue only by reusing such a file.
 pub const SPARES_LEFT: usize = 1;
 
 /// Whether an operation succeeded or hit a full disk.
@@ -39,18 +40,21 @@ pub enum Grown {
 pub struct StoreDisk {
     path: RefCell<PathBuf>,
     file: file::File,
-    /// The same file, opened a second time for the blocking threads. The kernel reports a failed writeback once per
-    /// open file, so an error that `sync_file_range` gets here is also reported to `fdatasync` on `file`.
+    /// The store file, opened a second time for the blocking threads, which call `sync_file_range` on it. The kernel
+    /// reports a failed writeback once per open file. If both calls used the same open file, `sync_file_range` could
+    /// consume an error that `fdatasync` must see.
     shared: Arc<File>,
-    /// Handle for loading pages into the store's memory map, once the file is mapped.
+    /// Handle that loads pages of the store file into its memory mapping ahead of use. `None` until the file is mapped.
     warmer: Cell<Option<Warmer>>,
     no_fsync: bool,
     /// Byte range of the previous batch of writes, whose writeback may still be in progress.
     written_last: Cell<Option<Range<u64>>>,
     in_flight: Cell<usize>,
-    /// The last attempt to grow the file hit a full disk, and the warning has been logged.
+    /// Whether the last attempt to grow the store file hit a full disk. It keeps the warning from being logged
+    /// repeatedly.
     full: Cell<bool>,
-    /// The last attempt to overwrite pages hit a full disk, and the warning has been logged.
+    /// Whether the last attempt to overwrite store pages hit a full disk. It keeps the warning from being logged
+    /// repeatedly.
     waits: Cell<bool>,
 }
 
@@ -77,12 +81,13 @@ impl StoreDisk {
         self.path.replace(path.to_owned());
     }
 
-    /// Registers the file's memory map, so that written and prefetched pages are loaded into it.
+    /// Registers the memory mapping of the store file. From then on, pages that are written or prefetched are also
+    /// loaded into the mapping, so that reading them does not block.
     pub fn read_through(&self, map: Warmer) {
         self.warmer.set(Some(map));
     }
 
-    /// Number of operations that have started but not finished.
+    /// Number of disk operations on the store file that have started but not finished.
     pub fn in_flight(&self) -> usize {
         self.in_flight.get()
     }
@@ -95,8 +100,8 @@ impl StoreDisk {
         self.in_flight.set(self.in_flight.get() - 1);
     }
 
-    /// Executes one operation. On a full disk, it deletes spare log segments to free space. Only `Grow` can return
-    /// `NoSpace`.
+    /// Executes one disk operation on the store file. On a full disk, frees space by deleting obsolete WAL segments
+    /// that were kept for reuse. Only `Op::Grow` can return `NoSpace`; a write waits until there is space.
     pub async fn run(&self, op: store::Op, log: &LogDisk) -> Grown {
         match op {
             store::Op::Grow { len } => {
@@ -124,10 +129,10 @@ impl StoreDisk {
         }
     }
 
-    /// Durably extends the file to `len` bytes, with all blocks allocated.
+    /// Durably extends the store file to `len` bytes, with all blocks allocated.
     ///
-    /// A hole would be allocated by the first page fault or writeback, and on a full disk that raises SIGBUS instead of
-    /// returning an error.
+    /// The file must not be sparse. The kernel would allocate a missing block at the first page fault or writeback, and
+    /// on a full disk that raises SIGBUS instead of returning an error.
     async fn grow(&self, len: u64) -> Grown {
         let file = self.shared.clone();
         let reserved = blocking(move || files::extend(&file, len)).await;
@@ -150,11 +155,11 @@ impl StoreDisk {
         Grown::Done
     }
 
-    /// One attempt of [`StoreDisk::write`].
+    /// Makes one attempt to write a batch of `(offset, data)` chunks to the store file and to start their writeback.
     ///
-    /// The space was allocated when the file grew. The disk can still be full if the file shares its blocks with a
-    /// reflink copy, or if the file system never overwrites in place. Nothing is lost then: the caller retries the
-    /// whole batch.
+    /// The blocks are already allocated, but the write can still hit a full disk: the file may share its blocks with a
+    /// reflink copy, or the file system may never overwrite in place. Nothing is lost then, because
+    /// [`StoreDisk::write`] retries the whole batch.
     async fn try_write(&self, pieces: &Arc<Vec<(u64, Vec<u8>)>>) -> Grown {
         let first = pieces.first().map(|(offset, _)| *offset);
         let range = |(offset, data): &(u64, Vec<u8>)| *offset..*offset + data.len() as u64;
@@ -243,7 +248,8 @@ impl StoreDisk {
     }
 }
 
-/// Starts or waits for the writeback of a range. This does not make the range durable; only a sync does.
+/// Calls `sync_file_range` on a byte range; `flags` select whether it starts the writeback or waits for it. This does
+/// not make the range durable; only a sync does.
 fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Result<()> {
     let offset = libc::off64_t::try_from(range.start).map_err(io::Error::other)?;
     let len = libc::off64_t::try_from(range.end - range.start).map_err(io::Error::other)?;
@@ -261,7 +267,8 @@ fn write_back(file: &File, range: &Range<u64>, flags: libc::c_uint) -> io::Resul
 }
 
 /// Whether the error means that `sync_file_range` is missing, forbidden, or unsupported for this file. Any other errno
-/// is a writeback failure. It must not be ignored: it is reported only once, so later syncs cannot be trusted.
+/// is a writeback failure, which the caller must not ignore: the kernel reports it only once, so a later sync could
+/// succeed although data was lost.
 fn lacks_call(error: &io::Error) -> bool {
     matches!(
         error.raw_os_error(),
@@ -302,8 +309,8 @@ mod tests {
         assert!(lacks_call(&io::Error::from_raw_os_error(libc::ENOSYS)));
     }
 
-    /// The kernel reports a failed writeback once per open file. With a shared descriptor, the sync would miss an error
-    /// that the writeback call had already consumed.
+    /// The kernel reports a failed writeback once per open file. If `sync_file_range` and `fdatasync` shared one open
+    /// file, `fdatasync` would miss an error that `sync_file_range` had already consumed.
     #[test]
     fn writeback_and_sync_use_separately_opened_files() {
         let temp = tempfile::tempdir().unwrap();

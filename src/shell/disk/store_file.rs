@@ -8,10 +8,11 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Size of the dirty pages at which [`StoreFile::is_full`] asks for a checkpoint.
+/// Maximum bytes of changed store pages to hold in memory. At this size, [`StoreFile::is_full`] tells the caller to
+/// write them to the file.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
 
-/// Content of the store file of a new member.
+/// Returns the file content of an empty store, for a new member. `random` becomes the id of the store.
 pub fn initial_store(random: u64) -> Vec<u8> {
     store::initial_image(&store::Options { store_id: random })
 }
@@ -35,12 +36,13 @@ pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
     Store::open(map, len, store::Options::default()).map_err(|error| line(&error))
 }
 
-/// When the store file is synced.
+/// How often [`StoreFile`] syncs the store file to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sync {
-    /// Only at the end. A crash before that leaves the file unusable.
+    /// Sync only in [`StoreFile::finish`], after all writes. A crash before that leaves the file unusable.
     Once,
-    /// At every sync step of a checkpoint, so that a crash leaves the last complete checkpoint.
+    /// Sync during every checkpoint (a write of all changed pages), so that a crash leaves the state of the last
+    /// completed checkpoint.
     Always,
 }
 
@@ -60,12 +62,13 @@ impl StoreFile {
         Ok(StoreFile { store, file, sync })
     }
 
-    /// Whether it is time for a checkpoint, so that memory use does not grow with the store.
+    /// Whether the changed pages in memory have reached their size limit. The caller should then write them with
+    /// [`StoreFile::checkpoint`], so that memory use does not grow with the store.
     pub fn is_full(&self) -> bool {
         self.store.dirty_bytes() >= DIRTY_BYTES_MAX
     }
 
-    /// Writes the last commit to the file.
+    /// Writes all committed changes to the store file. The file is synced only in the mode [`Sync::Always`].
     pub fn checkpoint(&mut self) -> io::Result<()> {
         self.store.begin_checkpoint();
         while let Some((id, op)) = self.store.next_op() {
@@ -89,7 +92,7 @@ impl StoreFile {
         if self.store.is_durable() { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 
-    /// Makes the last commit durable.
+    /// Writes all committed changes to the store file, and syncs it.
     pub fn finish(mut self) -> io::Result<()> {
         // With `Sync::Once` a checkpoint syncs nothing, so a sync has to follow.
         self.checkpoint()?;

@@ -10,16 +10,19 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Set when requests have loaded pages since the preload thread last checked.
+/// Set whenever store pages are read from disk for client requests. The thread that preloads the store clears it after
+/// each chunk, and pauses if it was set.
 static IS_DISK_NEEDED: AtomicBool = AtomicBool::new(false);
 
-/// Loads pages that requests are waiting for, and tells the preload thread to slow down.
+/// Loads the byte ranges `parts` of the store file into memory, for client requests that are waiting for them. Also
+/// tells the background preloading thread to slow down. Returns false if a range could not be loaded.
 pub fn for_requests(warmer: Warmer, parts: &[Range<u64>]) -> bool {
     IS_DISK_NEEDED.store(true, Ordering::Relaxed);
     warmer.warm_all(parts)
 }
 
-/// Starts preloading up to `file_len` bytes. The thread exits when it is done.
+/// Starts a thread that preloads the store file, which is `file_len` bytes long, into memory. The thread exits at the
+/// end of the file, or after it has filled a fixed fraction of the free memory.
 pub fn begin(warmer: Warmer, file_len: u64) {
     log_refusals(warmer);
     let end = file_len.min(memory::free_bytes() / WARM_SHARE);
@@ -41,7 +44,8 @@ pub fn begin(warmer: Warmer, file_len: u64) {
     let _ = std::thread::Builder::new().name("ringd-warm".to_owned()).spawn(work);
 }
 
-/// Probes `mincore` and `madvise` and logs a warning if they are unavailable, since the store ignores their errors.
+/// Tries the system calls `mincore` and `madvise` once, and logs a warning for each that fails. The store ignores their
+/// errors, so the operator would not otherwise learn that they are unavailable.
 fn log_refusals(warmer: Warmer) {
     if let Err(error) = warmer.try_mincore() {
         optional_syscalls::MINCORE.failed(&error);

@@ -40,7 +40,7 @@ pub fn record<T>(work: impl FnOnce() -> T) -> (T, Vec<Step>) {
 /// Maps each path to the content of its file, or to `None` for a directory.
 type Tree = BTreeMap<PathBuf, Option<Vec<u8>>>;
 
-/// Whether step `nth` was made durable by a later sync.
+/// Whether the recorded file operation `steps[nth]` was made durable by a later sync in `steps`.
 fn is_durable(steps: &[Step], nth: usize) -> bool {
     let parent = |path: &Path| path.parent().map(Path::to_owned);
     let mut later = steps[nth + 1..].iter();
@@ -54,8 +54,8 @@ fn is_durable(steps: &[Step], nth: usize) -> bool {
     }
 }
 
-/// Recreates under `to` the state that a crash after `steps` may leave. The steps were recorded under `from`. `kept`
-/// decides for each unsynced change whether it survives.
+/// Builds in the directory `to` the files that a power loss could leave after the file operations `steps`. The
+/// operations were recorded in the directory `from`. `kept` decides for each unsynced change whether it survives.
 pub fn simulate_crash(steps: &[Step], from: &Path, to: &Path, kept: &mut dyn FnMut() -> bool) {
     let mut tree = Tree::new();
     for (nth, step) in steps.iter().enumerate() {
