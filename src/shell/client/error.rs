@@ -36,7 +36,8 @@ impl Error {
         Error::Status { code: code as u32, message: message.into() }
     }
 
-    /// Converts the outcome of a failed call into an error.
+    /// Converts the outcome of a failed gRPC call into an error. `response_bytes_max` is the client's size limit, which
+    /// the error for an oversized response quotes.
     pub fn of(outcome: Outcome, response_bytes_max: usize) -> Error {
         match outcome {
             Outcome::Status(code, message) => Error::Status { code, message },
@@ -101,7 +102,8 @@ impl Error {
         matches!(self, Error::Status { message, .. } if message.ends_with(text))
     }
 
-    /// The underlying failure that caused a timeout, such as a refused connection. It is not part of the error text.
+    /// The last failure before the deadline passed, such as a refused connection. `None` if there was none, or if this
+    /// error is not a timeout. The `Display` text does not include the cause.
     pub fn cause(&self) -> Option<&str> {
         match self {
             Error::Deadline(cause) => cause.as_deref(),

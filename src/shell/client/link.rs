@@ -14,7 +14,8 @@ use crate::tls::{describe, dial};
 
 /// Size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// Tag that identifies a call on its connection. One is enough, because calls run one at a time.
+/// The tag with which the HTTP/2 connection identifies a call in its events. All calls use the same tag, because they
+/// run one at a time.
 const CALL: u32 = 0;
 /// The keepalive timeout that gRPC uses if the configured one is zero.
 const PING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
@@ -77,8 +78,8 @@ impl Link {
         self.last_received.elapsed()
     }
 
-    /// Sends one request and passes each response message to `on_message`. Without a deadline, waits for as long as the
-    /// server responds to keepalive pings.
+    /// Sends one request and passes each response message to `on_message`. Without the deadline `until`, waits for as
+    /// long as the server responds to keepalive pings.
     pub fn call(
         &mut self,
         method: Method,
@@ -113,8 +114,8 @@ impl Link {
         }
     }
 
-    /// Sends pending output and waits briefly for input. Pings a server that has been silent for too long, and fails if
-    /// the ping times out.
+    /// Sends pending output, waits briefly for input, and passes the received events to `on_event`. If the server has
+    /// been silent for the keepalive time, sends it a ping. Fails if that ping times out.
     pub fn listen(
         &mut self,
         until: Option<Instant>,
@@ -146,7 +147,7 @@ impl Link {
         }
     }
 
-    /// Writes all pending output, then reads once.
+    /// Writes all pending output to the socket, then reads from it once and passes the received events to `on_event`.
     fn exchange(&mut self, until: Instant, on_event: &mut impl FnMut(Event<'_>)) -> io::Result<()> {
         let left = until.saturating_duration_since(Instant::now());
         if left.is_zero() {

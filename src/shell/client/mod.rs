@@ -39,17 +39,18 @@ use link::Link;
 
 /// Minimum keepalive interval. gRPC clients do not ping more often, and servers disconnect clients that do.
 pub const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
-/// Longest blocking wait between two checks of [`Settings::stop`].
+/// Maximum time that the client blocks before it checks the cancellation flag [`Settings::stop`] again.
 const WAIT_MAX: Duration = Duration::from_millis(200);
-/// Initial and maximum backoff between two rounds through all endpoints.
+/// The first pause after all endpoints have failed, before they are tried again. The pause doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// After a connection has been idle this long, its member may be frozen or gone. A request that cannot be retried then
-/// gets a new connection, whose handshake proves that the member is responsive.
+/// Maximum idle time after which a connection is still used for a request that is unsafe to retry. After a longer
+/// silence the member may be frozen or gone, so the client reconnects. The handshake proves that the member responds.
 const IDLE_MAX: Duration = Duration::from_millis(250);
 /// Timeout of the first attempt of [`Client::call_anywhere`]. It doubles after each attempt that times out.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-/// Upper bound for the timeout of an attempt. It is longer than the servers' own request timeout.
+/// Maximum timeout of one attempt of [`Client::call_anywhere`], which doubles the timeout after each slow attempt. This
+/// maximum is longer than the servers' own request timeout.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
 /// How the client authenticates.
@@ -110,7 +111,7 @@ pub struct Files<'a> {
     pub cert: Option<&'a Path>,
     pub key: Option<&'a Path>,
     pub cacert: Option<&'a Path>,
-    /// Skip verification of the server's certificate.
+    /// Whether to accept any server certificate, without verifying it.
     pub takes_any: bool,
 }
 
@@ -129,9 +130,9 @@ impl Files<'_> {
 enum Retry {
     /// Retry only if no server has processed the request.
     Refused,
-    /// Also retry if the outcome of the request is unknown.
+    /// Retry if no server has processed the request, or if its outcome is unknown, as after a lost connection.
     Unavailable,
-    /// Also retry if the response is slow to arrive.
+    /// Retry if the request was not processed, if its outcome is unknown, or if the response is slow to arrive.
     Slow,
 }
 
@@ -149,11 +150,12 @@ impl Retry {
 
 pub struct Client {
     settings: Settings,
-    /// Index of the connected endpoint, or of the one to dial first.
+    /// Index in `settings.endpoints` of the connected endpoint or, without a connection, of the endpoint to dial first.
     current: usize,
     link: Option<Link>,
     token: Option<String>,
-    /// When the latest attempt was sent. The TTL of a renewed lease counts from this time.
+    /// The time at which a request was last sent or resent. After a lease renewal, the new TTL is counted from this
+    /// time.
     last_attempt: Instant,
     /// Whether the latest request was sent more than once.
     was_repeated: bool,
@@ -378,7 +380,8 @@ impl Client {
         Ok(self.token.clone())
     }
 
-    /// Drops the token and the connection, so that the next call logs in again. Does nothing without a password.
+    /// Drops the auth token and the connection, so that the next call logs in again. Does nothing if the client has no
+    /// password to log in with.
     pub fn forget_token(&mut self) {
         if self.has_password() {
             self.token = None;
@@ -421,7 +424,8 @@ impl Client {
         Ok(())
     }
 
-    /// Sleeps for `pause` and doubles it. Fails if the deadline passes or the client is stopped.
+    /// Sleeps for `pause`, then leaves it doubled for the next retry, up to `BACKOFF_MAX`. Fails if the deadline
+    /// `until` passes or the client is cancelled.
     fn back_off(&mut self, pause: &mut Duration, until: Option<Instant>) -> Result<(), Error> {
         let wake = Instant::now() + *pause;
         *pause = (*pause * 2).min(BACKOFF_MAX);

@@ -21,7 +21,7 @@ pub struct Session {
 }
 
 impl Session {
-    /// Grants the lease and starts the keep-alive thread.
+    /// Requests a lease of `ttl` seconds, and starts the thread that keeps it alive. `until` is the request's deadline.
     pub fn start(client: &mut Client, ttl: i64, until: Instant) -> Result<Session, Error> {
         let request = pb::LeaseGrantRequest { ttl, id: 0 };
         let granted: pb::LeaseGrantResponse = client.call(Method::LeaseGrant, &request, until)?;
@@ -94,7 +94,8 @@ pub struct Renewals {
 }
 
 impl Renewals {
-    /// The first renewal is due at once, and has to succeed by `until`.
+    /// Creates the renewal schedule of `lease`. The first renewal is due at once, and has to succeed by the time
+    /// `until`.
     pub fn new(lease: i64, until: Instant) -> Renewals {
         Renewals { lease, due: Instant::now(), expires: until }
     }

@@ -14,7 +14,8 @@ pub trait ByteStream: Read + Write {}
 
 impl<T: Read + Write> ByteStream for T {}
 
-/// Connects to `to`, trying each of its IP addresses. `local` is the source address, or `None` for any.
+/// Connects to the address `to`. If its host has several IP addresses, tries each in turn. `local` is the source
+/// address, or `None` for any.
 pub fn connect(local: Option<IpAddr>, to: &Address, timeout: Duration) -> io::Result<Socket> {
     match to {
         Address::Tcp { host, port } => {

@@ -18,7 +18,8 @@ use crate::client::{Event, Method, Outcome, Want};
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
-/// Tag of the watch stream, which is the only stream on its connection.
+/// The tag with which the HTTP/2 connection identifies the watch stream in its events. The connection has no other
+/// stream.
 const STREAM: u32 = 1;
 const REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -26,7 +27,7 @@ pub struct Watcher {
     client: Client,
     watches: Vec<Watch>,
     open: Option<Open>,
-    /// When the last connection was made.
+    /// The time of the latest successful connect. `None` before the first one.
     opened: Option<Instant>,
     /// Why the last connection was lost. Cleared by [`Watcher::take_loss`].
     lost: Option<String>,
@@ -65,7 +66,7 @@ impl Watcher {
         }
     }
 
-    /// Adds a watch. Returns its index, which appears in [`WatchUpdate::watch`].
+    /// Adds a watch and returns its index. Each response for this watch carries that index in [`WatchUpdate::watch`].
     pub fn add(&mut self, mut create: pb::WatchCreateRequest) -> usize {
         // Without a connection nothing is sent now. `reopen` creates the watch later.
         let is_unconfirmed = self.open.is_some();
@@ -90,13 +91,14 @@ impl Watcher {
         self.watches.iter().all(|watch| watch.has_ended)
     }
 
-    /// Returns the reason if the connection was lost since the last call. The watches resume automatically.
+    /// Returns why the connection was lost, or `None` if it was not lost since the previous call of this method. The
+    /// reason is only for reporting: the watches resume automatically.
     pub fn take_loss(&mut self) -> Option<String> {
         self.lost.take()
     }
 
-    /// Waits briefly for responses, at most until `until`. The result may be empty. If there is no connection, this
-    /// first reconnects, which can take up to the dial timeout.
+    /// Waits briefly for watch responses and returns them, possibly none. The wait ends by the time `until`. Without a
+    /// connection, the method first reconnects, which can take up to the dial timeout.
     pub fn next(&mut self, until: Instant) -> Result<Vec<WatchUpdate>, Error> {
         if self.open.is_none() && !self.reopen()? {
             return Ok(Vec::new());
