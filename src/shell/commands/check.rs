@@ -41,7 +41,7 @@ be running; nothing is written. Exit code 0: sound; 1: damaged, with file and of
 2: nothing was checked.
 ";
 
-/// Pages verified between two updates of the progress bar.
+/// Number of store pages whose checksums are verified between two updates of the progress bar.
 const PAGES_PER_STEP: u32 = 1024;
 
 struct Arguments {

@@ -10,7 +10,8 @@ use super::out;
 const EXIT_ERROR: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 
-/// Parses the arguments after the command's name, runs `work`, and prints its result or its error in one line.
+/// Runs a subcommand: parses `args`, which follow its name, and passes them to `work`. Prints the line that `work`
+/// returns as its result or error, and returns the exit code.
 pub fn run<A: Parser>(
     args: impl Iterator<Item = OsString>,
     work: impl FnOnce(&A) -> Result<String, String>,

@@ -25,9 +25,9 @@ use crate::shell::disk::files;
 use crate::shell::progress_bar;
 use crate::version::minor_of;
 
-/// Number of bytes exported per step.
+/// Number of bytes of the store that one call of `Export::step` converts to etcd's database format.
 const SLICE_BYTES: usize = 1 << 20;
-/// Name of the directory until it is complete. etcd ignores it.
+/// Temporary name of the exported `member` directory while it is being written. etcd ignores a directory of this name.
 const UNFINISHED: &str = "member.unfinished";
 
 #[derive(Debug, Parser)]
@@ -160,7 +160,8 @@ pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Res
     Ok(())
 }
 
-/// Encodes etcd's WAL file, with the entries after the last applied one.
+/// Builds the content of an etcd WAL file with the member's hard state and unapplied entries. `applied` is the index
+/// and term of the last applied entry.
 fn log_of(node: &Node, applied: (u64, u64), conf_state: &ConfState) -> Result<Vec<u8>, String> {
     let (index, term) = applied;
     let mut out = Vec::new();

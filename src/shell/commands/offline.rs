@@ -25,8 +25,8 @@ pub struct PartialMember {
 }
 
 impl PartialMember {
-    /// Opens the applier on `store`. Returns `None` if the store has no member identity yet, which is the case before
-    /// the first checkpoint.
+    /// Loads the member's applied state from `store`. Returns `None` if the store holds no cluster and member id yet. A
+    /// new member writes them with its first checkpoint, the first time that it makes the store durable.
     pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<PartialMember>, String> {
         let in_store =
             |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.store_path().display());
@@ -74,9 +74,10 @@ impl PartialMember {
 /// Reads the segments of the log without changing them.
 pub struct Log {
     pub dir: PathBuf,
-    /// Counts the bytes that are read.
+    /// The progress bar, which advances by the size of each WAL segment that is read.
     pub bar: ProgressBar,
-    /// Called with each file before it is read.
+    /// A hook that is called with each segment file before it is read, for example to evict the file from the page
+    /// cache.
     pub before: fn(&File),
 }
 
@@ -95,8 +96,8 @@ impl SegmentSource for Log {
     }
 }
 
-/// Loads the member of a directory and applies all committed entries. Changes since the last checkpoint are kept in
-/// memory.
+/// Loads a stopped member from `data_dir` and applies all committed WAL entries. The resulting changes stay in memory:
+/// nothing is written to disk.
 pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     let store = store_file::open_store(&data_dir.store_path(), false)?;
     let start = PartialMember::new(data_dir, store)?;
@@ -151,5 +152,6 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Event-loop iterations without progress before loading fails. A sole voter needs a few to elect itself.
+/// Maximum number of consecutive iterations in which the node applies no entry, before loading a stopped member fails.
+/// A sole voter needs a few such iterations to elect itself.
 const IDLE_ITERATIONS_MAX: u32 = 100;

@@ -14,7 +14,7 @@ pub fn write(bytes: &[u8]) {
     }
 }
 
-/// Like [`write()`], for text.
+/// Writes `text` to standard output and flushes it. Exits silently if the reader has closed the pipe.
 pub fn print(text: impl AsRef<str>) {
     write(text.as_ref().as_bytes());
 }

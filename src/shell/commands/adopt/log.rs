@@ -13,7 +13,8 @@ use crate::shell::disk::segments::{self, Segments};
 /// Buffered log records are written to disk once they exceed this size.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 
-/// Writes the log of `etcd` into `dir`, which must hold an empty log.
+/// Copies the term, the vote and the unapplied entries of the member `etcd` into a ringd WAL in `dir`. The WAL in `dir`
+/// must be empty.
 pub fn write(dir: &Path, etcd: &EtcdMember) -> Result<(), String> {
     let in_log = |error: &dyn std::fmt::Display| format!("{}: {error}", dir.display());
     let mut segments = Segments::open(dir, false).map_err(|error| in_log(&error))?;

@@ -39,7 +39,8 @@ use crate::shell::disk::{files, segments, store_file};
 use source::EtcdMember;
 pub(super) use source::{has_etcd_data, is_in_use};
 
-/// Subdirectory that keeps etcd's original files, both in the data directory and in the WAL directory.
+/// Name of the subdirectory in which etcd's original files are kept after their conversion to ringd's format. The data
+/// directory gets such a subdirectory, and so does a separate WAL directory.
 const ORIGINALS: &str = "etcd-original";
 
 #[derive(Debug, Parser)]
@@ -60,12 +61,13 @@ pub(super) struct Adopt {
     drop_v2_data: bool,
 }
 
-/// Runs the command. `args`: the arguments after `adopt`.
+/// Runs `ringd adopt`, which converts a stopped etcd member's data to ringd's format. `args` follow the word `adopt`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     command::run(args, |adopt| take_over(adopt, &|warning| eprintln!("Warning: {warning}")))
 }
 
-/// Adopts etcd's data at server startup, if `--ringd-adopt-etcd-data` is set and the data directory is etcd's.
+/// Converts the data directory to ringd's format at server startup, if it holds etcd's data and
+/// `--ringd-adopt-etcd-data` is set.
 pub fn at_start(config: &Config) -> Result<(), String> {
     if !config.adopt_etcd_data || !has_etcd_data(&config.data_dir) {
         return Ok(());
@@ -78,7 +80,8 @@ pub fn at_start(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// Locks and reads the etcd member in `data_dir`. Fails if it cannot be adopted in place.
+/// Locks and reads the files of the etcd member in `data_dir`. Fails if they cannot be converted to ringd's format
+/// within that directory.
 pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMember, String> {
     let originals = data_dir.join(ORIGINALS);
     // `clear` would delete them, and they may be the only copy of that data.
@@ -94,7 +97,7 @@ pub(super) fn examine(data_dir: &Path, wal_dir: Option<&Path>) -> Result<EtcdMem
     Ok(etcd)
 }
 
-/// The error message for a member that has v2 API keys, or `None` if it has no such keys.
+/// The error message that refuses to convert an etcd member because it has v2 API keys. `None` if it has no v2 keys.
 pub(super) fn v2_refusal(etcd: &EtcdMember) -> Option<String> {
     let keys = etcd.v2_keys.describe()?;
     Some(format!(
@@ -103,7 +106,7 @@ pub(super) fn v2_refusal(etcd: &EtcdMember) -> Option<String> {
     ))
 }
 
-/// Converts the data directory. Returns the summary line to print.
+/// Converts an etcd member's data directory to ringd's format. Returns the summary line to print.
 fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
     let (data_dir, wal_dir) = (adopt.data_dir.as_path(), adopt.wal_dir.as_deref());
     let originals = data_dir.join(ORIGINALS);
@@ -166,8 +169,8 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
     ))
 }
 
-/// The path of the WAL directory relative to `<data-dir>/member`, if it is inside that directory, directly or through a
-/// symlink.
+/// Returns `wal_dir` relative to `<data-dir>/member`, or `None` if it lies outside of that directory. Symlinks are
+/// taken into account. Fails if ringd needs the path for its own files.
 fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, String> {
     let resolve = |path: &Path| std::fs::canonicalize(path).ok();
     // Compare directory entries, not their targets: the swap moves a symlink but not its target.
@@ -206,15 +209,15 @@ impl<E: std::fmt::Display> From<E> for ErrorLine {
     }
 }
 
-/// Loads the new member as a server start would, to prove that it can start, and summarizes its data. The summary
-/// includes entries that are only in the log.
+/// Loads the converted data directory `built` as a server start would, to prove that a member can start from it.
+/// Returns a line with the revision and the numbers of keys and members, after applying the committed WAL entries.
 fn summary(built: &Path, wal_dir: Option<&Path>) -> Result<String, String> {
     let dir = DataDir::inspect(built, wal_dir).map_err(|error| error.to_string())?;
     offline::summary(&offline::member(&dir)?)
 }
 
-/// Removes the leftovers of an interrupted adoption. As long as etcd's database is still in place, `originals` holds
-/// nothing else.
+/// Removes what an interrupted `ringd adopt` has left: the directory `originals`, and ringd's files in `wal_dir`. This
+/// is safe while etcd's database is in its usual place, since `originals` then holds only the unfinished conversion.
 fn clear(originals: &Path, wal_dir: Option<&Path>) -> io::Result<()> {
     match std::fs::remove_dir_all(originals) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

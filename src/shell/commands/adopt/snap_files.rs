@@ -11,11 +11,11 @@ use crate::etcd::members::{self, Content};
 use crate::etcd::messages::Position;
 use crate::etcd::replay;
 
-/// Reads the newest usable snapshot in `dir`.
+/// Reads the newest of etcd's `.snap` files in `dir` from which its WAL can be replayed.
 ///
-/// - `recorded`: the committed snapshots in the log, oldest first.
-/// - `entries`: the index range of the contiguous entries at the end of the log.
-/// - `needs_records`: the member records exist only in the `.snap` files, as in etcd 3.5 and older.
+/// - `recorded`: the committed snapshots that the WAL mentions, oldest first.
+/// - `entries`: the index range of the contiguous entries at the end of the WAL.
+/// - `needs_records`: whether the member list is stored only in the `.snap` files, as in etcd 3.5 and older.
 pub fn choose(
     dir: &Path,
     recorded: &[Position],

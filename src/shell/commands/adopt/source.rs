@@ -26,13 +26,14 @@ use crate::node::Metadata;
 use crate::raft::{Configuration, Entry, HardState, LogIndex, LogPosition, NodeId, Term};
 use crate::version::minor_of;
 
-/// Buckets that describe the member. All of them are small.
+/// The buckets of etcd's bbolt database that hold the membership and other metadata. All of them are small.
 const METADATA_BUCKETS: [&[u8]; 4] = [b"cluster", b"members", b"members_removed", b"meta"];
 
-/// From this storage version on, etcd derives the Raft configuration from the member records in its database.
+/// The first etcd storage version, as `(major, minor)`, in which the member list in the database determines Raft's
+/// voters and learners.
 const RECORDS_ARE_CONFIGURATION: (u16, u16) = (3, 7);
 
-/// A mapped file. It stays locked until this is dropped.
+/// A memory-mapped file of etcd. The file stays locked until this value is dropped.
 struct Mapped {
     path: PathBuf,
     map: Mmap,
@@ -51,19 +52,20 @@ struct EntryLocation {
 pub struct EtcdMember {
     pub metadata: Metadata,
     pub state: HardState,
-    /// Last entry applied to the database.
+    /// Index and term of the last Raft entry that etcd has applied to its database.
     pub position: LogPosition,
-    /// The cluster membership as of `position`.
+    /// The cluster membership as of the last entry that etcd has applied to its database.
     pub cluster: Cluster,
     pub versions: Versions,
-    /// Differences between etcd's stored member list and the actual membership.
+    /// Warnings for the user, about differences between etcd's stored member list and the actual Raft membership.
     pub warnings: Vec<String>,
     pub v2_keys: V2Keys,
     /// File lock that keeps etcd from starting.
     _lock: File,
     database: Mapped,
     log: Vec<Mapped>,
-    /// Locations of the contiguous entries after `position`.
+    /// File and offset of each WAL entry that etcd has not yet applied to its database, in index order and without
+    /// gaps.
     kept: Vec<EntryLocation>,
 }
 
@@ -188,7 +190,7 @@ impl EtcdMember {
         configuration.encode()
     }
 
-    /// Calls `visit` with each entry after `position`.
+    /// Calls `visit` with each WAL entry that etcd has not yet applied to its database, converted to ringd's format.
     pub fn entries(
         &self,
         visit: &mut dyn FnMut(Entry) -> Result<(), String>,
@@ -214,8 +216,8 @@ impl EtcdMember {
         format!("{}: {what} at offset {}", path.unwrap_or_default(), location.offset)
     }
 
-    /// Collects the entries after the database's last applied entry into `kept`. Returns the term of the last applied
-    /// entry, and all entries that change the membership or the v2 store.
+    /// Scans etcd's WAL, and stores the locations of the entries that are not yet applied in `self.kept`. Returns the
+    /// term of the last applied entry, and the locations of all entries that change the membership or the v2 store.
     fn select(&mut self, origin: &Origin) -> Result<(u64, Vec<EntryLocation>), String> {
         let mut term = origin.term;
         let (mut kept, mut membership_entries) =
@@ -295,7 +297,7 @@ impl EtcdMember {
 struct WalSummary {
     metadata: Option<Metadata>,
     state: messages::HardState,
-    /// The committed snapshots, oldest first.
+    /// The WAL's snapshot records whose index is committed, oldest first.
     snapshots: Vec<messages::Position>,
     /// Index range of the contiguous entries at the end of the log.
     entries: RangeInclusive<u64>,
@@ -362,7 +364,8 @@ fn read_log(
     Ok(())
 }
 
-/// Reads the member's metadata from the database, and the Raft configuration if the database has one.
+/// Reads the metadata of an etcd member from its bbolt database: the applied index, the member list and the versions.
+/// Also returns Raft's voters and learners, if the database records them.
 fn origin(database: &Mapped) -> Result<(Origin, Option<Roles>), String> {
     let in_file = |error: &dyn std::fmt::Display| format!("{}: {error}", database.path.display());
     let file = read::File::open(&database.map).map_err(|damage| in_file(&damage))?;

@@ -28,7 +28,7 @@ const TIMER: Token = Token(usize::MAX);
 /// Maximum number of consecutive reads from one socket, so that it cannot starve the others.
 const READ_ROUNDS_MAX: usize = 4;
 const PROGRESS_NS: u64 = 1_000_000_000;
-/// Longest wait in epoll, so that signals are noticed even when nothing is due.
+/// Maximum time of one wait in epoll, so that signals are noticed even when no request is due.
 const IDLE: Duration = Duration::from_millis(200);
 
 struct Socket {
@@ -62,9 +62,10 @@ struct Driver {
     tls: Option<Arc<ClientConfig>>,
     timer: Timer,
     buffer: Vec<u8>,
-    /// Buffer for the plaintext decrypted from `buffer`.
+    /// Buffer for the plaintext that is decrypted from received TLS data.
     plain: Vec<u8>,
-    /// Sockets that reached [`READ_ROUNDS_MAX`] and may have more data to read.
+    /// Sockets to read again in the next loop iteration. They were read [`READ_ROUNDS_MAX`] times in a row, which is
+    /// the limit, and may have more data.
     again: Vec<LinkId>,
     dirty: Vec<LinkId>,
 }
@@ -249,7 +250,8 @@ impl Driver {
         self.again.push(link);
     }
 
-    /// Passes the first `read` bytes of the buffer to the engine. Returns false if the connection has ended.
+    /// Passes data received on the connection `link` to the load generator. The data is the first `read` bytes of
+    /// `self.buffer`. Returns false if the connection has ended.
     fn take(&mut self, link: LinkId, read: usize) -> bool {
         let now_ns = self.now_ns();
         let taken = self.engine.receive(link, &self.buffer[..read], now_ns).is_ok();
@@ -259,8 +261,8 @@ impl Driver {
         taken
     }
 
-    /// Decrypts the first `read` bytes of the buffer and passes them to the engine. Returns false if the connection has
-    /// ended.
+    /// Decrypts data received on the TLS connection `link`, and passes it to the load generator. The data is the first
+    /// `read` bytes of `self.buffer`. Returns false if the connection has ended.
     fn open(&mut self, link: LinkId, read: usize) -> bool {
         let now_ns = self.now_ns();
         let mut rest = &self.buffer[..read];
@@ -393,7 +395,8 @@ impl Timer {
         Ok(Timer { fd: unsafe { OwnedFd::from_raw_fd(fd) }, armed_for_ns: None })
     }
 
-    /// Arms the timer for `at_ns` on the benchmark's clock, which is `after_ns` from now.
+    /// Arms the timer to fire `after_ns` nanoseconds from now. `at_ns` is the same deadline as an absolute time; if the
+    /// timer is already armed for it, nothing is done.
     fn arm(&mut self, at_ns: u64, after_ns: u64) -> io::Result<()> {
         // The deadline is often unchanged, which saves the system call.
         if self.armed_for_ns == Some(at_ns) {

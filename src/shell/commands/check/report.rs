@@ -147,7 +147,8 @@ impl Report {
         );
     }
 
-    /// Records whether a member could start from this log and this store.
+    /// Records the result of loading the WAL and the store together, as a starting member does. An error is reported as
+    /// corruption.
     pub fn together(&mut self, together: Result<(), String>) {
         match together {
             Ok(()) => self.lines.push("log and store fit together".to_owned()),

@@ -182,7 +182,8 @@ pub fn role(role: &Role, context: impl FnOnce() -> Result<Context, Failure>) -> 
     Ok(ExitCode::SUCCESS)
 }
 
-/// Creates the context and makes one call. Returns the context too, for printing the response.
+/// Creates the command's context (client and output printer), and makes one unary call with it. Returns the response
+/// and the context, which the caller needs to print the response.
 fn ask<R: Message + Default>(
     context: impl FnOnce() -> Result<Context, Failure>,
     method: Method,

@@ -25,7 +25,7 @@ const DATASCALE: [(u32, u32); 4] =
     [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1_000)];
 const PERF_SECONDS: u32 = 60;
 
-/// etcdctl's thresholds for passing `check perf`.
+/// Minimum throughput for passing `check perf`, as a fraction of the requested write rate. The value is etcdctl's.
 const THROUGHPUT_MIN: f64 = 0.9;
 const SLOWEST_MAX_SECONDS: f64 = 0.5;
 const STDDEV_MAX_SECONDS: f64 = 0.1;

@@ -61,7 +61,7 @@ impl Context {
         self.client.call(method, request, until)
     }
 
-    /// Client settings for other endpoints, with the same options and login.
+    /// Builds settings for a client of the given `endpoints`, with this command's global options and credentials.
     pub fn settings_for(&self, endpoints: Vec<Endpoint>) -> Result<Settings, Failure> {
         settings(&self.global, endpoints, self.client.settings().login.clone())
     }
@@ -148,7 +148,7 @@ fn settings(global: &Global, endpoints: Vec<Endpoint>, login: Login) -> Result<S
     })
 }
 
-/// Looks up endpoints in DNS SRV records. Empty without `--discovery-srv`.
+/// Looks up the client endpoints in DNS SRV records. Returns an empty list if `--discovery-srv` is not set.
 fn discovered(global: &Global) -> Result<Vec<String>, Failure> {
     if global.discovery_srv.is_empty() {
         return Ok(Vec::new());

@@ -28,7 +28,7 @@ use pb::response_op::Response;
 
 /// TTL of a candidate's lease in seconds, the same as in etcd's clients.
 const ELECT_TTL: i64 = 60;
-/// Interval for checking for signals and for lease expiry.
+/// How often `lock` and `elect` check, while they wait, whether a signal has arrived or their lease has expired.
 const PERIOD: Duration = Duration::from_millis(200);
 
 pub fn lock(lock: &Lock, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -114,8 +114,8 @@ pub fn elect(elect: &Elect, context: impl FnOnce() -> Result<Context, Failure>) 
     queue.hold(&signals, "elect: session expired")
 }
 
-/// This client's entry in a lock or election queue. The queue is the keys under one prefix; the owner of the oldest key
-/// holds the lock or is the leader.
+/// This client's place among the contenders for a lock or an election. Each contender creates one key under a common
+/// prefix. The owner of the oldest key holds the lock or is the leader.
 struct Queue {
     context: Context,
     session: Session,
@@ -159,7 +159,8 @@ impl Queue {
         Ok(Queue { context, session, prefix, key, entered })
     }
 
-    /// Waits until all older keys in the queue are deleted.
+    /// Waits until this client holds the lock or the leadership: all keys that other contenders created earlier are
+    /// deleted.
     fn wait(&mut self, signals: &Signals) -> Result<(), Failure> {
         loop {
             // Watch only the direct predecessor, so that a release wakes one waiter. That key may also vanish because
@@ -202,7 +203,7 @@ impl Queue {
         self.read(&pb::RangeRequest { key: self.key.clone(), ..Default::default() }, signals)
     }
 
-    /// Reads a range, retrying until the lease expires or a signal arrives.
+    /// Sends a Range request. Retries it after each timeout, until this client's lease expires or a signal arrives.
     fn read(
         &mut self,
         request: &pb::RangeRequest,
@@ -225,7 +226,8 @@ impl Queue {
         Ok(ExitCode::SUCCESS)
     }
 
-    /// Leaves the queue after a failure. If no member is reachable, the lease expires by itself.
+    /// Withdraws from the lock or election after a failure, by revoking this client's lease. If no member is reachable,
+    /// the lease expires by itself.
     fn give_up(self) {
         let until = self.context.until();
         let _ = self.leave(until);
@@ -244,8 +246,8 @@ impl Queue {
     }
 }
 
-/// Reads a range from any member. After each `--command-timeout` without a response, retries unless `gives_up` returns
-/// true.
+/// Sends a Range request to any member that responds. After each `--command-timeout` without a response, the request is
+/// retried, unless `gives_up` returns true.
 fn read_until(
     context: &mut Context,
     request: &pb::RangeRequest,

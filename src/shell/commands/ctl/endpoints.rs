@@ -41,7 +41,8 @@ pub fn run(
     }
 }
 
-/// The responses with the names of their endpoints, and the last error.
+/// The result of calling several endpoints: an `(endpoint, response)` pair for each success, and the error of the last
+/// endpoint that failed.
 type Responses<R> = (Vec<(String, R)>, Option<Error>);
 
 /// Sends the request to each endpoint in turn. An endpoint that fails is reported and skipped.

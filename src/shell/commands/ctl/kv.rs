@@ -16,7 +16,7 @@ use crate::ctl::txn;
 use crate::proto::etcdserverpb as pb;
 use crate::shell::commands::out;
 
-/// Pause after a warning about a delete, so that the user can press Ctrl-C.
+/// How long a delete waits after it has printed a warning, so that the user can cancel it with Ctrl-C.
 const DEL_PAUSE: Duration = Duration::from_secs(2);
 
 pub fn get(get: &Get, context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -114,7 +114,8 @@ fn operations() -> Result<Vec<pb::RequestOp>, Failure> {
     })
 }
 
-/// Reads one section of a transaction from standard input: the lines up to an empty line, each parsed by `read`.
+/// Reads one section of `txn` input (compares, success requests or failure requests) from standard input. The section
+/// ends at an empty line. `read` parses each line.
 fn part<T>(read: impl Fn(&str) -> Result<T, Failure>) -> Result<Vec<T>, Failure> {
     let mut items = Vec::new();
     loop {

@@ -26,7 +26,8 @@ use pb::request_op::Request;
 
 /// Number of keys to fetch from the source per request.
 const PAGE_KEYS: i64 = 1_000;
-/// Size limit of one transaction, below etcd's `--max-request-bytes` of 1.5 MiB. A single larger write exceeds it.
+/// Maximum bytes of keys and values in one transaction to the destination cluster. It is below etcd's default
+/// `--max-request-bytes` of 1.5 MiB. A single write that is larger gets a transaction of its own.
 const TXN_BYTES: usize = 1 << 20;
 /// Interval for printing the number of copied keys, as in etcdctl.
 const REPORT_PERIOD: Duration = Duration::from_secs(30);
@@ -132,7 +133,8 @@ impl Copier {
         self.follow(revision)
     }
 
-    /// Copies all keys as of the current revision, and returns that revision.
+    /// Copies all keys under the mirrored prefix to the destination cluster, as of the source's current revision.
+    /// Returns that revision.
     fn copy_all(&mut self) -> Result<i64, Failure> {
         let (mut key, range_end) = prefix_range(&self.prefix);
         let mut revision = 0;

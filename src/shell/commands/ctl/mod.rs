@@ -41,12 +41,14 @@ pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> Exit
     }
 }
 
-/// The command definition for shell completion. It includes the global options, which the help hides.
+/// Returns the clap definition from which shell completions are generated. It includes the global options, which
+/// `--help` hides.
 pub(super) fn completed(name: &'static str) -> clap::Command {
     offline::command(name).mut_args(|arg| arg.hide(false))
 }
 
-/// Runs a command of `ringd migrate` with a client. `options` are those of `ringd ctl`.
+/// Builds a client from `options`, which are global options of `ringd ctl` such as `--endpoints`, and runs `command`
+/// with it. `ringd migrate` uses this to reach a cluster.
 pub(super) fn with_client(
     options: Vec<OsString>,
     command: impl FnOnce(&mut Context) -> Ended,

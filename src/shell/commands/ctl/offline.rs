@@ -8,7 +8,8 @@ use clap::{Arg, Command, ValueHint};
 use crate::ctl::{args, cobra};
 use crate::shell::commands::utl;
 
-/// etcdctl's command definition, extended with the offline commands.
+/// Returns etcdctl's clap definition, extended with the commands that need no server: `snapshot restore`,
+/// `snapshot status` and `defrag --data-dir`.
 pub fn command(name: &'static str) -> Command {
     let utl = cobra::adapt(utl::command());
     let snapshot = utl.find_subcommand("snapshot").into_iter().flat_map(Command::get_subcommands);
@@ -21,7 +22,8 @@ pub fn command(name: &'static str) -> Command {
         .mut_subcommand("defrag", |command| command.arg(data_dir))
 }
 
-/// If `args` name an offline command, returns the equivalent etcdutl arguments, without the connection options.
+/// Translates etcdctl arguments into etcdutl arguments, dropping connection options such as `--endpoints`. Returns
+/// `None` unless the command is `snapshot restore`, `snapshot status` or `defrag --data-dir`.
 pub fn arguments(name: &'static str, args: &[OsString]) -> Option<Vec<OsString>> {
     let command = command(name);
     let (path, rest) = cobra::split_commands(&command, args.to_vec());
@@ -63,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn offline_commands_go_to_etcdutl_without_connection_options() {
+    fn commands_that_need_no_server_become_etcdutl_arguments() {
         let table = [
             ("--data-dir d snapshot restore f", Some("snapshot restore --data-dir d f")),
             (

@@ -43,14 +43,15 @@ pub fn ask_new(user: &str) -> Result<String, String> {
     Ok(password)
 }
 
-/// The first word of the standard input.
+/// Reads one line from standard input and returns its first word, or an empty string if there is none.
 pub fn first_word() -> String {
     let mut line = String::new();
     let _ = io::stdin().read_line(&mut line);
     line.split_whitespace().next().unwrap_or_default().to_owned()
 }
 
-/// Reads one line byte by byte, so that the following input is left for the next prompt.
+/// Reads one line byte by byte, so that the following input is left for the next prompt. `is_hidden` means that the
+/// terminal is in raw mode without echo, so this function handles Backspace, Ctrl-C and Ctrl-D itself.
 fn read_line(mut input: impl Read, is_hidden: bool) -> io::Result<String> {
     let mut line = Vec::new();
     loop {
@@ -111,7 +112,7 @@ mod tests {
     use super::read_line;
 
     #[test]
-    fn piped_lines_may_end_with_crlf() {
+    fn piped_password_lines_may_end_with_crlf() {
         let mut input = &b"secret\r\nagain\r\n"[..];
         let lines = [(); 2].map(|()| read_line(&mut input, false).unwrap());
         assert_eq!(lines, ["secret", "again"]);

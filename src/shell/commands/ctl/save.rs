@@ -33,11 +33,12 @@ use crate::shell::progress_bar;
 
 /// Capacity of the queue of chunks waiting to be written. Servers send chunks of 32 to 64 KiB.
 const QUEUED_CHUNKS_MAX: usize = 64;
-/// Writeback is started after this many bytes, so that the final sync has little left to do.
+/// Each time this many bytes of the backup are written, the kernel is asked to start flushing them to disk. The final
+/// sync then has little left to do.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 /// Length of the SHA-256 hash at the end of the stream.
 const HASH_BYTES: usize = 32;
-/// The length of the data before the hash is a multiple of this.
+/// The length of a bbolt database is always a multiple of this. A complete backup has 32 bytes more, its SHA-256 hash.
 const SECTOR_BYTES: u64 = 512;
 
 pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>) -> Ended {
@@ -77,8 +78,8 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Opens a target that must not be replaced by a new file: standard output, a pipe, a device or an open descriptor.
-/// Returns `None` for a regular path.
+/// Opens `path` for writing the backup directly, if it is standard output, a pipe, a device or an open descriptor.
+/// Returns `None` for a regular path, which is written through a temporary file and a rename instead.
 fn open_stream(path: &Path) -> Result<Option<File>, String> {
     // These paths may resolve to a regular file, but a rename would not reach the file that the descriptor has open.
     let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|it| path.starts_with(it));
@@ -98,7 +99,8 @@ fn open_stream(path: &Path) -> Result<Option<File>, String> {
     }
 }
 
-/// The temporary `FILE.part`. It is deleted on drop unless `finish` has renamed it.
+/// The temporary file `FILE.part` that `snapshot save FILE` downloads into. It is deleted on drop unless `finish` has
+/// renamed it to `FILE`.
 struct PartialFile {
     path: PathBuf,
     file: File,

@@ -8,7 +8,7 @@ use signal_hook::flag;
 
 use crate::ctl::failure::Failure;
 
-/// Exit code after a second signal: the code that shells report after Ctrl-C.
+/// Exit code when a second SIGINT or SIGTERM ends the process at once. Shells report the same code after Ctrl-C.
 const EXIT_SECOND_SIGNAL: i32 = 130;
 
 /// A flag that is set when SIGINT or SIGTERM arrives.
@@ -23,7 +23,8 @@ impl Signals {
         Ok(Signals(stop))
     }
 
-    /// Like [`Signals::listen`], but sets an existing flag.
+    /// Installs handlers for SIGINT and SIGTERM. The first signal only sets the flag `stop`; a second one exits the
+    /// process.
     pub fn register(stop: &Arc<AtomicBool>) -> Result<(), Failure> {
         for signal in [SIGINT, SIGTERM] {
             // The order matters: the first handler must see the flag before the second one sets it.

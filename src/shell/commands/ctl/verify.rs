@@ -11,11 +11,11 @@ use crate::proto::etcdserverpb as pb;
 use crate::shell::client::{Client, Login};
 use crate::shell::commands::out;
 
-/// Number of attempts to get comparable hashes from all members.
+/// Maximum number of attempts to get KV hashes from all members at the same revision and compact revision.
 const HASH_ATTEMPTS: usize = 10;
 const HASH_PAUSE: Duration = Duration::from_millis(200);
 
-/// A member that responded.
+/// A cluster member that responded to the status request, with a client that is connected to it.
 struct Member {
     name: String,
     client: Client,
@@ -35,8 +35,8 @@ pub fn run(context: &mut Context) -> Ended {
     Ok(if passes { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
 }
 
-/// Runs all checks and calls `report` with the name and result of each. Returns the name and status of every member
-/// that responded.
+/// Checks a running cluster: each member's health, the leader, the member lists, the alarms and the KV hashes. Calls
+/// `report` with the name and result of each check. Returns the name and status of every member that responded.
 pub fn examine(
     context: &mut Context,
     report: &mut dyn FnMut(&str, Result<String, String>),
@@ -197,8 +197,8 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
     Err(cause)
 }
 
-/// Returns the highest revision of all members. Fails if a second read finds a member behind it, which linearizable
-/// reads rule out in a healthy cluster.
+/// Reads the revision of every member and returns the highest. Then reads all revisions again, and fails if any is
+/// still lower than that. The reads are linearizable, so this cannot happen in a healthy cluster.
 fn common_revision(context: &Context, members: &mut [Member]) -> Result<i64, String> {
     let mut read_all = || -> Result<Vec<(i64, String)>, String> {
         let read =

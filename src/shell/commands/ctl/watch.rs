@@ -162,7 +162,8 @@ impl Running {
         self.context.show(&CommandResult::Watch(response))
     }
 
-    /// Runs the watch's command for each event. Exits the process if the command fails.
+    /// Runs the external program that the user gave for the watch with index `watch`, once for each event in
+    /// `response`. Exits the process if the program fails.
     fn execute(&self, watch: usize, response: &pb::WatchResponse) {
         let Some([program, args @ ..]) = self.commands.get(watch).map(Vec::as_slice) else {
             return;

@@ -72,7 +72,8 @@ pub fn directory(data_dir: &Path, wal_dir: Option<&Path>, report: &mut Report) {
     space(data_dir, report);
 }
 
-/// Compares the space that a conversion needs with the free space. The member may be running.
+/// Reports how much disk space converting the etcd data in `data_dir` needs. Too little free space is reported as a
+/// problem that blocks the migration. etcd may be running meanwhile.
 pub fn space(data_dir: &Path, report: &mut Report) {
     let Ok(database) = data_dir.join("member/snap/db").metadata() else { return };
     report.needs("the conversion", database.len());
@@ -94,7 +95,8 @@ fn free_bytes(dir: &Path) -> Option<u64> {
     is_known.then(|| found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Checks that all user and role names are valid UTF-8. Corruption is ignored here; [`read_all`] reports it.
+/// Reports each user or role name in an etcd database that is not valid UTF-8. Corruption is ignored here; [`read_all`]
+/// reports it.
 fn names(database: &[u8], report: &mut Report) {
     for bucket in [b"authUsers", b"authRoles"] {
         let opened = read::File::open(database).and_then(|file| file.bucket(bucket));

@@ -5,12 +5,13 @@ use std::process::ExitCode;
 use crate::ctl::print::size;
 use crate::shell::commands::out;
 
-/// Estimated time to convert one gigabyte.
+/// Estimated seconds to convert one gigabyte of an etcd database to ringd's format.
 const SECONDS_PER_GIGABYTE: u64 = 10;
 /// Disk space for the first segments of ringd's log.
 const LOG_BYTES: u64 = 256 << 20;
 
-/// Disk space for ringd's copy of a database of this size. With small values, its store is larger than etcd's file.
+/// Estimates the disk space that ringd needs to convert an etcd database of `database_bytes`, including a new WAL. It
+/// adds a quarter, because with small values ringd's store is larger than etcd's file.
 pub fn space_for(database_bytes: u64) -> u64 {
     database_bytes.saturating_add(database_bytes / 4).saturating_add(LOG_BYTES)
 }

@@ -16,7 +16,8 @@ use crate::config::{Command, Config};
 use crate::shell::commands::adopt;
 use crate::shell::startup::config_file::read_config;
 
-/// Placeholder for a value that is known only when the member starts. Most such values are the host in a URL.
+/// Substitute for a variable in etcd's manifest or unit whose value is known only at run time, such as the pod's IP. It
+/// is an IP address because most of these variables are the host in a URL.
 const UNKNOWN: &str = "127.0.0.1";
 
 const NOT_UNDERSTOOD: &str = "no settings of etcd were found; give a pod manifest, a systemd unit, a file of ETCD_* \
@@ -204,7 +205,8 @@ fn unquote(value: &str) -> String {
     shlex::split(value).map_or_else(|| value.to_owned(), |words| words.join(" "))
 }
 
-/// Expands variable references. `marks` are their opening and closing delimiters, such as `${` and `}`.
+/// Replaces variable references in `text` with their values in `env`, or with [`UNKNOWN`] if they have none. `marks`
+/// are the opening and closing delimiters of a reference, such as `${` and `}`.
 fn expand(text: &str, marks: (&str, char), env: &BTreeMap<String, String>) -> String {
     let (mut expanded, mut rest) = (String::new(), text);
     while let Some((before, after)) = rest.split_once(marks.0)

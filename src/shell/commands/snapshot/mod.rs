@@ -26,7 +26,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// The exit codes of etcd's tools.
+/// Exit code for a general error, the same as in etcd's tools.
 pub const EXIT_ERROR: u8 = 1;
 pub const EXIT_FORMAT: u8 = 4;
 pub const EXIT_ARGUMENTS: u8 = 128;

@@ -16,7 +16,8 @@ use crate::shell::disk::store_file;
 use std::ffi::OsString;
 use std::path::Path;
 
-/// Index and term of the entry that precedes the restored log. They are the same as for a new member.
+/// The Raft `(index, term)` at which a restored member starts; its log begins after this entry. A member of a brand-new
+/// cluster starts at the same position.
 const POSITION: (u64, u64) = (FOUNDING_INDEX, 1);
 
 pub fn run(options: &Restore) -> Result<String, Failure> {
@@ -63,7 +64,8 @@ pub fn run(options: &Restore) -> Result<String, Failure> {
     Ok(format!("restored {}: {summary}\n", data_dir.display()))
 }
 
-/// Validates the flags in the same way as the first start of a member.
+/// Builds a server configuration from the flags of `snapshot restore`, so that they are validated as at a member's
+/// first start.
 fn configuration(options: &Restore) -> Result<Config, Failure> {
     let data_dir = match &options.data_dir {
         Some(dir) => dir.as_os_str().to_owned(),

@@ -13,7 +13,8 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 const HASH_BYTES: usize = 32;
-/// The length of a database is a multiple of this.
+/// The length of a bbolt database is always a multiple of this. A backup with 32 bytes more has a SHA-256 hash
+/// appended.
 const SECTOR_BYTES: usize = 512;
 const HASHED_AT_ONCE: usize = 1 << 20;
 const STANDARD_INPUT: &str = "-";
@@ -23,7 +24,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Like [`Source::open`], but with etcdutl's error message if the file does not exist.
+    /// Opens a backup like [`Source::open`], but fails with etcdutl's error message if the file does not exist.
     pub fn find(path: &Path) -> Result<Source, Failure> {
         match path.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound && path != STANDARD_INPUT => {
@@ -38,14 +39,16 @@ impl Source {
         Source::open_using(path, None)
     }
 
-    /// Like [`Source::open`], but creates any temporary file in `folder`.
+    /// Opens a backup like [`Source::open`]. Compressed or piped input is unpacked into a temporary file, in `folder`
+    /// if possible.
     pub(crate) fn open_using(path: &Path, folder: Option<&Path>) -> Result<Source, Failure> {
         let source = plain_file(path, folder).and_then(|file| Source::map(&file));
         let checked = source.and_then(|source| source.check_length().map(|()| source));
         checked.map_err(|line| format!("{}: {line}", path.display()).into())
     }
 
-    /// Exports the committed state of a stopped ringd member as a backup without a hash.
+    /// Builds a temporary backup from the data directory of a stopped ringd member, with all committed entries applied.
+    /// Unlike a saved backup, it has no SHA-256 hash at its end.
     pub(crate) fn of_member(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -85,7 +88,8 @@ impl Source {
         Ok(Source { map: Some(map) })
     }
 
-    /// Rejects truncated files and other formats early, so that a hash error does not hide the real cause.
+    /// Fails if the file is shorter than its bbolt header states, or is not a bbolt database. This runs before the hash
+    /// check, whose error would hide the real cause.
     fn check_length(&self) -> Result<(), String> {
         let length = self.bytes().len();
         match read::File::stated_bytes(self.bytes()) {
@@ -107,14 +111,14 @@ impl Source {
         self.map.as_deref().unwrap_or_default()
     }
 
-    /// The hash at the end, if there is one.
+    /// The SHA-256 hash at the end of the backup. `None` if the file has none, like a plain copy of etcd's database.
     pub fn hash(&self) -> Option<&[u8]> {
         let bytes = self.bytes();
         let at = bytes.len().checked_sub(HASH_BYTES)?;
         (bytes.len() % SECTOR_BYTES == HASH_BYTES).then(|| bytes.get(at..))?
     }
 
-    /// The content without the hash.
+    /// The bbolt database in the backup: the whole file, except any SHA-256 hash at its end.
     pub fn database(&self) -> &[u8] {
         let hash_bytes = self.hash().map_or(0, <[u8]>::len);
         let bytes = self.bytes();
@@ -122,12 +126,13 @@ impl Source {
         bytes.get(..bytes.len() - hash_bytes).unwrap_or_default()
     }
 
-    /// Like [`Source::verify`], but accepts a plain copy of a database, which has no hash.
+    /// Verifies the SHA-256 hash at the end of the backup. A plain copy of etcd's database has no hash, and is
+    /// accepted.
     pub(crate) fn verify_unless_plain(&self) -> Result<(), Failure> {
         if self.bytes().len().is_multiple_of(SECTOR_BYTES) { Ok(()) } else { self.verify() }
     }
 
-    /// Compares the hash with the content. A file without a hash is an error.
+    /// Verifies that the SHA-256 hash at the end of the backup matches the content. A file without a hash is an error.
     pub fn verify(&self) -> Result<(), Failure> {
         match self.bytes().len() % SECTOR_BYTES {
             0 | HASH_BYTES => {}

@@ -49,7 +49,8 @@ fn read(database: &[u8], keys_at_a_time: usize) -> Result<Status, String> {
     Ok(status)
 }
 
-/// Computes all fields of the status except the number of keys.
+/// Computes the hash, revision, size and version of a backup. The number of keys is left at 0, for `count_keys` to
+/// find.
 fn summarise(file: &read::File<'_>) -> Result<Status, Damage> {
     let (mut hash, mut revision, mut version) = (0, 0, String::new());
     let mut buckets = file.buckets()?;
@@ -71,7 +72,8 @@ fn summarise(file: &read::File<'_>) -> Result<Status, Damage> {
     Ok(Status { hash, revision, total_key: 0, total_size: file.size_bytes(), version })
 }
 
-/// Counts the live keys in `parts` passes over the file. Returns `None` if one pass finds more than `at_a_time` keys.
+/// Counts the keys that exist at the backup's newest revision. To bound memory, the keys are split by hash into `parts`
+/// subsets, with one pass over the file for each. Returns `None` if a subset exceeds `at_a_time` keys.
 fn count_keys(file: &read::File<'_>, at_a_time: usize, parts: u64) -> Result<Option<u64>, String> {
     // Keys are compared by a 64-bit hash. With a few million keys, about one file in a million has a collision.
     let hasher = RandomState::new();

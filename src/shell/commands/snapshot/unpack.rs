@@ -10,13 +10,16 @@ use crate::bbolt::read;
 
 const GZIP: &[u8] = b"\x1f\x8b";
 const ZSTD: &[u8] = b"\x28\xb5\x2f\xfd";
-/// The last three bytes of the magic number of a skippable frame, with which pzstd begins.
+/// Bytes 1 to 3 of the magic number of a zstd skippable frame; byte 0 varies. Files compressed by `pzstd` begin with
+/// such a frame.
 const ZSTD_SKIPPABLE: &[u8] = b"\x2a\x4d\x18";
-/// The largest window of zstd, which `zstd --long=31` uses.
+/// Base-2 logarithm of the largest zstd window that the decoder accepts: 2 GiB, as used by `zstd --long=31`.
 const ZSTD_WINDOW_LOG_MAX: u32 = 31;
-/// Both meta pages of a bbolt database start within this many bytes.
+/// Size of the chunks in which a backup is unpacked. The first chunk is enough to recognize a bbolt database, because
+/// both of its meta pages start within this many bytes.
 const HEAD_BYTES: u64 = 2 << 20;
-/// Unsupported formats, detected only for a better error message: offset, magic number, name.
+/// File formats that are recognized only to give a better error message, each as
+/// `(offset of the magic number, magic number, description)`.
 const OTHER_FORMATS: [(usize, &[u8], &str); 7] = [
     (0, b"PK\x03\x04", "a zip archive"),
     (257, b"ustar", "a tar archive"),

@@ -10,12 +10,15 @@ use crate::store::{DefragState, PackPosition};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Pages processed between two checks of the memory in use.
+/// Number of store pages that are defragmented between two checks of whether the changed pages in memory must be
+/// written to disk.
 const PAGES_PER_STEP: u32 = 1024;
-/// Maximum number of rounds, each ending in a checkpoint. Several are needed because a moved page frees its old slot
-/// only two checkpoints later, which then lets other pages move.
+/// Maximum number of defragmentation rounds. Each round moves pages towards the front of the file, and makes that
+/// durable with a checkpoint. Several are needed because the old location of a moved page becomes free for other pages
+/// only two checkpoints later.
 const ROUNDS_MAX: u32 = 12;
-/// Checkpoints needed after the last move: the first frees the old slots, and the second shrinks the file.
+/// Number of checkpoints (durable writes of the store) needed after defragmentation has moved its last page. The first
+/// frees the old locations of the moved pages, and the second shrinks the file.
 const CHECKPOINTS_TO_SHRINK: u32 = 2;
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 

@@ -18,7 +18,8 @@ struct Json {
     compact_revision: i64,
 }
 
-/// Hashes the history up to `revision` (0 for the latest), and formats the result.
+/// Runs `etcdutl hashkv` on the backup or data directory at `path`: hashes the MVCC history up to `revision` (0 for the
+/// latest). Returns the text to print; `format` is the value of `--write-out`.
 pub fn run(
     path: &Path,
     revision: i64,

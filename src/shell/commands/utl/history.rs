@@ -6,7 +6,8 @@ use crate::mvcc::{HashKvValue, MvccError, Revision, key_in_message};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-/// Maximum number of keys held in memory. With more keys, the file is read in several passes, each for a subset.
+/// Maximum number of keys held in memory while a backup is hashed. With more keys, the file is read in several passes,
+/// each for a subset of the keys.
 pub const KEYS_AT_A_TIME: usize = 2_000_000;
 
 const BUCKET: &[u8] = b"key";
@@ -24,7 +25,8 @@ impl From<Damage> for Error {
     }
 }
 
-/// Hashes the history up to `revision` (0 for the latest), keeping at most `at_a_time` keys in memory.
+/// Computes etcd's HashKV over the MVCC history in a bbolt `database`, up to `revision` (0 for the latest). Keeps at
+/// most `at_a_time` keys in memory.
 pub fn hash(database: &[u8], revision: i64, at_a_time: usize) -> Result<HashKvValue, Error> {
     let file = File::open(database)?;
     let compact = compacted(&file)?;
@@ -75,18 +77,19 @@ fn compacted(file: &File<'_>) -> Result<i64, Damage> {
     Ok(compact)
 }
 
-/// The status of a key revision at or below the compact revision.
+/// What became of a put or delete at or below the compact revision. This decides whether HashKV includes it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Newest,
-    /// The key changed again after the compact revision.
+    /// This put was the key's current version at the compact revision, but the key changed again afterwards.
     FollowedLater,
-    /// A tombstone, or superseded by another change at or below the compact revision.
+    /// Compaction discards this change: it is a delete, or the key changed again at or below the compact revision.
     Gone,
 }
 
-/// For each change at or below the compact revision, whether the hash skips it. Reads the file in `parts` passes, and
-/// returns `None` if one pass finds more than `at_a_time` keys.
+/// Returns one flag for each put or delete at or below the compact revision, in revision order: true if HashKV skips
+/// it. To bound memory, the keys are split into `parts` subsets, with one pass over the file for each. Returns `None`
+/// if a subset exceeds `at_a_time` keys.
 fn left_out(
     file: &File<'_>,
     compact: i64,
@@ -166,7 +169,8 @@ impl<'a> Changes<'a> {
 }
 
 impl<'a> Change<'a> {
-    /// The user key. It is empty in the record that `etcdutl snapshot restore --bump-revision` leaves.
+    /// The key that this put or delete changed. It is empty in the placeholder record that
+    /// `etcdutl snapshot restore --bump-revision` writes.
     fn key(&self) -> Result<&'a [u8], Damage> {
         if self.message.is_empty() {
             return Ok(b"");

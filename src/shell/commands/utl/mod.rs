@@ -193,7 +193,8 @@ fn duration(text: &str) -> Result<Duration, String> {
     u64::try_from(ns).map(Duration::from_nanos).map_err(|_| "must not be negative".to_owned())
 }
 
-/// A one-row result, with column titles for the `table` format and field names for the `fields` format.
+/// A command's output of one row and `N` columns. It has column titles for `--write-out=table`, and field names for
+/// `--write-out=fields`.
 pub struct Row<const N: usize> {
     pub titles: [&'static str; N],
     pub fields: [&'static str; N],
@@ -204,7 +205,8 @@ pub struct Row<const N: usize> {
 }
 
 impl<const N: usize> Row<N> {
-    /// Formats the row. `all` is the value to serialize for the `json` format.
+    /// Formats the row as text. `format` is the value of `--write-out`. For `json`, `all` is serialized instead of the
+    /// row.
     pub fn print(&self, format: &str, all: &impl Serialize) -> Result<String, Failure> {
         let unsupported = |line: &str| Err(Failure { code: EXIT_FORMAT, line: line.to_owned() });
         match format {
