@@ -37,7 +37,7 @@ pub struct Clients {
     pub wake: Notify,
     connections: RefCell<FxHashMap<ConnId, Rc<Connection>>>,
     pub input: RefCell<Input>,
-    /// Connections that have output for the next flush.
+    /// Connections that have output to send at the end of this event-loop iteration.
     dirty: RefCell<Vec<ConnId>>,
     /// The send buffer. All connections share it, because they are flushed one at a time.
     output: RefCell<IoVectors>,
@@ -82,8 +82,8 @@ impl Clients {
         runtime::spawn(accept_tls).detach();
     }
 
-    /// Registers a connection with the endpoint and starts reading it. `tls` holds its TLS session and, if client
-    /// certificates identify users, the certificate's common name.
+    /// Registers a new client connection with the server, and spawns the task that reads it. For a TLS connection,
+    /// `tls` holds the session and, if client certificates identify users, the certificate's common name.
     fn connect(
         self: Rc<Self>,
         socket: Socket,
@@ -123,7 +123,8 @@ impl Clients {
         self.paused.borrow_mut().push(connection.clone());
     }
 
-    /// Handles EOF from the client. Pending responses are still sent, in the next iteration.
+    /// Handles a client that has closed its sending side (EOF). Its pending responses are still sent, in the next
+    /// event-loop iteration.
     pub fn half_closed(&self, connection: &Rc<Connection>) {
         if connection.is_open() {
             self.endpoint.borrow_mut().end_input(connection.id());
@@ -140,7 +141,8 @@ impl Clients {
         }
     }
 
-    /// Schedules another flush of a connection, after its previous output was fully written.
+    /// Schedules `connection` to send more output in the next event-loop iteration. Called when all the output taken so
+    /// far has been written to its socket.
     pub fn written(&self, connection: &Connection) {
         if connection.is_open() {
             self.dirty.borrow_mut().push(connection.id());
@@ -156,7 +158,8 @@ impl Clients {
 
     // The event loop calls the following methods at the end of each iteration.
 
-    /// Collects the connections that have output, and returns their number.
+    /// Asks the server which connections have output to send, and queues them for `flush_all`. Returns the number of
+    /// queued connections.
     pub fn collect_dirty(&self) -> usize {
         self.endpoint.borrow_mut().drain_dirty(&mut self.dirty.borrow_mut());
         self.dirty.borrow().len()

@@ -34,9 +34,9 @@ pub struct Connection {
     session: Option<RefCell<Session>>,
     /// Whether the connection is still registered with the server.
     open: Cell<bool>,
-    /// The socket was full, and a task is writing the remaining output.
+    /// Whether the socket's send buffer was full, so that a background task is still writing the rest of the output.
     stalled: Cell<bool>,
-    /// Notified when a paused connection may be read again.
+    /// Wakes the task that reads this connection, after backpressure had paused it.
     resumed: Notify,
 }
 
@@ -86,7 +86,8 @@ impl Connection {
         }
     }
 
-    /// Spawns a task that writes `rest` when the socket has space, and then schedules the next flush.
+    /// Handles a full send buffer: spawns a task that writes the unsent bytes `rest` as the socket accepts them. The
+    /// connection sends no other output until that task is done.
     pub fn stall(self: &Rc<Self>, clients: &Rc<Clients>, rest: Vec<u8>) {
         self.stalled.set(true);
         runtime::spawn(write_rest(clients.clone(), self.clone(), rest)).detach();

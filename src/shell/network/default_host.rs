@@ -77,6 +77,8 @@ fn interface_addresses() -> Vec<(String, IpAddr)> {
     found
 }
 
+/// Extracts the IP address from a C socket address.
+///
 /// # Safety
 ///
 /// `address` must be null or point to a socket address that has the size of its family.
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_listed_but_is_not_the_default_host() {
+    fn loopback_is_an_interface_address_but_not_the_default_host() {
         let loopback = (String::from("lo"), IpAddr::from([127, 0, 0, 1]));
         assert!(interface_addresses().contains(&loopback));
         assert!(default_host().is_none_or(|host| !host.is_loopback()));

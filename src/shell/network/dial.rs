@@ -26,8 +26,9 @@ pub struct Dialler {
     local: Option<IpAddr>,
 }
 
-/// DNS cache. It also tracks pending lookups, so that a name is not looked up twice at once. Results are kept briefly,
-/// because a lookup may outlast the dial attempt that started it and can then serve the next attempt.
+/// Cache of DNS results for the host names of other members. It also tracks lookups in progress, so that a name is not
+/// looked up twice at once. Results are kept only briefly: long enough for the next connection attempt to use a lookup
+/// that was too slow for the previous attempt.
 #[derive(Debug, Default)]
 struct DnsCache {
     by_name: BTreeMap<(String, u16), Lookup>,
@@ -43,7 +44,8 @@ enum Lookup {
 enum CacheResult {
     Known(Vec<SocketAddr>),
     Pending,
-    /// Not cached. The caller must look the name up and report the result with `found`.
+    /// The name is neither cached nor being looked up. The caller must look it up and pass the result to
+    /// `DnsCache::found`.
     Unknown,
 }
 
@@ -75,7 +77,8 @@ impl DnsCache {
         };
     }
 
-    /// Invalidates the cached addresses after a failed connect, since the name may have moved. A newer result is kept.
+    /// Removes the cached addresses of `host` after connecting has failed, since the host may have moved. If the cache
+    /// by now holds other addresses than `tried`, they are kept.
     fn invalidate(&mut self, host: &str, port: u16, tried: &[SocketAddr]) {
         let name = (host.to_owned(), port);
         if let Some(Lookup::Found { addresses, .. }) = self.by_name.get(&name)
@@ -91,8 +94,8 @@ impl Dialler {
         Dialler { names: RefCell::default(), local }
     }
 
-    /// Connects to `url`, including the TLS handshake. If its host has several addresses, `choice` rotates through
-    /// them.
+    /// Connects to the member at `url`, including any TLS handshake. If the host has several IP addresses, the one at
+    /// index `choice`, modulo their number, is used.
     pub async fn connect(
         &self,
         tls: &Tls,
@@ -143,7 +146,7 @@ impl Dialler {
     }
 }
 
-/// Connects from the address `local`, or from any.
+/// Opens a TCP connection to `remote`. `local` is the source address, or `None` to let the kernel choose.
 async fn connect_from(
     local: Option<IpAddr>,
     remote: SocketAddr,
@@ -155,7 +158,7 @@ async fn connect_from(
     Stream::connect(socket, &remote.into(), timeout).await
 }
 
-/// Connects to a Unix socket without blocking. Only a full backlog could make it wait, and that is an error here.
+/// Connects to a Unix socket without blocking. If the listener's backlog is full, returns an error instead of waiting.
 fn connect_unix(path: &str) -> io::Result<socket2::Socket> {
     let socket = socket2::Socket::new(Domain::UNIX, Type::STREAM, None)?;
     socket.set_nonblocking(true)?;
@@ -164,7 +167,8 @@ fn connect_unix(path: &str) -> io::Result<socket2::Socket> {
     Ok(socket)
 }
 
-/// Resolves a host name on a separate thread. The result is passed back as text, because it goes through a pipe.
+/// Resolves a host name on a new thread, so that the event loop does not block. Returns the addresses sorted, IPv4
+/// first. The thread passes them back as text, through a pipe.
 async fn look_up(host: String, port: u16) -> Result<Vec<SocketAddr>, String> {
     let work = move || match (host.as_str(), port).to_socket_addrs() {
         Ok(found) => {
@@ -234,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_dial_evicts_only_the_stale_dns_result() {
+    fn failed_dial_evicts_its_cached_dns_result_but_keeps_a_newer_one() {
         let (mut names, now) = (DnsCache::default(), Instant::now());
         let old = vec![SocketAddr::from(([127, 0, 0, 1], 2380))];
         let new = vec![SocketAddr::from(([127, 0, 0, 2], 2380))];

@@ -10,7 +10,8 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::Path;
 
-/// An etcd snapshot being received: the chunks not yet written, and the file.
+/// A snapshot that is being received from an etcd member. Holds the file that it goes into, and the received chunks
+/// that are not written yet.
 #[derive(Default)]
 pub struct IncomingSnapshot {
     chunks: Vec<Bytes>,
@@ -23,7 +24,8 @@ impl IncomingSnapshot {
         self.chunks.push(chunk);
     }
 
-    /// Marks the snapshot as complete. `transfer` is the number of its connection.
+    /// Records that the last chunk of the snapshot has been received. `transfer` identifies the connection that carried
+    /// it, and `state` holds its sender and Raft metadata.
     pub fn end(&mut self, transfer: u64, state: SnapshotInfo) {
         self.end = Some((transfer, state));
     }
@@ -32,7 +34,9 @@ impl IncomingSnapshot {
         self.chunks.is_empty() && self.end.is_none()
     }
 
-    /// Writes the buffered chunks to the file. If the snapshot is complete, also returns the message for the node.
+    /// Appends the buffered chunks to the snapshot file at `path`, and returns the state for receiving further chunks.
+    /// After the last chunk, also returns the sender's id and the message that announces the snapshot to the local
+    /// node.
     pub async fn write(
         self,
         path: &Path,

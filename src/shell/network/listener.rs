@@ -28,8 +28,8 @@ pub struct Bound {
     /// The address as etcd logs it: `host:port`, or the socket path.
     pub name: String,
     pub is_tls: bool,
-    /// Whether any URL with this address is plaintext. If `is_tls` is set too, a client's first byte selects the
-    /// protocol.
+    /// Whether this listener accepts plaintext connections. If `is_tls` is set too, a client's first byte selects
+    /// between plaintext and TLS.
     pub is_plain: bool,
     pub socket: OwnedFd,
 }
@@ -77,8 +77,8 @@ fn bind_shared(
 
 /// Binds the address of `url`. The error is one line that names the address.
 ///
-/// Retries an address in use for `timeout`. After a process is killed, the kernel tears down its io_uring in the
-/// background, and a pending accept keeps the socket bound until then.
+/// If the address is in use, retries for up to `timeout`. A killed predecessor's socket can stay bound briefly, until
+/// the kernel has torn down that process's io_uring and its pending accept.
 fn bind(serves: Serves, url: &Url, reuse_port: bool, timeout: Duration) -> Result<Bound, String> {
     let mut tries_left = timeout.as_millis() / BIND_RETRY.as_millis();
     loop {
@@ -104,7 +104,7 @@ fn bind(serves: Serves, url: &Url, reuse_port: bool, timeout: Duration) -> Resul
     }
 }
 
-/// One attempt to bind. Returns the address for messages, and the result.
+/// Makes one attempt to bind the address of `url`. Returns the address as text for messages, and the socket or error.
 fn try_bind(url: &Url, reuse_port: bool) -> (String, io::Result<OwnedFd>) {
     match &url.address {
         Address::Tcp { host, port } => (
@@ -217,7 +217,8 @@ fn listen(fd: RawFd) -> io::Result<()> {
 }
 
 impl Bound {
-    /// The `traffic` field of etcd's log line for this listener.
+    /// The kind of traffic that this listener serves, such as `grpc+http`, as in the `traffic` field of etcd's startup
+    /// log.
     pub fn traffic(&self) -> &'static str {
         match self.serves {
             Serves::Rpc(ListenerKind::Client) => "grpc+http",
@@ -227,8 +228,8 @@ impl Bound {
         }
     }
 
-    /// Starts listening; until then, connections are refused. Only peer listeners need this, since the others listen as
-    /// soon as they are bound.
+    /// Calls `listen` on the bound socket, which refuses connections until then. Only peer listeners need this call;
+    /// client and metrics listeners listen as soon as they are bound.
     pub fn listen(&self) -> Result<(), String> {
         listen(self.socket.as_raw_fd())
             .map_err(|error| format!("cannot listen on {}: {error}", self.name))

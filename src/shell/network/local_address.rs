@@ -8,13 +8,14 @@ use socket2::Socket;
 
 use crate::config::{Address, Config, Url};
 
-/// The configured source address, or `None` for any.
+/// The source IP address for connections to other members. It comes from the advertised peer URLs if the feature gate
+/// `SetMemberLocalAddr` is on. `None` lets the kernel choose.
 pub fn of(config: &Config) -> Option<IpAddr> {
     let advertised = &config.initial_advertise_peer_urls;
     config.gates.set_member_local_addr.then(|| among(advertised)).flatten()
 }
 
-/// Like [`of`], and also logs the result.
+/// Returns the source IP address for connections to other members, like [`of`], and logs it.
 pub fn announce(config: &Config) -> Option<IpAddr> {
     let local = of(config);
     match local {
@@ -37,8 +38,8 @@ fn among(advertised: &[Url]) -> Option<IpAddr> {
     addresses.find(|address| !address.is_loopback() && !address.is_unspecified())
 }
 
-/// Binds a socket to the source address `local` before it connects to `remote`. Leaves it unbound if the address
-/// families differ, or if no interface has that address, as behind a NAT.
+/// Binds `socket` to the source address `local`, before it connects to `remote`. Leaves the socket unbound if one
+/// address is IPv4 and the other IPv6, or if no interface has the address `local`, as behind a NAT.
 pub fn bind(socket: &Socket, local: Option<IpAddr>, remote: SocketAddr) -> io::Result<()> {
     let Some(local) = local.filter(|local| local.is_ipv4() == remote.is_ipv4()) else {
         return Ok(());

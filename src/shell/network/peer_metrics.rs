@@ -17,14 +17,15 @@ pub struct PeerMetrics {
     received_bytes: CounterVec,
     received_failures: CounterVec,
     active: GaugeVec,
-    /// Members whose `active` gauge is 1. Reading the gauge instead would create a series for an unknown member.
+    /// Hexadecimal ids of the members that are currently connected. The `active` gauge holds the same information, but
+    /// querying it for an unknown member would create a Prometheus series.
     connected: RefCell<BTreeSet<String>>,
     disconnected: CounterVec,
     round_trip_seconds: HistogramVec,
     kind: GaugeVec,
 }
 
-/// Values of the `Kind` label: the implementation that a member runs.
+/// The values of the Prometheus label `Kind` of `ringd_peer_kind`, which says whether a member runs ringd or etcd.
 const KINDS: [&str; 2] = ["ringd", "etcd"];
 
 impl PeerMetrics {
@@ -129,7 +130,8 @@ impl PeerMetrics {
         }
     }
 
-    /// Records whether a member runs etcd or ringd. `None` removes its series, for a member that has left.
+    /// Records in the metric `ringd_peer_kind` whether the member `remote` runs etcd or ringd. Pass `None` for a member
+    /// that has left, to remove it from the metric.
     pub fn is(&self, remote: u64, is_etcd: Option<bool>) {
         let remote = format!("{remote:x}");
         for (at, kind) in KINDS.into_iter().enumerate() {
@@ -188,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn peer_kind_metric_has_one_series_per_member() {
+    fn metric_reports_each_peer_as_either_etcd_or_ringd() {
         let metrics = PeerMetrics::new(0xab);
         let line = |kind| format!("ringd_peer_kind{{Kind=\"{kind}\",Remote=\"cd\"}} 1");
         for (is_etcd, kind) in [(true, "etcd"), (false, "ringd")] {

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 
-/// Maximum slices per vectored send: enough for the full frames and frame headers of one flush round. The kernel allows
-/// 1,024.
+/// Maximum number of `IoSlice`s in one vectored send. This is enough for `FLUSH_BYTES_MAX` bytes of full-size HTTP/2
+/// frames and their headers. The kernel allows 1,024.
 const SLICES: usize = 96;
 
 #[derive(Debug)]
@@ -26,14 +26,16 @@ pub struct Socket {
     _counted: Counted,
 }
 
-/// A guard that counts one open socket until it is dropped.
+/// A guard that adds one to the process's count of open sockets, and subtracts it again when dropped.
 #[derive(Debug)]
 pub struct Counted {
-    /// Also counts the socket towards the load of its I/O worker.
+    /// Counts this socket towards the load of the I/O worker thread that serves it, if any. Each worker has one `Arc`,
+    /// whose reference count tells how many sockets it has.
     _load: Option<Arc<()>>,
 }
 
-/// Number of open sockets, including those that only linger after their connection has ended.
+/// Number of open sockets in the process. It includes sockets of ended connections that stay open briefly to discard
+/// late input.
 static OPEN: AtomicUsize = AtomicUsize::new(0);
 
 /// Result of a non-blocking send.
@@ -174,8 +176,8 @@ impl Socket {
     }
 }
 
-/// A read buffer for connections. Received bytes are split off its front without a copy. When little space is left, a
-/// new chunk replaces it.
+/// A buffer that sockets read into. The received bytes are split off its front as `Bytes`, without a copy. When little
+/// space is left, it starts over with a full-size buffer.
 #[derive(Debug, Default)]
 pub struct Input {
     chunk: BytesMut,

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use crate::config::{Address, Url};
 
-/// Total time to spend retrying failed lookups, as in etcd. A member's DNS name may appear only shortly after it
-/// starts.
+/// Maximum total time spent retrying failed DNS lookups, as in etcd. Retries are needed because a member's DNS name may
+/// not exist until shortly after the member has started.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -42,7 +42,8 @@ fn texts(urls: &[String]) -> Vec<&str> {
     urls.iter().map(String::as_str).collect()
 }
 
-/// Pairs up equal URLs of two lists, and returns the unmatched rest of each.
+/// Removes from both lists each pair of URLs that `is_same` matches. Returns the URLs that remain in `one` and in
+/// `other`.
 fn unmatched<'a>(
     one: Vec<&'a str>,
     mut other: Vec<&'a str>,

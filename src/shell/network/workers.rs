@@ -31,16 +31,19 @@ struct Shared {
     sockets: Mailbox<(OwnedFd, ListenerSettings, Counted)>,
     commands: Mailbox<WorkerCommands>,
     events: Mailbox<WorkerEvents>,
-    /// Each of the worker's sockets holds a clone, so the reference count measures its load.
+    /// Measures the worker's load. Each socket of the worker holds a clone of this `Arc`, so the reference count grows
+    /// with the number of sockets.
     load: Arc<()>,
-    /// Number of iterations in which the worker has flushed its output.
+    /// Number of event-loop iterations in which the worker has sent its pending output. Before an exit, the main thread
+    /// waits for this counter to advance.
     flushes: AtomicU64,
 }
 
 pub struct IoWorkers(Vec<Arc<Shared>>);
 
 impl IoWorkers {
-    /// Starts `count` I/O workers and waits until all are running. `reactor` wakes the main thread.
+    /// Starts `count` I/O workers (extra threads for client connections), and waits until all are running. The workers
+    /// use `reactor` to wake the main thread.
     pub fn start(
         count: usize,
         server: &mut Server,
@@ -128,8 +131,8 @@ impl IoWorkers {
     }
 }
 
-/// Tells glibc to keep freed memory. Batches and large responses are freed in bursts. By default glibc returns that
-/// memory to the kernel each time, and the next batch pays for it with page faults.
+/// Tells glibc to keep freed memory for reuse. Large responses and the message batches between threads are freed in
+/// bursts. By default glibc returns that memory to the kernel each time, and the next allocations cause page faults.
 fn keep_freed_memory() {
     // SAFETY: the calls only set two allocator parameters.
     unsafe {

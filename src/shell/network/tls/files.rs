@@ -29,7 +29,8 @@ pub struct Transport {
     kind: Kind,
     source: Source,
     current: Mutex<Arc<Material>>,
-    /// Inode, size and modification time of each file when it was first read.
+    /// Inode, size and modification time of each TLS file at startup. The reload thread compares them to detect
+    /// changes.
     stamps: Vec<Stamp>,
     reloads: AtomicU64,
     refused: AtomicU64,
@@ -206,7 +207,7 @@ impl Transport {
         self.kind.name()
     }
 
-    /// Counts an incoming handshake as completed (`done`) or rejected.
+    /// Counts an incoming TLS handshake in the metrics: as successful if `done` is true, and as rejected otherwise.
     pub fn count(&self, done: bool) {
         let counter = if done { &self.handshakes } else { &self.rejected };
         counter.fetch_add(1, Ordering::Relaxed);

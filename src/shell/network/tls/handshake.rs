@@ -19,10 +19,11 @@ use std::time::Duration;
 pub struct Handshakes {
     open: RefCell<BTreeMap<u64, Rc<Notify>>>,
     next: Cell<u64>,
-    /// Limits the thread to one handshake step per pass of the event loop.
+    /// A semaphore with one permit, held while received handshake data is processed. Handshakes are CPU-heavy, so they
+    /// take turns, and other tasks get to run in between.
     step: Semaphore,
     pub timeout: Duration,
-    /// This thread's share of [`HANDSHAKES_MAX`].
+    /// Maximum number of concurrent handshakes on this thread: its share of [`HANDSHAKES_MAX`].
     open_max: usize,
 }
 
@@ -31,7 +32,8 @@ pub struct Handshakes {
 pub struct Failed {
     /// One-line error message.
     pub reason: String,
-    /// The other side just closed the connection, as port scanners and health checks do.
+    /// Whether the other side simply closed the connection, as port scanners and health checks do. Such failures are
+    /// logged only at debug level.
     pub is_silent: bool,
     pub server_name: String,
     /// The certificate that the other side presented.
@@ -55,7 +57,8 @@ impl Handshakes {
         }
     }
 
-    /// Runs a handshake to completion. If `checks_address` is set, the certificate must match the remote IP address.
+    /// Runs a TLS handshake to completion. If `checks_address` is set, the other side's certificate must match the IP
+    /// address that it connects from.
     pub async fn run(
         &self,
         socket: &Socket,
@@ -145,7 +148,8 @@ impl Handshakes {
     }
 }
 
-/// Go's error text for a connection closed during the handshake. etcd does not log this error.
+/// The error text for a connection that the other side closed during the TLS handshake, worded as in Go. etcd does not
+/// log this error.
 const EOF: &str = "EOF";
 
 async fn write_all(socket: &Socket, data: &[u8]) -> io::Result<()> {

@@ -73,8 +73,8 @@ impl Tls {
         Ok(())
     }
 
-    /// Returns a constructor for the TLS state of one of `threads` I/O workers. They share the certificates and the
-    /// limits.
+    /// Returns a closure that builds the TLS state of an I/O worker thread, to be called on that thread. All workers
+    /// share the certificates. Each of the `threads` workers gets an equal part of the limit on concurrent handshakes.
     pub fn for_worker(&self, threads: usize) -> impl FnOnce() -> Tls + Send + use<> {
         let (clients, peers, rejections) =
             (self.clients.clone(), self.peers.clone(), self.rejections.clone());
@@ -96,8 +96,8 @@ impl Tls {
         self.peers.current().client.clone()
     }
 
-    /// Runs the handshake with a client. Returns the session and, if client certificates identify users, the common
-    /// name.
+    /// Runs the TLS handshake with a client. Returns the session and, if client certificates identify users, the common
+    /// name in the client's certificate. Returns `None` if the handshake fails.
     pub async fn handshake_with_client(
         &self,
         clock: Clock,
@@ -205,14 +205,16 @@ fn certificate_names(certificate: &Certificate) -> (String, String) {
 /// Token bucket that rate-limits the log lines about rejected connections.
 #[derive(Default)]
 struct Rejections {
-    /// Number of lines that may still be logged, as of the refill at `counted_ms`.
+    /// Number of log lines that the rate limit still allows. `counted_ms` is the time when this allowance was last
+    /// refilled.
     left: Cell<u64>,
     counted_ms: Cell<Option<u64>>,
     unlogged: Cell<u64>,
 }
 
 impl Rejections {
-    /// Returns `None` if this line must be suppressed, and otherwise the number of lines suppressed before it.
+    /// Applies the rate limit to one log line about a rejected connection. Returns `None` if the line must be
+    /// suppressed. Otherwise returns the number of lines suppressed since the last one that was logged.
     fn admit(&self, now_ms: u64) -> Option<u64> {
         let left = match self.counted_ms.get() {
             None => REJECTIONS_LOGGED_BURST,
@@ -239,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejection_log_is_rate_limited_and_counts_suppressed_lines() {
+    fn rejected_connection_log_is_rate_limited_and_counts_suppressed_lines() {
         let rejections = Rejections::default();
         for _ in 0..REJECTIONS_LOGGED_BURST {
             assert_eq!(rejections.admit(5), Some(0));

@@ -11,7 +11,7 @@ use std::task::{Poll, ready};
 
 /// Result of one read from a TLS connection.
 pub enum ReadOutcome {
-    /// Data was read. If it `filled` the buffer, more may be ready.
+    /// Data was read. `filled` is true if it filled the whole read buffer, so that the socket may have more.
     Some {
         filled: bool,
     },
@@ -20,7 +20,7 @@ pub enum ReadOutcome {
     Failed(String),
 }
 
-/// Reads from the socket once, and passes the decrypted data to `take` as slices of `input`.
+/// Reads from the socket once and decrypts the data into the buffer `input`. Calls `take` with each decrypted chunk.
 pub async fn read(
     socket: &Socket,
     session: &RefCell<Session>,
