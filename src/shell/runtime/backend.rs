@@ -25,7 +25,8 @@ impl Loop {
             .map_err(|error| format!("cannot start the event loop: {error}"))
     }
 
-    /// Creates an epoll loop for an I/O worker. It has no blocking threads, so it can only handle sockets.
+    /// Creates an epoll event loop for an I/O worker thread, and a [`Fence`] with which tasks yield to that loop. The
+    /// loop has no thread pool for blocking work, so it can handle sockets but not files.
     pub fn for_sockets() -> std::io::Result<(Loop, Fence)> {
         epoll::Loop::make(0).map(|made| (Loop::Epoll(made), Fence::Epoll(made)))
     }

@@ -64,7 +64,8 @@ impl File {
         unsafe { BorrowedFd::borrow_raw(self.as_raw_fd()) }.try_clone_to_owned().map(Into::into)
     }
 
-    /// Writes all of `data`. Continues after a short write, so that a full disk is reported as an error.
+    /// Writes all of `data` at `offset`. After a short write it goes on with the rest; if the disk is full, that next
+    /// write returns the actual error.
     pub async fn write(&self, mut offset: u64, mut data: &[u8]) -> io::Result<()> {
         while !data.is_empty() {
             let written = match self {
@@ -142,8 +143,8 @@ pub fn to_io_error(error: GlommioError<()>) -> io::Error {
     }
 }
 
-/// Whether glommio can parse the device's properties in sysfs, which it needs to open a file with O_DIRECT. True for
-/// file systems without a block device (tmpfs, overlay, nfs), which glommio handles.
+/// Whether glommio can open files with O_DIRECT on the device with the number `device`. For that, glommio must be able
+/// to parse the device's properties in sysfs. File systems without a block device (tmpfs, overlay, nfs) are supported.
 pub fn is_device_supported(device: u64) -> bool {
     let of_disk = PathBuf::from(format!("/sys/dev/block/{}:0", libc::major(device)));
     if !of_disk.exists() {

@@ -17,7 +17,7 @@ impl Wakeup {
         }
     }
 
-    /// Returns `Ready` and resets the flag if the bell has rung. Otherwise registers `waker`.
+    /// Returns `Ready` and resets the flag if [`ring`](Self::ring) has set it. Otherwise registers `waker`.
     pub fn poll(&self, waker: &Waker) -> Poll<()> {
         let (is_rung, waiter) = &mut *lock(&self.0);
         if std::mem::take(is_rung) {
@@ -48,8 +48,8 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Sends the item that `take` returns, if any. If the queue is full, `take` is not called, and the sender's bell
-    /// rings when there is space again.
+    /// Calls `take` and queues the item that it returns, if any. If the queue is full, `take` is not called; the
+    /// sending thread is woken when there is space again.
     pub fn send_with(&self, take: impl FnOnce() -> Option<T>) {
         // There is only one sender, so the space cannot vanish between the two locks.
         let has_room = lock(&self.items).len() < self.capacity;
@@ -69,7 +69,7 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// Locks a mutex, ignoring poisoning. No code in the shell panics while it holds a lock.
+/// Locks a mutex, ignoring poisoning. That is safe because none of the callers panics while it holds a lock.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_mailbox_rejects_items_and_wakes_the_sender_when_drained() {
+    fn full_queue_rejects_items_and_wakes_the_sender_when_drained() {
         let (sender, receiver) = (Wakeup::default(), Wakeup::default());
         let is_rung = |bell: &Wakeup| bell.poll(Waker::noop()).is_ready();
         let mailbox = Mailbox::new(2, &sender, &receiver);

@@ -72,7 +72,8 @@ impl Loop {
     }
 }
 
-/// Keeps a timer armed so that glommio cannot sleep forever; see [`GUARD_PERIOD`].
+/// Wakes the event loop every [`GUARD_PERIOD`], forever. This works around a glommio bug in which the loop sleeps
+/// although tasks are runnable.
 async fn guard() {
     loop {
         sleep(GUARD_PERIOD).await;
@@ -153,7 +154,8 @@ pub async fn blocking<T: Send + 'static>(
 
 /// Lets a task wait until earlier I/O has been submitted to the kernel, or until the loop has polled for events.
 pub enum Fence {
-    /// An open `/dev/null`, the target of the empty marker writes.
+    /// The io_uring variant, which holds an open `/dev/null`. An empty write to it is queued behind all earlier I/O, so
+    /// its completion proves that the earlier I/O was submitted.
     Uring(BufferedFile),
     Epoll(&'static epoll::Loop),
 }
@@ -169,9 +171,10 @@ impl Fence {
 
     /// Waits until all I/O started so far has been submitted to the kernel.
     ///
-    /// glommio submits only when no task is runnable, so a log write started before sending to a hundred sockets would
-    /// begin a hundred system calls late. An empty write is queued behind it, and the kernel completes that
-    /// immediately. On epoll there is nothing to wait for, since a thread gets the write at once.
+    /// glommio submits I/O only when no task is runnable. Without this wait, a WAL write queued before sends to a
+    /// hundred sockets would reach the disk only after those sends. The wait is an empty write to `/dev/null`, which is
+    /// queued behind the earlier I/O and completes immediately. The epoll backend has nothing to wait for, since it
+    /// hands each write to a thread at once.
     pub async fn submitted(&self) {
         if let Fence::Uring(null) = self {
             // The result does not matter: any completion proves the submission.

@@ -7,7 +7,7 @@ use std::future::poll_fn;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Exit code after a second signal: 128 + SIGINT, as for a killed process.
+/// Exit code when a second SIGTERM or SIGINT cuts the graceful shutdown short: 128 + SIGINT, as for a killed process.
 const EXIT_SECOND_SIGNAL: i32 = 130;
 
 /// Waits for the first SIGTERM or SIGINT.
@@ -15,7 +15,7 @@ pub struct Stop {
     pipe: Stream,
 }
 
-/// Set by the first signal that arrives.
+/// Whether a SIGTERM or SIGINT has already requested a shutdown. If so, the next such signal exits the process at once.
 static ASKED: AtomicBool = AtomicBool::new(false);
 
 impl Stop {

@@ -8,16 +8,18 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// A single timer for the nearest deadline. It is rearmed only if the deadline moves closer. If the deadline moves
-/// away, the timer fires early, which costs one idle iteration instead of rearming it in every iteration.
+/// The timer that wakes the event loop at its next deadline. It is rearmed only when the deadline becomes earlier. When
+/// the deadline becomes later, the timer fires too early; that one idle iteration is cheaper than rearming the timer in
+/// every iteration.
 #[derive(Default)]
 pub struct Alarm {
     armed: Option<(u64, Timer)>,
 }
 
 impl Alarm {
-    /// Waits for the deadline, for a task of this thread (`wake`), or for another thread (`bell`). Always polls for I/O
-    /// first, so that a busy loop cannot starve sockets and disks.
+    /// Sleeps until `deadline_ms`, until a task of this thread signals `wake`, or until another thread signals `bell`.
+    /// Even if one of these has already happened, the runtime first polls for I/O, so that a busy loop cannot starve
+    /// sockets and disks.
     pub async fn wait(
         &mut self,
         clock: &Clock,

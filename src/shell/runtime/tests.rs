@@ -78,7 +78,8 @@ async fn read(stream: &mut Stream, buffer: &mut [u8]) -> usize {
     poll_fn(|context| stream.poll_read(context, buffer)).await.unwrap()
 }
 
-/// Covers partial reads, reads that drain the socket and wait, and an EOF that may arrive with the last bytes.
+/// Reads a TCP stream to its end. Covers reads that return part of the available data, reads that must wait for more,
+/// and an EOF that may arrive together with the last bytes.
 #[test]
 fn socket_delivers_all_bytes_and_then_eof() {
     on_both(async || {
@@ -154,7 +155,7 @@ fn file_writes_land_at_the_given_offsets() {
 }
 
 #[test]
-fn fence_waits_for_all_runnable_tasks() {
+fn yielding_to_the_event_loop_lets_all_runnable_tasks_run_first() {
     on_both(async || {
         let fence = Fence::open().await.unwrap();
         let ran = Rc::new(RefCell::new(0));

@@ -9,8 +9,8 @@ use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 const IORING_SETUP_IOPOLL: u32 = 1;
-/// Since Linux 5.19. Defers completions until the thread next enters the kernel. Without it, another CPU interrupts the
-/// thread for each packet.
+/// The `io_uring_setup` flag, available since Linux 5.19, that defers completions until the thread next enters the
+/// kernel. Without it, another CPU interrupts the thread for each packet.
 const IORING_SETUP_COOP_TASKRUN: u32 = 1 << 8;
 const IORING_REGISTER_PROBE: libc::c_uint = 8;
 const IO_URING_OP_SUPPORTED: u16 = 1;
@@ -49,13 +49,14 @@ const NEEDED: [(usize, &str); 23] = [
 pub struct SystemInfo<'a> {
     /// `/proc/sys/kernel/io_uring_disabled`, where the kernel has it (6.6 and later).
     pub sysctl_disabled: Option<u32>,
-    /// `uname -r`.
+    /// The kernel release, as printed by `uname -r`.
     pub kernel: &'a str,
     /// Soft limit of RLIMIT_MEMLOCK in bytes, after it was raised as far as allowed.
     pub memlock_bytes: u64,
 }
 
-/// `struct io_uring_params`. Only `flags` is set, but the size must match.
+/// The kernel's `struct io_uring_params`, the argument of `io_uring_setup`. Only `flags` is set here, but the size must
+/// match the kernel's.
 #[repr(C)]
 struct Params {
     sq_entries: u32,
@@ -65,7 +66,7 @@ struct Params {
 }
 const _: () = assert!(size_of::<Params>() == 120);
 
-/// `struct io_uring_probe_op`
+/// The kernel's `struct io_uring_probe_op`, which says whether one io_uring opcode is supported.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct ProbeOp {
@@ -75,7 +76,7 @@ struct ProbeOp {
     reserved2: u32,
 }
 
-/// `struct io_uring_probe`
+/// The kernel's `struct io_uring_probe`, in which `IORING_REGISTER_PROBE` returns the supported io_uring opcodes.
 #[repr(C)]
 struct Probe {
     last_op: u8,
@@ -86,7 +87,8 @@ struct Probe {
 }
 const _: () = assert!(size_of::<Probe>() == 16 + 8 * PROBE_OPS);
 
-/// Creates test rings of the kinds that glommio will use. The error is a one-line explanation.
+/// Checks that io_uring is usable, by creating the kinds of rings that the glommio runtime will need. The error is a
+/// one-line explanation.
 pub fn check() -> Result<(), String> {
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let system = SystemInfo {
@@ -115,7 +117,8 @@ fn explain_error(error: &io::Error, system: &SystemInfo<'_>) -> String {
     explain_setup(error.raw_os_error().unwrap_or(0), system)
 }
 
-/// Explains an errno from `io_uring_setup` or the opcode probe, with a remedy.
+/// Builds the message for an errno from `io_uring_setup` or from querying the supported opcodes. The message names the
+/// cause and a remedy.
 pub fn explain_setup(errno: i32, found: &SystemInfo<'_>) -> String {
     let reason = match (errno, found.sysctl_disabled) {
         (libc::EPERM, Some(2)) => {
@@ -179,7 +182,8 @@ fn setup(flags: u32) -> io::Result<OwnedFd> {
     }
 }
 
-/// Calls `io_uring_enter` on an empty ring, because a seccomp profile may allow only `io_uring_setup`.
+/// Checks that `io_uring_enter` is permitted, by calling it on an empty ring. A seccomp profile may allow
+/// `io_uring_setup` but deny this call.
 fn enter(ring: &OwnedFd) -> io::Result<()> {
     let no_mask = std::ptr::null::<libc::sigset_t>();
     // SAFETY: nothing is submitted or awaited, and no memory is passed.
@@ -197,7 +201,7 @@ fn set_up_cooperatively(flags: u32, mut set_up: impl FnMut(u32) -> c_int) -> c_i
 
 // SAFETY: the signature is that of liburing, which glommio is built with.
 unsafe extern "C" {
-    /// liburing's `__sys_io_uring_setup`.
+    /// liburing's original `__sys_io_uring_setup`. The linker gives it this name because ringd wraps the function.
     fn __real___sys_io_uring_setup(entries: c_uint, params: *mut Params) -> c_int;
 }
 
@@ -255,8 +259,8 @@ pub fn soft_limit(resource: libc::__rlimit_resource_t) -> u64 {
     limits_of(resource).map_or(u64::MAX, |limit| limit.rlim_cur)
 }
 
-/// Raises the soft limit to the hard limit, as Go's runtime does for file descriptors. Failure is ignored, because the
-/// code that depends on the limit checks it.
+/// Raises the soft rlimit of `resource` to its hard limit, as Go's runtime does for file descriptors. A failure is
+/// ignored: code that needs a high limit checks the actual value itself.
 pub fn raise_limit(resource: libc::__rlimit_resource_t) {
     if let Some(mut limit) = limits_of(resource)
         && limit.rlim_cur < limit.rlim_max
@@ -303,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn ring_setup_retries_without_unsupported_coop_taskrun() {
+    fn io_uring_setup_drops_the_coop_taskrun_flag_if_the_kernel_rejects_it() {
         let asked = |refused: u32| {
             let mut all = Vec::new();
             let made = set_up_cooperatively(IORING_SETUP_IOPOLL, |flags| {
@@ -323,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn io_uring_check_passes_or_fails_with_one_line() {
+    fn io_uring_availability_check_passes_or_gives_a_one_line_error() {
         if let Err(line) = check() {
             assert!(line.starts_with("io_uring cannot be used: "), "{line}");
             assert!(!line.contains('\n'), "{line}");

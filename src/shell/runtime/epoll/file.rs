@@ -12,7 +12,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Larger write buffers are not kept for reuse, since such writes are rare.
+/// Maximum size in bytes of a write buffer that is kept for the next write. Larger writes are rare, so their buffers
+/// are freed.
 const BUFFER_KEPT_MAX: usize = 1 << 20;
 
 pub struct File {

@@ -34,7 +34,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 use threads::{Remote, Threads};
 
-/// Number of tasks to run between two checks of the preemption timer.
+/// Number of tasks to run between two reads of the clock. The clock tells whether tasks have run for [`PREEMPT_TIMER`],
+/// after which the loop must poll for I/O.
 const TASKS_PER_CLOCK_CHECK: u32 = 16;
 
 thread_local! {
@@ -95,8 +96,8 @@ impl Loop {
         }
     }
 
-    /// Runs ready tasks until none is left or the preemption timer expires. Returns the main future's result if it
-    /// finished.
+    /// Runs ready tasks until none is left or [`PREEMPT_TIMER`] has passed. `poll_main` polls the future that was
+    /// passed to [`Loop::run`]. Returns that future's result if it has finished.
     fn run_ready<T>(&self, mut poll_main: impl FnMut() -> Poll<T>) -> Option<T> {
         let (mut started, mut count) = (None, 0_u32);
         loop {
@@ -167,7 +168,7 @@ impl Loop {
     }
 }
 
-/// Adds a woken task to its loop's run queue. Can be called from any thread.
+/// Adds a woken task to the run queue of the event loop that `remote` belongs to. Can be called from any thread.
 fn schedule(remote: &'static Remote, ready: Ready) {
     match CURRENT.get() {
         // On the loop's own thread, neither a lock nor a wake-up of epoll is needed.
@@ -178,7 +179,7 @@ fn schedule(remote: &'static Remote, ready: Ready) {
     }
 }
 
-/// Wakes the main future.
+/// The waker of the top-level future, the one passed to [`Loop::run`].
 struct Main {
     remote: &'static Remote,
     woken: AtomicBool,

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 const WAKER: Token = Token(usize::MAX - 1);
 const TIMER: Token = Token(usize::MAX - 2);
 const EVENTS_MAX: usize = 1024;
-/// For waits at least this long, epoll's millisecond timeout is precise enough.
+/// Minimum wait for which epoll's own timeout, in whole milliseconds, is precise enough. Shorter waits use a timerfd.
 const COARSE_WAIT_MIN: Duration = Duration::from_millis(20);
 
 pub struct Poller {
@@ -30,7 +30,7 @@ pub struct Poller {
     timers: RefCell<BTreeMap<(Instant, u64), Waker>>,
     timers_made: Cell<u64>,
     timer: OwnedFd,
-    /// When `timer` will fire.
+    /// The time at which the timerfd will fire, or `None` if it is not armed.
     armed: Cell<Option<Instant>>,
 }
 
@@ -39,7 +39,8 @@ pub struct Poller {
 pub struct Source {
     token: Cell<usize>,
     pub readable: Cell<bool>,
-    /// The peer has closed its side or the socket has failed, so it stays readable.
+    /// Whether the other side has closed the connection or the socket has failed. The socket then counts as readable
+    /// forever, because epoll reports this only once.
     pub ended: Cell<bool>,
     pub reader: Cell<Option<Waker>>,
     pub writer: Cell<Option<Waker>>,
@@ -184,7 +185,8 @@ impl Poller {
         self.sources.borrow_mut().remove(source.token.get());
     }
 
-    /// Registers `waker` to be woken at `at`, replacing the waker of timer `known` if given. Returns the timer's key.
+    /// Registers `waker` to be woken at the time `at`, and returns the key of that timer. To replace the waker of an
+    /// existing timer, pass its key as `known`.
     pub fn set_timer(
         &self,
         at: Instant,

@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-/// A small thread pool with one shared queue. The queue is unbounded, so the callers limit their work: the log has one
-/// write at a time, and store and password operations have their own limits.
+/// A small thread pool for blocking work, with one shared queue. The queue is unbounded, so each caller limits how much
+/// it submits: the WAL one write at a time, store I/O and password hashing up to their own limits.
 pub struct Threads(Arc<Queue>);
 
 #[derive(Default)]
@@ -68,7 +68,8 @@ pub struct Remote {
 #[derive(Default)]
 struct State {
     ready: Vec<Ready>,
-    /// The loop is blocked in epoll or about to block, so it needs a wake-up.
+    /// Whether the event loop is blocked in epoll or about to block. If so, a thread that queues a task must wake the
+    /// loop.
     asleep: bool,
 }
 
@@ -90,7 +91,8 @@ impl Remote {
         }
     }
 
-    /// Returns whether the loop may block, which it may if the queue is empty. From then on, `push` wakes it.
+    /// Called by the event loop before it blocks in epoll. Returns false if woken tasks are queued, so the loop must
+    /// not block. Otherwise marks the loop as asleep, so that the next `push` wakes it, and returns true.
     pub fn fall_asleep(&self) -> bool {
         let mut state = lock(&self.state);
         state.asleep = state.ready.is_empty();

@@ -9,7 +9,8 @@ use std::time::Instant;
 pub struct Timer {
     of: &'static Loop,
     at: Instant,
-    /// The timer's key in the poller, while it is registered there.
+    /// The key under which this timer is registered with the poller: its deadline and a unique number. `None` while it
+    /// is not registered.
     known: Option<(Instant, u64)>,
 }
 
