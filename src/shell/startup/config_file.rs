@@ -3,7 +3,7 @@
 use crate::config;
 use std::path::Path;
 
-/// Reads and decodes a configuration file. The error is a one-line message.
+/// Reads a configuration file and decodes its bytes into text, without parsing it. The error is a one-line message.
 pub fn read_config(path: &Path) -> Result<String, String> {
     let read = std::fs::read(path).map_err(|error| error.to_string());
     read.and_then(|bytes| config::decode(&bytes))

@@ -18,7 +18,8 @@ use std::time::{Duration, Instant};
 
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 
-/// Registers this member, waits for the others, and returns all founding members as an `--initial-cluster` value.
+/// Registers this member with the discovery service, and waits until the expected number of members have registered.
+/// Returns them as an `--initial-cluster` value.
 pub fn initial_cluster(config: &Config, discovery: &Discovery) -> Result<String, String> {
     let failed = |error: &dyn std::fmt::Display| {
         tracing::warn!(
@@ -110,8 +111,8 @@ impl Service<'_> {
         Ok(text)
     }
 
-    /// Reads the cluster size and the registered members, retrying on errors. Fails if the cluster is full without
-    /// member `id`.
+    /// Reads the expected cluster size and the registered members from the discovery service, retrying on errors. Fails
+    /// if other members have already taken all places, so that none is left for the member `id`.
     fn read_registry(&mut self, id: u64) -> Result<RegistryState, RegistryError> {
         loop {
             match self.try_read_registry() {
@@ -157,7 +158,8 @@ impl Service<'_> {
         tracing::info!(member_key = key, member_info = own, "register member itself successfully");
     }
 
-    /// Watches the registry until all expected members have registered.
+    /// Watches the discovery service's member keys, and adds each new member to `state`, until the expected cluster
+    /// size is reached.
     fn watch(&mut self, state: &mut RegistryState) -> Result<(), String> {
         let (key, range_end) = prefix(&state.registry);
         // Continue right after the revision that was read, so that no registration is missed.

@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 pub struct InitialMembership {
     pub cluster: Cluster,
     pub member_id: u64,
-    /// The member joins an existing cluster, which will send it a snapshot.
+    /// Whether the member joins an existing cluster, which will send it a snapshot, instead of founding a new one.
     pub joins: bool,
 }
 
@@ -102,8 +102,8 @@ pub fn initial_membership(
     Ok(founding)
 }
 
-/// The members in `--initial-cluster`. This member's entry must resolve to the same addresses as its advertised peer
-/// URLs, but may be spelled differently.
+/// Parses `--initial-cluster` into `(name, peer URLs)` pairs. This member's URLs there must resolve to the same
+/// addresses as its advertised peer URLs, but may be spelled differently.
 fn members(config: &Config, matcher: &UrlMatcher) -> Result<Vec<(String, Vec<String>)>, String> {
     let text = |error: UsageError| error.to_string();
     config.bootstrap_members().or_else(|error| {
@@ -118,8 +118,8 @@ fn members(config: &Config, matcher: &UrlMatcher) -> Result<Vec<(String, Vec<Str
     })
 }
 
-/// Fails if the cluster knows client URLs for member `id`. Such a member has run before, and may have voted and
-/// acknowledged entries.
+/// Fails if the cluster's member list has client URLs for the member `id`, which proves that the member has run before.
+/// It must not restart with an empty data directory, because it would forget its votes and acknowledged entries.
 fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
     let known = listing.members.iter().find(|member| member.id == id);
     match known {
@@ -133,8 +133,8 @@ fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
     }
 }
 
-/// Finds this member's id in an existing cluster. The members in `--initial-cluster` must match the cluster's, by peer
-/// URL.
+/// Finds this member's id in `listing`, the member list of an existing cluster, by its peer URLs `own`. Fails unless
+/// `members`, from `--initial-cluster`, have the same peer URLs as the listed members.
 fn join(
     listing: &Listing,
     members: &[(String, Vec<String>)],
@@ -283,7 +283,8 @@ mod tests {
         assert_eq!(founding.member_id, 1);
     }
 
-    /// Parses the members from the given advertised peer URL and this member's URL in `--initial-cluster`.
+    /// Calls `members` for a one-member cluster, with `advertised` as `--initial-advertise-peer-urls` and `in_cluster`
+    /// as the member's URL in `--initial-cluster`.
     fn founded(advertised: &str, in_cluster: &str) -> Result<Vec<(String, Vec<String>)>, String> {
         let args = [
             format!("--initial-advertise-peer-urls={advertised}"),
@@ -296,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn initial_cluster_may_spell_the_advertised_url_differently() {
+    fn own_url_in_initial_cluster_is_matched_by_resolved_address() {
         let url = "http://LOCALHOST:2380";
         let expected = vec![("default".to_owned(), vec![url.to_owned()])];
         assert_eq!(founded("http://127.0.0.1:2380", url), Ok(expected));
@@ -305,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn join_fails_if_the_member_lists_differ() {
+    fn join_fails_if_initial_cluster_differs_from_the_actual_member_list() {
         let unequal = join(&listing(), &given(&[1, 2]), &[], &UrlMatcher::default()).unwrap_err();
         assert!(unequal.contains("member count is unequal"), "{unequal}");
         let members = given(&[1, 2, 4]);

@@ -29,10 +29,10 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// etcd's request timeout is this plus two election timeouts.
+/// The fixed part of the request timeout. As in etcd, the whole timeout is this plus two election timeouts.
 const REQUEST_TIMEOUT_MS: u64 = 5_000;
-/// Default interval of the corruption check between members. It reads the whole history, which takes about one CPU
-/// second for a few million revisions.
+/// Default interval of the corruption check, which compares the KV hashes of the members. Each check reads the whole
+/// MVCC history, which takes about one CPU second for a few million revisions.
 const CORRUPT_CHECK_MS: u64 = 60 * 60 * 1000;
 
 /// Builds the server and its peer transport. The error is a one-line message. `founding` is the initial membership if
@@ -154,8 +154,8 @@ fn request_timeout_ms(config: &Config) -> u64 {
     REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
 }
 
-/// Derives the node's options from the configuration. The caller must set `first_id`, which depends on the data on
-/// disk.
+/// Derives the node's options from the configuration. `first_id`, the first proposal id, is left at 0: the caller must
+/// set it, because it depends on the data on disk.
 pub fn node_options(config: &Config, metadata: Metadata, seed: u64) -> node::Options {
     node::Options {
         metadata,

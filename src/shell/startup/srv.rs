@@ -17,7 +17,7 @@ use crate::config::{Address, Config, Url};
 use crate::shell::disk::files;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Only this many name servers are used, as in resolv.conf(5).
+/// Maximum number of name servers that are taken from `/etc/resolv.conf`, the same limit as in resolv.conf(5).
 const SERVERS_MAX: usize = 3;
 const TRIES: usize = 2;
 /// The response code NXDOMAIN.
@@ -32,8 +32,8 @@ pub struct Record {
     target: String,
 }
 
-/// Builds an `--initial-cluster` value from the SRV records of `domain`. This member is recognized by its address; the
-/// others get numbers as names.
+/// Builds an `--initial-cluster` value from the DNS SRV records of `domain`. The record that resolves to this member's
+/// advertised peer address gets its `--name`. The other members are named 0, 1, 2 and so on.
 pub fn initial_cluster(config: &Config, domain: &str) -> Result<String, String> {
     let servers = name_servers(&fs::read_to_string(RESOLV_CONF).unwrap_or_default());
     let look_up = |name: &str| look_up(&servers, name);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn srv_discovery_names_this_member_and_numbers_the_others() {
+    fn srv_discovery_keeps_this_members_name_and_names_the_others_by_number() {
         let args = [
             "--name=me",
             "--initial-advertise-peer-urls=http://127.0.0.1:2380",

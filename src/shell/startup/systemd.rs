@@ -6,7 +6,8 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The variable with the socket's address. systemd sets it for services of `Type=notify`.
+/// The environment variable that holds the address of systemd's notification socket. systemd sets it for services of
+/// `Type=notify`.
 const VARIABLE: &str = "NOTIFY_SOCKET";
 
 pub fn ready() {
@@ -17,7 +18,7 @@ pub fn stopping() {
     notify("STOPPING=1\n");
 }
 
-/// Sends a notification. Does nothing if the process was not started by systemd.
+/// Sends a status message such as `READY=1` to systemd. Does nothing if the process was not started by systemd.
 fn notify(text: &str) {
     let Some(socket) = std::env::var_os(VARIABLE).filter(|socket| !socket.is_empty()) else {
         return;
