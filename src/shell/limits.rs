@@ -2,50 +2,56 @@
 
 use std::time::Duration;
 
-/// Size of the buffers registered with glommio's rings. They are pinned three times (once per ring), so this must stay
-/// far below the usual RLIMIT_MEMLOCK of 8 MiB. Larger log batches are written from ordinary memory, which only costs a
-/// page pin per write.
+/// Size of the I/O buffers that glommio registers with io_uring. glommio has three rings and pins the buffers once for
+/// each, so this must stay far below the usual RLIMIT_MEMLOCK of 8 MiB. A larger WAL write uses ordinary memory, whose
+/// pages the kernel then pins for that write.
 pub const IO_MEMORY_BYTES: usize = 256 << 10;
 
-/// Depth of each ring's submission queue (glommio's default).
+/// Number of entries in the submission queue of each io_uring instance (glommio's default).
 pub const RING_DEPTH: usize = 128;
 
-/// glommio refuses to start below this soft limit of RLIMIT_MEMLOCK.
+/// Minimum soft limit of RLIMIT_MEMLOCK, in bytes. With a lower limit, the io_uring runtime glommio refuses to start.
 pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
 
-/// Size of the read buffer that all connections share. A request that fits in it is passed on without a copy. It is
-/// below glibc's mmap threshold (128 KiB), so that a new buffer does not cause a burst of page faults.
+/// Size of the socket read buffer that connections share. A request that fits in the buffer is passed on without a
+/// copy. The size is below glibc's mmap threshold (128 KiB), so that a new buffer does not cause a burst of page
+/// faults.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
 
-/// A new read buffer is started when less than this is free. Smaller reads would split large requests into many system
-/// calls.
+/// Minimum free space in the socket read buffer; with less, a new buffer is started. Smaller reads would split large
+/// requests into many system calls.
 pub const READ_WINDOW_MIN_BYTES: usize = 16 << 10;
 
-/// Maximum bytes that one connection sends in one round of a flush. It covers the output that one stream may have
-/// queued, including frame headers.
+/// Maximum bytes of a connection's pending output that are sent to its socket at once. This is enough for all the
+/// output that one HTTP/2 stream may have queued, including frame headers.
 pub const FLUSH_BYTES_MAX: usize = 528 << 10;
 
-/// Maximum rounds of `FLUSH_BYTES_MAX` per connection in one event-loop iteration. The rest waits for the next one.
+/// Maximum number of sends, of up to `FLUSH_BYTES_MAX` bytes each, on one connection in one event-loop iteration. Any
+/// remaining output waits for the next iteration.
 pub const FLUSH_ROUNDS_MAX: usize = 4;
 
-/// Maximum number of open connections. It keeps slabs, file descriptors and wakers in a tested range. glommio counts a
-/// task's wakers in an i16, so each connection may only hold wakers of its own tasks.
+/// Maximum number of open connections. It keeps connection tables, file descriptors and wakers within a tested range.
+/// glommio counts the wakers of a task in an i16, so a connection must not hold a waker of a task that all connections
+/// share.
 pub const CONNECTIONS_MAX: usize = 30_000;
 
-/// File descriptors reserved for files, rings and listeners. etcd reserves the same number.
+/// Number of file descriptors that connections may not use, so that they remain for files, io_uring and listeners. etcd
+/// reserves the same number.
 pub const FDS_RESERVED: u64 = 150;
 
-/// File descriptors that the event loop of each I/O worker needs.
+/// Number of file descriptors that each I/O worker (an extra thread for client connections) needs for its event loop.
 pub const WORKER_FDS: u64 = 4;
 
-/// Capacity of a mailbox between threads, in batches. It lets a thread that wakes often send several batches during one
-/// iteration of the other.
+/// Maximum number of message batches queued in each direction between the main thread and an I/O worker thread. With
+/// room for several, a fast thread can keep sending while the other is in one long event-loop iteration.
 pub const MAILBOX_BATCHES_MAX: usize = 8;
 
-/// Free memory that each thread's heap may retain when I/O workers are enabled: enough for a few iterations' output.
+/// Bytes of freed memory that glibc may keep in each thread's heap instead of returning them to the kernel. This is
+/// enough for the output of a few event-loop iterations. It applies only if there are I/O worker threads.
 pub const HEAP_KEPT_BYTES: i32 = 8 << 20;
 
-/// Maximum number of read jobs running on blocking threads. With two, one backup cannot delay all uncached range reads.
+/// Maximum number of read jobs (short reads of the store, done off the event loop) that run on blocking threads at
+/// once. With two, a backup in progress cannot delay all the range reads that need the disk.
 pub const READ_JOBS_IN_FLIGHT_MAX: usize = 2;
 
 /// Backlog of a listener. The kernel caps it at net.core.somaxconn.
@@ -56,12 +62,13 @@ pub const LISTEN_BACKLOG: i32 = 4096;
 pub const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 pub const BIND_RETRY: Duration = Duration::from_millis(20);
 
-/// Timeouts for querying other members at a first start: whether they already know this member (1 s, as in etcd), and
-/// for the member list of an existing cluster (10 s, as in etcd).
+/// Timeout of the check at a member's first start in a new cluster: it asks its peers whether they know it from an
+/// earlier run. The value is etcd's.
 pub const ASK_NEW_TIMEOUT: Duration = Duration::from_secs(1);
 pub const ASK_EXISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Cap on the exponent of the discovery retry backoff, which doubles from 2 s up to 256 s, as in etcd.
+/// Maximum exponent of the pause between retries of cluster discovery. After n failures the pause is 2^n seconds, so it
+/// grows from 2 s to 256 s, as in etcd.
 pub const DISCOVERY_BACKOFFS: u32 = 8;
 
 /// TCP keepalive period of accepted connections, as in etcd.
@@ -71,14 +78,14 @@ pub const TCP_KEEPALIVE_SECONDS: i32 = 30;
 /// cause a TCP reset, which can discard a GOAWAY that the peer has not read yet.
 pub const LINGER: Duration = Duration::from_secs(1);
 
-/// Timeout for a client's first byte, on listeners where that byte selects TLS or plaintext. Same as a handshake
-/// timeout.
+/// How long to wait for a client's first byte on a listener that accepts both TLS and plaintext; that byte tells them
+/// apart. The value matches the default timeout of a TLS handshake.
 pub const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum number of concurrent TLS handshakes. Beyond it, the oldest is aborted. Each uses tens of KiB.
 pub const HANDSHAKES_MAX: usize = 1_000;
 
-/// Read size during a TLS handshake. Most handshake messages are smaller.
+/// Maximum bytes per socket read during a TLS handshake. Most handshake messages are smaller.
 pub const HANDSHAKE_READ_BYTES: usize = 4 << 10;
 
 /// Interval for checking certificate files for changes.
@@ -90,85 +97,94 @@ pub const LOG_QUEUE_BYTES_MAX: usize = 4 << 20;
 /// How long the process waits at exit for its last log lines to be written.
 pub const LOG_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Rate limit for log lines about rejected connections: the initial burst.
+/// Maximum number of log lines about rejected connections that are written in one burst, before rate limiting begins.
 pub const REJECTIONS_LOGGED_BURST: u64 = 20;
-/// Rate limit for log lines about rejected connections: the sustained rate.
+/// Maximum sustained number of log lines per second about rejected connections, once the initial burst is used up.
 pub const REJECTIONS_LOGGED_PER_SECOND: u64 = 1;
 
-/// How long a DNS result for a member's host name is cached. The next dial attempt follows within a second, so it can
-/// use a lookup that outlasted the previous attempt. With a longer time, a member that has moved would be dialled at
-/// its old address, which another member may have by now.
+/// How long the DNS result for a member's host name is cached. If a slow lookup finishes after its connection attempt
+/// has timed out, the next attempt follows within a second and can use the result. A longer time would risk dialling a
+/// moved member at its old address, which another member may have by now.
 pub const DNS_CACHE_TTL: Duration = Duration::from_secs(2);
 
 /// Pause after `accept` fails for lack of file descriptors or memory.
 pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
-/// Pause after each accepted connection while this member is not ready to serve clients.
+/// Pause after each accepted client connection while this member cannot serve requests yet. It throttles clients that
+/// are turned away and reconnect in a tight loop.
 pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Timeout of a graceful shutdown. The process promises to exit within 1.5 s of a signal.
+/// Maximum duration of a graceful shutdown, in milliseconds. It keeps ringd's promise to exit within 1.5 s of a signal.
 pub const STOP_GRACE_MS: u64 = 1_000;
 
-/// How long a removed member waits for its I/O workers to send their last responses.
+/// Maximum time that a member removed from the cluster waits, before it exits, for its I/O worker threads to send their
+/// last responses.
 pub const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Maximum number of store operations in flight. The store's own limit is lower; this one keeps a change of that limit
-/// from overflowing the ring's queue (`RING_DEPTH`).
+/// Maximum number of concurrent disk operations on the store file. The store itself currently issues fewer. This is a
+/// safeguard, so that a change in the store cannot overflow io_uring's submission queue (`RING_DEPTH`).
 pub const STORE_OPS_IN_FLIGHT_MAX: usize = 32;
 
 /// Retry interval for a write that hit a full disk.
 pub const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
-/// Maximum number of obsolete log segments kept for reuse. Together with the two or three live ones, they take as much
-/// space as etcd's five segments and its snapshots.
+/// Maximum number of obsolete WAL segment files that are kept for reuse. Together with the two or three segments in
+/// use, they take as much disk space as etcd's five WAL files plus its snapshots.
 pub const LOG_SPARES_MAX: usize = 4;
 
-/// Files are zeroed in chunks of this size, one at a time, so that a log write waits for at most one chunk.
+/// New files are filled with zeros in chunks of this size, one at a time, so that a concurrent WAL write waits for at
+/// most one chunk.
 pub const ZERO_CHUNK_BYTES: usize = 256 << 10;
 
-/// The pause after zeroing a chunk, as a multiple of the time that the chunk took. Log writes have priority on the
-/// disk, and a segment is created long before it is needed.
+/// While a new WAL segment is filled with zeros, each chunk is followed by a pause of this many times its write
+/// duration. The pauses leave the disk to WAL writes, and a segment is created long before it is needed.
 pub const ZERO_PAUSES: u32 = 2;
-/// Upper bound for the pause of [`ZERO_PAUSES`].
+/// Maximum pause between two chunks while a new WAL segment is filled with zeros. See [`ZERO_PAUSES`].
 pub const ZERO_PAUSE_MAX: Duration = Duration::from_millis(4);
 
-/// Number of blocking threads: one to create a segment, one to write store pages, and one to read the log for a lagging
-/// member, plus threads for read jobs, page loads and slow password hashing.
+/// Size of the thread pool for blocking work. Three threads are for creating a WAL segment, writing store pages, and
+/// reading the WAL for a lagging member. The others are for background reads of the store, for loading store pages from
+/// disk, and for password hashing.
 pub const BLOCKING_THREADS: usize =
     3 + READ_JOBS_IN_FLIGHT_MAX + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
 
-/// Preloading the store at startup fills at most the free memory divided by this.
+/// Divisor that limits how much of the store file is preloaded into memory at startup: 2 means half of the free memory.
 pub const WARM_SHARE: u64 = 2;
-/// Chunk size for preloading the store. A request waits for at most one chunk.
+/// Bytes of the store file that are preloaded into memory at a time. A client request that needs the disk waits for at
+/// most one such chunk.
 pub const WARM_CHUNK_BYTES: u64 = 512 << 10;
-/// While requests need the disk, preloading pauses after each chunk for this multiple of the time that it took.
+/// While client requests are reading from the disk, the thread that preloads the store pauses after each chunk. The
+/// pause is this many times as long as loading the chunk took.
 pub const WARM_PAUSES: u32 = 9;
 
 /// Alignment of memory, offsets and lengths for O_DIRECT: the largest logical block size in use.
 pub const DIRECT_ALIGN: usize = 4096;
 
-/// How long ready tasks may run before the loop polls for I/O completions. It must not be shorter: if the thread is
-/// descheduled for this long at the wrong moment, glommio sleeps although tasks are runnable (see [`GUARD_PERIOD`]).
+/// Maximum time that runnable tasks may run before the event loop polls for I/O again. Do not lower it: if the thread
+/// is descheduled for this long at the wrong moment, glommio goes to sleep although tasks are runnable (see
+/// [`GUARD_PERIOD`]).
 pub const PREEMPT_TIMER: Duration = Duration::from_millis(10);
 
-/// Period of a timer that is always armed, to work around a glommio bug. If glommio's preemption timer expires before
-/// it has run any task, it assumes that nothing is runnable and sleeps until the next event. Without this timer there
-/// may never be one, for example at startup.
+/// Period of a timer that keeps waking the event loop, to work around a glommio bug. If glommio's time slice expires
+/// before any task has run, glommio assumes that nothing is runnable and sleeps until the next event. Without this
+/// timer, that event may never come, for example at startup.
 pub const GUARD_PERIOD: Duration = Duration::from_millis(100);
 
-/// With at least this many connections to flush, a log write is submitted to the kernel first. With fewer, the extra
-/// pass through the event loop costs more than the sends would delay the write.
+/// With at least this many connections to send to, the event loop submits a queued WAL write to io_uring before it
+/// sends, so that the disk works meanwhile. With fewer, the extra poll for I/O costs more time than it saves.
 pub const FENCE_CONNECTIONS_MIN: usize = 4;
 
-/// With at least this many entries to apply, a log write is submitted to the kernel first. Applying fewer takes no
-/// longer than the extra pass through the event loop.
+/// With at least this many entries to apply, the event loop submits a queued WAL write to io_uring before it applies
+/// them, so that the disk works meanwhile. With fewer, the extra poll for I/O costs more time than it saves.
 pub const FENCE_ENTRIES_MIN: usize = 8;
 
 /// Address space reserved for the store's memory map: just above the maximum store size of 511 GiB.
 pub const MAP_RESERVE_BYTES: u64 = 512 << 30;
 
-/// Smallest acceptable reservation if the address space is limited. With less, the server does not start.
+/// Minimum address space to reserve for the store's memory mapping, if RLIMIT_AS does not allow the full reservation.
+/// If even this much is unavailable, the server does not start.
 pub const MAP_RESERVE_BYTES_MIN: u64 = 1 << 30;
 
-/// Interval at which the event loop wakes while the files are opened.
+/// Period of a timer that wakes the event loop while the WAL and store files are opened at startup. Without the timer,
+/// the loop has been seen to hang there on io_uring.
 pub(super) const START_WAKE_INTERVAL: Duration = Duration::from_millis(50);

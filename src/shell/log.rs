@@ -33,14 +33,15 @@ use rotate::RotatingFile;
 /// The process's log outputs, set by [`install`].
 static OUTPUTS: OnceLock<Arc<[Queue]>> = OnceLock::new();
 
-/// Target of an `error!` before the process exits because its data is corrupt or its member was removed. Some scripts
-/// delete the data directory after such a line.
+/// The `tracing` target that gives an `error!` line the level `fatal`. Some scripts delete the data directory after
+/// such a line, so use it only when the process exits with corrupt data or as a removed member.
 pub const FATAL: &str = "fatal";
-/// Target of any other `error!` before the process exits. The line has the level `error`, but is never filtered out.
+/// The `tracing` target for an `error!` that precedes an exit, when the member's data may be intact. The line is
+/// printed with the level `error`, but no `--log-level` hides it.
 pub(crate) const EXIT: &str = "exit";
-/// Keys that every line has.
+/// The JSON keys that every log line has. An event field with one of these names gets the prefix `field-`.
 const RESERVED_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
-/// Target of an `error!` that reports a panic.
+/// The `tracing` target that gives an `error!` line the level `panic`.
 pub const PANIC: &str = "panic";
 
 /// Error for a log file that cannot be opened.
@@ -85,7 +86,8 @@ fn all_flushed(outputs: &[Queue], until: Instant) -> bool {
     left == 0
 }
 
-/// Formats strings as a JSON array, for a field whose name ends in `[]`.
+/// Formats strings as a JSON array, for use as the value of a log field. The field's name must end in `[]`, which tells
+/// the logger to insert the value as JSON instead of quoting it.
 pub fn strings<T: AsRef<str>>(list: impl IntoIterator<Item = T>) -> String {
     let mut out = String::from("[");
     for (at, text) in list.into_iter().enumerate() {
@@ -140,7 +142,7 @@ struct Entry<'a> {
     level: &'a str,
     caller: &'a str,
     message: &'a str,
-    /// The fields as the members of a JSON object, without braces.
+    /// The event's fields as comma-separated JSON `"key":value` pairs, without the enclosing braces.
     fields: &'a str,
 }
 
@@ -278,7 +280,8 @@ fn name(level: LogLevel) -> &'static str {
     }
 }
 
-/// The `caller` field: `folder/file:line`. For a file at the top of a crate, the crate name replaces the folder.
+/// Formats the source location of a log event as `folder/file:line`. For a file directly in `src`, the crate name
+/// replaces the folder.
 fn caller(metadata: &Metadata<'_>) -> String {
     let mut parts = metadata.file().unwrap_or("").rsplit('/');
     let file = parts.next().unwrap_or("");
@@ -291,17 +294,18 @@ fn caller(metadata: &Metadata<'_>) -> String {
     format!("{folder}/{file}:{}", metadata.line().unwrap_or(0))
 }
 
-/// Collects an event's fields as the members of a JSON object.
+/// Collects the message of a `tracing` event, and formats its other fields as JSON `"key":value` pairs.
 struct Fields {
     message: String,
     json: String,
-    /// The keys used so far, for avoiding duplicates.
+    /// The JSON keys already used in this log line. A field that would repeat one gets the prefix `field-`.
     keys: Vec<String>,
     format: LogFormat,
 }
 
 impl Fields {
-    /// Appends the field's key and colon. Returns whether its value is preformatted JSON.
+    /// Appends `"key":` for `field` to the JSON text. Returns true if the field's name ends in `[]`, which means that
+    /// its value is already JSON and must not be quoted.
     fn key(&mut self, field: &Field) -> bool {
         // zap's console encoder puts a space after commas and colons, its JSON encoder does not.
         let (comma, colon) = match self.format {
@@ -412,7 +416,7 @@ mod tests {
 
     use super::*;
 
-    /// 2026-01-02T15:04:05.000006Z
+    /// The fixed time that the tests log at, 2026-01-02T15:04:05.000006Z, in microseconds since the Unix epoch.
     const THEN_US: u64 = 1_767_366_245_000_006;
 
     #[derive(Clone, Default)]
@@ -438,7 +442,7 @@ mod tests {
         text.lines().map(str::to_owned).collect()
     }
 
-    /// Replaces the caller's line number with `N`, so that the tests do not depend on it.
+    /// Replaces the source line number in a log line's `caller` field with `N`, so that the tests do not depend on it.
     fn without_line_number(line: &str) -> String {
         let (head, tail) = line.split_once("log.rs:").unwrap();
         format!("{head}log.rs:N{}", tail.trim_start_matches(|c: char| c.is_ascii_digit()))
@@ -483,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_error_bypasses_the_level_filter_and_logs_as_error() {
+    fn error_before_exit_is_logged_even_at_log_level_fatal() {
         let lines = logged(LogLevel::Fatal, LogFormat::Json, || {
             tracing::error!("filtered");
             tracing::error!(target: EXIT, "last");
@@ -547,7 +551,7 @@ mod tests {
         assert!(lines[0].ends_with(r#""msg":"c\nd","name":"a\nb","nan":"NaN"}"#), "{lines:?}");
     }
 
-    /// The year, month and day in the timestamp of a day since 1970-01-01.
+    /// Returns the `(year, month, day)` that `timestamp` prints for the date `days` days after 1970-01-01.
     fn date(days: u64) -> (u64, u64, u64) {
         let text = timestamp(days * 86_400 * 1_000_000);
         (text[..4].parse().unwrap(), text[5..7].parse().unwrap(), text[8..10].parse().unwrap())

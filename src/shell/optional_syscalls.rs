@@ -46,7 +46,8 @@ impl OptionalCall {
         OptionalCall { name, effect, is_logged: AtomicBool::new(false) }
     }
 
-    /// Logs a warning the first time that the call fails. The caller continues without it.
+    /// Reports that this optional system call has failed. Only the first failure logs a warning. The caller continues
+    /// without the system call.
     pub fn failed(&self, error: &io::Error) {
         if !self.is_logged.swap(true, Ordering::Relaxed) {
             tracing::warn!(

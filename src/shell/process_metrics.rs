@@ -48,7 +48,8 @@ fn octets(net: &str, name: &str) -> Option<u64> {
     numbers.split(' ').nth(place)?.parse().ok()
 }
 
-/// Major page faults of the calling thread, which runs the event loop. Other threads are allowed to wait for the disk.
+/// Number of major page faults of the calling thread, which must be the event loop's. Faults of other threads are left
+/// out, because those threads may wait for the disk without harm.
 fn major_faults() -> Option<u64> {
     // SAFETY: all zeros is a valid `rusage`, and the struct outlives the call that fills it.
     let usage = unsafe {

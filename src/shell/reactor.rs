@@ -125,7 +125,8 @@ impl Reactor {
         self.connections_max
     }
 
-    /// Whether another connection may be accepted without using up the file descriptors reserved for the log.
+    /// Whether another connection may be accepted without using up the file descriptors reserved for the WAL and the
+    /// store.
     pub fn has_room(&self) -> bool {
         Socket::open() < self.connections_max
     }
@@ -144,12 +145,14 @@ impl Reactor {
         self.server.borrow().node().arriving().is_some()
     }
 
-    /// Whether this member has rejected a peer because their histories have diverged.
+    /// Whether this member has rejected a peer whose data has diverged from its own, so that they cannot share a Raft
+    /// log.
     pub(crate) fn has_met_other_history(&self) -> bool {
         self.server.borrow().node().other_histories().next().is_some()
     }
 
-    /// Turns early mode on or off. In that mode, clients can connect before the member is ready to serve them.
+    /// Turns status-only mode on or off. In this mode, a member that is not ready yet already accepts clients, but only
+    /// reports its status and catch-up progress.
     pub fn serve_early(&self, is_early: bool) {
         self.server.borrow_mut().serve_early(is_early);
     }
@@ -158,7 +161,7 @@ impl Reactor {
         self.server.borrow().is_early()
     }
 
-    /// Why the member must exit, if it must.
+    /// The reason why this member must exit, such as its removal from the cluster. `None` if it can keep running.
     pub fn stop_reason(&self) -> Option<StopReason> {
         self.server.borrow().stop_reason()
     }
@@ -183,8 +186,8 @@ impl Reactor {
             && self.clients.is_flushed()
     }
 
-    /// Runs the event loop until `ended`, which is called after each iteration, returns [`Ended::Yes`]. The thread
-    /// sleeps between iterations until it is woken or a deadline passes.
+    /// Runs the event loop. Calls `ended` after each iteration, and returns when the result is [`Ended::Yes`]. Between
+    /// iterations, the thread sleeps until it is woken or a deadline passes.
     pub async fn run(self: &Rc<Self>, mut ended: impl FnMut(&Rc<Self>) -> Ended) {
         let mut alarm = Alarm::default();
         // This call tells the node that page loads are available, before it replays its log.
@@ -266,8 +269,8 @@ impl Reactor {
         Ok(())
     }
 
-    /// Tells the server that its responses were sent. If it then delays the next log write (commit delay), schedules a
-    /// wake-up for the end of the delay.
+    /// Tells the server that this event-loop iteration's responses were sent. The server may then delay the next WAL
+    /// write briefly, so that more entries join it. In that case, a wake-up is scheduled for the end of the delay.
     fn responses_sent(self: &Rc<Self>) {
         let wait_us = self.server.borrow_mut().responses_sent(self.clock.now_us());
         let Some(wait_us) = wait_us else { return };
@@ -286,7 +289,8 @@ impl Reactor {
 /// Whether [`Reactor::run`] should return.
 pub enum Ended {
     No,
-    /// Not yet, but check again at this time even if nothing else happens.
+    /// Keep running, but check again at this time even if nothing else happens. The time is in milliseconds since the
+    /// server started.
     AskAgainAt(u64),
     Yes,
 }

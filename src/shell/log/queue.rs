@@ -10,7 +10,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Lines dropped by all outputs of the process.
+/// Total number of log lines that were dropped because a queue was full, over all log outputs of the process.
 static DROPPED: AtomicU64 = AtomicU64::new(0);
 
 pub fn dropped() -> u64 {
@@ -40,7 +40,7 @@ struct State {
     bytes: usize,
     /// Number of dropped lines not yet reported in the output.
     missing: u64,
-    /// The writer has dequeued a line and not finished writing it.
+    /// Whether the writer thread has taken a line from the queue and has not finished writing it.
     is_writing: bool,
     has_ended: bool,
 }
@@ -99,7 +99,7 @@ impl Queue {
 }
 
 impl Drop for Queue {
-    /// Blocks until all lines are written. A server never drops its queues.
+    /// Blocks until all queued lines are written. A running server never drops a queue, so it never blocks here.
     fn drop(&mut self) {
         self.shared.state().has_ended = true;
         self.shared.filled.notify_one();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn logging_continues_after_an_oversized_line() {
+    fn logging_continues_after_dropping_a_line_larger_than_the_queue() {
         let (queue, open, read) = queue(10);
         (0..2).for_each(|_| open.send(()).unwrap());
         queue.push("longer than all\n".into());

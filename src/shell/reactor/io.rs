@@ -27,8 +27,8 @@ impl Reactor {
         Now { ms: us / 1_000, us }
     }
 
-    /// Starts the log's pending I/O. Returns whether the event loop itself, rather than the log thread, started a
-    /// write.
+    /// Starts the pending disk operations of the WAL. Returns true if a write was issued on the event loop; a write
+    /// that was handed to the WAL writer thread does not count.
     pub(super) fn start_log_io(self: &Rc<Self>) -> bool {
         let is_busy = self.server.borrow().has_long_work();
         let mut writes = false;
@@ -47,7 +47,7 @@ impl Reactor {
         }
     }
 
-    /// Starts as much work of `queues` as their limits allow.
+    /// Takes pending I/O work from each of the server's `queues` and starts it, up to each queue's concurrency limit.
     pub(super) fn start_io(self: &Rc<Self>, queues: &[Queue], now: Now) {
         let mut writes = Vec::new();
         for &queue in queues {
@@ -70,7 +70,8 @@ impl Reactor {
         }
     }
 
-    /// Whether more work of `queue` may start. The server itself limits the queues that are not named here.
+    /// Whether another operation from the server's work queue `queue` may start. Only store I/O, snapshot I/O and
+    /// background reads are limited here; the server itself limits the other queues.
     fn has_capacity(&self, queue: Queue) -> bool {
         match queue {
             Queue::Store => self.store_disk.borrow().in_flight() < STORE_OPS_IN_FLIGHT_MAX,
@@ -152,7 +153,7 @@ impl Reactor {
         }
     }
 
-    /// Returns a result to the server, and schedules an event-loop iteration.
+    /// Passes the result of a finished I/O operation to the server, and schedules an event-loop iteration.
     fn finish(&self, done: Done) {
         let is_install = matches!(done, Done::Snapshot(SnapshotDone::Installed));
         self.server.borrow_mut().handle_io(done, self.now());
@@ -182,7 +183,7 @@ impl Reactor {
         Done::Log(id)
     }
 
-    /// Passes the results of the log thread to the server.
+    /// Tells the server which writes the WAL writer thread has made durable, and whether a write has hit a full disk.
     pub(super) fn poll_log_thread(self: &Rc<Self>) {
         while let Some(news) = self.log_disk.news() {
             let done = match news {

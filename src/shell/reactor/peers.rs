@@ -37,9 +37,10 @@ pub struct Peers {
     transport: RefCell<Transport>,
     dialler: Dialler,
     sockets: RefCell<BTreeMap<End, Rc<Peer>>>,
-    /// The connection that is receiving a snapshot from an etcd member. Only one can, because there is only one file.
+    /// The connection on which a snapshot from an etcd member is arriving. There is at most one, because all such
+    /// snapshots are written to the same file.
     snapshot_connection: RefCell<Weak<Peer>>,
-    /// One buffer for the output of all connections.
+    /// The send buffer. All peer connections share it, because they are flushed one at a time.
     output: RefCell<Vec<u8>>,
     metrics: Rc<PeerMetrics>,
 }
@@ -51,17 +52,19 @@ struct Peer {
     session: Option<RefCell<Session>>,
     end: End,
     input: RefCell<Input>,
-    /// Whether this connection reads into its own buffer `input` instead of the shared one.
+    /// Whether this connection reads into its own buffer `input`, instead of the buffer shared with client connections.
+    /// It is true from the start for an accepted connection, and from the first received message for a dialled one.
     carries_messages: Cell<bool>,
     open: Cell<bool>,
-    /// The socket was full, and a task is writing the remaining output.
+    /// Whether the socket's send buffer was full, so that a background task is still writing the rest of the output.
     stalled: Cell<bool>,
     /// The snapshot that an etcd member is sending on this connection, if any.
     arriving: RefCell<IncomingSnapshot>,
 }
 
 impl Peers {
-    /// `local` is the source address of outgoing connections, or `None` for any.
+    /// Creates the peer networking state, with no connections yet. `own` holds this member's id and cluster id. `local`
+    /// is the source address of outgoing connections, or `None` for any.
     pub fn new(own: Identity, metrics: Rc<PeerMetrics>, local: Option<IpAddr>) -> Peers {
         Peers {
             transport: RefCell::new(Transport::new(own)),
@@ -73,8 +76,9 @@ impl Peers {
         }
     }
 
-    /// Calls `call` with the transport, the node and the time in microseconds, then executes the transport's effects.
-    /// Returns whether the node received a message.
+    /// Calls `call` with the peer protocol's state machine (`Transport`), the node and the time in microseconds. Then
+    /// executes the actions that the state machine has queued, such as dialling, closing, or delivering a message to
+    /// the node. Returns whether a message was delivered.
     fn drive(
         &self,
         reactor: &Rc<Reactor>,
@@ -131,7 +135,8 @@ impl Peers {
         }
     }
 
-    /// Sends the server's pending messages to other members, urgent connections first.
+    /// Sends the server's pending messages to other members. Connections for latency-sensitive messages are flushed
+    /// first.
     pub fn send(&self, reactor: &Rc<Reactor>) {
         let messages = reactor.server().borrow_mut().take_messages();
         for (to, message) in messages {
@@ -143,7 +148,8 @@ impl Peers {
         }
     }
 
-    /// Runs once per event-loop iteration: applies membership changes, ticks the transport and sends its output.
+    /// Does the peer networking work of one event-loop iteration: picks up membership changes, runs the timers of the
+    /// peer protocol, and sends pending messages.
     pub fn turn(&self, reactor: &Rc<Reactor>) {
         let have_changed = reactor.server().borrow_mut().take_peers_changed();
         self.drive(reactor, |transport, node, now_us| {
@@ -162,7 +168,8 @@ impl Peers {
         }
     }
 
-    /// The time by which `turn` must be called again, in milliseconds.
+    /// The time of the peer protocol's next timer, in milliseconds since the server started. [`Peers::turn`] must run
+    /// again by then.
     pub fn next_deadline_ms(&self) -> u64 {
         self.transport.borrow().next_deadline_ms()
     }
@@ -224,7 +231,7 @@ impl Peers {
         }
     }
 
-    /// Tells the transport that a connection has failed or must be closed.
+    /// Tells the peer protocol's state machine that the connection `peer` has failed or must be closed.
     fn lost(&self, reactor: &Rc<Reactor>, peer: &Rc<Peer>, reason: &str) {
         // Closing a connection also wakes its reader and writer, which must not report the loss again.
         if peer.open.get() {
@@ -280,7 +287,7 @@ impl Peer {
         }
     }
 
-    /// The buffer that this connection reads into.
+    /// The buffer that this connection reads into: its own if it receives peer messages, and otherwise the shared one.
     fn input<'a>(&'a self, reactor: &'a Reactor) -> &'a RefCell<Input> {
         if self.carries_messages.get() { &self.input } else { &reactor.clients.input }
     }
