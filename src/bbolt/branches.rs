@@ -14,7 +14,7 @@ const EMPTY: Open = Open { size: Size::EMPTY, children: Vec::new() };
 #[derive(Default)]
 pub(super) struct Branches {
     pub next_page: u64,
-    /// The open branch of each level, lowest level first.
+    /// The branch node that is being filled at each tree level, lowest level first.
     levels: Vec<Open>,
 }
 
@@ -23,7 +23,8 @@ impl Branches {
         Branches { next_page, levels: Vec::new() }
     }
 
-    /// Records that the next pages hold a leaf whose first key is `key`.
+    /// Assigns the next page numbers to a leaf whose first key is `key`, and adds the leaf to its parent branch.
+    /// Branches that become full are written to `out`, if given.
     pub fn leaf(&mut self, key: Vec<u8>, size: Size, out: Option<&mut Vec<u8>>) {
         self.add(0, key, size, out);
     }

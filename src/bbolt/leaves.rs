@@ -3,13 +3,15 @@
 use super::branches::Branches;
 use super::{Entry, FLAG_LEAF, Kind, PAGE_SIZE, Plan, Size, put_node};
 
-/// Writes the leaf nodes. It must get the same buckets and entries as the planner, in the same order.
+/// Writes the tree nodes of a bbolt file, in the second of two passes over the entries. It must get the same buckets
+/// and entries, in the same order, as the `Planner` that computed the layout in the first pass.
 pub struct Leaves {
     branches: Branches,
     end_page: u64,
     size: Size,
     is_open: bool,
-    /// The concatenated keys and values of the current leaf. `lengths` has their sizes.
+    /// The concatenated keys and values of the leaf that is being filled. The field `lengths` has the length of each
+    /// key and value.
     content: Vec<u8>,
     lengths: Vec<(usize, usize)>,
 }

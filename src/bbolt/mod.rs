@@ -27,14 +27,14 @@ pub use leaves::Leaves;
 pub use plan::{Plan, Planner};
 
 pub const PAGE_SIZE: usize = 4096;
-/// Target node size. An entry that would exceed it starts a new node.
+/// Target size in bytes of a B+tree node. An entry that would make a node larger starts a new node.
 const NODE_BYTES: usize = 32 << 10;
 
 const MAGIC: u32 = 0xed0c_daed;
 const VERSION: u32 = 2;
 
 const PAGE_HEADER: usize = 16;
-/// Size of an element header, in both branches and leaves.
+/// Size in bytes of the header that bbolt stores for each entry ("element") of a branch or leaf.
 const ELEMENT: usize = 16;
 
 const FLAG_BRANCH: u16 = 0x01;
@@ -45,14 +45,15 @@ fn pages_of(bytes: usize) -> u64 {
     bytes.div_ceil(PAGE_SIZE) as u64
 }
 
-/// The checksum of a meta page.
+/// Computes the 64-bit FNV-1a hash, which bbolt uses as the checksum of a meta page.
 fn fnv_1a(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0000_0100_0000_01b3)
     })
 }
 
-/// The size of a node being filled. Both passes use it, so that they split nodes at the same entries.
+/// The entry count and byte size of a node that is being filled. Planning the file and writing it both use this type,
+/// so that both start new nodes at the same entries.
 #[derive(Clone, Copy)]
 struct Size {
     count: usize,

@@ -6,7 +6,7 @@ use super::{
     fnv_1a, put_node,
 };
 
-/// The free list page number that means that no free list is stored.
+/// The value that a meta page stores as the page number of the free list if the file has no free list.
 const NO_FREE_LIST: u64 = u64::MAX;
 /// The number of meta pages (pages 0 and 1).
 const METAS: u64 = 2;
@@ -24,11 +24,11 @@ pub struct Planner {
     open: Option<(Size, Vec<u8>)>,
 }
 
-/// The result of the first pass: the first pages of the file, and its total size.
+/// The planned layout of a bbolt file: the content of its first pages (meta pages and root bucket), and its total size.
 pub struct Plan {
     pub head: Vec<u8>,
     pub first_leaf_page: u64,
-    /// The size of the whole file.
+    /// The size of the whole file in bytes.
     pub bytes: u64,
 }
 
@@ -89,7 +89,7 @@ impl Planner {
     }
 }
 
-/// Appends a meta page. Its root is the page right after the two meta pages.
+/// Appends a meta page to `out`. The meta page names page 2, right after the two meta pages, as the root bucket's page.
 fn put_meta(out: &mut Vec<u8>, page: u64, transaction: u64, end: u64) {
     let start = out.len();
     out.extend_from_slice(&page.to_le_bytes());

@@ -5,15 +5,16 @@
 
 use super::{ELEMENT, FLAG_BRANCH, FLAG_LEAF, FLAG_META, MAGIC, PAGE_HEADER, VERSION, fnv_1a};
 
-/// Range of page sizes. bbolt uses the page size of the machine that created the file.
+/// Smallest accepted page size in bytes. The size varies, because bbolt uses the page size of the machine that created
+/// the file.
 const PAGE_SIZE_MIN: usize = 512;
 const PAGE_SIZE_MAX: usize = 1 << 20;
-/// The size of a meta page's fields, and of the part that its checksum covers.
+/// Total size in bytes of the fields of a meta page, including the checksum.
 const META_BYTES: usize = 64;
 const META_SUMMED: usize = 56;
 /// Maximum tree depth. A deeper tree is corrupt: with two children per branch, this depth already gives 2^48 leaves.
 const LEVELS_MAX: usize = 48;
-/// Flag of an element whose value is a bucket.
+/// The bit in a leaf entry's flags that says that the entry's value is a bucket.
 const IS_BUCKET: u32 = 1;
 
 /// Corruption found in a bbolt file: a description and the offset.
@@ -53,7 +54,7 @@ struct Meta {
 }
 
 impl<'a> File<'a> {
-    /// Opens the file at the newer of its valid meta pages.
+    /// Opens the bbolt file whose content is `bytes`. If both meta pages are valid, uses the newer one.
     pub fn open(bytes: &'a [u8]) -> Result<File<'a>, Damage> {
         let damage = |offset, what| Damage { offset, what };
         let Meta { page_size, root, pages, .. } =
@@ -65,7 +66,8 @@ impl<'a> File<'a> {
         Ok(File { bytes, page_size, root, pages })
     }
 
-    /// The total size of all pages according to the meta pages, or `None` if neither meta page is valid.
+    /// The size in bytes of all pages in use, as the newest valid meta page states it. `None` if neither meta page is
+    /// valid.
     pub(crate) fn stated_bytes(bytes: &[u8]) -> Option<u64> {
         Meta::newest(bytes).map(|meta| meta.pages.saturating_mul(meta.page_size as u64))
     }
@@ -112,7 +114,7 @@ impl<'a> File<'a> {
         Ok(cursor)
     }
 
-    /// Reads the node at page `number`. `from` is the offset where that number was found, for error reports.
+    /// Reads the node at page `number`. `from` is the file offset of the reference to this page, and is used in errors.
     fn node(&self, number: u64, from: u64) -> Result<Node<'a>, Damage> {
         let damage = |offset, what| Damage { offset, what };
         // Pages 0 and 1 are the meta pages, which no tree refers to.
@@ -171,7 +173,7 @@ impl Meta {
     }
 }
 
-/// A branch or a leaf.
+/// A B+tree node of a bbolt file: a branch or a leaf.
 #[derive(Clone, Copy, Debug)]
 struct Node<'a> {
     bytes: &'a [u8],

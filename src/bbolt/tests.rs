@@ -30,7 +30,7 @@ type Visit<'a> = dyn FnMut(usize, &[u8], &[u8]) + 'a;
 
 struct File<'a> {
     bytes: &'a [u8],
-    /// How often each page was reached.
+    /// For each page of the file, how often the tree traversal has visited it.
     reached: Vec<u32>,
 }
 
@@ -115,7 +115,7 @@ impl<'a> File<'a> {
 
 type Read = BTreeMap<String, BTreeMap<Vec<u8>, Vec<u8>>>;
 
-/// Reads all buckets with the general bbolt reader.
+/// Reads all buckets with the production reader (`read::File`), which accepts any bbolt layout.
 fn read_any(bytes: &[u8]) -> Result<Read, Damage> {
     let file = read::File::open(bytes)?;
     let mut content = BTreeMap::new();
@@ -186,7 +186,8 @@ fn truncated_file_is_rejected_with_offset() {
     );
 }
 
-/// bbolt checksums only its meta pages, so a changed value goes unnoticed and a changed pointer can lead anywhere.
+/// The reader must terminate on any corrupt file. bbolt checksums only its meta pages, so a changed value goes
+/// unnoticed, and a changed page number can lead anywhere, even into a cycle.
 #[test]
 fn reading_a_corrupt_file_always_terminates() {
     let file = write(&some_content());
@@ -213,7 +214,8 @@ fn reading_a_corrupt_file_always_terminates() {
     assert_eq!(damage.what, "pages point to each other in a circle");
 }
 
-/// Uses an inline bucket, as bbolt does for small ones, a 16 KiB page size, and a torn first meta page.
+/// Reads a hand-built file that has 16 KiB pages, a torn first meta page, and an inline bucket (a small bucket that
+/// bbolt stores inside its parent's entry).
 #[test]
 fn inline_buckets_and_other_page_sizes_are_read() {
     const SIZE: usize = 16_384;
