@@ -1,7 +1,8 @@
 //! Sets of page numbers: bitmaps.
 
-/// A hierarchical bitmap. Each bit of a level tells whether the matching word of the level below is non-zero. Finding
-/// the next member reads only a few words, however large the set is.
+/// A set of page numbers, stored as layers of bitmaps. Each bit of an upper layer tells whether the matching 64-bit
+/// word of the layer below is non-zero. So finding the next page in the set reads only a few words, however large the
+/// set is.
 #[derive(Default)]
 pub struct PageSet {
     levels: Vec<Vec<u64>>,
@@ -92,7 +93,7 @@ impl PageSet {
         true
     }
 
-    /// The smallest member `>= from`.
+    /// The smallest page number in the set that is `>= from`.
     pub fn next(&self, from: u32) -> Option<u32> {
         let mut index = from as usize;
         let mut level = 0;
@@ -116,7 +117,8 @@ impl PageSet {
         Some(index as u32)
     }
 
-    /// Start and length of the next sequence of consecutive members `>= from`. The length is capped at `enough`.
+    /// Finds the first sequence of consecutive page numbers in the set at or after `from`. Returns its first page and
+    /// its length, counting at most `enough` pages.
     pub fn next_consecutive(&self, from: u32, enough: u32) -> Option<(u32, u32)> {
         let first = self.next(from)?;
         let words = &self.levels[0];
@@ -167,7 +169,7 @@ impl Bits {
         }
     }
 
-    /// The last set bit below `end`.
+    /// The index of the last set bit below `end`.
     pub fn last_below(&self, end: u32) -> Option<u32> {
         let mut word_index = end as usize / 64;
         let mut word = self.word(word_index) & ((1 << (end % 64)) - 1);
@@ -189,7 +191,7 @@ impl Bits {
         Some(word_index as u32 * 64 + word.trailing_zeros())
     }
 
-    /// Word `index`, zero beyond the end.
+    /// Returns the 64-bit word number `index` of the bitmap, or 0 if the bitmap is shorter.
     pub fn word(&self, index: usize) -> u64 {
         self.words.get(index).copied().unwrap_or(0)
     }
@@ -234,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn last_below_finds_the_highest_set_bit() {
+    fn bitmap_finds_the_highest_set_bit_below_a_given_index() {
         let mut bits = Bits::default();
         for page in [3, 64, 200, 640] {
             bits.set(page, true);
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_set_has_no_members() {
+    fn an_empty_page_set_contains_no_pages() {
         let set = PageSet::default();
         assert_eq!((set.next(0), set.next(70), set.contains(3)), (None, None, false));
     }

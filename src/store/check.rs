@@ -31,7 +31,7 @@ pub struct CheckReport {
 /// A traversal of the trees that collects the reachable pages and statistics.
 pub(super) struct Traversal<'a> {
     view: View<'a>,
-    /// The last long key seen in the current tree, to check their order.
+    /// The last long key (one too long for a tree node) seen in the current tree. The next long key must sort after it.
     last_long: Option<&'a [u8]>,
     pub reached: FxHashSet<PageId>,
     report: CheckReport,
@@ -122,7 +122,8 @@ impl<'a> Traversal<'a> {
         Ok(())
     }
 
-    /// Checks a subtree whose keys must be in `low..high`. Returns its number of entries and of counted entries.
+    /// Checks a subtree whose keys must be in `low..high`. Returns two numbers: all its entries, and the entries whose
+    /// `counted` flag is set.
     fn node(
         &mut self,
         tree: Tree,
@@ -180,7 +181,8 @@ impl<'a> Traversal<'a> {
         Ok((entries, subtree_count))
     }
 
-    /// Checks an overflow run, and returns the length of its key and value. `stored` is the key as stored in the leaf.
+    /// Checks the overflow pages of one leaf entry, and returns the total length of the entry's key and value. `stored`
+    /// is the key as the leaf stores it, which is a shortened form if the key is long.
     fn run(
         &mut self,
         tree: Tree,

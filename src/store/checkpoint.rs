@@ -73,16 +73,18 @@ struct Running {
     mark: u64,
     meta: Box<Page>,
     phase: Phase,
-    /// Minimum file length before the meta page may be written.
+    /// The length in bytes that the file must have before the checkpoint may write its meta page.
     needs_bytes: u64,
     /// Writes have been issued for all dirty pages below this page number.
     next_page: u32,
-    /// The grow step is over: the file has grown, was long enough, or the disk is full.
+    /// Whether the checkpoint has finished trying to extend the file: the file has grown, was long enough already, or
+    /// could not grow because the disk is full.
     grown: bool,
-    /// Dirty bytes when the checkpoint began, and how many of them have been issued as writes.
+    /// Bytes that the checkpoint expects to write: the size of the dirty pages when it began.
     total_bytes: u64,
     handed_out_bytes: u64,
-    /// The versions that readers pin, if this checkpoint also writes their pages.
+    /// The store versions that open read views use. Empty unless this checkpoint also writes the old pages of these
+    /// versions, in order to free their memory.
     readers: Vec<Arc<Committed>>,
 }
 
@@ -92,7 +94,8 @@ pub struct CheckpointProgress {
     /// Bytes of page writes issued so far, out of about `total_bytes`.
     pub handed_out_bytes: u64,
     pub total_bytes: u64,
-    /// Page writes are not finished yet. Only these are paced; the syncs and the meta page that follow are not.
+    /// Whether the checkpoint still has dirty pages to write. Only page writes are rate-limited; the syncs and the meta
+    /// page write that follow are not.
     pub writing: bool,
 }
 
@@ -106,7 +109,8 @@ enum Kind {
     Grow {
         len: u64,
     },
-    /// The frames that the write covers, each with its number of pages.
+    /// A write of dirty pages. Lists each heap buffer (frame) that the write copies from, with the number of pages
+    /// copied.
     Pages(Vec<(FrameId, u32)>),
     SyncPages,
     Meta,
@@ -122,11 +126,14 @@ pub(super) struct Checkpoints {
     in_flight: SmallVec<[InFlight; WRITES_IN_FLIGHT_MAX]>,
     in_flight_bytes: usize,
     last_op: u64,
-    /// The last attempt to grow the file hit a full disk, so the next one asks only for the minimum.
+    /// Whether the last attempt to grow the file failed on a full disk. The next attempt then asks only for the
+    /// minimum.
     short_of_space: bool,
-    /// [`GROW_BYTES_MIN`], except in tests with small stores.
+    /// Minimum number of spare bytes to add when the file grows. It is [`GROW_BYTES_MIN`], except in tests with small
+    /// stores.
     pub growth_bytes_min: u64,
-    /// [`KEPT_BYTES_MIN`], except in tests with small stores.
+    /// A checkpoint also writes the old pages that only read views need, once they take this many bytes of memory. It
+    /// is [`KEPT_BYTES_MIN`], except in tests with small stores.
     pub kept_bytes_min: u64,
 }
 
@@ -145,14 +152,16 @@ impl Checkpoints {
         }
     }
 
-    /// Extra file space beyond `needs_bytes`. Growing and truncating in large steps saves syncs.
+    /// Returns how many spare bytes the file should have beyond the `needs_bytes` that its pages take. The spare bytes
+    /// let the file grow and shrink in large steps, which saves syncs.
     fn slack(&self, needs_bytes: u64) -> u64 {
         let page = PAGE_SIZE as u64;
         (needs_bytes / GROW_SHARE).clamp(self.growth_bytes_min, GROW_BYTES_MAX) / page * page
     }
 
-    /// The part of the slack that a checkpoint keeps free, if the disk allows. On a full disk, deletes and compactions
-    /// write to this reserve until a checkpoint makes the pages they freed reusable.
+    /// Returns how many bytes a checkpoint keeps free at the end of a file whose pages take `needs_bytes`, if the disk
+    /// has room. On a full disk, deletes and compactions write their page copies there, until a checkpoint makes the
+    /// pages that they freed reusable.
     fn reserve(&self, needs_bytes: u64) -> u64 {
         let page = PAGE_SIZE as u64;
         self.slack(needs_bytes) / 2 / page * page
@@ -173,13 +182,13 @@ impl Checkpoints {
 }
 
 impl Store {
-    /// The mark (applied log index) of the last durable checkpoint. A crash reverts the store to it.
+    /// The applied Raft log index of the last durable checkpoint. A crash reverts the store to that checkpoint.
     pub fn durable_mark(&self) -> u64 {
         self.checkpoints.durable_mark
     }
 
-    /// Whether every commit is durable. Comparing marks is not enough, because background work commits under the
-    /// previous commit's mark.
+    /// Whether a durable checkpoint contains every commit. This compares transaction IDs, not applied log indexes,
+    /// because background work such as defragmentation commits without advancing the applied index.
     pub fn is_durable(&self) -> bool {
         self.committed.txn <= self.space.durable_txn()
     }
@@ -201,8 +210,8 @@ impl Store {
         self.checkpoints.reserve(self.extent_bytes())
     }
 
-    /// Whether the last attempt to grow the file hit a full disk. Cleared once the file is long enough, or a
-    /// checkpoint becomes durable.
+    /// Whether the last attempt to grow the file failed on a full disk. Becomes false again once the file is long
+    /// enough, or a checkpoint becomes durable.
     pub fn is_short_of_space(&self) -> bool {
         self.checkpoints.short_of_space
     }
@@ -414,7 +423,8 @@ impl Store {
         self.pages.reserved_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// Builds the checkpoint's next write, and merges adjacent pages into it.
+    /// Builds the checkpoint's next write, from dirty pages that are adjacent in the file. Returns `None` if no page is
+    /// left to write.
     fn next_write(&mut self) -> Option<(OpId, Op)> {
         let running = self.checkpoints.running.as_mut()?;
         let seed = self.pages.seed();
@@ -470,8 +480,8 @@ impl Store {
         self.checkpoints.issue(Kind::Pages(frames), Op::Write { offset, data })
     }
 
-    /// The length to truncate the file to, or `None` if too little would be freed. The durable checkpoint and the
-    /// current version keep all their pages.
+    /// The length in bytes to truncate the file to, or `None` if truncating would free too little. The length covers
+    /// all pages of the durable checkpoint and of the current version.
     fn truncation_target(&self) -> Option<u64> {
         let needs = self.extent_bytes();
         let slack = self.checkpoints.slack(needs);
@@ -480,7 +490,8 @@ impl Store {
     }
 }
 
-/// The unused byte range between a node's slots and its cells.
+/// The unused byte range in the middle of a tree node's page, between the array of entry offsets (slots) and the entry
+/// data (cells). Empty for other kinds of page.
 fn gap_of(page: &Page) -> Range<usize> {
     match page.kind() {
         KIND_LEAF | KIND_INNER => {

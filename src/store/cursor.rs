@@ -20,11 +20,13 @@ pub struct Cursor<'a> {
     /// Inner nodes from the root down, each with the index of the child on the path.
     path: SmallVec<[(Node<'a>, usize); 6]>,
     position: Position<'a>,
-    /// The full key of the current entry: the leaf's prefix plus the suffix, or a long key from its overflow run.
+    /// The full key of the current entry. It is assembled from the leaf's common key prefix and the entry's suffix, or
+    /// copied from the entry's overflow pages if it is too long for a leaf.
     key: SmallVec<[u8; 96]>,
     has_long_key: bool,
     reads_ahead: bool,
-    /// In the current leaf's parent, the children before this index have been read ahead.
+    /// How far disk read-ahead has got: in the parent of the current leaf, it has been requested for the children
+    /// before this index.
     ahead_until: usize,
 }
 
@@ -35,7 +37,7 @@ enum Position<'a> {
     AfterLast,
 }
 
-/// Which child to take on the way down.
+/// Which child to take at each node when descending a tree: the first or the last.
 #[derive(Clone, Copy)]
 enum Edge {
     First,
@@ -60,14 +62,14 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Enables read-ahead of the next leaves and overflow runs, for a long forward scan. Leaves that have not been read
-    /// since startup are always read ahead.
+    /// Makes the cursor request the upcoming leaves and overflow pages from the disk in advance, for a long forward
+    /// scan. Without this call, a scan does so only on reaching a leaf that has not been read since startup.
     pub fn read_ahead(&mut self) {
         self.reads_ahead = true;
     }
 
-    /// Starts read-ahead, if needed, when the scan reaches child `index` of `node`. `is_new` means that the scan has
-    /// just descended into `node`.
+    /// Requests the upcoming leaves from the disk, if needed, when the cursor moves forward to child `index` of `node`.
+    /// `is_new` means that the cursor has just descended into `node`.
     #[inline]
     fn read_ahead_at(&mut self, node: Node<'a>, index: usize, is_new: bool) {
         if is_new {
@@ -107,15 +109,16 @@ impl<'a> Cursor<'a> {
         self.seek_before_stored(&stored)
     }
 
-    /// Moves to the first entry `>= key` whose counted flag is set. If there is none, returns false and stops after the
-    /// last entry.
+    /// Moves to the first entry `>= key` whose `counted` flag is set (in the key tree: the first live key). If there is
+    /// none, returns false and stops after the last entry.
     pub fn seek_counted(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;
         let Some((leaf, index)) = self.descend(&stored)? else { return Ok(false) };
         self.counted_from(leaf, index)
     }
 
-    /// Like [`Cursor::seek`], but takes the key in its stored form (the stand-in, for a long key).
+    /// Moves to the first entry `>= stored`. Unlike [`Cursor::seek`], takes the key as tree nodes store it: a key too
+    /// long for a node must already be in its shortened form.
     pub(super) fn seek_stored(&mut self, stored: &[u8]) -> Result<bool, Corruption> {
         let Some((leaf, index)) = self.descend(stored)? else { return Ok(false) };
         if index < leaf.count() {
@@ -126,7 +129,8 @@ impl<'a> Cursor<'a> {
         self.step_to_leaf(Edge::First)
     }
 
-    /// Like [`Cursor::seek_before`], but takes the key in its stored form (the stand-in, for a long key).
+    /// Moves to the last entry `< stored`. Unlike [`Cursor::seek_before`], takes the key as tree nodes store it: a key
+    /// too long for a node must already be in its shortened form.
     pub(super) fn seek_before_stored(&mut self, stored: &[u8]) -> Result<bool, Corruption> {
         let Some((leaf, index)) = self.descend(stored)? else {
             self.position = Position::BeforeFirst;
@@ -139,7 +143,8 @@ impl<'a> Cursor<'a> {
         self.step_to_leaf(Edge::Last)
     }
 
-    /// The current key as stored in the leaf (the stand-in, for a long key).
+    /// The current key as the leaf stores it, which is a shortened form if the key is too long for a node. `None` if
+    /// the cursor is not on an entry.
     pub(super) fn stored(&self) -> Option<Parts<'a>> {
         match self.position {
             Position::On { leaf, index, .. } => Some(leaf.key(index)),
@@ -147,7 +152,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Flags and payload of the current entry, as stored in the leaf.
+    /// The flags and the payload of the current entry. The payload is the value, or a reference to the overflow pages
+    /// that hold the value.
     pub(super) fn stored_entry(&self) -> Option<(u8, &'a [u8])> {
         match self.position {
             Position::On { leaf, slot, .. } => Some((slot.flags(), leaf.payload(slot))),
@@ -196,7 +202,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Moves to the next entry whose counted flag is set. Skips subtrees without such entries.
+    /// Moves to the next entry whose `counted` flag is set (in the key tree: the next live key). Skips subtrees that
+    /// have no such entry. Returns false at the end of the tree.
     pub fn next_counted(&mut self) -> Result<bool, Corruption> {
         match self.position {
             Position::On { leaf, index, .. } => {
@@ -242,7 +249,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the current entry's counted flag is set, so that subtree counts include it.
+    /// Whether the current entry has the `counted` flag, which includes it in the entry counts that inner nodes keep
+    /// for their subtrees.
     pub fn is_counted(&self) -> bool {
         matches!(self.position, Position::On { slot, .. } if slot.is_counted())
     }
@@ -334,8 +342,8 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Moves to the first counted entry at or after entry `index` of `leaf`, which must be the leaf that `path` leads
-    /// to.
+    /// Moves to the first entry with the `counted` flag, searching forward from entry `index` of `leaf`. `self.path`
+    /// must lead to `leaf`. Returns false if there is no such entry.
     fn counted_from(&mut self, leaf: Node<'a>, index: usize) -> Result<bool, Corruption> {
         if let Some(index) = (index..leaf.count()).find(|i| leaf.slot(*i).is_counted()) {
             self.enter_leaf(leaf, index)?;
@@ -355,7 +363,8 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Moves to the first counted entry of the subtree `node`, which must contain one.
+    /// Moves to the first entry with the `counted` flag in the subtree of `node`. The subtree must contain such an
+    /// entry.
     fn counted_below(&mut self, mut node: Node<'a>, level: u8) -> Result<bool, Corruption> {
         for level in (0..level).rev() {
             let Some(index) = (0..node.count()).find(|index| node.child(*index).subtree_count > 0)
@@ -374,7 +383,8 @@ impl<'a> Cursor<'a> {
         Ok(true)
     }
 
-    /// Moves to an entry of any leaf, and reloads the key prefix.
+    /// Moves to entry `index` of `leaf`, which need not be the current leaf. Copies the leaf's common key prefix into
+    /// the cursor's key buffer.
     fn enter_leaf(&mut self, leaf: Node<'a>, index: usize) -> Result<(), Corruption> {
         self.has_long_key = false;
         self.key.clear();
@@ -396,7 +406,8 @@ impl<'a> Cursor<'a> {
         if is_long(&self.key) { self.take_long_key(leaf, slot) } else { Ok(()) }
     }
 
-    /// Replaces the current stand-in key with the full key from the entry's overflow run.
+    /// Loads the full key of the current entry from the entry's overflow pages. Used for a key that is too long for a
+    /// leaf, which stores only a shortened form.
     #[cold]
     fn take_long_key(&mut self, leaf: Node<'a>, slot: Slot) -> Result<(), Corruption> {
         let run = self.pages.run(OverflowRef::read(leaf.payload(slot)))?;

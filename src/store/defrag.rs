@@ -21,14 +21,15 @@ pub enum DefragState {
     Done,
     /// More pages remain to be moved.
     More,
-    /// More pages remain to be moved, but the target pages are still pinned: by the last checkpoint (the next one frees
-    /// them), or by `readers` readers.
+    /// More pages remain to be moved, but the freed pages to move them to cannot be reused yet. They still belong to
+    /// the last checkpoint (until the next one is durable), or to open read views. `readers` is the number of commits
+    /// that have open read views.
     Waiting { readers: usize },
 }
 
 impl Store {
-    /// Moves about `budget_pages` pages from the end of the file to its start. If the open
-    /// transaction had no changes, the moves are committed under the mark of the last commit.
+    /// Moves about `budget_pages` pages from the end of the file to free pages nearer its start. If the open
+    /// transaction had no other changes, commits the moves, without changing the applied log index.
     pub fn defrag_step(&mut self, budget_pages: u32) -> Result<DefragProgress, Corruption> {
         let had_changes = self.uncommitted;
         // Pages of ended readers may be the free space that the moves need.
@@ -62,17 +63,19 @@ impl Store {
         Ok(DefragProgress { moved_pages, state })
     }
 
-    /// Number of free or pending pages below `last`, the last live page.
+    /// Number of unused pages (holes) in the file before `last`, the last page in use. Includes freed pages that cannot
+    /// be reused yet.
     fn holes_below(&self, last: super::PageId) -> u32 {
         (last.0 + 1).saturating_sub(self.space.live_pages())
     }
 
-    /// Number of holes that defragmentation leaves. Moving a page also copies its ancestors, so a few holes always
-    /// remain.
+    /// Number of unused pages (holes) that defragmentation may leave between the pages in use. It cannot remove all
+    /// holes, because moving a page also copies the page's ancestors, which makes new holes.
     fn holes_tolerated(&self) -> u32 {
         (self.space.live_pages() / HOLES_SHARE).max(HOLES_MIN)
     }
 }
 
-/// Lower bound of [`Store::holes_tolerated`]: a small multiple of a tree's height.
+/// Defragmentation may leave at least this many unused pages in the file, however small the store is. The number is a
+/// small multiple of a tree's height, because moving a page also copies its ancestors.
 const HOLES_MIN: u32 = 32;

@@ -24,7 +24,8 @@ pub enum NewKind {
 }
 
 impl NewEntry<'_> {
-    /// Bytes that the entry's slot and cell take in a node whose key prefix is `prefix_len` long.
+    /// Total bytes that the entry takes in a node whose keys share a prefix of `prefix_len` bytes. The node stores that
+    /// prefix only once, so it is not included.
     pub fn bytes(&self, prefix_len: usize) -> usize {
         let fixed = match self.kind {
             NewKind::Leaf { payload_len } => LEAF_HEADER + payload_len,
@@ -34,12 +35,13 @@ impl NewEntry<'_> {
     }
 }
 
-/// What a node needs before an entry can be inserted.
+/// Whether a new entry fits into a tree node: as the node is, after rebuilding the node, or only after splitting it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fit {
-    /// The entry fits without any rebuild.
+    /// The entry fits into the node's free space as it is.
     InPlace,
-    /// The entry fits after the node is rebuilt with a key prefix of this length.
+    /// The entry fits after the node is rewritten compactly. The field is the length of the common key prefix to use
+    /// then.
     Rebuild(usize),
     /// The entry does not fit, so the node must be split.
     Split,
@@ -118,7 +120,7 @@ impl NodeMut<'_> {
         write_u32(&mut self.0.0, AT_NODE_ZERO, 0);
     }
 
-    /// Sets the prefix of an empty node.
+    /// Sets the common key prefix of an empty node to the first `len` bytes of `prefix`.
     pub fn set_prefix(&mut self, prefix: Parts<'_>, len: usize) {
         debug_assert!(self.node().count() == 0);
         let place = &mut self.0.0[AT_NODE_PREFIX..AT_NODE_PREFIX + prefix_bytes(len)];
@@ -135,8 +137,8 @@ impl NodeMut<'_> {
         write_u64(&mut self.0.0, at, slot.0);
     }
 
-    /// Allocates a cell of `bytes` from the free space, and shifts the slots to free slot `index`. Returns the cell's
-    /// offset.
+    /// Makes room for a new entry at position `index`: opens a gap in the node's array of entry offsets (slots), and
+    /// allocates `bytes` for the entry's data. Returns the page offset of the allocated bytes.
     #[inline]
     fn open(&mut self, index: usize, bytes: usize) -> usize {
         let node = self.node();
@@ -155,8 +157,8 @@ impl NodeMut<'_> {
         at
     }
 
-    /// Inserts an entry that fits in place (see [`fit`]). Returns the byte range where the caller must write its
-    /// payload.
+    /// Inserts an entry at position `index`. The node must have room for it (see [`fit`]). Returns the byte range of
+    /// the page where the caller must write the entry's payload (its value, or a reference to overflow pages).
     #[inline]
     pub fn insert(&mut self, index: usize, entry: &NewEntry<'_>) -> Range<usize> {
         let prefix = self.node().prefix_len();
@@ -182,8 +184,9 @@ impl NodeMut<'_> {
         }
     }
 
-    /// Appends a copy of entry `index` of `from`, a node of the same kind, under `key`. Set `keyless` if it becomes the
-    /// first entry of an inner node, which stores no key.
+    /// Appends a copy of entry `index` of the node `from`, and gives the copy the key `key`. Both nodes must be leaves,
+    /// or both inner nodes. Set `keyless` if the copy becomes the first entry of an inner node, because that entry
+    /// stores no key.
     pub fn append(&mut self, from: Node<'_>, index: usize, key: Parts<'_>, keyless: bool) {
         let slot = from.slot(index);
         let prefix = self.node().prefix_len();
@@ -206,8 +209,9 @@ impl NodeMut<'_> {
         self.set_slot(count, Slot::new(first, at, len, slot.flags()));
     }
 
-    /// Appends an entry of a leaf whose prefix is `shorter` bytes shorter than this leaf's. Copies key and value in one
-    /// step.
+    /// Appends a copy of the entry at `slot` of the leaf `from`, copying key and value in one step. This leaf's common
+    /// key prefix is `shorter` bytes longer than the prefix of `from`, so that many bytes are dropped from the start of
+    /// the stored key.
     #[inline]
     fn append_cell(&mut self, from: Node<'_>, slot: Slot, shorter: usize) {
         let (suffix_len, payload_len) = (slot.suffix_len() - shorter, from.payload(slot).len());
@@ -219,8 +223,9 @@ impl NodeMut<'_> {
         self.set_slot(count, Slot::new(head_of(&cell[..suffix_len]), at, suffix_len, slot.flags()));
     }
 
-    /// Replaces the node's content with the entries `range` of `from`, using a prefix of `prefix_len` bytes. With
-    /// `first_keyless`, the first entry loses its key; an inner node needs that if `range` does not start at 0.
+    /// Replaces the node's content with the entries `range` of the node `from`, using a common key prefix of
+    /// `prefix_len` bytes. With `first_keyless`, the first entry is stored without its key. An inner node needs that if
+    /// `range` does not start at 0, because its first entry never has a key.
     pub fn rebuild(
         &mut self,
         from: Node<'_>,
@@ -240,7 +245,8 @@ impl NodeMut<'_> {
         }
     }
 
-    /// Resizes the payload of entry `index` to at most its old length, and returns the byte range to overwrite.
+    /// Prepares leaf entry `index` for a new payload of `payload_len` bytes, which must not exceed the old length, and
+    /// sets the entry's flags. Returns the byte range of the page where the caller must write the payload.
     pub fn replace(&mut self, index: usize, payload_len: usize, flags: u8) -> Range<usize> {
         let slot = self.node().slot(index);
         let old_len = self.node().payload(slot).len();
@@ -297,7 +303,8 @@ impl NodeMut<'_> {
         self.write_child(at, child);
     }
 
-    /// Adds `change` to the subtree count of child `index`.
+    /// Adds `change` to the count that this inner node stores for child `index`: the number of entries in the child's
+    /// subtree that have the `counted` flag.
     #[inline]
     pub fn add_to_subtree_count(&mut self, index: usize, change: i64) {
         let at = self.node().slot(index).offset() + 8;
@@ -308,8 +315,8 @@ impl NodeMut<'_> {
     }
 }
 
-/// Length of the common prefix of the entries `range` of `node`, as if `new` were inserted at index `at`. The indices
-/// in `range` include the new entry.
+/// Length of the common key prefix of the entries `range` that `node` would have after inserting `new` at index `at`.
+/// The indices in `range` are positions after that insertion.
 pub fn prefix_with(
     node: Node<'_>,
     at: usize,
@@ -335,7 +342,7 @@ pub fn virtual_key<'a>(node: Node<'a>, at: usize, new: &NewEntry<'a>, index: usi
 }
 
 /// Number of entries that stay in the left half when `node` is split to insert `new` at index `at`. `right_edge` means
-/// that entries are being appended to the tree; the left page then stays full.
+/// that `node` is the rightmost node of its tree level. If `new` then goes at the end, the left half stays full.
 pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bool) -> usize {
     let count = node.count();
     let prefix = node.prefix_len();
@@ -396,7 +403,7 @@ pub fn merged_size(left: Node<'_>, right: Node<'_>, separator: Parts<'_>) -> (us
     (full - prefix * keys + prefix_bytes(prefix), prefix)
 }
 
-/// Kind byte of a node at `level`.
+/// The page kind to store in the header of a node at tree level `level`: leaf at level 0, otherwise inner node.
 pub fn kind_of(level: u8) -> u8 {
     if level == 0 { KIND_LEAF } else { KIND_INNER }
 }
@@ -429,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_fits_after_rebuild_with_any_shorter_prefix() {
+    fn entry_predicted_to_fit_does_fit_after_the_common_key_prefix_is_shortened() {
         let mut rebuilt = 0;
         for prefix in 1..=20 {
             for shared in 0..prefix {

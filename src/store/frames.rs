@@ -14,25 +14,29 @@ use super::poison;
 use memmap2::{Advice, MmapMut, MmapRaw};
 use std::ptr::NonNull;
 
-/// Identifies a frame: an index into the chunks, or the [`RUN`] bit plus the index of an overflow run.
+/// Identifies a frame: the heap buffer of one dirty page, or of the overflow pages of one large value. For a single
+/// page, it is an index into the pool of page buffers. For overflow pages, it is the [`RUN`] bit plus an index into a
+/// separate list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameId(pub u32);
 
 const RUN: u32 = 1 << 31;
 
-/// Metadata of a dirty page or overflow run, kept until its write to the file completes.
+/// Metadata of one dirty page, or of the dirty overflow pages of one large value. It exists until the pages have been
+/// written to the file.
 #[derive(Clone, Copy, Debug)]
 pub struct Frame {
     pub first: PageId,
     pub pages: u32,
     pub allocated: TxnId,
-    /// The transaction that freed it, [`TxnId::NEVER`] while it is live.
+    /// The transaction that freed these pages, or [`TxnId::NEVER`] while they are still in use.
     pub freed: TxnId,
-    /// Number of pages for which no write has been issued yet.
+    /// Number of this buffer's pages for which no disk write has been issued yet.
     pub unwritten: u32,
-    /// Number of pages whose write is in flight.
+    /// Number of this buffer's pages whose disk write is in flight.
     pub in_flight: u32,
-    /// The page was replaced, and only readers still need it. Checkpoints write such pages only if there are many.
+    /// Whether the page stays in memory only for readers, typically because a newer copy has replaced it. A checkpoint
+    /// writes replaced pages only if there are many.
     pub kept: bool,
 }
 
@@ -48,7 +52,7 @@ struct Run {
     pages: Vec<Page>,
 }
 
-/// Pages per chunk: 2 MiB.
+/// Number of page buffers that are allocated together, as one 2 MiB chunk of memory.
 const CHUNK_PAGES: usize = 256;
 
 struct Chunk {
@@ -60,8 +64,8 @@ struct Chunk {
 pub struct FrameMemory(MmapMut);
 
 impl FrameMemory {
-    /// Allocates and prefaults one chunk. This takes milliseconds, so do not call it on the store's thread. Returns
-    /// `None` if the allocation fails.
+    /// Allocates and prefaults 2 MiB of memory for dirty pages. This takes milliseconds, so do not call it on the
+    /// store's thread. Returns `None` if the allocation fails.
     pub fn prepare() -> Option<FrameMemory> {
         let memory = MmapMut::map_anon(CHUNK_PAGES * PAGE_SIZE).ok()?;
         // Both calls are only hints. Without kernel support, the chunk gets small pages or is faulted in later.
@@ -89,7 +93,8 @@ impl Drop for Chunk {
     }
 }
 
-/// Addresses of the chunks and overflow runs, which is all that a reader needs. Each read guard has a copy.
+/// The memory addresses of all dirty pages: one per 2 MiB chunk of single pages, and one per large value's overflow
+/// pages. Another thread needs only these addresses to read dirty pages, so each `ReadGuard` has a copy.
 #[derive(Clone, Default)]
 struct Addresses {
     chunks: Vec<*mut Page>,
@@ -113,12 +118,12 @@ impl Addresses {
 pub struct Frames {
     addresses: Addresses,
     chunks: Vec<Chunk>,
-    /// Number of vacant frames to keep instead of returning their memory to the kernel.
+    /// Number of unused page buffers to keep for reuse, instead of returning their memory to the kernel.
     spare: usize,
-    /// Preallocated memory for the next chunks.
+    /// Preallocated 2 MiB chunks of memory, to use when all existing page buffers are taken.
     ready: Vec<FrameMemory>,
     vacant: PageSet,
-    /// Metadata of the single-page frames, by frame number. Entries of vacant frames are meaningless.
+    /// Metadata of each single-page buffer, indexed by `FrameId`. The entries of unused buffers are meaningless.
     singles: Vec<Frame>,
     runs: Vec<Option<Run>>,
     vacant_runs: Vec<u32>,
@@ -126,17 +131,18 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// Returns a read-only handle for a read guard. It can read only the frames that exist now.
+    /// Returns a read-only handle through which another thread can read dirty pages. The handle knows only the page
+    /// buffers that exist now.
     pub fn share(&self) -> Frames {
         Frames { addresses: self.addresses.clone(), ..Frames::default() }
     }
 
-    /// Total number of pages in all frames.
+    /// Total number of pages that are held in heap buffers.
     pub fn pages(&self) -> usize {
         self.pages
     }
 
-    /// Whether another thread should preallocate a chunk.
+    /// Whether another thread should preallocate another 2 MiB of memory for dirty pages.
     pub fn wants_memory(&self) -> bool {
         self.chunks.len() >= FRAME_MEMORY_FROM
             && self.ready.len() < FRAME_MEMORY_READY_MAX
@@ -159,7 +165,7 @@ impl Frames {
         self.runs[(id.0 & !RUN) as usize].as_ref().expect("a frame that has been dropped")
     }
 
-    /// The first page of a frame.
+    /// The page in the heap buffer `id`. If the buffer holds several overflow pages, returns the first.
     #[inline]
     pub fn page(&self, id: FrameId) -> &Page {
         &self.all_pages(id)[0]
@@ -172,7 +178,7 @@ impl Frames {
         unsafe { &mut *self.addresses.single(id) }
     }
 
-    /// All pages of a frame.
+    /// All pages in the heap buffer `id`: a single page, or the overflow pages of one large value.
     #[inline]
     pub fn all_pages(&self, id: FrameId) -> &[Page] {
         if id.0 & RUN == 0 {
@@ -200,7 +206,7 @@ impl Frames {
         &mut run.expect("a frame that has been dropped").frame
     }
 
-    /// Allocates a frame for one page. Its content is arbitrary.
+    /// Allocates a heap buffer (frame) for the dirty page with the number `first`. The buffer's content is arbitrary.
     pub fn add(&mut self, first: PageId, allocated: TxnId) -> FrameId {
         // Take the lowest vacant frame, so that the last chunks empty and can be released.
         let place = match self.vacant.next(0) {
@@ -264,8 +270,8 @@ impl Frames {
         frame
     }
 
-    /// Frees empty chunks at the end, while enough vacant frames remain. Frames are allocated from the front, so the
-    /// last chunks empty first.
+    /// Frees unused 2 MiB chunks at the end of the pool of page buffers, as long as enough spare buffers remain.
+    /// Buffers are allocated from the start of the pool, so the last chunks become unused first.
     fn release_spare_chunks(&mut self) {
         while self.chunks.last().is_some_and(|chunk| chunk.in_use == 0)
             && self.vacant.len() >= self.spare.max(SPARE_FRAMES_MIN) + CHUNK_PAGES
@@ -282,7 +288,7 @@ impl Frames {
         }
     }
 
-    /// Copies the page of one frame to another.
+    /// Copies the page in the heap buffer `from` to the heap buffer `to`.
     pub fn copy(&mut self, from: FrameId, to: FrameId) {
         // Copy through the stack, because both frames may be in the same chunk. The extra copy is cheap.
         let page = self.page(from).0;
@@ -295,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn removing_frames_releases_their_memory() {
+    fn removing_dirty_page_buffers_releases_their_memory() {
         let mut frames = Frames::default();
         let mut given = 0;
         let ids: Vec<FrameId> = (0..20_000)

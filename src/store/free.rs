@@ -37,7 +37,7 @@ use super::read_view::Committed;
 use crate::mutants::{self, Mutant};
 use std::sync::Arc;
 
-/// A freed page or overflow run.
+/// A freed page, or the freed overflow pages of one large value, with the transactions that allocated and freed them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Freed {
     pub first: PageId,
@@ -47,13 +47,14 @@ pub struct Freed {
 }
 
 impl Freed {
-    /// Whether the tree of transaction `t` contains these pages.
+    /// Whether the version of the store that transaction `t` committed contains these pages.
     pub fn is_reached_by(&self, t: TxnId) -> bool {
         self.allocated <= t && t < self.freed
     }
 }
 
-/// A checkpoint whose tree must stay intact, and the freed pages that become reusable only after it is replaced.
+/// Protects one checkpoint's pages from reuse. It lists the pages that have been freed since the checkpoint but are
+/// still part of it. They become reusable only after a newer checkpoint replaces it.
 struct Pin {
     txn: TxnId,
     blocked: Vec<Freed>,
@@ -73,24 +74,26 @@ enum Blocker {
     Reader(usize),
 }
 
-/// The space page that holds the allocation bitmap of one group of pages.
+/// Describes one allocation bitmap page ("space page"), which records the pages in use in one fixed range of the file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Group {
     page: PageId,
     allocated: TxnId,
     checksum: u32,
-    /// The bitmap has changed since this page was built.
+    /// Whether pages in this bitmap's range were allocated or freed since the bitmap page was built. If so, the next
+    /// checkpoint rebuilds the bitmap page.
     stale: bool,
 }
 
-/// Maximum number of unpinned pages that are processed in one step, which takes about 100 microseconds.
+/// Maximum number of freed pages that one step checks for reuse, after the read view or checkpoint that needed them is
+/// gone. Such a step takes about 100 microseconds.
 const UNPINNED_BATCH: usize = 2048;
 
 pub struct Space {
     /// Size of the store in pages, including free pages and the meta pages.
     page_count: u32,
     live: Bits,
-    /// Continuation pages: all pages of an overflow run except the first.
+    /// One bit per page, set for each overflow page of a large value except the value's first page.
     continues: Bits,
     live_pages: u32,
     available: PageSet,
@@ -100,9 +103,10 @@ pub struct Space {
     durable: Pin,
     checkpoint: Option<Pin>,
     readers: Vec<Reader>,
-    /// Freed pages whose pin was released. They are rechecked in batches.
+    /// Freed pages that a read view or checkpoint needed until it ended. They are checked in batches, and become
+    /// reusable unless another read view or checkpoint needs them.
     unpinned: Vec<Freed>,
-    /// Log of all allocated pages, which tests check against their model of the reuse rule.
+    /// Every page allocated so far. Tests check that none of them still belonged to a read view or a checkpoint.
     #[cfg(test)]
     pub handed_out: Vec<PageId>,
 }
@@ -124,8 +128,8 @@ impl Space {
         reader.map(Blocker::Reader)
     }
 
-    /// A dirty page may be modified in place iff it was allocated after the returned transaction, because no pinned
-    /// tree contains it then.
+    /// The newest transaction whose version a checkpoint or a read view still needs. A dirty page may be modified in
+    /// place only if a later transaction allocated it, because no checkpoint or read view contains the page then.
     pub fn writable_above(&self) -> TxnId {
         if mutants::is_on(Mutant::ChangePinnedPages) {
             return self.durable.txn;
@@ -141,7 +145,8 @@ impl Space {
         self.checkpoint.as_ref().map_or(self.durable.txn, |pin| pin.txn)
     }
 
-    /// Allocates the free page nearest to the start of the file, so that the end of the file empties.
+    /// Allocates the free page nearest to the start of the file, so that the end of the file becomes unused and can be
+    /// truncated.
     pub fn allocate(&mut self, pages: &mut Pages) -> PageId {
         let page = match self.available.next(0) {
             Some(page) => page,
@@ -155,7 +160,7 @@ impl Space {
         self.available.next(0).map(PageId)
     }
 
-    /// Whether `count` consecutive pages below `page` are available.
+    /// Whether there are `count` consecutive reusable pages that start before `page`.
     pub fn has_run_below(&self, page: PageId, count: u32) -> bool {
         let mut from = 0;
         while let Some((first, length)) = self.available.next_consecutive(from, count) {
@@ -170,7 +175,8 @@ impl Space {
         false
     }
 
-    /// Start of the last live page or overflow run below `page`, not counting the meta pages.
+    /// The last page in use before `page`, not counting the meta pages. If that is an overflow page of a large value,
+    /// returns the value's first page.
     pub fn last_live_below(&self, page: PageId) -> Option<PageId> {
         let mut last = self.live.last_below(page.0)?;
         // An overflow run can only be moved as a whole, from its first page.
@@ -180,7 +186,8 @@ impl Space {
         (last >= 2).then_some(PageId(last))
     }
 
-    /// The first live page `>= from`. Skips the continuation pages of overflow runs.
+    /// The first page in use at or after `from`. Of the overflow pages of a large value, only the first is ever
+    /// returned.
     pub fn next_live(&self, from: PageId) -> Option<PageId> {
         let mut page = self.live.next(from.0)?;
         while self.continues.get(page) {
@@ -193,7 +200,7 @@ impl Space {
         self.groups.iter().any(|group| group.page == page)
     }
 
-    /// Verifies the checksum of a space page (allocation bitmap) in the file.
+    /// Verifies the checksum of an allocation bitmap page ("space page") as it is in the file.
     pub fn verify_space_page(&self, pages: &Pages, page: PageId) -> Result<(), Corruption> {
         let checksum = self.groups.iter().find(|group| group.page == page).map(|g| g.checksum);
         let found = pages.raw(page)?;
@@ -204,7 +211,8 @@ impl Space {
         Ok(())
     }
 
-    /// If `page` is a space page, makes the next checkpoint relocate it and returns true.
+    /// If `page` is an allocation bitmap page ("space page"), makes the next checkpoint rebuild it in a newly allocated
+    /// page, and returns true.
     pub fn renew_space_page(&mut self, page: PageId) -> bool {
         match self.groups.iter_mut().find(|group| group.page == page) {
             Some(group) => {
@@ -276,7 +284,8 @@ impl Space {
         }
     }
 
-    /// Frees a page or overflow run in transaction `freed.freed`.
+    /// Frees the pages that `freed` describes. They become reusable once the freeing transaction has committed and no
+    /// checkpoint or read view contains them.
     pub fn release(&mut self, pages: &mut Pages, freed: Freed) {
         for page in freed.first.0..freed.first.0 + freed.pages {
             assert!(self.live.get(page), "freeing a page that is not live");
@@ -289,7 +298,8 @@ impl Space {
         self.route(pages, freed);
     }
 
-    /// Queues a freed page on the pin or commit that blocks its reuse. If nothing blocks it, makes it available.
+    /// Makes a freed page reusable if nothing needs it any more. Otherwise adds it to the waiting list of what still
+    /// needs it: the uncommitted transaction, a checkpoint or a read view.
     fn route(&mut self, pages: &mut Pages, freed: Freed) {
         match self.blocker(&freed) {
             Some(Blocker::Uncommitted) => self.uncommitted.push(freed),
@@ -315,8 +325,9 @@ impl Space {
         }
     }
 
-    /// Rechecks one batch of the pages whose pin was released. Batching matters because an old reader may have pinned
-    /// much of the store. The delay is safe: later pins do not contain these pages.
+    /// Takes one batch of the freed pages that waited for a read view or checkpoint that is now gone, and makes them
+    /// reusable unless another one needs them. Batching matters, because an old read view may have held much of the
+    /// store. The delay is safe, because newer read views and checkpoints do not contain these pages.
     fn route_unpinned(&mut self, pages: &mut Pages) {
         // Take from the end, so that the rest need not be moved.
         let rest = self.unpinned.len().saturating_sub(UNPINNED_BATCH);
@@ -334,18 +345,21 @@ impl Space {
         self.drop_readers(pages);
     }
 
-    /// Pins the last commit for a reader.
+    /// Registers a read view of the last commit, so that the pages of that commit are not reused while the read view
+    /// exists.
     pub fn pin_reader(&mut self, root: &Arc<Committed>) {
         assert!(root.txn == self.last_commit, "only the last commit can be pinned");
         self.readers.push(Reader { root: root.clone(), blocked: Vec::new() });
     }
 
-    /// The pin of the last commit, if a reader already holds one.
+    /// The last commit's version of the store, if a read view of it is already registered. A new read view can share
+    /// it.
     pub fn newest_reader(&self) -> Option<&Arc<Committed>> {
         self.readers.last().map(|reader| &reader.root).filter(|root| root.txn == self.last_commit)
     }
 
-    /// Releases the pins of readers that have ended, and frees one batch of their pages.
+    /// Unregisters the read views that have been dropped, and makes one batch of the pages that only they needed
+    /// reusable.
     pub fn drop_readers(&mut self, pages: &mut Pages) {
         let mut index = 0;
         while let Some(reader) = self.readers.get_mut(index) {
@@ -369,7 +383,8 @@ impl Space {
         }
     }
 
-    /// Whether unpinned pages are still waiting to be freed.
+    /// Whether freed pages are still waiting to be made reusable, after the read view or checkpoint that needed them
+    /// has ended.
     pub fn is_letting_go(&self) -> bool {
         !self.unpinned.is_empty()
     }
@@ -378,12 +393,13 @@ impl Space {
         self.readers.len()
     }
 
-    /// The versions that readers pin. They stay pinned while the caller holds the result.
+    /// The store versions that open read views use. Their pages are not reused while the caller holds the result.
     pub fn reader_roots(&self) -> Vec<Arc<Committed>> {
         self.readers.iter().map(|reader| reader.root.clone()).collect()
     }
 
-    /// Pins the last commit for a checkpoint.
+    /// Registers a starting checkpoint of the last commit, so that the pages of that commit are neither modified nor
+    /// reused.
     pub fn pin_checkpoint(&mut self) {
         assert!(self.checkpoint.is_none(), "two checkpoints at once");
         assert!(self.uncommitted.is_empty(), "a checkpoint within a transaction");
@@ -396,7 +412,7 @@ impl Space {
         self.durable.txn
     }
 
-    /// Marks the running checkpoint as durable, and unpins the previous one.
+    /// Marks the running checkpoint as durable. Pages that only the previous checkpoint needed can now be reused.
     pub fn checkpoint_durable(&mut self, pages: &mut Pages) {
         let pin = self.checkpoint.take().expect("no running checkpoint to mark as durable");
         let before = std::mem::replace(&mut self.durable, pin);
@@ -436,7 +452,7 @@ impl Space {
         self.available.contains(page.0)
     }
 
-    /// All freed pages that are not available yet.
+    /// All freed pages that cannot be reused yet.
     pub fn pending(&self) -> impl Iterator<Item = &Freed> {
         let readers = self.readers.iter().flat_map(|reader| &reader.blocked);
         let checkpoint = self.checkpoint.iter().flat_map(|pin| &pin.blocked);
@@ -444,15 +460,15 @@ impl Space {
         waiting.chain(&self.durable.blocked).chain(checkpoint).chain(readers)
     }
 
-    /// Removes available pages from the end of the store.
+    /// Removes the reusable pages at the end of the store, which lowers its page count. Does not truncate the file.
     pub fn shrink(&mut self) {
         while self.page_count > 0 && self.available.remove(self.page_count - 1) {
             self.page_count -= 1;
         }
     }
 
-    /// Builds the space pages (allocation bitmaps) of the checkpoint that was just pinned, as dirty pages. Returns
-    /// their page numbers and the checksum of their checksums.
+    /// Builds the allocation bitmap pages ("space pages") for the checkpoint that is starting, as dirty pages. Returns
+    /// the page numbers of all bitmap pages, and one checksum computed over their individual checksums.
     pub fn make_space_pages(&mut self, pages: &mut Pages) -> (Vec<PageId>, u32) {
         let txn = self.last_commit;
         let fresh = Group { page: PageId::NONE, allocated: txn, checksum: 0, stale: true };
@@ -507,7 +523,7 @@ impl Space {
         self.release(pages, Freed { first, pages: 1, allocated, freed: txn });
     }
 
-    /// Page numbers of the current space pages (allocation bitmaps). They are live, but belong to no tree.
+    /// Page numbers of the current allocation bitmap pages ("space pages"). They are in use, but belong to no tree.
     pub fn space_pages(&self) -> impl Iterator<Item = PageId> {
         self.groups.iter().map(|group| group.page).filter(|page| *page != PageId::NONE)
     }
@@ -531,17 +547,20 @@ const AT_SPACE_ZERO: usize = AT_BY_KIND;
 const AT_GROUP: usize = AT_SPACE_ZERO + 4;
 const AT_SPACE_ZERO_2: usize = AT_GROUP + 4;
 const _: () = assert!(AT_SPACE_ZERO_2 + 4 == HEADER_BYTES);
-/// Words in a space page's bitmap of live pages. The bitmap of continuation pages follows, with the same size.
+/// Number of 64-bit words in each of the two bitmaps of an allocation bitmap page. The first bitmap marks the pages in
+/// use. The second marks the overflow pages that continue a large value.
 const GROUP_WORDS: usize = GROUP_PAGES as usize / 64;
 const _: () =
     assert!(GROUP_PAGES.is_multiple_of(64) && HEADER_BYTES + GROUP_WORDS * 16 == PAGE_SIZE);
 
-/// Checksum of the space pages' checksums. It ties them to the meta page that lists them.
+/// Combines the checksums of all allocation bitmap pages into one. The meta page stores the result, to detect a bitmap
+/// page that belongs to another checkpoint.
 fn space_checksum(checksums: impl Iterator<Item = u32>) -> u32 {
     checksums.fold(0, |sum, next| crc32c::crc32c_append(sum, &next.to_le_bytes()))
 }
 
-/// Builds the space page of a new store, which is stored as page 2 and marks pages 0 to 2 as live.
+/// Builds the allocation bitmap page of a new store. It is page 2, and marks pages 0 to 2 as in use. Also returns the
+/// checksum that the meta page stores for it.
 pub fn initial_space_page(seed: u32) -> (Page, u32) {
     let mut space = Space::empty(3);
     for page in 0..3 {
@@ -572,8 +591,8 @@ impl Space {
         }
     }
 
-    /// Loads the allocation state of the durable checkpoint `txn`. There are no readers yet, so every page that is not
-    /// live is available.
+    /// Loads the allocation bitmaps of the durable checkpoint of transaction `txn`. No read view exists yet, so every
+    /// page that the checkpoint does not use is reusable.
     pub fn load(
         pages: &Pages,
         page_count: u32,

@@ -33,17 +33,21 @@ use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// Bytes per label word.
+/// Size in bytes of one word of a label, the multi-word number that keeps truncated long keys in sort order.
 const WORD: usize = 8;
 /// The midpoint of the `u64` range.
 const MIDDLE: u64 = 1 << 63;
-/// Distance between labels that are added at either end. It leaves space for later inserts between them.
+/// How far a new first or last long key's label (its sort-order number) is from its neighbour's label. The distance
+/// leaves room for later inserts between the two.
 const STEP: u64 = 1 << 32;
-/// A new label takes `2^-SHARE_BITS` of the gap between its neighbours.
+/// Sets how close a new long key's label (its sort-order number) is placed to one of its two neighbours' labels. The
+/// offset is about `2^-SHARE_BITS` of the distance between those two labels.
 const SHARE_BITS: u32 = 16;
-/// Minimum usable width of a two-word gap. A narrower gap needs a longer label.
+/// Minimum distance between two labels (sort-order numbers of long keys), measured on two of their 64-bit words, for a
+/// new label of that length to fit between them. If they are closer, the new label gets another word.
 const GAP_MIN: u128 = 1 << (SHARE_BITS + 1);
-/// Maximum label length after relabelling. The words up to [`LABEL_WORDS_MAX`] are left for later inserts.
+/// Maximum length in 64-bit words of a label (a long key's sort-order number) right after labels have been reassigned.
+/// The remaining words up to [`LABEL_WORDS_MAX`] are left for later inserts.
 const SPREAD_WORDS_MAX: usize = LABEL_WORDS_MAX - 8;
 
 pub type Label = SmallVec<[u64; 4]>;
@@ -53,7 +57,8 @@ pub fn is_long(key: &[u8]) -> bool {
     key.len() > KEY_INLINE_MAX
 }
 
-/// Builds the stand-in that nodes store for a long key: its first bytes, followed by `label`.
+/// Builds the shortened form ("stand-in") that tree nodes store for a key that is too long for them: the key's first
+/// bytes, followed by `label`, a number that keeps such keys in sort order.
 pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     let mut stored = Vec::with_capacity(KEY_INLINE_MAX + label.len() * WORD);
     stored.extend_from_slice(&key[..KEY_INLINE_MAX]);
@@ -61,7 +66,8 @@ pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     stored
 }
 
-/// Extracts the order label from a long key's stand-in.
+/// Extracts the label from the shortened form of a long key. The label is the number after the truncated key, which
+/// keeps such keys in sort order.
 pub fn label_of(stored: Parts<'_>) -> Label {
     let bytes: SmallVec<[u8; 64]> = stored.bytes().skip(KEY_INLINE_MAX).collect();
     let word = |chunk: &[u8]| {
@@ -72,7 +78,8 @@ pub fn label_of(stored: Parts<'_>) -> Label {
     bytes.chunks(WORD).map(word).collect()
 }
 
-/// Whether `stored` is a well-formed stand-in for the long key `key`.
+/// Whether `stored` is a well-formed shortened form of the long key `key`: the key's first bytes, followed by a valid
+/// sort-order number (label).
 pub fn is_stand_in_for(stored: &[u8], key: &[u8]) -> bool {
     let Some((beginning, label)) = stored.split_at_checked(KEY_INLINE_MAX) else { return false };
     let words = label_of(Parts(stored, &[]));
@@ -85,17 +92,19 @@ pub fn is_stand_in_for(stored: &[u8], key: &[u8]) -> bool {
         && words.last() != Some(&0)
 }
 
-/// Result of searching a tree for a long key.
+/// Result of searching a tree for a long key, which is a key too long to be stored in full in a tree node.
 pub struct Found {
-    /// The key exists, and `above` is its label.
+    /// Whether the tree contains the key. If so, the field `above` is the key's own label (sort-order number).
     pub exists: bool,
-    /// Labels of the neighbouring keys that have the same prefix.
+    /// The label (sort-order number) of the nearest smaller long key that is truncated to the same bytes as the
+    /// searched key, if there is one.
     pub below: Option<Label>,
     pub above: Option<Label>,
 }
 
 impl Found {
-    /// The stored key to seek to: it sorts after all smaller keys, but not after `key` or any greater key.
+    /// Returns the bytes to seek to in the tree in place of the long key `key`. They sort after the stored form of
+    /// every smaller key, and at or before the stored form of `key` and of every greater key.
     pub fn bound(&self, key: &[u8]) -> Vec<u8> {
         match &self.above {
             Some(label) => stand_in(key, label),
@@ -104,14 +113,16 @@ impl Found {
         }
     }
 
-    /// A label for inserting the missing key. `None` if no short enough label is left.
+    /// Chooses a label (sort-order number) for inserting the searched key, between the labels of its neighbours.
+    /// Returns `None` if no label within the length limit is free there.
     pub fn new_label(&self) -> Option<Label> {
         between(self.below.as_deref(), self.above.as_deref())
             .filter(|label| label.len() <= LABEL_WORDS_MAX)
     }
 }
 
-/// Returns the stored key with which to search the tree for `key`. The flag is false if `key` is known to be absent.
+/// Returns the bytes to search the tree's nodes for in place of `key`: the key itself, or a shortened form if it is too
+/// long for a node. The `bool` is false if `key` is already known to be absent.
 pub fn search_key<'k>(
     pages: &Pages,
     root: &Root,
@@ -124,9 +135,9 @@ pub fn search_key<'k>(
     Ok((Cow::Owned(found.bound(key)), found.exists))
 }
 
-/// Finds a long key among the keys with the same prefix. A separator is not a full key and cannot be compared with it,
-/// but the first entry after the separator can. So this is a binary search over each node's children, and then over the
-/// leaf's entries.
+/// Finds the position of a long key among the keys that tree nodes truncate to the same bytes. The separator keys in
+/// inner nodes are truncated too, so `key` is compared with the full key of the first entry after each separator
+/// instead. This makes a binary search over each node's children, and then over the leaf's entries.
 pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
     let mut same_prefix = SamePrefix { cursor: Cursor::over(pages, root), key };
     let nothing = Found { exists: false, below: None, above: None };
@@ -180,7 +191,8 @@ struct SamePrefix<'a, 'k> {
     key: &'k [u8],
 }
 
-/// An entry's label, and how its key compares with the search key.
+/// One entry that the search for a long key has examined: the entry's label (sort-order number), and how its full key
+/// compares with the searched key. `None` if the entry is not a long key with the same leading bytes.
 type Probe = Option<(Label, Ordering)>;
 
 impl SamePrefix<'_, '_> {
@@ -209,8 +221,8 @@ impl SamePrefix<'_, '_> {
     }
 }
 
-/// Returns `count` evenly spaced labels between `low` and `high`; a missing bound means the end of the label space.
-/// Returns `None` if the labels would be too long to leave space for later inserts.
+/// Returns `count` evenly spaced labels (sort-order numbers for long keys) between `low` and `high`. A bound of `None`
+/// means no limit on that side. Returns `None` if the labels would be too long to leave room for later inserts.
 pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option<Vec<Label>> {
     // These defaults keep the first word of every label between 1 and `u64::MAX - 1`.
     let gap = Gap::find(low.unwrap_or(&[1]), high.unwrap_or(&[u64::MAX]), count);
@@ -221,7 +233,8 @@ pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option
     Some((1..=count as u128).map(|nth| gap.label(gap.from + nth * step)).collect())
 }
 
-/// The free range between two labels: the `shared` words, followed by a two-word number in `from..from + width`.
+/// A range of unused labels (multi-word sort-order numbers of long keys) between two existing labels. Each label in the
+/// range consists of the words `shared`, followed by a 128-bit number in `from..from + width`.
 struct Gap {
     shared: Label,
     from: u128,
@@ -229,7 +242,8 @@ struct Gap {
 }
 
 impl Gap {
-    /// Finds the gap with the shortest labels that holds `count` of them with space in between. Requires `low < high`.
+    /// Finds a range of unused labels (sort-order numbers of long keys) between `low` and `high` that has room for
+    /// `count` well-spaced labels, each as short as possible. Requires `low < high`.
     fn find(low: &[u64], high: &[u64], count: usize) -> Gap {
         assert!(low < high, "labels are not in order");
         let word = |label: &[u64], at: usize| label.get(at).copied().unwrap_or(0);
@@ -259,13 +273,15 @@ impl Gap {
     }
 }
 
-/// Whether `label` has more significant bits than `other`.
+/// Whether `label` has more significant bits than `other`. Both are sort-order numbers of long keys, read as binary
+/// fractions.
 fn is_finer(label: &[u64], other: &[u64]) -> bool {
     let bits = |label: &[u64]| (label.len(), label.last().map(|word| 64 - word.trailing_zeros()));
     bits(label) > bits(other)
 }
 
-/// A label between `low` and `high`; a missing bound means the end of the label space.
+/// Chooses a label (a long key's sort-order number) between `low` and `high`. A bound of `None` means no limit on that
+/// side. Returns `None` if no label is left below `high`.
 fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     match (low, high) {
         (None, None) => Some(smallvec![MIDDLE]),
@@ -286,8 +302,9 @@ fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     }
 }
 
-/// A label between `low` and `high`, near the one with more bits. A tie goes to `high`, because successive versions of
-/// a key are inserted there.
+/// Chooses a label (a long key's sort-order number) between `low` and `high`. It is near the bound with more
+/// significant bits, which is usually the newer one. On a tie it is near `high`, because successive versions of a key
+/// are inserted there.
 fn inside(low: &[u64], high: &[u64]) -> Label {
     let gap = Gap::find(low, high, 0);
     // Step by about `2^-SHARE_BITS` of the gap, and set the next lower bit, so that the label is finer than coarse
@@ -312,10 +329,11 @@ mod tests {
         label[0] != 0 && label[0] != u64::MAX && label.last() != Some(&0)
     }
 
-    /// Inserts labels at random, at either end, after the first, alternately left and right of the previous one, and
-    /// before the last. Labels stay ordered, and only the alternating pattern makes them long.
+    /// Generates labels (sort-order numbers of long keys) for six insertion patterns: random, at the start, at the end,
+    /// after the first label, before the last label, and alternately left and right of the previous insert. The labels
+    /// stay ordered, and only the alternating pattern makes them long.
     #[test]
-    fn new_labels_stay_ordered_and_short() {
+    fn sort_order_numbers_of_inserted_long_keys_stay_ordered_and_short() {
         for (pattern, words_max) in [(0, 8), (1, 3), (2, 3), (3, 3), (4, 110), (5, 3)] {
             let mut random = Random::new(5);
             let mut labels: Vec<Label> = Vec::new();
@@ -342,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn spread_labels_are_valid_ordered_and_within_bounds() {
+    fn reassigned_sort_order_numbers_are_valid_ascending_and_within_bounds() {
         let longest = [7; SPREAD_WORDS_MAX - 2];
         let beyond = [7; SPREAD_WORDS_MAX];
         let above = |label: &[u64], last| extended(label, last);
@@ -367,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_stand_in_keys_are_rejected() {
+    fn malformed_shortened_form_of_a_long_key_is_rejected() {
         let key = vec![b'k'; KEY_INLINE_MAX + 9];
         assert!(is_stand_in_for(&stand_in(&key, &[7, 0, 9]), &key));
         for label in [&[][..], &[0], &[u64::MAX], &[7, 0], &[1; LABEL_WORDS_MAX + 1]] {

@@ -8,7 +8,8 @@ use super::view::{View, value_of};
 use std::cell::Cell;
 use std::cmp::Ordering;
 
-/// Looks up keys in one tree of one view, starting from the position of the previous lookup.
+/// Looks up keys in one tree of one version of the store. Each lookup starts at the position of the previous one, so
+/// nearby keys need no descent from the root.
 pub struct Lookup<'a> {
     view: View<'a>,
     tree: Tree,
@@ -21,11 +22,13 @@ struct Position<'a> {
     /// The leaf's parent, and the leaf's index in it.
     above: Option<(Node<'a>, usize)>,
     leaf: Node<'a>,
-    /// Index of the last key looked up, or its insertion point if it was absent.
+    /// The index in the current leaf of the last key looked up, or the index where that key would be inserted if it was
+    /// absent.
     index: usize,
-    /// The next leaf, to prefetch while the lookups are sequential.
+    /// The leaf after the current one. It is prefetched into the CPU cache while keys are looked up in order.
     ahead: Option<&'a Page>,
-    /// In the parent, the leaves before this index have been read ahead.
+    /// How far disk read-ahead has got: in the parent of the current leaf, it has been requested for the children
+    /// before this index.
     ahead_until: usize,
 }
 
@@ -34,8 +37,8 @@ impl<'a> Lookup<'a> {
         Lookup { view, tree, position: Cell::new(None), reads_ahead: false }
     }
 
-    /// Enables read-ahead of the following leaves whenever the lookups move from one leaf to the next. Leaves that have
-    /// not been read since startup are always read ahead.
+    /// Requests the upcoming leaves from the disk in advance whenever the lookups move from one leaf to the next.
+    /// Without this call, that happens only on reaching a leaf that has not been read since startup.
     pub fn read_ahead(mut self) -> Lookup<'a> {
         self.reads_ahead = true;
         self
@@ -132,8 +135,9 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Prefetches the bytes of the next leaf at the offsets of entry `index` in this leaf. Sequentially filled leaves have
-/// a similar layout, so the whole next leaf is cached by the time it is read.
+/// Prefetches part of `ahead`, the next leaf, into the CPU cache: the byte range that entry `index` occupies in the
+/// current `leaf`. Sequentially filled leaves have similar layouts, so calling this for each entry caches the whole
+/// next leaf before it is read.
 #[inline]
 fn prefetch(ahead: &Page, leaf: Node<'_>, index: usize) {
     let slot = leaf.slot(index);

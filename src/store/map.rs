@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub struct Map {
     base: *const u8,
     reserved_bytes: usize,
-    /// Keeps the mapping alive that `base` points into.
+    /// Keeps alive the memory mapping that the pointer `base` points into.
     owner: Owner,
 }
 
@@ -37,8 +37,8 @@ enum Owner {
 }
 
 impl Map {
-    /// Maps `file`, and reserves address space for it to grow to `reserve_bytes`. Sync the file first, so that the map
-    /// shows only durable data.
+    /// Memory-maps `file`, and reserves address space for it to grow to `reserve_bytes`. Sync the file first, so that
+    /// the mapping shows only durable data.
     pub fn open(file: &File, reserve_bytes: u64) -> io::Result<Map> {
         let length = usize::try_from(reserve_bytes)
             .map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "reservation too large"))?;
@@ -52,14 +52,14 @@ impl Map {
         })
     }
 
-    /// A map backed by anonymous memory, for tests and simulated disks. They write to it through the returned
-    /// [`Memory`].
+    /// Creates a mapping of anonymous memory instead of a file, for tests and simulated disks. The caller writes to it
+    /// through the returned [`Memory`].
     pub fn memory(reserve_bytes: u64) -> (Map, Arc<Memory>) {
         let memory = Arc::new(Memory::new(reserve_bytes as usize));
         (Map::of_memory(&memory), memory)
     }
 
-    /// Another map of an existing [`Memory`].
+    /// Creates another read-only mapping of an existing simulated file, a [`Memory`].
     pub fn of_memory(memory: &Arc<Memory>) -> Map {
         Map {
             base: memory.map.as_ptr(),
@@ -80,11 +80,11 @@ impl Map {
         }
     }
 
-    /// Whether a range of pages that are used together is in the page cache. Checks only the last page, because the
-    /// kernel evicts the least recently used pages first. The check costs a fraction of a microsecond.
+    /// Whether a range of pages that are always read together is in the kernel's page cache. Checks only the last page,
+    /// because the kernel evicts the least recently used pages first. The check costs a fraction of a microsecond.
     ///
-    /// If the check fails, the pages count as cached: loading them for each read would cost far more than an occasional
-    /// page fault.
+    /// If the system call fails, returns true: loading the pages before each read would cost far more than an
+    /// occasional page fault.
     pub fn is_in_memory(&self, pages: Range<u32>) -> bool {
         if let Owner::Memory { memory } = &self.owner {
             return memory.evicted().range(pages).next().is_none();
@@ -130,8 +130,8 @@ fn is_resident(address: usize) -> io::Result<bool> {
     }
 }
 
-/// Loads parts of the map into the page cache from any thread, so that the reading thread does not wait for the disk.
-/// It only calls `madvise`, so it is safe to use after the map is dropped.
+/// Loads parts of the memory-mapped store file into the page cache from any thread, so that the thread that later reads
+/// them does not wait for the disk. It only calls `madvise`, so it is safe to use even after the file is unmapped.
 #[derive(Clone, Copy, Debug)]
 pub struct Warmer {
     base: usize,
@@ -139,7 +139,7 @@ pub struct Warmer {
 }
 
 impl Warmer {
-    /// Start address and length of the map.
+    /// The start address and the length in bytes of the file's memory mapping.
     pub fn addresses(&self) -> (usize, usize) {
         (self.base, self.reserved_bytes)
     }
@@ -154,13 +154,14 @@ impl Warmer {
         if self.populate(&(0..PAGE_SIZE as u64)) { Ok(()) } else { Err(io::Error::last_os_error()) }
     }
 
-    /// Loads and maps this byte range of the file, and blocks until done. Returns false if the kernel lacks the call,
-    /// or if the range is beyond the end of the file.
+    /// Loads this byte range of the file into the page cache and the page tables, and blocks until done. Returns false
+    /// if the kernel lacks `MADV_POPULATE_READ`, or if the range is beyond the end of the file.
     pub fn warm(&self, range: Range<u64>) -> bool {
         self.warm_all(&[range])
     }
 
-    /// Like [`Warmer::warm`] for several ranges, which the disk reads in parallel.
+    /// Loads several byte ranges of the file into the page cache, with parallel disk reads, and blocks until done.
+    /// Returns false if any range could not be loaded; see [`Warmer::warm`].
     pub fn warm_all(&self, ranges: &[Range<u64>]) -> bool {
         // The first pass starts all reads, and the second waits for each page.
         ranges.iter().for_each(|range| _ = self.advise(range, libc::MADV_WILLNEED));
@@ -168,7 +169,8 @@ impl Warmer {
         ranges.iter().filter(|range| !self.populate(range)).count() == 0
     }
 
-    /// Fills the page tables for a file range that is cached or being read.
+    /// Fills the process's page tables for a byte range of the mapped file, so that reading it causes no page faults.
+    /// The range should be cached or already being read. Returns false on failure.
     pub fn populate(&self, range: &Range<u64>) -> bool {
         self.advise(range, libc::MADV_POPULATE_READ)
     }
@@ -192,7 +194,7 @@ impl Warmer {
 /// Anonymous memory that simulates a mapped file.
 pub struct Memory {
     map: MmapRaw,
-    /// Pages that are reported as not cached.
+    /// The pages that this simulated file reports as missing from the page cache.
     evicted: Mutex<BTreeSet<u32>>,
 }
 
@@ -207,7 +209,7 @@ impl Memory {
         self.evicted.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Simulates a write to the file, which becomes visible in the map.
+    /// Simulates a write to the file. The data becomes visible in every mapping of this memory.
     pub fn write(&self, offset: u64, data: &[u8]) {
         let at = usize::try_from(offset).expect("an offset in memory");
         assert!(
@@ -222,7 +224,8 @@ impl Memory {
         }
     }
 
-    /// Sets whether this byte range is reported as cached. It stays readable either way.
+    /// Sets whether the simulated file reports this byte range as being in the page cache. The range stays readable
+    /// either way.
     pub fn set_cached(&self, bytes: Range<u64>, is_cached: bool) {
         let mut evicted = self.evicted();
         for page in bytes.step_by(PAGE_SIZE).map(|at| (at / PAGE_SIZE as u64) as u32) {
@@ -234,7 +237,7 @@ impl Memory {
         }
     }
 
-    /// A copy of the first `bytes`.
+    /// Returns a copy of the first `bytes` bytes of the simulated file.
     pub fn read(&self, bytes: u64) -> Vec<u8> {
         let length = usize::try_from(bytes).expect("a length in memory");
         assert!(length <= self.map.len(), "a read beyond the reservation");
@@ -268,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_fault_reads_one_page() {
+    fn kernel_read_ahead_is_disabled_for_the_mapped_file() {
         let file = tempfile::tempfile().unwrap();
         file.set_len(4 << 20).unwrap();
         let map = Map::open(&file, 1 << 30).unwrap();

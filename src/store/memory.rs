@@ -41,7 +41,7 @@ impl MemoryDisk {
         Store::open(map, self.len.get(), Options::default())
     }
 
-    /// See [`Memory::set_cached`].
+    /// Sets whether this byte range of the file is reported as being in the page cache. See [`Memory::set_cached`].
     pub fn set_cached(&self, bytes: std::ops::Range<u64>, is_cached: bool) {
         self.memory.borrow().set_cached(bytes, is_cached);
     }

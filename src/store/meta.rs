@@ -25,7 +25,7 @@ use super::page::{
     read_u64, seal, write_u32, write_u64,
 };
 
-/// A tree's root page and totals.
+/// The root page of one B+tree, with the tree's height, entry counts and total size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Root {
     pub page: PageId,
@@ -59,8 +59,8 @@ pub struct Meta {
 
 const MAGIC: [u8; 8] = *b"RINGDSTO";
 const VERSION: u32 = 2;
-/// The first release would ignore this tree. So a store that uses it is written as version 2, which that release
-/// rejects.
+/// The number of the tree that file format version 2 added. The first release of ringd would silently ignore this tree.
+/// So a store in which this tree has entries is marked as version 2, which that release refuses to open.
 const TREE_OF_VERSION_2: usize = 5;
 
 const AT_MAGIC: usize = HEADER_BYTES;
@@ -80,16 +80,16 @@ const AT_SPACE_PAGES: usize = AT_META_ZERO_2 + 8;
 const _: () = assert!(AT_ROOTS == 88 && AT_SPACE_PAGES == 416);
 const _: () = assert!(AT_SPACE_PAGES + GROUPS_MAX * 4 == PAGE_SIZE);
 
-/// Why a meta slot cannot be used.
+/// Why one of the file's two meta pages cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unusable {
-    /// Never written: all zeros.
+    /// The meta page was never written: it is all zeros.
     Empty,
-    /// Wrong magic number: another kind of file, or the slot's first write was torn.
+    /// The magic number is wrong: the file is not a store, or the first write of this meta page was torn.
     Magic,
     /// Wrong checksum: the write was torn by a crash, or the page is corrupt.
     Checksum,
-    /// The checksum is valid, but the page size differs.
+    /// The checksum is valid, but the file has another page size than this program. The field is the file's page size.
     PageSize(u32),
     /// The checksum is valid, but the format version is not supported.
     Version(u32),

@@ -82,26 +82,29 @@ use std::sync::Arc;
 pub struct Store {
     pages: Pages,
     space: Space,
-    /// Tree roots of the open transaction.
+    /// The root of each tree, including the changes of the open transaction.
     roots: Roots,
     txn: TxnId,
-    /// The open transaction has changed something.
+    /// Whether the open transaction has changed anything.
     uncommitted: bool,
     committed: Committed,
     checkpoints: Checkpoints,
-    /// Number of already checkpointed pages that were copied on write since the last checkpoint began.
+    /// Number of pages that were part of a checkpoint and have been copied for modification since the last checkpoint
+    /// began.
     rewritten_pages: u64,
     store_id: u64,
-    /// Number of long keys that were relabelled. Tests use it to bound the cost of a put.
+    /// How often a long key has been given a new label (the number that keeps truncated keys in sort order). Tests use
+    /// this count to bound the cost of a put.
     #[cfg(test)]
     relabelled: u64,
-    /// Shared with each read view, to detect a read view of another store.
+    /// An allocation whose address identifies this store. Each read view holds a clone, so that using a read view with
+    /// the wrong store is detected.
     identity: Arc<()>,
 }
 
 impl Store {
-    /// Ends the transaction, which makes its writes visible to read views and checkpoints. `mark` identifies the
-    /// commit: it is the index of the last applied log entry.
+    /// Ends the transaction, which makes its writes visible to new read views and checkpoints. `mark` is the index of
+    /// the last applied Raft log entry, and is stored with the commit.
     pub fn commit(&mut self, mark: u64) {
         // A new mark alone is a commit too: a checkpoint must record it before the log can be truncated.
         if !self.uncommitted && mark == self.committed.mark {
@@ -113,8 +116,8 @@ impl Store {
         self.uncommitted = false;
     }
 
-    /// Commits page moves, which are invisible to readers, unless the transaction already had other changes
-    /// (`had_changes`).
+    /// Commits the page moves of a defragmentation step, which change no key or value. Does nothing if `had_changes`
+    /// says that the transaction already had other changes; the moves are then committed later, together with those.
     fn commit_moves(&mut self, had_changes: bool) {
         // Committing other changes here would label them with the mark of the commit before, and replay would apply
         // them twice.
@@ -123,7 +126,8 @@ impl Store {
         }
     }
 
-    /// Number of long keys that were relabelled to free up labels for new keys.
+    /// How often a long key has been given a new label (the number that keeps truncated keys in sort order), to make
+    /// room for new keys.
     #[cfg(test)]
     pub fn relabelled_entries(&self) -> u64 {
         self.relabelled
@@ -139,24 +143,26 @@ impl Store {
         View { pages: &self.pages, roots: &self.roots }
     }
 
-    /// Runs `read` as a residency probe: a read that needs a page that is not in memory fails instead of waiting for
-    /// the disk. Returns the missing file ranges. Once those are loaded, the same reads may miss further pages deeper
-    /// in the tree.
+    /// Finds out which parts of the file the closure `read` would have to wait for. Inside the closure, a store read
+    /// that needs an uncached page fails instead of waiting for the disk. Returns the file ranges of those pages. Once
+    /// they are loaded, the same reads may find further uncached pages deeper in the tree.
     pub fn missing(&self, read: impl FnOnce()) -> Missing {
         self.pages.probe(read)
     }
 
-    /// Records that this file range was just loaded, so that `missing` need not ask the kernel about it.
+    /// Records that this byte range of the file was just loaded into the page cache, so that `Store::missing` need not
+    /// ask the kernel whether it is cached.
     pub fn note_found(&self, bytes: std::ops::Range<u64>) {
         self.pages.note_found(bytes);
     }
 
-    /// Clears the cache of resident pages. Between calls, `missing` assumes that a page it found in memory stays there.
+    /// Forgets which pages were found to be in the kernel's page cache. Until this is called, `Store::missing` assumes
+    /// that a page it once found cached is still cached.
     pub fn forget_found(&self) {
         self.pages.forget_found();
     }
 
-    /// Returns a read view that pins the last commit.
+    /// Returns a read view: an unchanging version of the store as of the last commit.
     ///
     /// # Panics
     /// If the open transaction has uncommitted changes. It modifies pages in place, so the previous commit is intact
@@ -176,7 +182,7 @@ impl Store {
         ReadView { root, store: self.identity.clone() }
     }
 
-    /// A view of the version that `read_view` pins.
+    /// Gives read access to the version of the store for which `read_view` was taken.
     ///
     /// # Panics
     /// If the read view belongs to another store.
@@ -185,7 +191,7 @@ impl Store {
         View { pages: &self.pages, roots: &read_view.root.roots }
     }
 
-    /// The mark (applied log index) of the last commit.
+    /// The applied Raft log index that was stored with the last commit.
     pub fn committed_mark(&self) -> u64 {
         self.committed.mark
     }
@@ -195,13 +201,13 @@ impl Store {
         self.pages.dirty_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// Bytes of replaced pages that stay on the heap only because readers still need them.
+    /// Bytes of old page versions that stay on the heap only because readers still need them.
     pub fn kept_bytes(&self) -> u64 {
         self.pages.kept_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// Bytes of pages that an earlier checkpoint wrote and the next one must write again. This is the extra cost of
-    /// checkpointing now instead of later.
+    /// Bytes of pages that an earlier checkpoint wrote and that have been modified since, so that the next checkpoint
+    /// must write them again. These repeated writes are the extra cost of checkpointing now instead of later.
     pub fn rewritten_bytes(&self) -> u64 {
         self.rewritten_pages * PAGE_SIZE as u64
     }
@@ -216,7 +222,8 @@ impl Store {
         u64::from(self.space.live_pages()) * PAGE_SIZE as u64
     }
 
-    /// Bytes up to the last live or pending page. The file could be truncated to this length.
+    /// Length in bytes of the start of the file, up to the last page that is in use or cannot be reused yet. The file
+    /// could be truncated to this length.
     pub fn extent_bytes(&self) -> u64 {
         u64::from(self.space.page_count()) * PAGE_SIZE as u64
     }
@@ -241,18 +248,19 @@ impl Store {
         self.roots.iter().map(|root| root.bytes).sum()
     }
 
-    /// Frees a bounded batch of the pages whose last reader has ended.
+    /// Frees a bounded batch of the pages that only read views needed, after those read views have been dropped.
     pub fn let_go(&mut self) {
         self.pages.reclaim();
         self.space.drop_readers(&mut self.pages);
     }
 
-    /// Whether more pages are waiting for [`Store::let_go`] to free them.
+    /// Whether more pages of dropped read views or replaced checkpoints are waiting for [`Store::let_go`] to free them.
     pub fn is_letting_go(&self) -> bool {
         self.space.is_letting_go()
     }
 
-    /// The first live page at or after `from`. Skips the continuation pages of overflow runs.
+    /// The first page in use at or after `from`. Of the overflow pages of a large value, only the first is ever
+    /// returned.
     pub fn next_live(&self, from: PageId) -> Option<PageId> {
         self.space.next_live(from)
     }
@@ -263,7 +271,7 @@ impl Store {
         self.pages.lookups.get()
     }
 
-    /// Number of commits that read views pin.
+    /// Number of distinct commits that have an open read view.
     pub fn reader_count(&self) -> usize {
         self.space.reader_count()
     }

@@ -39,17 +39,19 @@ pub const AT_NODE_PREFIX: usize = AT_NODE_ZERO + 4;
 const _: () = assert!(AT_NODE_PREFIX == HEADER_BYTES);
 
 pub const SLOT_BYTES: usize = 8;
-/// Bytes of a page that are available for the prefix, slots and cells.
+/// Usable bytes of a tree node's page: everything after the header. They hold the common key prefix and the entries.
 pub const PAYLOAD: usize = PAGE_SIZE - HEADER_BYTES;
-/// Upper bound of a subtree count. No real subtree reaches it, and the sum over a node cannot overflow.
+/// Maximum valid value of the entry count that an inner node stores for each child's subtree. No real subtree reaches
+/// it, and adding up the counts of all children cannot overflow.
 const SUBTREE_COUNT_MAX: u64 = 1 << 48;
-/// Fixed part of a leaf's cell: the payload's length.
+/// Size in bytes of the header of each entry in a leaf. The header holds the length of the entry's payload.
 pub const LEAF_HEADER: usize = 2;
-/// Fixed part of an inner node's cell: child page, txn and subtree count.
+/// Size in bytes of the header of each entry in an inner node. The header holds the child's page number, transaction ID
+/// and subtree entry count.
 pub const INNER_HEADER: usize = 16;
 
-/// Maximum size of an entry, including slot and key. Two entries always fit in a page, whatever the prefix is, so a
-/// split always succeeds.
+/// Maximum size in bytes of one entry in a tree node, including its key and all overhead. Two entries of this size
+/// always fit in a page, whatever the node's common key prefix is, so a split always succeeds.
 pub const ENTRY_BYTES_MAX: usize = PAYLOAD / 2 - 16;
 const _: () = assert!(KEY_STORED_MAX + SLOT_BYTES + INNER_HEADER <= ENTRY_BYTES_MAX);
 const _: () = assert!(KEY_STORED_MAX < 1 << 12);
@@ -57,7 +59,7 @@ const _: () = assert!(KEY_STORED_MAX < 1 << 12);
 pub const FLAG_COUNTED: u8 = 1;
 pub const FLAG_OVERFLOW: u8 = 2;
 
-/// Bytes that a key prefix of this length takes, including padding.
+/// Bytes that a node's common key prefix of `len` bytes takes in the page, including padding.
 #[inline]
 pub fn prefix_bytes(len: usize) -> usize {
     len.next_multiple_of(8)
@@ -104,7 +106,8 @@ impl Slot {
     }
 }
 
-/// The first four bytes of a key suffix, as an integer with the same sort order.
+/// Converts the first four bytes of `suffix` (a key without its node's common prefix) to an integer with the same sort
+/// order.
 #[inline]
 pub fn head_of(suffix: &[u8]) -> u32 {
     match suffix.first_chunk::<4>() {
@@ -149,7 +152,7 @@ pub fn prefetch_bytes(page: &Page, bytes: Range<usize>) {
     let _ = (page, bytes);
 }
 
-/// A key as nodes store it: prefix and suffix.
+/// A key in two parts, as a tree node stores it: the prefix common to all keys of the node, then the rest of the key.
 #[derive(Clone, Copy)]
 pub struct Parts<'a>(pub &'a [u8], pub &'a [u8]);
 
@@ -165,14 +168,14 @@ impl<'a> Parts<'a> {
         }
     }
 
-    /// Compares the concatenated parts with `key`.
+    /// Compares this two-part key (prefix followed by suffix) with `key`.
     #[inline]
     pub fn cmp(self, key: &[u8]) -> Ordering {
         let (first, second) = key.split_at(self.0.len().min(key.len()));
         compare(self.0, first).then_with(|| compare(self.1, second))
     }
 
-    /// Whether the concatenated parts equal `key`.
+    /// Whether this two-part key (prefix followed by suffix) equals `key`.
     pub fn is(self, key: &[u8]) -> bool {
         key.len() == self.len() && self.cmp(key).is_eq()
     }
@@ -236,7 +239,8 @@ impl<'a> Node<'a> {
         self.0.kind() == KIND_LEAF
     }
 
-    /// Offset of the slot array in the page.
+    /// The page offset of the node's slot array, which has one 8-byte slot per entry, in key order, pointing to the
+    /// entry's data.
     #[inline]
     pub fn slots_at(self) -> usize {
         AT_NODE_PREFIX + prefix_bytes(self.prefix_len())
@@ -261,7 +265,7 @@ impl<'a> Node<'a> {
         self.suffix_at(self.slot(index), self.cell_head())
     }
 
-    /// Suffix of a leaf's entry.
+    /// The key of the leaf entry at `slot`, without the prefix that all keys of the leaf share.
     #[inline]
     pub fn leaf_suffix(self, slot: Slot) -> &'a [u8] {
         self.suffix_at(slot, LEAF_HEADER)
@@ -271,12 +275,14 @@ impl<'a> Node<'a> {
         Parts(self.prefix(), self.suffix(index))
     }
 
-    /// Free bytes between slots and cells.
+    /// Number of contiguous free bytes in the page, between the array of entry offsets (slots) and the entry data
+    /// (cells).
     pub fn gap(self) -> usize {
         self.heap() - (self.slots_at() + self.count() * SLOT_BYTES)
     }
 
-    /// Bytes taken by the prefix, the slots and the live cells.
+    /// Bytes that the node's common key prefix and its current entries take. Space left by removed entries is not
+    /// included.
     pub fn used(self) -> usize {
         PAYLOAD - self.gap() - self.dead()
     }
@@ -286,7 +292,8 @@ impl<'a> Node<'a> {
         usize::from(!self.is_leaf())
     }
 
-    /// Index of the first entry `>= key`, looking at `from..count`, and whether it is equal.
+    /// Searches the entries from index `from` on for the first one whose key is `>= key`. Returns its index, and
+    /// whether its key equals `key`. `head` is the size in bytes of an entry's header in this kind of node.
     #[inline]
     fn lower_bound(self, key: &[u8], from: usize, head: usize) -> (usize, bool) {
         let count = self.count();
@@ -326,14 +333,16 @@ impl<'a> Node<'a> {
         (low, false)
     }
 
-    /// Prefetches all slots at once. Otherwise the binary search would wait for four or five cache misses in a row.
+    /// Prefetches the node's whole array of entry offsets (slots) into the CPU cache. Otherwise the binary search would
+    /// wait for four or five cache misses in a row.
     #[inline]
     fn prefetch_slots(self, count: usize) {
         let from = self.slots_at();
         prefetch_bytes(self.0, from..from + count * SLOT_BYTES);
     }
 
-    /// Prefetches the leaf entry for `key` into the CPU cache. Uses only the slots to find it.
+    /// Prefetches the first `bytes` of the leaf entry for `key` into the CPU cache. Finds the entry by the four key
+    /// bytes kept next to each entry's offset, so it reads no entry data.
     #[inline]
     pub fn prefetch_entry(self, key: &[u8], bytes: usize) {
         let head = head_of(key.get(self.prefix_len()..).unwrap_or_default());
@@ -346,7 +355,7 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// In a leaf: index of the first entry `>= key`, and whether it is the key itself.
+    /// Searches a leaf. Returns the index of the first entry `>= key`, and whether that entry's key equals `key`.
     #[inline]
     pub fn search(self, key: &[u8]) -> (usize, bool) {
         self.lower_bound(key, 0, LEAF_HEADER)
@@ -372,7 +381,8 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Payload of a leaf entry: the value, or the reference to its overflow run.
+    /// The payload of a leaf entry: either the value itself, or a reference to the overflow pages that hold a large
+    /// value.
     #[inline]
     pub fn payload(self, slot: Slot) -> &'a [u8] {
         let length = usize::from(read_u16(&self.0.0, slot.offset()));
@@ -388,12 +398,13 @@ impl<'a> Node<'a> {
         }
     }
 
-    /// Bytes that the entry's slot and cell take.
+    /// Total bytes that entry `index` takes in the page: its data, and its element of the offset array.
     pub fn entry_bytes(self, index: usize) -> usize {
         SLOT_BYTES + self.cell_bytes(self.slot(index))
     }
 
-    /// Number of counted entries in or below the entries `0..end`.
+    /// Number of leaf entries with the `counted` flag among this node's first `end` entries or, in an inner node, in
+    /// the subtrees of its first `end` children.
     pub fn counted_before(self, end: usize) -> u64 {
         if self.is_leaf() {
             (0..end).map(|index| u64::from(self.slot(index).is_counted())).sum()
@@ -406,7 +417,8 @@ impl<'a> Node<'a> {
         self.counted_before(self.count())
     }
 
-    /// The low 32 bits of the page's transaction id, which references to the page store.
+    /// The low 32 bits of the ID of the transaction that allocated this page. The parent stores the same bits, so that
+    /// an outdated page left by a lost write is detected.
     #[inline]
     pub fn stamp(self) -> u32 {
         self.txn().stamp()
@@ -490,5 +502,5 @@ pub fn validate(page: &Page) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Size in bytes of a leaf's reference to an overflow run.
+/// Size in bytes of the reference that a leaf stores in place of a large value, pointing to the value's overflow pages.
 pub const OVERFLOW_REF_BYTES: usize = 16;

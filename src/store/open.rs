@@ -40,8 +40,9 @@ pub enum OpenError {
     Corruption(#[from] Corruption),
 }
 
-/// The file content of a new store: the meta page of an empty checkpoint 0, an unused meta slot and a space page. Write
-/// it under a temporary name, sync, rename and sync the directory, so that the file is never incomplete.
+/// Returns the file content of a new, empty store: the meta page of checkpoint 0, an unused second meta page, and an
+/// allocation bitmap page. The caller should write it under a temporary name, sync it, rename it and sync the
+/// directory, so that the file is never incomplete.
 pub fn initial_image(options: &Options) -> Vec<u8> {
     let (space, space_checksum) = initial_space_page(seed_of(options.store_id));
     let meta = Meta {
@@ -92,17 +93,17 @@ impl Store {
     }
 }
 
-/// The state of one of the two meta page slots.
+/// The state of one of the file's two meta pages, which checkpoints overwrite alternately.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MetaSlot {
     pub offset: u64,
-    /// The slot's checkpoint number, or why the slot is unusable. An interrupted checkpoint and bit rot both leave an
-    /// unusable slot, and cannot be told apart.
+    /// The number of the checkpoint that this meta page describes, or why the page is unusable. An interrupted
+    /// checkpoint and bit rot both leave an unusable page, and cannot be told apart.
     pub checkpoint: Result<u64, &'static str>,
 }
 
 impl Store {
-    /// Reads both meta slots from the file. The usable slot with the higher checkpoint number is the current one.
+    /// Reads both meta pages from the file. The usable one with the higher checkpoint number is the current one.
     pub fn meta_slots(&self) -> [MetaSlot; 2] {
         [0, 1].map(|slot| {
             let page = PageId(slot);
@@ -140,8 +141,8 @@ fn reason(unusable: &Unusable) -> &'static str {
     }
 }
 
-/// Returns the newest usable meta page. If one slot is torn or corrupt, the other is used. If a slot has a valid
-/// checksum but unsupported content, opening fails, because the other slot may lack acknowledged writes.
+/// Returns the newer of the file's two meta pages. If one is torn or corrupt, returns the other. Fails if a meta page
+/// has a valid checksum but unsupported content, because falling back to the other page could lose acknowledged writes.
 fn newest_meta(map: &Map, file_len: u64) -> Result<Meta, OpenError> {
     let slots = [0, 1].map(|slot| Meta::decode(&map.pages(slot, 1)[0], slot));
     let mut newest: Option<&Meta> = None;

@@ -24,7 +24,8 @@ const AT_VALUE_LEN: usize = AT_KEY_LEN + 4;
 const AT_PAGES: usize = AT_VALUE_LEN + 4;
 const _: () = assert!(AT_PAGES + 4 == HEADER_BYTES);
 
-/// A leaf's reference to an overflow run. Encoded as page u32, value_len u32, txn u64.
+/// What a leaf stores in place of a large value: a reference to the consecutive overflow pages that hold the value.
+/// Encoded as page u32, value_len u32, txn u64.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OverflowRef {
     pub page: PageId,
@@ -47,14 +48,15 @@ impl OverflowRef {
         write_u64(payload, 8, self.txn.0);
     }
 
-    /// The pages to release when transaction `freed` frees this overflow run.
+    /// Describes the referenced overflow pages as freed by transaction `freed`, in the form that the page allocator
+    /// takes.
     pub fn freed(&self, key_len: usize, freed: TxnId) -> Freed {
         let pages = pages_for(self.value_len as usize, key_len);
         Freed { first: self.page, pages, allocated: self.txn, freed }
     }
 }
 
-/// Number of pages in an overflow run for a value and key of these lengths.
+/// Number of overflow pages needed to store a value and its key with these lengths.
 pub fn pages_for(value_len: usize, key_len: usize) -> u32 {
     (HEADER_BYTES + value_len + key_len).div_ceil(PAGE_SIZE) as u32
 }
@@ -71,14 +73,15 @@ pub fn page_count(first: &Page) -> u32 {
     read_u32(&first.0, AT_PAGES)
 }
 
-/// Whether the lengths in the header are in range and match its page count.
+/// Whether the header of a large value's first overflow page is plausible: the key and value lengths are within their
+/// limits, and match the page count.
 pub fn is_consistent(first: &Page) -> bool {
     value_len(first) <= VALUE_BYTES_MAX
         && key_len(first) <= KEY_BYTES_MAX
         && page_count(first) == pages_for(value_len(first), key_len(first))
 }
 
-/// Pages as bytes.
+/// Reinterprets consecutive pages as one byte slice.
 pub fn bytes(pages: &[Page]) -> &[u8] {
     // SAFETY: `Page` is `repr(C)`, an array of bytes without padding (its size is asserted), so
     // that a slice of pages is a slice of bytes of that many times its size.
@@ -103,7 +106,8 @@ pub fn key(pages: &[Page]) -> &[u8] {
     bytes(pages).get(at..at + key_len(first)).unwrap_or(&[])
 }
 
-/// Builds an overflow run. Returns its pages, and the byte range where the caller must write the value.
+/// Builds the overflow pages for one large value and its key. Returns the pages, and the byte range in them where the
+/// caller must write the value.
 pub fn build(
     page: PageId,
     txn: TxnId,
@@ -122,7 +126,7 @@ pub fn build(
     (pages, value)
 }
 
-/// Writes the page number, transaction id and checksum into an overflow run's header.
+/// Writes the page number, transaction ID and checksum into the header of a large value's overflow pages.
 pub fn finish(pages: &mut [Page], page: PageId, txn: TxnId, seed: u32) {
     if let Some(first) = pages.first_mut() {
         let header = Header { page, txn, ..first.header() };

@@ -44,8 +44,8 @@ impl TxnId {
         TxnId(self.0 + 1)
     }
 
-    /// The low 32 bits, which a reference to a page stores. They detect a lost write, which leaves an older page with
-    /// the same number but another transaction id.
+    /// The low 32 bits of this transaction ID. Each reference to a tree node stores them, to detect a lost write: that
+    /// leaves an older page with the same page number but another transaction ID.
     pub fn stamp(self) -> u32 {
         self.0 as u32
     }
@@ -55,7 +55,8 @@ impl TxnId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Tree(pub u8);
 
-/// A page in memory. Aligned to the cache line, so that a slot never straddles two.
+/// A page in memory. It is aligned to a CPU cache line, so that no element of a node's 8-byte entry offset array spans
+/// two cache lines.
 #[repr(C, align(64))]
 #[derive(Clone)]
 pub struct Page(pub [u8; PAGE_SIZE]);
@@ -127,8 +128,8 @@ pub const AT_BY_KIND: usize = AT_ZERO + 1;
 pub const HEADER_BYTES: usize = 32;
 const _: () = assert!(AT_BY_KIND == 20);
 
-/// Checksum of a page or overflow run, over all bytes after the checksum field. The seed derives from the store id, so
-/// a page left on the same disk blocks by another store is rejected.
+/// Computes the checksum of one page, or of all overflow pages of one value, over the bytes after the checksum field.
+/// `seed` derives from the store ID, so a page that another store left on the same disk blocks fails the check.
 pub fn checksum(seed: u32, bytes: &[u8]) -> u32 {
     crc32c::crc32c_append(seed, &bytes[AT_PAGE..])
 }

@@ -25,7 +25,8 @@ const UNVERIFIED: u32 = 0;
 const VERIFIED: u32 = 1;
 const FRAMES: u32 = 2;
 
-/// The page table. It is chunked, so that growing copies nothing. Read guards share the chunks.
+/// Maps each page number to the page's state: not verified yet, verified, or dirty (with the number of its heap
+/// buffer). The table is allocated in chunks, so that growing it copies nothing. Reader threads share the chunks.
 #[derive(Clone, Default)]
 struct Table {
     chunks: Vec<Arc<[AtomicU32]>>,
@@ -56,34 +57,38 @@ impl Table {
     }
 }
 
-/// The file ranges that a residency probe did not find in memory.
+/// The byte ranges of the file that a read needs but that are not in the page cache. `Store::missing` finds them
+/// without waiting for the disk.
 #[derive(Default)]
 pub struct Missing {
     pub needed: Vec<Range<u64>>,
-    /// Ranges that a scan will need soon, for read-ahead.
+    /// Uncached byte ranges of the file that a range scan does not need yet but will soon, to be read ahead.
     pub ahead: Vec<Range<u64>>,
 }
 
 pub struct Pages {
     map: Map,
-    /// Length of the file in pages. Only these pages may be read through the map.
+    /// Length of the file in pages. Only pages below this number may be read through the memory mapping.
     file_pages: u32,
     seed: u32,
     table: Table,
     frames: Frames,
     reclaimer: Reclaimer,
-    /// Number of pages that stay on the heap only for readers.
+    /// Number of pages that stay on the heap only because readers still need them.
     kept_pages: usize,
-    /// The first page number of each frame.
+    /// The page numbers of all dirty pages. Of the overflow pages of a large value, only the first is included.
     dirty_first: PageSet,
     /// Cached buffers for temporary page copies.
     spare: Vec<Box<Page>>,
-    /// Set during a residency probe, which records uncached pages in `missing` instead of reading them.
+    /// Whether reads currently only check the page cache. While this is set, a read that needs an uncached page records
+    /// the page in `missing` and fails, instead of waiting for the disk.
     is_probing: Cell<bool>,
     missing: RefCell<Missing>,
-    /// Pages that recent residency probes found in memory. Asking the kernel each time would dominate a probe's cost.
+    /// Pages that were recently found to be in the kernel's page cache. Remembering them saves a system call per page,
+    /// which would dominate the cost of checking whether a read has to wait for the disk.
     found: RefCell<PageSet>,
-    /// Direct-mapped cache of the leaves that were recently read ahead, indexed by page number.
+    /// The page numbers of leaves for which disk read-ahead was recently requested, so that it is not requested again.
+    /// Each is stored at its page number modulo the array's length.
     asked: Arc<[AtomicU32; 8 * LEAVES_AHEAD]>,
     /// Number of page lookups. Tests use it to bound the cost of an operation.
     #[cfg(test)]
@@ -121,8 +126,9 @@ impl Pages {
         }
     }
 
-    /// Returns a read-only handle for another thread. That thread must hold the returned epoch, and may read only
-    /// versions that are pinned now.
+    /// Returns a read-only handle to the pages for another thread, and an `Epoch` that keeps the memory of dirty pages
+    /// from being freed. The thread must hold the `Epoch` while it reads, and may read only versions that have an open
+    /// read view now.
     pub fn share(&self) -> (Pages, Arc<Epoch>) {
         // With a length of 0, `new` allocates no table, which the next line would replace anyway.
         let mut guarded = Pages::new(self.map.clone(), 0, self.seed);
@@ -131,7 +137,8 @@ impl Pages {
         (guarded, self.reclaimer.epoch())
     }
 
-    /// Frees the retired frames that no read guard can reach any more.
+    /// Frees the heap buffers of pages that are already written to the file, once no other thread can still be reading
+    /// those buffers.
     pub fn reclaim(&mut self) {
         while let Some(frames) = self.reclaimer.reclaim() {
             frames.into_iter().for_each(|id| self.remove_frame(id));
@@ -159,12 +166,13 @@ impl Pages {
         self.frames.pages() - self.kept_pages
     }
 
-    /// Number of replaced pages that stay on the heap only for readers.
+    /// Number of old page versions that stay on the heap only because readers still need them.
     pub fn kept_pages(&self) -> usize {
         self.kept_pages
     }
 
-    /// Records that only readers can still reach `page`. If it is on the heap, it stays there for them.
+    /// Records that only readers still need `page`. If the page is on the heap, it stays there for them, but no longer
+    /// counts as dirty.
     pub fn keep(&mut self, page: PageId) {
         let Some(id) = self.frame_of(page) else { return };
         let frame = self.frames.get_mut(id);
@@ -209,7 +217,8 @@ impl Pages {
         }
     }
 
-    /// Returns the page if it is dirty or already verified.
+    /// Returns the page if it is dirty or its checksum has already been verified. Otherwise returns `None` without
+    /// reading it.
     #[inline]
     pub fn peek(&self, page: PageId) -> Option<&Page> {
         match self.table.get(page) {
@@ -219,7 +228,8 @@ impl Pages {
         }
     }
 
-    /// See [`super::Store::missing`].
+    /// Runs `read` so that it fails on uncached pages instead of waiting for the disk, and returns the file ranges of
+    /// those pages. See [`super::Store::missing`].
     pub fn probe(&self, read: impl FnOnce()) -> Missing {
         self.is_probing.set(true);
         read();
@@ -271,7 +281,8 @@ impl Pages {
         Err(Corruption::new(first, "a page is not in memory"))
     }
 
-    /// The node a reference points to.
+    /// Reads the tree node at `page`, and checks that it has the transaction ID (`stamp`, the low 32 bits) and tree
+    /// level that its parent expects.
     #[inline]
     pub fn node(&self, page: PageId, stamp: u32, level: u8) -> Result<Node<'_>, Corruption> {
         // Nodes two or more levels above the leaves are used too often to be evicted, so verified ones are not probed.
@@ -292,7 +303,8 @@ impl Pages {
         Ok(found)
     }
 
-    /// All pages of an overflow run. A residency probe checks only those that hold the value.
+    /// Returns all overflow pages of one large value. When only looking for uncached pages (`Pages::probe`), checks
+    /// just the pages that hold the value, not those of the key after it.
     pub fn run(&self, reference: OverflowRef) -> Result<&[Page], Corruption> {
         if self.is_probing.get() {
             self.expect_in_memory(
@@ -345,8 +357,8 @@ impl Pages {
         }
     }
 
-    /// If the overflow run of leaf entry `index` is not cached, starts read-ahead for it and for those of the next
-    /// entries.
+    /// If the large value of leaf entry `index` is not in the page cache, starts disk read-ahead for its overflow
+    /// pages, and for those of the following entries.
     pub fn read_overflow_ahead(&self, leaf: Node<'_>, index: usize) {
         let slots = (index..leaf.count()).map(|index| leaf.slot(index));
         let mut asked = 0;
@@ -368,8 +380,9 @@ impl Pages {
         self.read_ahead(end.saturating_sub(2 * LEAVES_AHEAD as u32)..end);
     }
 
-    /// Starts read-ahead for a scan that has reached child `index` of `node`, a parent of leaves. The leaves before
-    /// `until` were already requested; more are requested once few of those remain. Returns the new `until`.
+    /// Starts disk read-ahead of upcoming leaves, for a range scan that has reached child `index` of `node`, a parent
+    /// of leaves. The children before index `until` were requested earlier, and more are requested only once the scan
+    /// gets close to `until`. Returns the new value of `until`.
     pub fn read_leaves_ahead(&self, node: Node<'_>, index: usize, until: usize) -> usize {
         if index + LEAVES_AHEAD < until {
             return until;
@@ -414,7 +427,8 @@ impl Pages {
         Ok(&self.map.pages(id.0, 1)[0])
     }
 
-    /// Verifies the page or overflow run that starts at `id` in the file. Returns its length in pages.
+    /// Verifies the page `id` as it is in the file or, if it is the first overflow page of a large value, all pages of
+    /// that value. Returns the number of pages verified.
     pub fn verify_in_map(&self, id: PageId) -> Result<u32, Corruption> {
         let bad = |what| Corruption::new(id, what);
         if id.0 >= self.file_pages {
@@ -452,7 +466,8 @@ impl Pages {
         Ok(1)
     }
 
-    /// Reads a page from the file without verifying it, for space pages, whose callers verify them.
+    /// Reads a page from the file without verifying it. Used for meta pages and allocation bitmap pages, which the
+    /// callers verify themselves.
     pub fn raw(&self, id: PageId) -> Result<&Page, Corruption> {
         if id.0 >= self.file_pages {
             return Err(Corruption::new(id, "a page beyond the end of the file is referred to"));
@@ -460,7 +475,7 @@ impl Pages {
         Ok(&self.map.pages(id.0, 1)[0])
     }
 
-    /// The frame of a page that is on the heap.
+    /// The heap buffer (frame) that holds `page`, or `None` if the page is only in the file.
     #[inline]
     pub fn frame_of(&self, page: PageId) -> Option<FrameId> {
         self.table.get(page).checked_sub(FRAMES).map(FrameId)
@@ -476,7 +491,7 @@ impl Pages {
         self.frames.get_mut(id)
     }
 
-    /// The page of a frame.
+    /// The dirty page in the heap buffer `id`.
     #[inline]
     pub fn dirty(&self, id: FrameId) -> &Page {
         self.frames.page(id)
@@ -491,19 +506,20 @@ impl Pages {
         self.frames.all_pages(id)
     }
 
-    /// Takes a page buffer from the cache. Its content is arbitrary.
+    /// Returns a scratch buffer for a temporary page copy, reusing an earlier one if possible. Its content is
+    /// arbitrary.
     pub fn take_buffer(&mut self) -> Box<Page> {
         self.spare.pop().unwrap_or_else(|| Box::new(Page::ZERO))
     }
 
-    /// Returns a buffer from [`take_buffer`](Self::take_buffer) to the cache.
+    /// Takes back a scratch buffer from [`take_buffer`](Self::take_buffer), and keeps it for reuse.
     pub fn give_buffer(&mut self, buffer: Box<Page>) {
         if self.spare.len() < SPARE_BUFFERS_MAX {
             self.spare.push(buffer);
         }
     }
 
-    /// Allocates a frame for the dirty page `page`. Its content is arbitrary.
+    /// Allocates a heap buffer (frame) for the new dirty page `page`. The buffer's content is arbitrary.
     pub fn add_frame(&mut self, page: PageId, allocated: TxnId) -> FrameId {
         assert!(self.frame_of(page).is_none(), "a page is put on the heap twice");
         let id = self.frames.add(page, allocated);
@@ -512,7 +528,7 @@ impl Pages {
         id
     }
 
-    /// Copies the verified node `of` into a new dirty page with the number `page`.
+    /// Copies the tree node at page `of`, which must have been verified, into a new dirty page with the number `page`.
     pub fn add_copy(&mut self, of: PageId, page: PageId, allocated: TxnId) -> FrameId {
         let id = self.add_frame(page, allocated);
         match self.frame_of(of) {
@@ -527,7 +543,8 @@ impl Pages {
         id
     }
 
-    /// Registers a dirty overflow run under the number of its first page.
+    /// Registers the overflow pages of one large value as dirty, under the page number `first`. They share one heap
+    /// buffer, whose ID is returned.
     pub fn add_run(&mut self, first: PageId, allocated: TxnId, pages: Box<[Page]>) -> FrameId {
         assert!(self.frame_of(first).is_none(), "a page is put on the heap twice");
         let id = self.frames.add_run(first, allocated, pages);
@@ -536,8 +553,8 @@ impl Pages {
         id
     }
 
-    /// Removes a page from the heap. With `written`, the file now holds its content. Otherwise the page has become
-    /// unreachable.
+    /// Removes the dirty page in buffer `id` from the heap. `written` is true if the file now holds the page's content,
+    /// and false if the page is discarded because nothing refers to it any more.
     pub fn drop_frame(&mut self, id: FrameId, written: bool) {
         let frame = *self.frames.get(id);
         assert!(frame.in_flight == 0, "a page is dropped while it is being written");
@@ -575,7 +592,7 @@ impl Pages {
         self.dirty_first.insert(to.0);
     }
 
-    /// Marks a page as unverified, because it is about to be reused.
+    /// Forgets that the checksum of `page` was verified, because the page is about to be reused for new content.
     pub fn forget(&mut self, page: PageId) {
         assert!(self.frame_of(page).is_none(), "reusing a page that is still dirty");
         self.table.set(page, UNVERIFIED);

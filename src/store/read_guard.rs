@@ -10,8 +10,8 @@ use super::pages::Pages;
 use super::{ReadView, Store, View};
 use std::sync::{Arc, OnceLock};
 
-/// A read guard: lets one other thread read a pinned version while the store keeps changing, or after the store is
-/// dropped.
+/// Lets one other thread read the version of the store that a read view refers to. The version's memory stays valid
+/// while the store keeps changing, and even after the store is dropped.
 pub struct ReadGuard {
     pages: Pages,
     read_view: ReadView,
@@ -23,8 +23,8 @@ impl ReadGuard {
         View { pages: &self.pages, roots: &self.read_view.root.roots }
     }
 
-    /// Runs `read` as a residency probe, and starts read-ahead for all missing pages, so that the disk loads them in
-    /// parallel.
+    /// Starts loading the uncached pages that the closure `read` needs, so that the disk reads them in parallel. To
+    /// find these pages, runs `read` in a mode in which store reads fail instead of waiting for the disk.
     pub fn read_ahead(&self, read: impl FnOnce()) {
         self.pages.read_missing_ahead(read);
     }
@@ -42,19 +42,22 @@ impl Store {
     }
 }
 
-/// A reclamation epoch. All read guards created in the same epoch hold a reference to it.
+/// One period in the epoch-based reclamation of page buffers. Each `ReadGuard` (a reader on another thread) holds an
+/// `Arc` of the epoch in which it was created, so the reference count shows whether readers of that period remain.
 #[derive(Default)]
 pub struct Epoch {
-    /// Keeps the frames alive after the store is dropped. All epochs share this field.
+    /// Receives the store's page buffers when the store is dropped, and keeps them alive for threads that are still
+    /// reading. All epochs share this one cell.
     orphans: Arc<OnceLock<Frames>>,
 }
 
-/// Defers freeing frames until no read guard can be reading them.
+/// Defers freeing the heap buffers of written pages until no other thread can be reading them.
 #[derive(Default)]
 pub struct Reclaimer {
     epoch: Arc<Epoch>,
     retired: Vec<FrameId>,
-    /// The previous epoch, and the frames that were retired until it ended.
+    /// The previous reclamation epoch, and the page buffers to free once all readers that started in that epoch are
+    /// done.
     previous: Option<(Arc<Epoch>, Vec<FrameId>)>,
 }
 
@@ -63,7 +66,8 @@ impl Reclaimer {
         self.epoch.clone()
     }
 
-    /// Retires the frame if a read guard may be reading it. Returns false if the caller can free it at once.
+    /// Queues the page buffer `frame` to be freed later, and returns true, if another thread may be reading it. Returns
+    /// false if the caller can free the buffer at once.
     pub fn retire(&mut self, frame: FrameId) -> bool {
         // Guards of the previous epoch may be reading this frame too.
         let has_guards = self.previous.is_some() || Arc::get_mut(&mut self.epoch).is_none();
@@ -71,7 +75,8 @@ impl Reclaimer {
         has_guards
     }
 
-    /// Returns a batch of retired frames that no read guard can reach any more.
+    /// Returns a batch of the page buffers that were waiting to be freed and that no other thread can be reading any
+    /// more. The caller frees them.
     pub fn reclaim(&mut self) -> Option<Vec<FrameId>> {
         // Start a new epoch, so that later read guards do not hold back the frames retired so far. Otherwise
         // overlapping guards would hold them forever.
@@ -84,7 +89,8 @@ impl Reclaimer {
         Some(frames)
     }
 
-    /// Takes over the frames of a store that is being dropped, and keeps them until the last read guard is gone.
+    /// Takes over the page buffers of a store that is being dropped, and keeps them until the last reader on another
+    /// thread is done.
     pub fn adopt_frames(&self, frames: Frames) {
         self.epoch.orphans.get_or_init(|| frames);
     }

@@ -12,8 +12,8 @@ pub struct Committed {
     pub roots: Roots,
 }
 
-/// A read view: pins one committed version, whose pages are not overwritten while this value or a clone exists. Read it
-/// through [`Store::view_at`](super::Store::view_at).
+/// An unchanging, committed version of the store. Its pages are not overwritten while this value or a clone exists.
+/// Read it through [`Store::view_at`](super::Store::view_at).
 #[derive(Clone)]
 pub struct ReadView {
     pub(super) root: Arc<Committed>,
@@ -22,7 +22,7 @@ pub struct ReadView {
 }
 
 impl ReadView {
-    /// The mark (applied log index) of the pinned commit.
+    /// The applied Raft log index of the commit that this read view shows.
     pub fn mark(&self) -> u64 {
         self.root.mark
     }

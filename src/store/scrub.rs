@@ -4,7 +4,7 @@
 use super::Store;
 use super::page::{Corruption, PageId};
 
-/// Result of one scrub step.
+/// Result of one step of scrubbing, the background verification of the checksums of all pages in use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScrubProgress {
     pub verified_pages: u32,
@@ -13,8 +13,8 @@ pub struct ScrubProgress {
 }
 
 impl Store {
-    /// Verifies about `budget_pages` live pages, starting at `from`. After an error, resume after the page that the
-    /// error names.
+    /// Verifies the checksums and structure of about `budget_pages` pages in use, starting at `from`. If one is
+    /// corrupt, returns an error that names it; the caller can then continue with the following page.
     pub fn scrub_step(&self, from: PageId, budget_pages: u32) -> Result<ScrubProgress, Corruption> {
         let mut next = from.0;
         let mut verified_pages = 0;

@@ -36,7 +36,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Like [`View::get`], but reads the next leaves ahead. For short keys that are looked up in ascending order.
+    /// Like [`View::get`], but also requests the following leaves from the disk in advance. It is meant for keys that
+    /// are looked up in ascending order. `key` must be short enough to be stored in full in a tree node.
     pub fn get_in_order(self, tree: Tree, key: &[u8]) -> Result<Option<&'a [u8]>, Corruption> {
         let mut above = None;
         let Some(leaf) = self.descend(tree, key, &mut above)? else { return Ok(None) };
@@ -50,8 +51,9 @@ impl<'a> View<'a> {
         value_of(self.pages, leaf, leaf.slot(index)).map(Some)
     }
 
-    /// Batched lookup of short keys, each given with its expected value length. Descends one level at a time for all
-    /// keys, so that their cache misses overlap.
+    /// Looks up several keys at once. Descends one tree level at a time for all keys, so that their CPU cache misses
+    /// overlap. Each key comes with the expected length of its value, for prefetching, and must be short enough to be
+    /// stored in full in a tree node.
     pub fn get_together<const N: usize>(
         self,
         tree: Tree,
@@ -87,8 +89,8 @@ impl<'a> View<'a> {
         values.collect()
     }
 
-    /// Maximum value length with which `key` can be appended to the last leaf. If that is below `least`, returns the
-    /// maximum for a new leaf.
+    /// Returns the length in bytes of the largest value that still fits into the tree's last leaf, if appended under
+    /// `key`. If that is less than `least`, returns the largest length that fits into a new leaf instead.
     pub fn room_at_end(self, tree: Tree, key: &[u8], least: usize) -> Result<usize, Corruption> {
         // Reserve space because the leaf's common prefix may shrink, and for padding.
         let reserve = |leaf: Node<'_>| leaf.count() + SLOT_BYTES;
@@ -109,7 +111,7 @@ impl<'a> View<'a> {
         self.descend(tree, key, &mut None)
     }
 
-    /// Descends to the leaf that covers `key`. Stores the leaf's parent and its index there in `above`.
+    /// Descends to the leaf that covers `key`. Sets `above` to the leaf's parent and the leaf's index in that parent.
     #[inline]
     fn descend(
         self,
@@ -129,7 +131,8 @@ impl<'a> View<'a> {
         Ok(Some(node))
     }
 
-    /// Number of entries before `key` whose counted flag is set. Uses the subtree counts, so it takes logarithmic time.
+    /// Number of entries before `key` that have the `counted` flag (in the key tree: live keys). Takes logarithmic
+    /// time, because inner nodes store this number for each subtree.
     pub fn rank(self, tree: Tree, key: &[u8]) -> Result<u64, Corruption> {
         let root = self.root(tree);
         if root.is_empty() {
@@ -147,7 +150,7 @@ impl<'a> View<'a> {
         Ok(rank + node.counted_before(node.search(&key).0))
     }
 
-    /// Number of entries in the tree whose counted flag is set.
+    /// Number of entries in the tree that have the `counted` flag (in the key tree: live keys).
     pub fn counted(self, tree: Tree) -> u64 {
         self.root(tree).subtree_count
     }
@@ -173,7 +176,7 @@ impl<'a> View<'a> {
     }
 }
 
-/// The value of a leaf entry, whether it is inline or in an overflow run.
+/// The value of a leaf entry, whether it is stored in the leaf itself or in overflow pages.
 #[inline]
 pub(super) fn value_of<'a>(
     pages: &'a Pages,
@@ -187,7 +190,7 @@ pub(super) fn value_of<'a>(
     Ok(overflow::value(pages.run(OverflowRef::read(payload))?))
 }
 
-/// File bytes per entry in a tree whose entries all have this size.
+/// Estimates how many bytes of the file one entry takes, in a tree whose entries all have these key and value lengths.
 pub fn space_for(key_len: usize, value_len: usize) -> usize {
     match SLOT_BYTES + LEAF_HEADER + key_len + value_len {
         bytes @ ..=ENTRY_BYTES_MAX => PAGE_SIZE / (PAYLOAD / bytes),

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// A store filled by random puts of counted and uncounted entries, optionally with some long keys.
+/// Builds a store by `keys` random puts, most of them with the `counted` flag, and a model of its content. With `long`,
+/// some keys are too long for a tree node.
 fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
@@ -23,7 +24,8 @@ fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
     (store, model)
 }
 
-/// The key that supersedes `key`. It sorts directly before `key`.
+/// Returns the key of a newer version of the entry `key`. Newer versions sort first, so the result sorts directly
+/// before `key`.
 fn successor(key: &[u8]) -> Vec<u8> {
     let mut successor = key.to_vec();
     let at = successor.len() - 2;
@@ -32,7 +34,7 @@ fn successor(key: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn bulk_supersede_matches_individual_puts() {
+fn inserting_newer_versions_in_bulk_gives_the_same_result_as_single_puts() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
         let keys = [3, 300, 4_000][seed as usize % 3];

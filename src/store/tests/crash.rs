@@ -25,7 +25,7 @@ fn for_each_seed(default: std::ops::Range<u64>, mut test: impl FnMut(u64)) {
 }
 
 #[test]
-pub fn random_crashes_lose_no_durable_data_and_reuse_no_pinned_page() {
+pub fn random_crashes_never_lose_durable_data_or_reuse_a_page_still_needed() {
     let [mut checkpoints, mut truncations, mut moved, mut packed] = [0; 4];
     for_each_seed(0..40, |seed| {
         let mut random = Random::new(seed + 1_000_000);
@@ -51,10 +51,11 @@ pub fn random_crashes_lose_no_durable_data_and_reuse_no_pinned_page() {
     assert!(checkpoints > 100 && truncations > 10 && moved > 100 && packed > 20);
 }
 
-/// After each transaction, every page is exactly one of reachable, free and pending. No page of a reader, of the
-/// running checkpoint or of the durable checkpoint is ever allocated. Set `STORE_TXNS` for a longer run.
+/// After each transaction, every page is in exactly one state: in use, reusable, or freed but not reusable yet. A page
+/// that a read view, the running checkpoint or the durable checkpoint needs is never allocated. Set `STORE_TXNS` for a
+/// longer run.
 #[test]
-fn transactions_leak_no_page_and_reuse_no_pinned_page() {
+fn transactions_never_leak_a_page_or_reuse_one_that_is_still_needed() {
     let asked = std::env::var("STORE_TXNS").map(|txns| txns.parse().expect("a number"));
     let txns_wanted: u64 = asked.unwrap_or(6000);
     let (mut txns, mut checkpoints, mut seed) = (0, 0, 0);
@@ -81,7 +82,8 @@ fn transactions_leak_no_page_and_reuse_no_pinned_page() {
     assert!(checkpoints > txns / 500);
 }
 
-/// Length of a short run that covers everything: growth and checkpoints, then deletes and truncation.
+/// Number of simulation steps in a short test run. They are enough for the file to grow and be checkpointed, and then
+/// for deletes to make it shrink.
 const STEPS: u32 = 600;
 
 fn script() -> Mix {
@@ -173,8 +175,9 @@ pub fn full_disk_blocks_only_checkpoints() {
     });
 }
 
-/// A failed operation ends the process, which never retries it. The next process finds the last durable checkpoint or
-/// the one in flight. This holds with and without power loss, and whether or not the disk keeps failing.
+/// Makes each disk operation fail in turn. The failure ends the process, without a retry. After a restart, the store
+/// must equal the last durable checkpoint or the checkpoint that was being written. This holds with and without power
+/// loss, and whether or not the disk keeps failing.
 #[test]
 pub fn io_error_at_any_operation_loses_no_durable_data() {
     let mix = script();

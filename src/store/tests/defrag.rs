@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A store in which two thirds of the keys were deleted, spread over the whole file.
+/// Builds a fragmented store: two thirds of its keys, spread over the whole file, have been deleted.
 fn sparse() -> (MemoryDisk, Store, Model) {
     let disk = MemoryDisk::new(1 << 24, &Options { store_id: 5 });
     let mut store = disk.open().unwrap();

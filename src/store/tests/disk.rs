@@ -40,7 +40,7 @@ impl SimDisk {
         self.inner.events()
     }
 
-    /// Starts an operation. From now on, parts of a write may be visible in the map.
+    /// Starts a disk operation. From now on, parts of a write may be visible in the store's memory mapping.
     pub fn submit(&mut self, id: OpId, op: Op, random: &mut Random) {
         let op = match op {
             Op::Grow { len } => simdisk::Op::Grow { file: FILE, bytes: len },
@@ -60,7 +60,7 @@ impl SimDisk {
         (OpId(token.0), outcome)
     }
 
-    /// Simulates a power loss. Returns a map of the data that survived.
+    /// Simulates a power loss. Returns a memory mapping of the file content that survived.
     pub fn crash(&mut self, loss: Loss, random: &mut Random) -> Map {
         self.inner.crash(loss, &mut |n| random.below(n));
         self.map()

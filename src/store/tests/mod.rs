@@ -18,10 +18,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::rc::Rc;
 
-/// Expected content of a tree. Keys and values are reference-counted, because models are cloned at every commit.
+/// The expected content of a tree: for each key, its value and its `counted` flag. Keys and values are
+/// reference-counted, because models are cloned at every commit.
 pub type Model = BTreeMap<Rc<[u8]>, (Rc<[u8]>, bool)>;
 
-/// A random key of one of several shapes. The key space is small enough for keys to repeat.
+/// Returns a random key, in one of several formats and lengths. There are few enough possible keys that they repeat.
 pub fn random_key(random: &mut Random, space: u64) -> Vec<u8> {
     let number = random.below(space);
     // Long keys, many of which share a prefix.

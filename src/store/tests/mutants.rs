@@ -7,7 +7,7 @@ use std::panic::catch_unwind;
 
 const LOOPS: &[(&str, fn())] = &[
     ("a crash after every event", crash::store_recovers_from_a_crash_after_any_disk_event),
-    ("random runs", crash::random_crashes_lose_no_durable_data_and_reuse_no_pinned_page),
+    ("random runs", crash::random_crashes_never_lose_durable_data_or_reuse_a_page_still_needed),
 ];
 
 #[test]

@@ -83,7 +83,7 @@ fn invalid_file_is_rejected_with_offset_and_reason() {
 }
 
 #[test]
-fn open_rejects_a_map_smaller_than_the_file() {
+fn open_rejects_a_memory_mapping_smaller_than_the_file() {
     let disk = MemoryDisk::new(1 << 22, &Options { store_id: 3 });
     let mut store = disk.open().unwrap();
     store.put(Tree(0), b"key", &[1; 100_000], false).unwrap();

@@ -35,7 +35,7 @@ fn look_up(lookup: Lookup<'_>) {
 }
 
 #[test]
-fn scan_reads_ahead_each_cold_leaf_once() {
+fn range_scan_requests_read_ahead_once_for_each_unread_leaf() {
     let (_disk, store) = reopened_store();
     let leaves = store.in_use_bytes() / PAGE_SIZE as u64;
     let most = leaves * 9 / 10..=leaves;
@@ -75,7 +75,7 @@ fn point_lookups_do_not_read_ahead() {
 }
 
 #[test]
-fn resumed_scan_does_not_repeat_read_ahead() {
+fn scan_resumed_with_a_new_cursor_does_not_read_the_same_leaves_ahead_again() {
     let (_disk, store) = reopened_store();
     let asked = pages_read_ahead_by(&store, |view| {
         for number in (0..KEYS).step_by(20) {

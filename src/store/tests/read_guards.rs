@@ -33,7 +33,7 @@ fn read_guard(store: &mut Store) -> ReadGuard {
 }
 
 #[test]
-fn read_guard_survives_checkpoints_and_store_drop() {
+fn guarded_values_stay_readable_after_checkpoints_and_after_the_store_is_dropped() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);
@@ -71,7 +71,7 @@ fn overlapping_read_guards_do_not_leak_memory() {
 }
 
 #[test]
-fn reader_thread_sees_its_version_during_writes() {
+fn reader_thread_sees_an_unchanging_version_during_concurrent_writes() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     let (guards, received) = sync_channel::<(ReadGuard, u64)>(0);
@@ -91,10 +91,10 @@ fn reader_thread_sees_its_version_during_writes() {
     store.check().unwrap();
 }
 
-/// The reader thread holds its values while their frames are retired and the store is dropped. It then frees the frames
-/// itself.
+/// A reader thread keeps references to values in dirty pages, while another thread checkpoints those pages and drops
+/// the store. The references must stay valid. The reader thread, as the last user, then frees the pages' memory.
 #[test]
-fn reader_thread_keeps_its_values_when_store_is_dropped() {
+fn values_borrowed_by_a_reader_thread_stay_valid_when_the_store_is_dropped() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);

@@ -125,7 +125,7 @@ fn bit_flips_never_return_corrupt_data() {
     assert!(!sample.is_corruption_detected());
 }
 
-/// A page, and a key whose lookup has to read that page.
+/// A page to corrupt, and a key whose lookup has to read that page and so must detect the corruption.
 struct Witness<'a> {
     page: usize,
     key: &'a [u8],
@@ -310,7 +310,7 @@ fn corrupt_pages_with_valid_checksums_never_panic() {
 }
 
 #[test]
-fn scrub_detects_corruption_in_already_verified_pages() {
+fn background_scrub_detects_corruption_in_pages_that_were_valid_when_first_read() {
     let sample = Sample::new(150);
     let store = sample.open().unwrap();
     store.check().unwrap();

@@ -21,7 +21,7 @@ struct Reader {
     pages: PageIds,
 }
 
-/// Model of a checkpoint: its content and its pages.
+/// What the test expects one checkpoint to contain: its keys and values, and the numbers of its pages.
 struct Pinned {
     mark: u64,
     models: Models,
@@ -37,7 +37,7 @@ pub struct Mix {
     pub checkpoint_one_in: u64,
     pub reader_one_in: u64,
     pub readers_max: usize,
-    /// Maximum number of disk events per step.
+    /// Maximum number of disk operations that are started or completed in one simulation step.
     pub disk_pace: u64,
     pub big_values: bool,
     pub defrag_one_in: u64,
@@ -262,7 +262,7 @@ impl Simulation {
         self.scrub_position = progress.next.unwrap_or_default();
     }
 
-    /// Asserts that no page of a pinned tree has been allocated.
+    /// Asserts that none of the pages allocated since the last call still belongs to a checkpoint or a read view.
     fn check_handed_out(&mut self) {
         let handed_out = std::mem::take(&mut self.store().space.handed_out);
         for page in handed_out {
@@ -343,7 +343,8 @@ fn open(map: Map, disk: &SimDisk) -> Store {
     store
 }
 
-/// The pages of a version, without the meta pages. For the current version, this includes the space pages.
+/// The page numbers that the version of `read_view` uses, without the meta pages. With `None`, returns those of the
+/// current version, including its allocation bitmap pages.
 fn pages_of(store: &Store, read_view: Option<&ReadView>) -> PageIds {
     let view = match read_view {
         Some(read_view) => store.view_at(read_view),

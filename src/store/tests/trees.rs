@@ -150,7 +150,8 @@ fn midpoint(a: &[u8], b: &[u8]) -> Vec<u8> {
     sums.into_iter().map(half).collect()
 }
 
-/// A key can always be inserted between two others: labels get longer, and eventually some keys are relabelled.
+/// A new key can always be inserted between two long keys that tree nodes truncate to the same bytes. The numbers that
+/// keep such keys in order (labels) get longer, and eventually some keys get new ones.
 #[test]
 fn long_keys_with_common_prefix_stay_sorted_for_any_insert_order() {
     for pattern in 0..4 {
@@ -205,8 +206,9 @@ fn long_keys_with_common_prefix_stay_sorted_for_any_insert_order() {
     }
 }
 
-/// Uses keys just below, at and above the inline limit, which share prefixes or are prefixes of each other, including
-/// all-0xff keys. Deletes, page moves and reopens happen in between.
+/// Compares the store with a `BTreeMap`, using keys whose length is just below, at and above the maximum that a tree
+/// node stores in full. The keys share prefixes or are prefixes of each other, and some are all 0xff. Deletes,
+/// defragmentation and reopens happen between the puts.
 #[test]
 fn long_keys_with_shared_prefixes_match_a_btree_map() {
     for seed in 0..6 {
@@ -270,10 +272,11 @@ fn long_keys_with_shared_prefixes_match_a_btree_map() {
     }
 }
 
-/// For any number of long keys with a common prefix and any insertion order, a put relabels a bounded number of them,
-/// and usually none. A lookup needs only a few descents.
+/// Long keys with a common prefix are kept in order by numbers (labels), which a put may have to reassign. For any
+/// number of such keys and any insertion order, one put reassigns a bounded number of labels, and usually none. A
+/// lookup needs only a few tree descents.
 #[test]
-fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
+fn a_put_of_a_long_key_rewrites_a_bounded_number_of_neighbouring_entries() {
     const PUTS: usize = 3000;
     for (pattern, each_max, all_max) in
         [(0, 0, 0), (1, 0, 0), (2, 0, 0), (3, 256, 2 * PUTS), (4, 256, 2 * PUTS)]
@@ -322,7 +325,7 @@ fn a_put_of_a_long_key_relabels_a_bounded_number_of_others() {
 }
 
 #[test]
-fn packing_fills_leaves_and_preserves_content() {
+fn repacking_sparse_leaves_fills_them_and_preserves_all_entries() {
     for (seed, value_len) in [(1, 24), (2, 250), (3, 1000), (4, 1800)] {
         let mut random = Random::new(seed);
         let (_, mut store) = new_store();

@@ -11,18 +11,21 @@ use super::Path;
 use super::split::Key;
 use std::ops::Range;
 
-/// Target size of a new leaf, so that the next put does not split it.
+/// Target size in bytes of a leaf that a bulk change fills. It leaves some room, so that the next put does not split
+/// the leaf.
 const FILL: usize = PAYLOAD / 16 * 15;
 
-/// Result of [`Store::supersede`], which changes one leaf.
+/// Result of [`Store::supersede`], which inserts a newer version before each current entry of a key range, one leaf per
+/// call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Swept {
-    /// Number of entries that were superseded.
+    /// The call inserted newer versions for this many entries of the leaf.
     Some(usize),
-    /// Nothing was changed, and the caller must supersede the first counted entry with a single put. Either its leaf
-    /// has long keys, or the new entry belongs in the previous leaf.
+    /// Nothing was changed, because the bulk change does not work here: the leaf has an entry with overflow pages, or
+    /// the first new entry belongs in the previous leaf. The caller must replace the range's first entry that has the
+    /// `counted` flag with a single put.
     Long,
-    /// No counted entry is left in the range.
+    /// Nothing is left to do: no entry in the key range has the `counted` flag.
     End,
 }
 
@@ -45,16 +48,17 @@ pub struct Edge {
     leaf: Option<FrameId>,
 }
 
-/// Callback that receives an entry's key and value, and appends the key of the entry to insert before it. Returns false
-/// to insert nothing.
+/// Callback that chooses the key of a new entry, to be inserted directly before an existing entry. It receives the
+/// existing entry's key and value, and appends the new key to the `Vec`. It returns false to insert nothing.
 pub type Name<'a> = dyn FnMut(&[u8], &[u8], &mut Vec<u8>) -> bool + 'a;
 
 impl Store {
-    /// Bulk form of [`Store::put_before`] for one leaf. For each counted entry in `from..until`, clears its counted
-    /// flag and inserts an uncounted entry with `value` before it.
+    /// Inserts a newer version before each entry in `from..until` that has the `counted` flag, and clears that flag.
+    /// The new entries have the value `value` and no `counted` flag. One call handles one leaf; it is the bulk form of
+    /// [`Store::put_before`].
     ///
-    /// `name` receives the entry's key and value, and appends the new key, which must sort directly before the old key
-    /// and be no longer. If `name` returns false, the entry is left unchanged.
+    /// `name` receives an existing entry's key and value, and appends the new key to its buffer. The new key must sort
+    /// directly before the old key and be no longer. If `name` returns false, the entry is left unchanged.
     pub fn supersede(
         &mut self,
         tree: Tree,
@@ -125,8 +129,9 @@ impl Store {
         Ok(Swept::Some(count))
     }
 
-    /// Rebuilds the path's leaf from its old content `node` plus the new entries, and adds leaves as needed. Clears the
-    /// counted flag of each superseded entry. The caller has already updated the subtree counts.
+    /// Rebuilds the leaf at the end of `path` from its old content `node` plus the entries `new`, and adds more leaves
+    /// if they do not fit. Clears the `counted` flag of the old entry that follows each new entry. The caller must
+    /// already have updated the entry counts in the leaf's ancestors.
     fn rebuild_with(
         &mut self,
         tree: Tree,
@@ -245,8 +250,8 @@ impl Store {
         Edge { tree, leaf: None }
     }
 
-    /// Like [`Store::put_with`] for an uncounted entry whose key sorts after all others. Usually needs no tree
-    /// descent.
+    /// Appends an entry whose key sorts after all keys of the tree, without the `counted` flag. `fill` writes the
+    /// value, as in [`Store::put_with`]. `edge` caches the tree's last leaf, so that usually no tree descent is needed.
     pub fn append_with(
         &mut self,
         edge: &mut Edge,

@@ -10,7 +10,8 @@ use super::Path;
 
 /// A node that uses fewer bytes than this tries to merge with a sibling.
 const MERGE_BELOW: usize = PAYLOAD / 2;
-/// Maximum size of a merged node, so that the next put does not split it again.
+/// Maximum size in bytes of a node that results from a merge. It leaves some room, so that the next put does not split
+/// the node again.
 const MERGED_MAX: usize = PAYLOAD / 8 * 7;
 
 impl Store {
@@ -77,7 +78,8 @@ impl Store {
         }
     }
 
-    /// Merges child `index` of a dirty node with its left or right sibling. Returns false if neither fits.
+    /// Merges child `index` of the dirty node `parent` with its left or right sibling. Returns false if the merged node
+    /// would be too large with either sibling.
     fn merge_with_sibling(&mut self, parent: FrameId, index: usize) -> Result<bool, Corruption> {
         for left in [index.checked_sub(1), Some(index)].into_iter().flatten() {
             if left + 1 < self.dirty(parent).count() && self.merge_pair(parent, left, MERGED_MAX)? {

@@ -9,7 +9,8 @@ use super::super::view::value_of;
 use super::Path;
 use super::write::PutPosition;
 
-/// The insertion point of a missing key. Its path is already writable, so the put needs no second search.
+/// The position in a leaf at which an absent key would be inserted. The nodes from the root to that leaf have already
+/// been copied for writing, so inserting the key needs no second search.
 pub struct Opening<'s, 'k> {
     store: &'s mut Store,
     tree: Tree,
@@ -19,8 +20,9 @@ pub struct Opening<'s, 'k> {
 }
 
 impl Store {
-    /// Finds the insertion point of `key`, so that the caller can read the next entry before the put. Returns `None` if
-    /// the key exists, if it or the next key is long, or if the next key is in another leaf. Use an ordinary put then.
+    /// Finds the position at which `key` would be inserted, so that the caller can read the following entry before
+    /// inserting. Returns `None` if `key` exists, if `key` or the following key is too long for a node, or if the
+    /// following key is in another leaf. The caller must then use an ordinary put.
     pub fn opening<'s, 'k>(
         &'s mut self,
         tree: Tree,
@@ -55,7 +57,8 @@ impl Opening<'_, '_> {
         (self.index < self.leaf().count()).then(|| self.leaf().slot(self.index))
     }
 
-    /// The next key after the insertion point, as prefix and suffix. Empty at the end of the tree.
+    /// The key that follows the insertion point, in two parts: the leaf's common key prefix, and the rest. Both are
+    /// empty at the end of the tree.
     pub fn next_key(&self) -> (&[u8], &[u8]) {
         match self.next_slot() {
             Some(_) => {
@@ -80,7 +83,8 @@ impl Opening<'_, '_> {
         Parts(first, second).is(key)
     }
 
-    /// Inserts the key. With `uncounts_next`, also clears the counted flag of the next entry.
+    /// Inserts the key with `value`, and sets the new entry's `counted` flag to `is_counted`. With `uncounts_next`,
+    /// also clears the `counted` flag of the following entry.
     ///
     /// # Panics
     /// As [`Store::put`], or if `uncounts_next` is set and there is no next entry.

@@ -9,15 +9,17 @@ use super::super::node::{FLAG_COUNTED, OVERFLOW_REF_BYTES, Parts};
 use super::super::page::{Corruption, Tree};
 use std::borrow::Cow;
 
-/// The leaf entry of a long key.
+/// A copy of the leaf entry of a key that is too long for a node: the shortened key, the flags, and the reference to
+/// the overflow pages that hold the full key and the value.
 struct Entry {
     stored: Vec<u8>,
     flags: u8,
     run: [u8; OVERFLOW_REF_BYTES],
 }
 
-/// Consecutive long keys with the same prefix. `low` and `high` are the labels of the entries just outside, if those
-/// share the prefix.
+/// Consecutive long keys that are truncated to the same bytes and are about to get new labels (sort-order numbers). The
+/// new labels must lie between `low` and `high`, the labels of the keys just outside. A bound is `None` if no key with
+/// the same truncated bytes is on that side.
 struct Window {
     low: Option<Label>,
     high: Option<Label>,
@@ -25,7 +27,7 @@ struct Window {
 }
 
 impl Entry {
-    /// The cursor's entry, if it is a long key that starts with `beginning`.
+    /// Copies the entry that `cursor` is on, if its key is too long for a node and starts with `beginning`.
     fn of(cursor: &Cursor<'_>, beginning: &[u8]) -> Option<Entry> {
         let (stored, (flags, payload)) = (cursor.stored()?, cursor.stored_entry()?);
         if stored.len() <= KEY_INLINE_MAX {
@@ -38,7 +40,8 @@ impl Entry {
 }
 
 impl Store {
-    /// The stored form of a key for a put: a short key itself, or a long key's existing or new stand-in.
+    /// Returns the bytes that tree nodes store for `key`, for a put. A short key is stored as it is. A key too long for
+    /// a node has a shortened form, which this looks up, or creates if the key is new.
     pub(super) fn stored_for_put<'k>(
         &mut self,
         tree: Tree,
@@ -59,8 +62,8 @@ impl Store {
         }
     }
 
-    /// The stored form of a key, or `None` for a long key that does not exist. A short key is returned without checking
-    /// that it exists.
+    /// Returns the bytes that tree nodes store for `key`. For a key too long for a node, looks up its shortened form,
+    /// and returns `None` if the key is absent. A short key is returned as it is, without checking that it exists.
     pub(super) fn stored_if_present<'k>(
         &mut self,
         tree: Tree,
@@ -73,8 +76,9 @@ impl Store {
         Ok(found.exists.then(|| Cow::Owned(found.bound(key))))
     }
 
-    /// Spreads the labels around a new long key evenly, to free up a label for it. Relabels only as many neighbours as
-    /// it takes to get short labels. Their overflow runs do not move.
+    /// Makes room for the new long key `key` when no label (sort-order number) is free between its neighbours. Gives
+    /// the surrounding keys new, evenly spaced labels, and changes only as many keys as it takes to get short labels.
+    /// Their overflow pages do not move.
     fn relabel(&mut self, tree: Tree, key: &[u8], place: &[u8]) -> Result<(), Corruption> {
         let mut reach = RELABEL_REACH;
         let (entries, labels) = loop {
@@ -117,7 +121,8 @@ impl Store {
         Ok(())
     }
 
-    /// Collects up to `reach` entries on each side of the long key's position that share its prefix.
+    /// Collects the neighbours of the long key `key` that are truncated to the same bytes as `key`: up to `reach`
+    /// entries on each side of `place`, the key's position in the tree.
     fn window(
         &self,
         tree: Tree,

@@ -35,12 +35,12 @@ struct Path {
 #[derive(Clone, Copy)]
 struct Step {
     frame: FrameId,
-    /// Index of the child on the path.
+    /// The index of the child through which the path continues from this inner node.
     index: usize,
 }
 
 impl Path {
-    /// The frame of the node at `depth`. Depth `steps.len()` is the leaf.
+    /// The heap buffer (frame) of the path's node at `depth`. Depth 0 is the root, and depth `steps.len()` is the leaf.
     fn frame(&self, depth: usize) -> FrameId {
         self.steps.get(depth).map_or(self.leaf, |step| step.frame)
     }
@@ -93,8 +93,8 @@ impl Store {
         self.space.release(&mut self.pages, freed);
     }
 
-    /// Returns a writable frame for the node. If a pinned tree contains the node, this is a copy, and the caller must
-    /// update the parent.
+    /// Returns a heap buffer (frame) in which the node at `page` may be modified. If a checkpoint or read view contains
+    /// the node, the node is first copied to a new page, and the caller must update the parent's reference to it.
     #[inline]
     fn writable(&mut self, page: PageId, stamp: u32, level: u8) -> Result<FrameId, Corruption> {
         // A page that is only in the map always needs a copy, because the map is read-only.
@@ -120,7 +120,8 @@ impl Store {
         Ok(frame)
     }
 
-    /// Makes the root of a non-empty tree writable.
+    /// Returns the root of a non-empty tree in a buffer that may be modified. Copies the root first if a checkpoint or
+    /// read view contains it.
     fn writable_root(&mut self, tree: Tree) -> Result<FrameId, Corruption> {
         let root = *self.root_mut(tree);
         let frame = self.writable(root.page, root.stamp, root.level)?;
@@ -130,7 +131,8 @@ impl Store {
         Ok(frame)
     }
 
-    /// Makes child `index` writable. `parent` is a dirty node at `level`.
+    /// Returns child `index` of `parent`, a dirty node at tree level `level`, in a buffer that may be modified. If the
+    /// child has to be copied for that (copy-on-write), updates the reference in `parent`.
     #[inline]
     fn writable_child(
         &mut self,
@@ -147,12 +149,14 @@ impl Store {
         Ok(frame)
     }
 
-    /// Makes the path to the leaf that covers `key` writable. The tree must not be empty.
+    /// Descends to the leaf that covers `key`, and makes each node on the way modifiable, by copy-on-write where
+    /// necessary. The tree must not be empty.
     fn path_for_write(&mut self, tree: Tree, key: &[u8]) -> Result<Path, Corruption> {
         self.path_to_level(tree, key, 0)
     }
 
-    /// Makes the path to the node at level `lowest` that covers `key` writable. The tree must be at least that high.
+    /// Descends towards `key` as far as tree level `lowest` (leaves are level 0), and makes each node on the way
+    /// modifiable, by copy-on-write where necessary. The root must be at level `lowest` or above.
     fn path_to_level(&mut self, tree: Tree, key: &[u8], lowest: u8) -> Result<Path, Corruption> {
         let mut steps = SmallVec::new();
         let mut frame = self.writable_root(tree)?;
@@ -164,7 +168,8 @@ impl Store {
         Ok(Path { steps, leaf: frame })
     }
 
-    /// Adds `change` to the subtree counts along the path, and to the tree's total.
+    /// Records that the number of entries with the `counted` flag in the leaf of `path` has changed by `change`.
+    /// Updates the count in each ancestor of the leaf, and the tree's total.
     #[inline]
     fn add_to_subtree_count(&mut self, tree: Tree, path: &Path, change: i64) {
         if change == 0 {

@@ -8,26 +8,28 @@ use super::super::node::{Child, Node, PAYLOAD, prefix_bytes};
 use super::super::page::{Corruption, Tree};
 use super::split::Key;
 
-/// Number of leaves considered together. If they do not fit into one leaf fewer, they are over 85 % full and stay as
-/// they are.
+/// Maximum number of adjacent leaves that are examined together, to see whether their entries fit into fewer leaves. If
+/// they do not, these leaves are over 85 % full and stay as they are.
 const WINDOW: usize = 12;
-/// Target size of a packed leaf, so that the next put does not split it.
+/// Target size in bytes of a leaf that is refilled to save pages. It leaves some room, so that the next put does not
+/// split the leaf.
 const FILL: usize = PAYLOAD / 16 * 15;
 
-/// The tree and key at which packing resumes.
+/// The tree and key at which the next step of packing starts. Packing moves entries between adjacent leaves, so that
+/// they take fewer pages.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PackPosition {
     tree: u8,
     key: Vec<u8>,
 }
 
-/// Result of one packing step.
+/// Result of one step of packing, which moves entries between adjacent leaves so that they take fewer pages.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct PackProgress {
     /// Number of leaves read or changed.
     pub visited_pages: u32,
     pub saved_pages: u32,
-    /// The step reached the end of the last tree. The next step starts at the first tree.
+    /// Whether this step reached the end of the last tree. If so, the next step starts again at the first tree.
     pub wrapped: bool,
 }
 
@@ -35,15 +37,17 @@ pub struct PackProgress {
 enum ToppedUp {
     /// The two leaves were merged.
     Merged,
-    /// The right sibling now starts at this key.
+    /// The leaf took as many entries from its right sibling as fit. The field is the key at which the sibling now
+    /// starts.
     Moved(Key),
     /// The leaf has no right sibling.
     Last,
 }
 
 impl Store {
-    /// Packs about `budget_pages` leaves starting at `at`, and advances `at`. Stops at the end of the last tree. If the
-    /// open transaction had no changes, the moves are committed under the mark of the last commit.
+    /// Moves entries between adjacent leaves so that they take fewer pages. Visits about `budget_pages` leaves starting
+    /// at `at`, and advances `at`. Stops at the end of the last tree. If the open transaction had no other changes,
+    /// commits the moves, without changing the applied log index.
     pub fn pack_step(
         &mut self,
         at: &mut PackPosition,
@@ -101,7 +105,8 @@ impl Store {
         Ok(())
     }
 
-    /// Number of leaves that the `leaves` children of `parent` from `index` on would need after packing.
+    /// Estimates how many leaves a group of adjacent leaves would need if their entries were packed tightly. The group
+    /// is the children `index..index + leaves` of `parent`.
     fn leaves_needed(
         &self,
         parent: Node<'_>,
@@ -136,7 +141,8 @@ impl Store {
         Ok(needed)
     }
 
-    /// Packs `leaves` leaves starting at `at`, by filling each from its right siblings.
+    /// Packs the entries of a group of adjacent leaves into fewer pages, by filling each leaf from its right siblings.
+    /// The group starts at `at`, and `leaves` is its size.
     fn pack_window(
         &mut self,
         tree: Tree,
@@ -222,15 +228,16 @@ fn next_tree(at: &mut PackPosition, progress: &mut PackProgress) {
     progress.wrapped = at.tree == 0;
 }
 
-/// Whether an entry fits into a leaf that holds `filled` bytes. The space above [`FILL`] stays free, unless the entry
-/// is larger than that space.
+/// Whether an entry of `entry_bytes` may be added to a leaf that already holds `filled` bytes. Normally the leaf must
+/// stay within the target size [`FILL`]. An entry that is larger than the page's remaining space above [`FILL`] only
+/// has to fit into the page.
 fn entry_fits(filled: usize, entry_bytes: usize) -> bool {
     let filled = filled + entry_bytes;
     filled <= FILL || (filled <= PAYLOAD && entry_bytes > PAYLOAD - FILL)
 }
 
-/// Number of entries that can move from `right` to `left`, and the resulting prefix length of `left`. At least one
-/// entry stays in `right`.
+/// Returns how many entries can move from the leaf `right` to its sibling `left`, and the length of the common key
+/// prefix that `left` then has. At least one entry stays in `right`.
 fn entries_that_fit(left: Node<'_>, right: Node<'_>) -> (usize, usize) {
     // Size of the slots and cells without prefix compression.
     let mut full = left.used() - prefix_bytes(left.prefix_len()) + left.count() * left.prefix_len();

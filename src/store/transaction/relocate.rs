@@ -8,8 +8,8 @@ use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, PageI
 use super::Path;
 
 impl Store {
-    /// Moves the node or overflow run that starts at `page` to free pages before it. Returns the number of pages moved,
-    /// which is 0 if there is no free space there.
+    /// Moves the tree node at `page`, or the large value whose overflow pages start there, to free pages earlier in the
+    /// file. Returns the number of pages moved, which is 0 if no suitable free pages come before `page`.
     pub(in super::super) fn relocate(&mut self, page: PageId) -> Result<u32, Corruption> {
         match self.pages.read(page)?.kind() {
             KIND_LEAF | KIND_INNER => self.relocate_node(page),
@@ -65,7 +65,7 @@ impl Store {
         Ok(1)
     }
 
-    /// The first key of the subtree, which leads from the root to `node`.
+    /// The smallest key in the subtree of `node`. Searching for this key from the root passes through `node`.
     fn first_key_below<'a>(&'a self, mut node: Node<'a>) -> Result<Vec<u8>, Corruption> {
         while !node.is_leaf() {
             let child = node.child(0);

@@ -99,8 +99,9 @@ impl Store {
     }
 }
 
-/// The separator between the halves: the shortest key above the left half's last key and not above the right half's
-/// first. In an inner node, it is the key of the right half's first entry, which then stores no key.
+/// Computes the key that separates the two halves of a split node in their parent. For a leaf, it is the shortest key
+/// that is greater than the left half's last key and at most the right half's first key. For an inner node, it is the
+/// key of the right half's first entry, which then stores no key itself.
 fn separator(node: Node<'_>, index: usize, entry: &NewEntry<'_>, kept: usize) -> Key {
     let first = virtual_key(node, index, entry, kept);
     let length = if node.is_leaf() {

@@ -14,7 +14,8 @@ use super::Path;
 use std::ops::Range;
 
 impl Store {
-    /// Sets the value of a key. With `is_counted`, the entry is included in the subtree counts.
+    /// Sets the value of a key. `is_counted` sets the entry's `counted` flag. Inner nodes keep the number of flagged
+    /// entries per subtree, so that those in a key range can be counted quickly.
     ///
     /// # Panics
     /// If the key is longer than [`KEY_BYTES_MAX`], or the value longer than [`VALUE_BYTES_MAX`]. The caller must check
@@ -50,8 +51,9 @@ impl Store {
         Ok(())
     }
 
-    /// Puts an entry, and clears the counted flag of the entry `former`. Returns false if `former` does not exist; the
-    /// put happens anyway. If `former` directly follows `key` in the same leaf, this costs no more than a put.
+    /// Puts an entry that replaces an older version, the entry with the key `former`, and clears the older entry's
+    /// `counted` flag. Returns false if `former` does not exist; the put happens anyway. If `former` directly follows
+    /// `key` in the same leaf, this costs no more than a plain put.
     ///
     /// # Panics
     /// As [`put`](Self::put).
@@ -75,7 +77,8 @@ impl Store {
         Ok(was_there)
     }
 
-    /// Makes the path to the key's leaf writable. Creates a root leaf if the tree is empty.
+    /// Descends to the leaf that covers `key`, and makes each node on the way modifiable, by copy-on-write where
+    /// necessary. Creates a root leaf if the tree is empty.
     pub(super) fn path_for_put(
         &mut self,
         tree: Tree,
@@ -117,7 +120,8 @@ impl Store {
         }
     }
 
-    /// Sets or clears an entry's counted flag. Returns false if the entry does not exist.
+    /// Sets or clears an entry's `counted` flag, which includes the entry in the counts of key ranges. Returns false if
+    /// the entry does not exist.
     pub fn set_counted(
         &mut self,
         tree: Tree,
@@ -142,7 +146,9 @@ impl Store {
         Ok(true)
     }
 
-    /// Reserves space for a payload in the leaf, splitting it if necessary, and updates the tree's counts.
+    /// Inserts or resizes the leaf entry for a put, splitting the leaf if necessary, and updates the tree's entry and
+    /// byte counts. Returns the leaf's buffer, and the byte range in it where the caller must write the `payload_len`
+    /// bytes of payload.
     fn place(
         &mut self,
         tree: Tree,
@@ -179,7 +185,8 @@ impl Store {
         self.insert(tree, path, path.steps.len(), index, &entry)
     }
 
-    /// Frees the overflow run, if any, of a leaf entry that is being removed. Returns the length of the entry's value.
+    /// Frees the overflow pages, if any, of a leaf entry that is being removed or overwritten. Returns the length of
+    /// the entry's value.
     pub(super) fn free_overflow_run(
         &mut self,
         leaf: FrameId,
@@ -196,7 +203,9 @@ impl Store {
         reference.value_len as usize
     }
 
-    /// Inserts an entry into the node at `depth` of the path. The ancestors' subtree counts must already include it.
+    /// Inserts an entry into the node at `depth` of `path`, and splits the node if necessary. The entry counts that the
+    /// node's ancestors keep must already include the new entry. Returns the buffer and byte range where the caller
+    /// must write the payload.
     pub(super) fn insert(
         &mut self,
         tree: Tree,
@@ -243,17 +252,19 @@ impl Store {
 #[derive(Clone, Copy)]
 pub(super) struct PutPosition<'p> {
     pub path: &'p Path,
-    /// The key in its stored form (the stand-in, for a long key).
+    /// The key as the leaf stores it, which is a shortened form if the key is too long for a node.
     pub stored: &'p [u8],
     pub index: usize,
-    /// The key already exists, and its entry is replaced.
+    /// Whether the key already exists, so that the put replaces its entry.
     pub found: bool,
-    /// Number of counted flags cleared in the leaf that the ancestors' subtree counts do not reflect yet.
+    /// Number of entries in this leaf whose `counted` flag the caller has just cleared. The put still has to subtract
+    /// them from the counts of flagged entries that the leaf's ancestors keep.
     pub uncounted: i64,
 }
 
-/// Whether the value is stored in the leaf, which requires that key and value take at most half a page. An overflow run
-/// takes at least a whole page.
+/// Whether a value of `value_len` bytes is stored in the leaf itself, instead of in overflow pages. That requires key
+/// and value together to take at most half a page. The limit is this high because overflow pages take at least a whole
+/// page per value.
 pub(super) fn is_inline(key: &[u8], value_len: usize) -> bool {
     !is_long(key) && SLOT_BYTES + LEAF_HEADER + key.len() + value_len <= ENTRY_BYTES_MAX
 }
