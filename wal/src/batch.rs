@@ -74,12 +74,13 @@ pub(crate) struct BatchHeader {
 /// The result of parsing the first sector of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FirstSector {
-    /// All zeros.
+    /// The sector is all zeros.
     Blank,
-    /// Not a valid header of any format version.
+    /// The sector is corrupt: it is not all zeros, and holds no valid batch header of any format version.
     Rotten,
     OtherVersion,
-    /// A valid header and its checksum, which is the next batch's `link`.
+    /// The sector holds a valid batch header. The `u32` is the header's checksum, which the next batch repeats in its
+    /// `link` field to chain the two.
     Sound(BatchHeader, u32),
 }
 
@@ -150,7 +151,8 @@ impl BatchHeader {
         u64::from(self.segment_blocks) * BLOCK_BYTES as u64
     }
 
-    /// Extracts the body from the batch's on-disk bytes. Returns `None` if the checksum or the records are invalid.
+    /// Extracts the batch's body (its encoded records) from `extent`, the whole batch as it is on disk. Returns `None`
+    /// if the checksum is wrong or the records are malformed.
     pub(crate) fn body(&self, extent: &[u8]) -> Option<Bytes> {
         if extent.len() != self.extent_bytes() || self.body_crc != body_crc(extent) {
             return None;
@@ -160,7 +162,8 @@ impl BatchHeader {
         Records::new(&body, self.place(0)).are_whole(self.record_count).then_some(body)
     }
 
-    /// The location of the body, for a batch that starts at `offset` in its segment.
+    /// Describes where the batch's records are in the log, given that the batch starts at byte `offset` of its segment
+    /// file.
     pub(crate) fn place(&self, offset: u64) -> BodyLocation {
         BodyLocation {
             segment: self.segment,
@@ -176,7 +179,8 @@ pub(crate) fn body_crc(extent: &[u8]) -> u32 {
     crc32fast::hash(extent.get(BATCH_HEADER_BYTES..).unwrap_or_default())
 }
 
-/// The size of a record with `data_bytes` of data, including its header but not sector stamps.
+/// The encoded size in bytes of a record with `data_bytes` of data. It includes the record's header, but not the 8-byte
+/// trailer (stamp) of each disk sector that the record crosses.
 pub(crate) const fn record_bytes(data_bytes: usize) -> usize {
     RECORD_HEADER_BYTES + data_bytes
 }

@@ -10,7 +10,7 @@ struct Block([u8; BLOCK_BYTES]);
 
 const _: () = assert!(align_of::<Block>() == BLOCK_BYTES && size_of::<Block>() == BLOCK_BYTES);
 
-/// A growable, aligned buffer of whole blocks. Always initialised.
+/// A growable buffer of whole 4096-byte blocks, aligned for direct I/O. All its bytes are always initialised.
 pub(crate) struct Blocks(Vec<Block>);
 
 impl Blocks {
@@ -22,7 +22,8 @@ impl Blocks {
         self.0.len() * BLOCK_BYTES
     }
 
-    /// Grows the buffer to at least `bytes`. At least doubles it, so that the total cost stays linear.
+    /// Grows the buffer to at least `bytes`. Each growth at least doubles the size, so that the total cost of copying
+    /// stays linear.
     pub(crate) fn grow_to(&mut self, bytes: usize) {
         if bytes > self.len() {
             let blocks = bytes.div_ceil(BLOCK_BYTES).max(self.0.len() * 2);
@@ -42,8 +43,8 @@ impl Blocks {
     }
 }
 
-/// The data of one write. Its address and length are multiples of 4096. Clones share the bytes. Drop it before
-/// [`crate::Writer::op_done`], so that the writer can reuse the memory.
+/// The data of one disk write. Its address and length are multiples of 4096, and clones share the bytes. Drop it before
+/// reporting the write to [`crate::Writer::op_done`], so that the writer can reuse the memory.
 #[derive(Clone)]
 pub struct AlignedBuf {
     blocks: Arc<Blocks>,

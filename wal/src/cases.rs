@@ -11,45 +11,51 @@
 //!
 //! A single member has no other copy of lost data, so any corruption stops it.
 
-/// What recovery finds in the first sector at a log position.
+/// What recovery finds in the disk sector where the header of the next batch would be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Head {
-    /// All zeros, or the position is the end of the segment.
+    /// The sector is all zeros, or the segment file ends at this position.
     Blank,
-    /// Left over in a recycled file: the sector's stamp is from a batch older than the log.
+    /// The sector is left over from an earlier use of a recycled segment file: the batch number in its trailer is lower
+    /// than that of the log's oldest batch.
     Stale,
-    /// Corrupt: neither zero, stale, nor a valid header.
+    /// The sector is corrupt: it is not all zeros, not left over from an earlier use of the file, and not a valid batch
+    /// header.
     Rotten,
     /// A header of another format version.
     OtherVersion,
     /// A valid header with the wrong segment ID or segment size, or whose batch extends past the segment's end.
     Misplaced,
-    /// A valid header for this segment whose sequence number or link does not continue the previous batch.
+    /// The sector holds a valid batch header for this segment, but the batch does not follow the previous one: its
+    /// sequence number is wrong, or so is its copy of the previous header's checksum.
     Stranger,
     /// The header of the expected next batch.
     Next,
 }
 
-/// The state of the sectors at a log position. The batch header gives their number. Without a header, they extend to
-/// the last written sector of the segment.
+/// Which of the disk sectors of a possible batch were written, as recovery finds them. If the batch has a valid header,
+/// that gives the number of sectors. Otherwise all sectors up to the last written one in the segment are examined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sectors {
-    /// All sectors are unwritten, or there are none.
+    /// None of the sectors has been written: each is zero or left over in a recycled file. Also used if there are no
+    /// sectors.
     Unwritten,
-    /// All sectors carry the expected batch's stamp.
+    /// Every sector has the expected batch's sequence number in its trailer, so the batch was written completely.
     Whole,
-    /// Some sectors are unwritten; the rest carry the expected batch's stamp.
+    /// The batch was written only in part: some sectors are unwritten, and all others have the expected batch's
+    /// sequence number in their trailer.
     Holes,
-    /// Some sectors are written but do not carry the expected batch's stamp.
+    /// At least one sector holds foreign or corrupt data: it has been written, but its trailer lacks the expected
+    /// batch's sequence number.
     Mixed,
 }
 
 /// What recovery finds after the batch at a log position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum After {
-    /// Only unwritten sectors and segments.
+    /// Nothing has been written after this batch, in this segment or in a later one.
     Nothing,
-    /// Written data in the same segment.
+    /// More data has been written after this batch in the same segment.
     Same,
     /// No further batch in this segment, but a later segment has been written to.
     Later,
@@ -57,17 +63,19 @@ pub enum After {
     NextContinues,
 }
 
-/// Recovery's observations at one log position: the input to the decision table.
+/// What recovery finds at one position in the log. It selects the row of `RECOVERY_CASES` that decides whether to
+/// accept a batch, end the log, or fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// Whether the expected batch's sequence number and link are known, either from the previous batch or because this
-    /// is the start of segment 1.
+    /// Whether recovery knows which batch must come next: its sequence number, and the previous header's checksum that
+    /// it must repeat. Recovery knows this after reading a valid batch, and at the start of segment 1.
     pub anchored: bool,
     pub head: Head,
     pub sectors: Sectors,
-    /// Whether the body's checksum matches and its records are well-formed.
+    /// Whether the batch's body has the right checksum and consists of well-formed records.
     pub body_sound: bool,
-    /// What follows the batch. Not examined, and set to `Nothing`, if the body is valid.
+    /// What the log contains after this batch. If the batch is valid, recovery does not look, and sets this to
+    /// `Nothing`.
     pub after: After,
 }
 
@@ -85,7 +93,8 @@ pub enum Decision {
     Stop,
 }
 
-/// A row of the decision table. It matches an [`Observation`] if each field has one of the values that the row lists.
+/// One row of `RECOVERY_CASES`, the table that tells recovery what to do at a position in the log. The row applies to
+/// an [`Observation`] if each field of the observation has one of the values that the row lists for it.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Case {
     pub name: &'static str,
@@ -95,7 +104,7 @@ pub struct Case {
     pub body_sound: &'static [bool],
     pub after: &'static [After],
     pub decision: Decision,
-    /// An explanation for the operator.
+    /// A description of this recovery case for the operator, shown in error messages.
     pub meaning: &'static str,
 }
 
@@ -109,7 +118,7 @@ impl Case {
     }
 }
 
-/// Looks up the row of the decision table that matches these observations.
+/// Returns the row of `RECOVERY_CASES` that says what to do, given what recovery has found at a position in the log.
 pub fn case_of(sight: &Observation) -> &'static Case {
     RECOVERY_CASES.iter().find(|case| case.matches(sight)).expect("some row matches every sight")
 }
@@ -125,8 +134,9 @@ const EITHER: &[bool] = &[true, false];
 const ANY_SECTORS: &[Sectors] = &[Unwritten, Whole, Holes, Mixed];
 const ANY_AFTER: &[After] = &[Nothing, Same, Later, NextContinues];
 
-/// The recovery decision table. Rows named *never* are contradictions that no disk can produce. They make the table
-/// exhaustive, and stop recovery.
+/// The table that tells recovery what to do for each combination of findings at a position in the log. Rows whose name
+/// starts with "never" cover contradictory findings that no disk can produce. They make the table exhaustive, and make
+/// recovery fail.
 pub const RECOVERY_CASES: &[Case] = &[
     Case {
         name: "batch",

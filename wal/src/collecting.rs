@@ -13,7 +13,8 @@ use crate::{
     segment::{BatchSeq, SegmentId},
 };
 
-/// The header fields that are known only when a batch is handed out: its segment and its predecessor.
+/// The fields of a batch header that are known only when the batch is about to be written: the segment that it goes to,
+/// and the sequence number and header checksum of the previous batch.
 #[derive(Clone, Copy)]
 pub(crate) struct Seal {
     pub segment: SegmentId,
@@ -24,16 +25,19 @@ pub(crate) struct Seal {
 
 pub(crate) struct Collecting {
     pub sequence: BatchSeq,
-    /// The largest index among the batch's records.
+    /// The largest log index among the batch's records.
     pub index_max: u64,
-    /// Preamble records set while this batch was being filled. They apply from this batch on.
+    /// New values of the preamble records (those repeated at the start of every segment) that were set while this batch
+    /// was being filled. They are used for segments that start with this batch or a later one.
     pub preambles: Preambles,
     blocks: Blocks,
-    /// The length of the batch so far, including the header but not the stamps.
+    /// The length in bytes of the batch so far. It includes the batch header, but not the 8-byte trailer (stamp) of
+    /// each sector.
     logical: usize,
     record_count: u32,
     preamble_count: u32,
-    /// The running body checksum, from the end of the header to the disk offset `stamped`.
+    /// The running checksum of the batch's body. It covers the bytes from the end of the header up to the offset in the
+    /// field `stamped`.
     sum: crc32fast::Hasher,
     stamped: usize,
 }
@@ -61,7 +65,8 @@ impl Collecting {
         extent_bytes(self.logical)
     }
 
-    /// The batch's size on disk if it starts a new segment and so includes these preambles.
+    /// The size in bytes that the batch would have on disk as the first batch of a segment. It would then also contain
+    /// `preambles`, the records repeated at the start of every segment.
     pub(crate) fn extent_bytes_with(&self, preambles: &Preambles) -> usize {
         extent_bytes(self.logical + preambles.body_bytes())
     }
@@ -76,7 +81,8 @@ impl Collecting {
         self.index_max = self.index_max.max(index);
     }
 
-    /// Copies the batch into `blocks`, with the preamble records in front. Also returns the old buffer for reuse.
+    /// Makes this batch the first of a segment: copies it into the buffer `blocks`, preceded by `preambles`, the
+    /// records repeated at the start of every segment. Returns the new batch, and the old buffer for reuse.
     pub(crate) fn with_preambles(
         self,
         preambles: &Preambles,
@@ -103,7 +109,8 @@ impl Collecting {
         (whole, self.blocks)
     }
 
-    /// Finishes the batch. Returns the bytes to write, and the header checksum that the next batch links to.
+    /// Finishes the batch by adding its padding and header. Returns the bytes to write, and the header's checksum,
+    /// which the next batch's header must repeat.
     pub(crate) fn seal(mut self, seal: Seal) -> (AlignedBuf, u32) {
         let bytes = self.extent_bytes();
         let body_bytes = self.body_bytes();
@@ -130,7 +137,8 @@ impl Collecting {
         (AlignedBuf::new(self.blocks, bytes), link)
     }
 
-    /// Copies bytes into the sectors, skipping the space for their stamps. The buffer must be large enough.
+    /// Appends bytes to the batch, skipping the last 8 bytes of each sector, which are reserved for the batch's
+    /// sequence number. The buffer must already be large enough.
     fn push(&mut self, mut bytes: &[u8]) {
         let mut at = disk_offset(self.logical);
         self.logical += bytes.len();
@@ -149,7 +157,8 @@ impl Collecting {
         }
     }
 
-    /// Stamps and checksums the sectors up to the disk offset `end`. Their data must be complete.
+    /// Finishes the sectors up to byte `end` of the batch: writes the trailer with the batch's sequence number (the
+    /// stamp) into each, and adds them to the running checksum. Their data must be complete.
     fn stamp_to(&mut self, end: usize) {
         let stamp = stamp_of(self.sequence);
         // At first `stamped` points just past the header, in the middle of the first sector.

@@ -7,13 +7,15 @@
 pub enum Mutant {
     /// Recovery treats the first position without a valid batch as the end of the log, even if it is corruption.
     EndAtFirstDamage,
-    /// A torn batch is not zeroed.
+    /// Deliberate bug: the writer does not zero the remains of a torn batch after a crash.
     TornStays,
-    /// A segment is removed although one of its records is still needed.
+    /// Deliberate bug: the writer removes a segment although one of its records is still needed.
     RemoveOneTooMany,
-    /// Stale sectors in a recycled file count as written.
+    /// Deliberate bug: recovery treats the old sectors that are left over in a recycled segment file as newly written
+    /// data.
     StaleIsWritten,
-    /// A sector of any earlier batch counts as stale, even if that batch is still in the log.
+    /// Deliberate bug: recovery treats a sector of any earlier batch as a harmless leftover in a recycled file, even if
+    /// that batch is still part of the log.
     AnyOlderIsStale,
 }
 

@@ -53,9 +53,9 @@ pub struct Damaged {
     pub at: Position,
 }
 
-/// Reads the batch at position `at` from `bytes`, the segment's content from that position on. `oldest` is the log's
-/// oldest batch. Only durable batches may be read. The caller must check by the sequence number that the batch follows
-/// the previous one.
+/// Reads the batch at position `at` from `bytes`, the segment's content from that position on. `oldest` is the sequence
+/// number of the log's oldest batch, and identifies older data left over in a recycled file. Only durable batches may
+/// be read. The caller must check that the batch's sequence number follows that of the previous batch.
 pub fn read_batch(at: Position, oldest: BatchSeq, bytes: &[u8]) -> Result<Step, Damaged> {
     let Some(first) = bytes.get(..SECTOR_BYTES) else { return Ok(Step::NeedBytes(SECTOR_BYTES)) };
     // Check this first: a recycled file holds valid headers of another segment, which would count as damage below.

@@ -39,8 +39,8 @@ pub struct RecordRef<'a> {
     /// The position of the record's header.
     pub at: Position,
     pub batch: BatchSeq,
-    /// Whether this is a preamble copy at the start of a segment (see [`crate::Writer::set_preamble`]) rather than an
-    /// appended record.
+    /// Whether this record is one of the copies that the writer repeats at the start of every segment (see
+    /// [`crate::Writer::set_preamble`]), rather than an appended record.
     pub preamble: bool,
     body: &'a Bytes,
 }
@@ -58,7 +58,8 @@ pub(crate) struct BodyLocation {
     pub segment: SegmentId,
     /// The batch's offset in its segment.
     pub offset: u64,
-    /// The body's offset in the batch, not counting stamps.
+    /// The byte offset within the batch at which its records start, not counting the 8-byte trailer (stamp) of each
+    /// sector.
     pub logical: usize,
     pub sequence: BatchSeq,
     pub preamble_count: u32,
@@ -77,7 +78,7 @@ impl<'a> Records<'a> {
         Records { body, place, at: 0, count: 0 }
     }
 
-    /// Whether the body is exactly `count` well-formed records.
+    /// Whether the batch's body consists of exactly `count` well-formed records, with no bytes left over.
     pub(crate) fn are_whole(mut self, count: u32) -> bool {
         while self.next().is_some() {}
         self.at == self.body.len() && self.count == count

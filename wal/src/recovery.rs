@@ -24,15 +24,15 @@ use crate::{
 pub struct Recovered {
     /// The segments that hold batches, oldest first.
     pub segments: Vec<SegmentInfo>,
-    /// The offset in the last of `segments` at which the next batch goes.
+    /// The byte offset at which the next batch will be written, in the newest segment that holds batches.
     pub tail: u64,
-    /// The later, still unwritten segments, with their sizes.
+    /// The segment files that were created in advance and hold no batch yet, each with its size in bytes.
     pub blank: Vec<(SegmentId, u64)>,
     /// The remains of an interrupted write. The writer zeroes them before it writes anything else.
     pub torn: Option<Torn>,
-    /// The newest batch.
+    /// The sequence number of the newest valid batch in the log.
     pub last: BatchSeq,
-    /// The number of records read, excluding preamble records.
+    /// The number of records read, not counting the copies that are repeated at the start of each segment.
     pub records: u64,
     pub(crate) link: u32,
 }
@@ -42,7 +42,8 @@ pub struct Recovered {
 pub struct Torn {
     pub segment: SegmentId,
     pub offset: u64,
-    /// The length, up to the end of the last written block.
+    /// The length in bytes of the interrupted write's remains, up to the end of the last 4096-byte block that it
+    /// reached.
     pub bytes: u64,
 }
 
@@ -62,7 +63,8 @@ pub enum RecoverError {
     Damaged { segment: SegmentId, offset: u64, case: &'static Case },
 }
 
-/// Reads all records, oldest first, and passes each to `visit`. On error, the caller must discard what it has visited.
+/// Reads all records of the log, oldest first, and passes each to `visit`. If this returns an error, the caller must
+/// discard the records that `visit` has received.
 pub fn recover(
     source: &mut dyn SegmentSource,
     visit: &mut dyn FnMut(RecordRef<'_>),
@@ -82,19 +84,21 @@ pub(crate) struct Scan<'a> {
     /// The segments scanned so far, each with the offset at which its batches end.
     passed: Vec<(SegmentInfo, u64)>,
     pub(crate) batches: u64,
-    /// The end of the log, and the decision table row that identified it.
+    /// The position at which the log ends, once found, and the row of `RECOVERY_CASES` that classified that position as
+    /// the end.
     pub(crate) end: Option<(Position, &'static Case)>,
     last: BatchSeq,
     link: u32,
-    /// Whether `last` and `link` are valid: they come from the previous batch, or this is the start of the log.
+    /// Whether recovery knows which batch must come next, so that the fields `last` and `link` (the previous batch's
+    /// sequence number and header checksum) can be checked. True after a valid batch, and at the start of segment 1.
     anchored: bool,
-    /// The log's oldest batch; sectors stamped by an older one are stale. 0 while unknown. If no segment has been
-    /// removed yet, nothing is stale.
+    /// The sequence number of the log's oldest batch, or 0 while it is unknown. A sector with a lower batch number is
+    /// left over from an earlier use of a recycled file. There are no such sectors until a segment has been removed.
     oldest: BatchSeq,
     records: u64,
 }
 
-/// The observations at a position and, if it holds a valid batch, that batch with its header checksum.
+/// What recovery found at one position in the log and, if a valid batch is there, that batch with its header checksum.
 type Inspected = (Observation, Option<(Batch, u32)>);
 
 impl<'a> Scan<'a> {
@@ -119,7 +123,8 @@ impl<'a> Scan<'a> {
         self.oldest
     }
 
-    /// After corruption or a gap, stops requiring that the next batch continues the previous one.
+    /// Makes recovery accept the next valid batch whether or not it follows the previous one. Log verification calls
+    /// this to continue after corruption or a missing segment.
     pub(crate) fn clear_anchor(&mut self) {
         self.anchored = false;
     }
@@ -128,8 +133,9 @@ impl<'a> Scan<'a> {
         self.anchored
     }
 
-    /// Scans one segment from `offset`. Returns `None` if the log continues in the next segment. Returns `Some` if it
-    /// ends here, with the torn write if there is one.
+    /// Scans one segment from `offset`, and passes its records to `visit`. Returns `None` if the log continues in the
+    /// next segment, `Some(None)` if the log ends cleanly in this segment, and `Some(Some(torn))` if it ends with a
+    /// torn write.
     pub(crate) fn segment(
         &mut self,
         index: usize,
@@ -307,8 +313,9 @@ fn torn(segment: SegmentId, bytes: &[u8], offset: usize, oldest: BatchSeq) -> To
     Torn { segment, offset: offset as u64, bytes }
 }
 
-/// Finds the next valid batch header of this segment at or after `offset`. Record data cannot fake a header, because it
-/// does not control the stamp. Nor can stale data, because a header names its segment.
+/// Finds the first valid batch header of segment `id` at or after `offset`. Record data cannot pass for a header,
+/// because a header must match the batch number in its sector's trailer, which record data never occupies. Leftovers in
+/// a recycled file cannot pass either, because their headers name another segment.
 pub(crate) fn next_header(
     bytes: &[u8],
     offset: usize,
@@ -332,12 +339,14 @@ pub(crate) fn is_valid_size(bytes: u64) -> bool {
 pub(crate) struct SegmentLoader<'a> {
     source: &'a mut dyn SegmentSource,
     pub(crate) segments: Vec<(SegmentId, u64)>,
-    /// Segments that were loaded ahead of the scan.
+    /// Segments that are already loaded although recovery has not finished scanning them, each with its index in the
+    /// list of segments.
     ahead: Vec<(usize, Rc<Content>)>,
 }
 
 impl<'a> SegmentLoader<'a> {
-    /// Lists the segments without checking for gaps or invalid sizes.
+    /// Creates a loader for the segments that `source` lists, without checking for missing segments or invalid file
+    /// sizes.
     pub(crate) fn unchecked(
         source: &'a mut dyn SegmentSource,
     ) -> Result<SegmentLoader<'a>, RecoverError> {
@@ -386,7 +395,8 @@ impl<'a> SegmentLoader<'a> {
         Ok(bytes)
     }
 
-    /// The first segment after `index` that has been written to.
+    /// The index of the first segment after `index` that contains written data, or `None` if all later segments are
+    /// unwritten.
     fn later(&mut self, index: usize, oldest: BatchSeq) -> Result<Option<usize>, RecoverError> {
         for later in index + 1..self.segments.len() {
             if !is_unwritten(&self.get(later)?, oldest) {

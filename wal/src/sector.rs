@@ -33,10 +33,12 @@ use crate::{
 
 pub(crate) const SECTOR_BYTES: usize = 512;
 pub(crate) const STAMP_BYTES: usize = 8;
-/// The number of data bytes in a sector, and so the offset of its stamp.
+/// The number of data bytes in a 512-byte sector. The remaining 8 bytes are a trailer (the stamp) with the sequence
+/// number of the batch that wrote the sector.
 pub(crate) const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - STAMP_BYTES;
 
-/// XORed into the check, so that all zeros is not a valid stamp.
+/// A constant that is XORed into the 16-bit checksum in each sector's trailer (stamp), so that an all-zero trailer is
+/// not valid.
 const STAMP_MARK: u16 = 0x5EC7;
 const STAMP_POLYNOMIAL: u16 = 0x3D65;
 
@@ -52,25 +54,28 @@ pub(crate) fn has_stamp(sector: &[u8], stamp: &[u8; STAMP_BYTES]) -> bool {
     sector.get(SECTOR_DATA_BYTES..) == Some(stamp)
 }
 
-/// The batch sequence number in a sector's stamp, or `None` if the stamp is invalid.
+/// The sequence number of the batch that wrote `sector`, read from the sector's 8-byte trailer (stamp). `None` if the
+/// trailer's checksum is wrong.
 pub(crate) fn stamped(sector: &[u8]) -> Option<BatchSeq> {
     let stamp = sector.get(SECTOR_DATA_BYTES..)?.first_chunk()?;
     let sequence = BatchSeq(u64::from_le_bytes(*stamp) & SEQUENCE_MAX);
     (stamp_of(sequence) == *stamp).then_some(sequence)
 }
 
-/// Whether a sector is left over in a recycled file, that is, stamped by a batch older than `oldest`, the log's oldest
-/// batch.
+/// Whether a sector is left over from an earlier use of a recycled segment file. That is the case if the batch number
+/// in its trailer is lower than `oldest`, the number of the log's oldest batch.
 pub(crate) fn is_stale(sector: &[u8], oldest: BatchSeq) -> bool {
     stamped(sector).is_some_and(|sequence| sequence < oldest)
 }
 
-/// Whether all sectors are zero or stale, so that none was written as part of this segment.
+/// Whether none of the sectors was written as part of this segment: each is all zeros, or left over from an earlier use
+/// of a recycled file.
 pub(crate) fn is_unwritten(sectors: &[u8], oldest: BatchSeq) -> bool {
     trim_unwritten(sectors, oldest).is_empty()
 }
 
-/// Trims the trailing sectors that are zero or stale.
+/// Returns `sectors` without the unwritten sectors at its end: those that are all zeros, or left over from an earlier
+/// use of a recycled file.
 pub(crate) fn trim_unwritten(sectors: &[u8], oldest: BatchSeq) -> &[u8] {
     let last = sectors
         .chunks(SECTOR_BYTES)
@@ -107,17 +112,20 @@ pub(crate) fn is_blank(bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_BYTES).all(|chunk| chunk == &ZEROS[..chunk.len()])
 }
 
-/// Converts a logical offset, which excludes stamps, to a disk offset.
+/// Converts an offset in a batch's data to the offset on disk, which also counts the 8-byte trailer (stamp) of each
+/// preceding sector.
 pub(crate) fn disk_offset(logical: usize) -> usize {
     logical / SECTOR_DATA_BYTES * SECTOR_BYTES + logical % SECTOR_DATA_BYTES
 }
 
-/// The on-disk size of a batch with `data_bytes` of data: includes the stamps and is rounded up to whole blocks.
+/// The size in bytes on disk of a batch with `data_bytes` of data. It includes each sector's 8-byte trailer, and is
+/// rounded up to whole 4096-byte blocks.
 pub(crate) fn extent_bytes(data_bytes: usize) -> usize {
     (data_bytes.div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
-/// Copies `len` data bytes starting at a logical offset, skipping the stamps. Returns `None` if `sectors` is too short.
+/// Copies `len` data bytes out of `sectors`, skipping each sector's 8-byte trailer. `logical` is the start offset, not
+/// counting trailers. Returns `None` if `sectors` is too short.
 pub(crate) fn read_data(sectors: &[u8], mut logical: usize, len: usize) -> Option<Vec<u8>> {
     // `len` may come from the disk, so check it before allocating.
     if disk_offset(logical.checked_add(len)?) > sectors.len() {
@@ -155,9 +163,10 @@ mod tests {
         sector
     }
 
-    /// The CRC is linear, so the result for one stamp holds for all.
+    /// Flipping a few bits of a sector's trailer (stamp: batch number and CRC) must never give another valid trailer.
+    /// Testing one trailer is enough, because a CRC is linear.
     #[test]
-    fn a_few_bit_flips_never_produce_a_valid_sector_stamp() {
+    fn a_few_bit_flips_never_produce_a_valid_sector_trailer() {
         for sequence in [1, 2, 0x1234_5678_9abc, SEQUENCE_MAX] {
             let stamp = u64::from_le_bytes(stamp_of(BatchSeq(sequence)));
             assert_eq!(stamped(&sector(stamp)), Some(BatchSeq(sequence)));
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sectors_older_than_the_log_are_stale() {
+    fn only_sectors_written_before_the_oldest_batch_count_as_leftovers() {
         let of = |sequence| sector(u64::from_le_bytes(stamp_of(BatchSeq(sequence))));
         for (sequence, stale) in [(1, true), (6, true), (7, false), (8, false)] {
             assert_eq!(is_stale(&of(sequence), BatchSeq(7)), stale, "{sequence}");
@@ -187,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn reading_sector_data_skips_the_stamps() {
+    fn reading_batch_data_skips_the_trailer_of_each_sector() {
         let mut sectors = vec![0xEE; 4 * SECTOR_BYTES];
         for logical in 0..4 * SECTOR_DATA_BYTES {
             sectors[disk_offset(logical)] = (logical % 251) as u8;

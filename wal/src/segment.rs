@@ -13,7 +13,7 @@ impl SegmentId {
         SegmentId(self.0 + 1)
     }
 
-    /// The segment's file name, as used in error messages and expected of the caller.
+    /// The name that the caller must give this segment's file. Error messages use the same name.
     pub fn file_name(self) -> String {
         format!("{:016x}.log", self.0)
     }
@@ -50,12 +50,13 @@ impl fmt::Display for Position {
     }
 }
 
-/// A segment that holds batches.
+/// Describes a segment file that holds at least one batch of records: its ID, its size and its largest log index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
     pub segment: SegmentId,
     pub bytes: u64,
-    /// The largest index among the segment's records, excluding the preamble. 0 if no record has an index.
+    /// The largest log index among the segment's records, not counting the copies that are repeated at the start of
+    /// each segment. 0 if no record has an index.
     pub index_max: u64,
 }
 

@@ -23,9 +23,11 @@ pub struct Verified {
     pub bytes: u64,
     /// The number of valid batches.
     pub batches: u64,
-    /// The end of the log and the decision table row that identified it, if the scan got that far.
+    /// The position at which the log ends, and the row of `RECOVERY_CASES` that classified that position as the end.
+    /// `None` if verification did not find the end.
     pub end: Option<(Position, &'static Case)>,
-    /// What recovery would return. Must not be used if `findings` is not empty.
+    /// The state of the log, as recovery at startup would return it. It must not be used if any corruption was found
+    /// (see `findings`).
     pub recovered: Recovered,
 }
 

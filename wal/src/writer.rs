@@ -49,33 +49,40 @@ pub enum Op {
 pub struct Writer {
     options: Options,
 
-    /// Batches not handed out yet, oldest first. The last one may take more records.
+    /// The batches for which no write has been issued yet, oldest first. The last one may take more records.
     queue: VecDeque<Collecting>,
-    /// The preamble records as of the newest batch handed out, plus any set while the queue was empty.
+    /// The records to repeat at the start of a new segment (the preamble). These are their values as of the last batch
+    /// whose write was issued, plus any values set while no batch was queued.
     preambles: Preambles,
     /// The sequence number of the newest batch, including queued ones.
     newest: BatchSeq,
-    /// `durable <= handed_out <= newest`, and `handed_out <= durable + 2`.
+    /// The sequence number of the newest batch whose write has been issued to the caller. It lies between `durable` and
+    /// `newest`, and is at most `durable + 2`.
     handed_out: BatchSeq,
     durable: BatchSeq,
-    /// The header checksum of the newest batch handed out.
+    /// The header checksum of the newest batch whose write has been issued. The next batch's header repeats it, which
+    /// chains the batches.
     link: u32,
 
-    /// Segments that hold batches, oldest first. The last one is written to, at `tail`.
+    /// The segments that hold batches, oldest first. New batches are written to the last one, at the byte offset
+    /// `tail`.
     segments: VecDeque<SegmentInfo>,
     tail: u64,
-    /// The last segment holds a durable batch.
+    /// Whether the segment that is being written to holds at least one durable batch. Until it does, older segments
+    /// must not be removed.
     tail_is_durable: bool,
-    /// The later, still unwritten segments: ID and size.
+    /// The segment files that were created in advance and hold no batch yet, each with its size in bytes.
     blank: VecDeque<(SegmentId, u64)>,
     /// The part of a torn batch that still has to be zeroed.
     torn: Option<Torn>,
-    /// Records below this index are not needed.
+    /// The caller no longer needs the records below this log index, so segments that hold only such records may be
+    /// removed.
     released: u64,
 
     last_op: OpId,
     write: Option<(OpId, InFlight)>,
-    /// The write handed out early, which starts when `write` is done.
+    /// A second write, which the caller has received in advance and starts once the write in flight (the field `write`)
+    /// is durable.
     ahead: Option<(OpId, InFlight)>,
     create: Option<(OpId, SegmentId, u64)>,
     remove: Option<(OpId, SegmentId)>,
@@ -83,7 +90,7 @@ pub struct Writer {
     short_of_space: bool,
     /// Segment creation is paused until `retry_space` is called or a segment is removed.
     is_creation_paused: bool,
-    /// A segment removal has finished since the last failed creation.
+    /// Whether a segment has been removed, freeing disk space, since creating a segment last failed on a full disk.
     has_freed: bool,
     pool: Vec<Blocks>,
 }
@@ -157,9 +164,10 @@ impl Writer {
         self.newest
     }
 
-    /// Sets the preamble record of this kind, which is repeated at the start of every new segment, from the current
-    /// batch on. Call it right after the [`Writer::append`] of the same state, so that both belong to one batch. After
-    /// a restart, call it again for every record that should still be repeated.
+    /// Sets the preamble record of this kind: a record that is repeated at the start of every new segment, so that it
+    /// survives the removal of old segments. It takes effect from the current batch on. Call this right after the
+    /// [`Writer::append`] of the same data, so that both belong to one batch. After a restart, call it again for every
+    /// record that should still be repeated.
     ///
     /// # Panics
     /// If the data is longer than [`PREAMBLE_BYTES_MAX`], or for more than [`PREAMBLES_MAX`] kinds.
@@ -174,7 +182,8 @@ impl Writer {
         assert!(preambles.len() <= PREAMBLES_MAX);
     }
 
-    /// Allows records below `index` to be removed. The released index never decreases.
+    /// Allows the records below log index `index` to be removed. A call with a lower index than an earlier call has no
+    /// effect.
     pub fn release(&mut self, index: u64) {
         self.released = self.released.max(index);
     }
@@ -186,8 +195,9 @@ impl Writer {
         self.next_write().or_else(|| self.next_remove()).or_else(|| self.next_create())
     }
 
-    /// Returns the write that follows the one in flight, if it goes to the same segment. The caller must not start it
-    /// before the first is durable, and must report both in order.
+    /// Returns the next batch's write in advance, while another write is still in flight, if both go to the same
+    /// segment. The caller must not start the returned write before the one in flight is durable, and must report their
+    /// completions in order.
     pub fn next_write_ahead(&mut self) -> Option<(OpId, Op)> {
         let follows = matches!((&self.write, &self.ahead), (Some((_, InFlight::Batch(_))), None));
         // A new segment would reset `tail_is_durable`, which the earlier write's completion would then wrongly set.
@@ -217,8 +227,8 @@ impl Writer {
         None
     }
 
-    /// Reports that a segment creation failed because the disk is full, leaving no file. It is retried after
-    /// [`Writer::retry_space`], or once a segment has been removed.
+    /// Reports that creating a segment failed because the disk is full, and left no file. The writer retries the
+    /// creation after [`Writer::retry_space`], or once a segment has been removed.
     pub fn no_space(&mut self, op: OpId) {
         let created = self.create.take_if(|(id, ..)| *id == op);
         assert!(created.is_some(), "{op:?} is not a creation");
@@ -232,8 +242,8 @@ impl Writer {
         self.is_creation_paused = false;
     }
 
-    /// Whether the last segment creation failed because the disk was full. Batches are still written while they fit;
-    /// see [`Writer::room_bytes`].
+    /// Whether the last attempt to create a segment failed because the disk was full. Batches are still written as long
+    /// as they fit into the existing segments; see [`Writer::room_bytes`].
     pub fn is_short_of_space(&self) -> bool {
         self.short_of_space
     }
@@ -254,7 +264,7 @@ impl Writer {
         queued + written.sum::<usize>()
     }
 
-    /// The newest durable batch.
+    /// The sequence number of the newest durable batch.
     pub fn durable(&self) -> BatchSeq {
         self.durable
     }
@@ -409,8 +419,8 @@ impl Writer {
         }
     }
 
-    /// Whether the next blank segment is too small for the waiting batch. The blank segments are then removed, newest
-    /// first, so that a larger segment can reuse the ID.
+    /// Whether the next unused segment, which was created in advance, is too small for the oldest queued batch. If so,
+    /// the unused segments are removed, newest first, so that a larger segment can be created under the same ID.
     fn has_undersized_blank(&self) -> bool {
         // A torn batch may be in a segment that counts as blank, which must stay until it is wiped.
         self.torn.is_none()
@@ -425,7 +435,8 @@ impl Writer {
         last.map_or(SegmentId::FIRST, SegmentId::next)
     }
 
-    /// The batch size limit. At most a quarter of a segment, so that little space is wasted at a segment's end.
+    /// The maximum size in bytes of the records in one batch. It is at most a quarter of a segment, so that little
+    /// space is wasted at a segment's end.
     fn batch_bytes(&self) -> usize {
         self.options.batch_bytes.min(self.options.segment_bytes() as usize / 4)
     }

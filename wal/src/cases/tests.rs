@@ -19,7 +19,7 @@ fn every_sight() -> Vec<Observation> {
 }
 
 #[test]
-fn every_observation_matches_exactly_one_recovery_case() {
+fn every_combination_of_findings_matches_exactly_one_row_of_the_recovery_table() {
     let sights = every_sight();
     assert_eq!(sights.len(), 2 * 7 * 4 * 2 * 4);
     for sight in sights {
@@ -42,9 +42,10 @@ fn every_recovery_case_is_reachable_and_uniquely_named() {
     }
 }
 
-/// Restates the recovery rules independently of the table, and checks every row against them.
+/// Checks each decision of the recovery table against independently written safety rules. For example, a batch may be
+/// discarded as torn only if some of its sectors are missing and nothing follows it.
 #[test]
-fn recovery_decisions_obey_the_safety_rules() {
+fn recovery_accepts_only_intact_batches_and_discards_only_a_torn_last_batch() {
     for sight in every_sight() {
         let nothing_behind = sight.after == Nothing;
         let allowed = match case_of(&sight).decision {
@@ -66,9 +67,10 @@ fn recovery_decisions_obey_the_safety_rules() {
     }
 }
 
-/// Stale and zero sectors both mean that nothing was written there.
+/// A sector left over in a recycled file (stale) and an all-zero sector (blank) both mean that this log wrote nothing
+/// there, so recovery must treat them alike.
 #[test]
-fn stale_and_blank_first_sectors_get_the_same_decision() {
+fn recovery_treats_old_data_in_a_recycled_file_like_zeros() {
     for sight in every_sight().into_iter().filter(|sight| sight.head == Stale) {
         let blank = Observation { head: Blank, ..sight };
         assert_eq!(case_of(&sight).name, case_of(&blank).name, "{sight:?}");
@@ -76,7 +78,7 @@ fn stale_and_blank_first_sectors_get_the_same_decision() {
 }
 
 #[test]
-fn impossible_cases_stop_recovery() {
+fn recovery_fails_on_contradictory_findings() {
     for case in RECOVERY_CASES.iter().filter(|case| case.name.starts_with("never")) {
         assert_eq!(case.decision, Stop, "{}", case.name);
     }

@@ -9,7 +9,8 @@ use crate::{
 
 pub const OPTIONS: Options = Options { segment_bytes: 24 << 10, batch_bytes: 6 << 10 };
 
-/// Takes one random step: append an entry or state, overwrite the log's end, release records, or complete disk I/O.
+/// Takes one random action: appends a log entry or a state record, appends an entry with an earlier index (as a Raft
+/// follower does on a conflict), allows old records to be removed, or starts or completes disk I/O.
 pub fn step(driver: &mut Driver, rng: &mut Random) {
     match rng.below(16) {
         0..6 => {
@@ -51,7 +52,7 @@ pub fn step(driver: &mut Driver, rng: &mut Random) {
     }
 }
 
-/// Runs random steps until the writer has handed out `ops` operations.
+/// Takes random actions on a new log until the writer has issued `ops` disk operations.
 fn run_until(ops: u64, seed: u64) -> (Driver, Random) {
     let mut rng = Random::new(seed);
     let mut driver = Driver::new(OPTIONS);
@@ -61,7 +62,8 @@ fn run_until(ops: u64, seed: u64) -> (Driver, Random) {
     (driver, rng)
 }
 
-/// Continues after a crash: runs through two more crashes, then settles and checks that nothing is lost.
+/// Checks that a recovered log is still usable: takes random actions with two more crashes, then completes all I/O and
+/// checks that no record is lost.
 pub fn continue_after_crash(driver: &mut Driver, rng: &mut Random) {
     for _ in 0..2 {
         for _ in 0..rng.below(40) {
@@ -112,8 +114,9 @@ pub fn repeated_random_crashes_lose_no_acknowledged_record() {
     }
 }
 
-/// A batch survives only if all its sectors were written. With none it never existed, and with any other subset it is
-/// torn. This holds at every position, even where an earlier torn batch was.
+/// A batch survives a crash only if all its sectors were written. If no sector was written, the log simply ends before
+/// the batch. If only some were, recovery discards the batch as torn. This holds at every position in the log, even
+/// where an earlier torn batch was.
 #[test]
 fn batch_survives_a_crash_only_if_all_its_sectors_were_written() {
     let settled = |appends: usize, released: bool| {

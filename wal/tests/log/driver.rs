@@ -5,7 +5,7 @@ use wal::{BatchSeq, Op, OpId, Options, RecoverError, Recovered, Writer, recover}
 use crate::disk::{Disk, Loss, Outcome, Random};
 
 pub const ENTRY: u8 = 1;
-/// The record kind that is repeated in each segment's preamble, with index 0.
+/// The record kind for state that the tests repeat at the start of every segment. Such records have log index 0.
 pub const STATE: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct Driver {
     pub released: u64,
     pub next_index: u64,
     serial: u64,
-    /// The number of operations handed out.
+    /// The number of disk operations that the writer has issued.
     pub ops: u64,
     /// An operation has failed, so the simulated process has exited.
     pub failed: bool,
@@ -65,7 +65,8 @@ impl Driver {
         }
     }
 
-    /// Creates a log that keeps `kept` segments and has run long enough that all its files are recycled.
+    /// Creates a log that retains `kept` segments, and appends to it until every segment reuses the file of an earlier,
+    /// removed segment.
     pub fn recycled(options: Options, kept: usize) -> Driver {
         let mut driver = Driver::new(options);
         let mut lens = [40, 0, 4300, 700].into_iter().cycle();
@@ -82,7 +83,7 @@ impl Driver {
         driver
     }
 
-    /// Appends an entry with distinctive data, passed in several parts.
+    /// Appends a log entry with `len` bytes of recognisable data. The data is passed to the writer as several slices.
     pub fn append(&mut self, len: usize) -> BatchSeq {
         self.serial += 1;
         let data: Vec<u8> =
@@ -105,7 +106,8 @@ impl Driver {
         batch
     }
 
-    /// Releases the records below `index`, and remembers that for the checks after a crash.
+    /// Allows the writer to remove the records below `index`. Remembers the index, so that the checks after a crash
+    /// accept that those records are missing.
     pub fn release(&mut self, index: u64) {
         self.released = self.released.max(index);
         self.writer.release(index);
@@ -190,7 +192,8 @@ impl Driver {
             .map_or(1, |(record, _)| record.index + 1);
     }
 
-    /// Checks that the recovered records are a suffix of the appended ones, and that only released records are missing.
+    /// Checks that the recovered records are a suffix of the appended ones, and that the writer was allowed to remove
+    /// every record that is missing.
     fn check(&self, recovered: &Recovered, records: &[Record]) {
         let state = records.iter().rfind(|record| record.kind == STATE).map(|record| &record.data);
         let newest = self.appended.iter().rfind(|(record, _)| record.kind == STATE);

@@ -8,13 +8,14 @@ use crate::{
     driver::Driver,
 };
 
-/// The number of disk operations in a run.
+/// The number of disk operations that one test run performs.
 const OPS: u64 = 200;
 /// An upper bound on the random steps needed to reach `OPS` operations.
 const STEPS: usize = 2000;
 
-/// A failed operation ends the process, which never retries it. The next process recovers all acknowledged records,
-/// with or without a power loss, and whether the disk works again or keeps failing.
+/// Makes each disk operation fail in turn. The failure ends the process, without a retry. After a restart, all
+/// acknowledged records must be recovered, with or without a power loss, and whether the disk works again or keeps
+/// failing.
 #[test]
 pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
     let mut hits = 0;

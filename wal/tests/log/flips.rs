@@ -11,7 +11,7 @@ use crate::{
 
 const SEGMENTS: u64 = 8;
 
-/// Eight small segments with batches of one and two blocks, followed by a blank segment.
+/// Builds a log of eight small segments, with batches of 4 KiB and 8 KiB, followed by one unwritten segment.
 pub fn small_log() -> Disk {
     let mut driver = Driver::new(Options { segment_bytes: 12 << 10, batch_bytes: 3 << 10 });
     let mut lens = [40, 0, 4300, 700].into_iter().cycle();
@@ -26,7 +26,8 @@ pub fn small_log() -> Disk {
     driver.disk
 }
 
-/// A log like `small_log`, but in recycled files.
+/// Builds a small log whose segments reuse the files of removed segments, so that their unwritten parts hold old data
+/// instead of zeros.
 pub fn recycled_log() -> Disk {
     let options = Options { segment_bytes: 12 << 10, batch_bytes: 3 << 10 };
     let mut driver = Driver::recycled(options, 3);
@@ -74,7 +75,8 @@ fn outcome(disk: &mut Disk) -> Result<Vec<Record>, Position> {
     }
 }
 
-/// Flips each bit of the stamps and headers, and every `stride`th other bit, and checks the result of recovery.
+/// Flips one bit of the log at a time, and checks that recovery either reports the corruption or is unaffected by it.
+/// Covers every bit of the batch headers and sector trailers, and every `stride`th of the remaining bits.
 fn flip_every_bit(mut disk: Disk, stride: usize) {
     let whole = outcome(&mut disk).expect("sound");
     let extents = extents(&disk);
@@ -136,7 +138,8 @@ fn bit_flips_are_detected_in_recycled_segments() {
     flip_every_bit(recycled_log(), 11);
 }
 
-/// A lost sector may make the last batch look torn. In any other batch it must be reported as corruption.
+/// A sector whose write was lost may make the log's last batch look like an interrupted write. In any other batch,
+/// recovery must report the lost sector as corruption.
 #[test]
 fn lost_sector_is_detected_in_every_batch_but_the_last() {
     let stale = |disk: &Disk| disk.segments().last().map(|(_, file)| file[..SECTOR].to_vec());
@@ -148,7 +151,8 @@ fn lost_sector_is_detected_in_every_batch_but_the_last() {
     lose_every_sector(recycled, &left);
 }
 
-/// Replaces each sector of each batch in turn with `before`, its content before the write.
+/// Simulates a lost write of each sector of each batch in turn, and checks the result of recovery. `before` is the
+/// content that the sector keeps instead.
 fn lose_every_sector(mut disk: Disk, before: &[u8]) {
     let whole = outcome(&mut disk).expect("sound");
     let extents = extents(&disk);

@@ -12,7 +12,7 @@ const LOOPS: &[(&str, fn())] = &[
     ("random crashes", crash::repeated_random_crashes_lose_no_acknowledged_record),
     ("an error at every operation", faults::io_error_at_any_operation_loses_no_acknowledged_record),
     ("a full disk at every operation", faults::full_disk_at_any_operation_only_delays_writes),
-    ("stale sectors", rows::stale_sectors_in_recycled_files_count_as_unwritten),
+    ("stale sectors", rows::leftover_sectors_in_recycled_segment_files_count_as_unwritten),
     ("every bit flipped", flips::every_bit_flip_is_detected_or_harmless),
 ];
 

@@ -98,9 +98,10 @@ fn written_bytes_decode_as_the_appended_batch() {
     assert_eq!((record.batch, record.at), (batch.sequence(), Position { segment, offset: 64 }));
 }
 
-/// A batch from `next_write_ahead` has the same bytes as any other, so the recovery tests cover it too.
+/// A write that `next_write_ahead` issues early, while another is in flight, produces the same bytes on disk as an
+/// ordinary write. So the recovery tests cover such writes too.
 #[test]
-fn pipelined_write_has_same_bytes_and_is_not_reported_durable_early() {
+fn pipelining_writes_changes_no_bytes_on_disk_and_acknowledges_no_batch_early() {
     let [plain, early] = [false, true].map(|is_early| {
         let mut driver = Driver::new(crate::crash::OPTIONS);
         let mut aheads = 0;

@@ -14,7 +14,7 @@ const ONE: SegmentId = SegmentId(1);
 const TWO: SegmentId = SegmentId(2);
 const BLOCK: usize = 4096;
 
-/// Two segments, each with a two-block batch and a one-block batch, followed by a blank segment.
+/// Builds a log of two segments, each with an 8 KiB batch and a 4 KiB batch, followed by one unwritten segment.
 fn two_segments() -> Disk {
     let mut driver = Driver::new(OPTIONS);
     for len in [4300, 30, 4300, 30] {
@@ -25,7 +25,8 @@ fn two_segments() -> Disk {
     driver.disk
 }
 
-/// Segment 1 has one-block batches and a free block. The two-block batch did not fit there, and is in segment 2.
+/// Builds a log whose first segment ends with 4 KiB of unused space, because the next batch took 8 KiB and went to the
+/// second segment.
 fn with_free_space() -> Disk {
     let mut driver = Driver::new(OPTIONS);
     for len in [30, 30, 4300] {
@@ -65,7 +66,7 @@ fn without(mut disk: Disk, segment: SegmentId) -> Disk {
 }
 
 #[test]
-fn every_possible_recovery_case_is_reached_with_real_files() {
+fn every_possible_row_of_the_recovery_table_is_triggered_by_some_log_content() {
     let rot = |file: &mut Vec<u8>| file[100] ^= 0x10;
     let stops: Vec<(&str, Disk, SegmentId, usize)> = vec![
         (
@@ -188,9 +189,10 @@ fn every_possible_recovery_case_is_reached_with_real_files() {
     }
 }
 
-/// Stale sectors in a recycled file are never mistaken for current batches, nor the reverse.
+/// A recycled segment file still contains old (stale) sectors. Recovery never mistakes them for current batches, nor
+/// current batches for old data.
 #[test]
-pub fn stale_sectors_in_recycled_files_count_as_unwritten() {
+pub fn leftover_sectors_in_recycled_segment_files_count_as_unwritten() {
     let kept = 2;
     let mut driver = Driver::recycled(OPTIONS, kept);
     // Append until the last segment has two free blocks and an unwritten segment follows.
@@ -292,8 +294,8 @@ fn segment_from_another_log_is_rejected() {
     );
 }
 
-/// A record may contain a copy of a log file. Its content is never mistaken for batches, even if the real header is
-/// lost, because record data does not control the stamps.
+/// A record's data may itself be a copy of a log file. Recovery never mistakes that data for batches, even if the real
+/// batch header is lost, because the writer puts its own batch number at the end of every sector.
 #[test]
 fn record_containing_a_log_image_is_not_parsed_as_batches() {
     let image = two_segments().segment(ONE).to_vec();

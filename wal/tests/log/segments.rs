@@ -28,7 +28,8 @@ fn has_nothing_to_do(writer: &mut Writer) -> bool {
     writer.next_op().is_none()
 }
 
-/// A writer whose first segment has been created. The segment holds four one-block batches.
+/// Returns a writer whose first segment has been created and is still empty. The segment has room for four 4 KiB
+/// batches.
 fn with_first_segment() -> Writer {
     let mut writer = writer();
     let (id, segment, bytes) = expect_create(&mut writer);
@@ -71,7 +72,7 @@ fn a_full_batch_takes_no_more_records() {
 }
 
 #[test]
-fn the_next_segment_is_created_when_the_last_is_half_full() {
+fn the_next_segment_is_created_when_the_current_one_is_half_full() {
     let mut writer = with_first_segment();
     write_one(&mut writer, 1);
     assert!(has_nothing_to_do(&mut writer));
@@ -119,7 +120,7 @@ fn oversized_record_gets_a_larger_segment() {
 }
 
 #[test]
-fn every_segment_starts_with_the_current_preamble_records() {
+fn every_segment_starts_with_a_copy_of_the_latest_state_records() {
     let mut driver = Driver::new(OPTIONS);
     driver.writer.set_preamble(9, 77, b"for ever");
     for round in 0..40 {
@@ -149,7 +150,7 @@ fn every_segment_starts_with_the_current_preamble_records() {
 }
 
 #[test]
-fn preamble_index_does_not_block_segment_removal() {
+fn record_repeated_in_every_segment_does_not_block_segment_removal() {
     let mut writer = with_first_segment();
     writer.set_preamble(STATE, 1_000_000, b"state");
     for index in 1..=4 {
@@ -166,7 +167,7 @@ fn preamble_index_does_not_block_segment_removal() {
 }
 
 #[test]
-fn fully_released_segments_are_removed_oldest_first() {
+fn segments_whose_records_are_no_longer_needed_are_removed_oldest_first() {
     let mut driver = Driver::new(OPTIONS);
     for _ in 0..20 {
         driver.append(2500);
@@ -264,7 +265,7 @@ fn full_disk_at_any_segment_creation_only_delays_writes() {
 }
 
 #[test]
-fn failed_segment_creation_is_retried_after_a_removal() {
+fn segment_creation_on_a_full_disk_is_retried_after_an_old_segment_is_removed() {
     let mut driver = Driver::new(OPTIONS);
     driver.disk.inner.space = Some(3 * OPTIONS.segment_bytes);
     for _ in 0..12 {
@@ -281,7 +282,7 @@ fn failed_segment_creation_is_retried_after_a_removal() {
 }
 
 #[test]
-fn blank_segments_are_used_after_a_restart_and_too_small_ones_replaced() {
+fn preallocated_segment_is_used_after_a_restart_or_replaced_if_too_small() {
     let mut driver = Driver::new(OPTIONS);
     for _ in 0..3 {
         driver.append(2500);
@@ -328,7 +329,7 @@ fn buffers_are_reused_in_steady_state() {
 }
 
 #[test]
-fn segment_creation_on_a_full_disk_waits_for_only_one_removal() {
+fn segment_creation_on_a_full_disk_waits_for_only_the_first_old_segment_to_be_removed() {
     let mut writer = with_first_segment();
     (1..=20).for_each(|index| write_one_and_create(&mut writer, index));
     let create = loop {
