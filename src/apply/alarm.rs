@@ -10,7 +10,7 @@ pub(super) const PREFIX: &[u8] = b"alarm/";
 
 #[derive(Default)]
 pub struct Alarms {
-    /// Sorted by member ID, then by alarm type.
+    /// The active alarms, sorted by member ID and then by alarm type.
     raised: Vec<AlarmMember>,
 }
 
@@ -18,7 +18,8 @@ fn record_key(member_id: u64, alarm: i32) -> Vec<u8> {
     [PREFIX, &member_id.to_be_bytes(), &alarm.to_be_bytes()].concat()
 }
 
-/// Decodes an alarm from its record key, without the prefix.
+/// Decodes an alarm from the key under which it is stored: a member ID and an alarm type. The caller has removed
+/// `PREFIX` from `key`.
 pub(super) fn decode(key: &[u8]) -> Result<AlarmMember, MvccError> {
     let damaged = || MvccError::damaged("an alarm record");
     let (member, alarm) = key.split_first_chunk::<8>().ok_or_else(damaged)?;

@@ -13,8 +13,8 @@ use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::store::Store;
 
-/// The check of a lease's keys steps over this many keys of a permitted range, and then seeks to the end of the range.
-/// Lower in tests, which have few keys.
+/// Maximum number of keys that a permission check on a lease visits one by one inside a key range that it knows to be
+/// permitted. The check then seeks to the end of that range. Lower in tests, which have few keys.
 const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
 
 pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
@@ -74,7 +74,8 @@ impl Applier {
         }
     }
 
-    /// Checks all permissions for a request before it is proposed. `field` is its field number in an entry.
+    /// Checks that the user `who` has all permissions for the encoded `request`, before the request is proposed to
+    /// Raft. `field` is the field number of the request's type in `InternalRaftRequest`.
     pub(crate) fn authorize_early(
         &self,
         who: &Identity,

@@ -6,7 +6,8 @@ use super::envelope::{self, BUMP_FIELD, Kind};
 use crate::mvcc::{MvccError, bump};
 
 impl Applier {
-    /// An entry that carries the bumped revision, if this store has one. To etcd and earlier releases it looks like a
+    /// Builds a log entry that tells the other members the revision set by a restore with `--bump-revision`. Returns
+    /// `None` if this store records no such restore. etcd and earlier ringd releases read the entry as a harmless
     /// request to list the alarms.
     pub(crate) fn bump_entry(&self) -> Option<Vec<u8>> {
         let revision = bump::load(self.store.view()).ok()??;

@@ -9,7 +9,8 @@ use crate::store::{Corruption, Store};
 
 pub(super) const RECORD: &[u8] = b"checksum";
 
-/// The sum of the effects of all applied entries after index `base`.
+/// A running checksum that members compare to detect diverging state. It adds up one hash for each entry that changed
+/// the state after log index `base`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Running {
     pub base: u64,
@@ -34,8 +35,9 @@ impl Running {
     }
 }
 
-/// Counters that each entry advances by the same amount on all members. Only the increments are compared, because data
-/// imported from etcd may start at different auth revisions.
+/// The counters that measure an entry's effect for the checksum, such as the revision and the number of granted leases.
+/// An entry advances them by the same amount on all members. Only the increments are hashed, because data imported from
+/// etcd may start at different auth revisions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counters([u64; 6]);
 
@@ -55,7 +57,8 @@ impl Applier {
         ])
     }
 
-    /// Adds the entry that was just applied to the checksum. Its proposal ID `id` stands in for its content.
+    /// Adds the entry that was just applied to the running checksum. It hashes the entry's index, its proposal ID `id`
+    /// in place of its content, and how far the state counters have advanced since `before`.
     pub(super) fn add_effect(&mut self, before: Counters, id: u64) {
         let now = self.counters();
         // Entries without an effect may differ between members: etcd members receive some of them as empty entries.
@@ -68,7 +71,8 @@ impl Applier {
     }
 }
 
-/// One step of a fast hash that is the same on all machines. Members of different releases compare its results.
+/// Mixes `word` into `hash`. The result must be the same on all machines and in all releases, because members compare
+/// checksums that are built from it.
 pub(crate) fn mix(hash: u64, word: u64) -> u64 {
     let product = u128::from(hash ^ word ^ 0x2545_f491_4f6c_dd1d) * 0x9e37_79b9_7f4a_7c15;
     product as u64 ^ (product >> 64) as u64

@@ -37,28 +37,35 @@ pub enum Kind {
     ClusterVersion = 1300,
     MemberAttributes = 1301,
     Downgrade = 1302,
-    /// A ringd extension: etcd has no field with this number.
+    /// Raises the cluster feature level, which is the version of ringd's rules for applying entries. This is a ringd
+    /// extension: etcd has no field with this number.
     Level = 2000,
 }
 
-/// Raises the cluster level (`version::LEVELS`).
+/// A request to raise the cluster feature level, which is the version of ringd's rules for applying entries
+/// (`version::LEVELS`).
 #[derive(Clone, PartialEq, Message)]
 pub struct LevelSetRequest {
     #[prost(uint32, tag = "1")]
     pub level: u32,
-    /// The first release that supports the level. A member that does not support it names this release in its error.
+    /// The first ringd release that supports the requested cluster feature level. A member that is too old for the
+    /// level names this release in its error message.
     #[prost(string, tag = "2")]
     pub release: String,
 }
 
 const HEADER_FIELD: u32 = 100;
-/// A ringd extension: the etcd v2 API request that an entry was converted from. It has no effect.
+/// Number of the protobuf field that keeps the original request in a log entry converted from etcd's v2 API. The field
+/// is a ringd extension, and is not executed.
 const ORIGINAL_FIELD: u32 = 2001;
-/// A ringd extension: a history marker, sent together with a no-op request.
+/// Number of the protobuf field in which a log entry carries the random ID that tells apart clusters bootstrapped with
+/// the same flags (`history::Mark`). The field is a ringd extension, sent together with a no-op request.
 pub(super) const HISTORY_FIELD: u32 = 2002;
-/// A ringd extension: the checks that etcd members omit for the request in the entry.
+/// Number of the protobuf field that lists the permission and quota checks to skip for an entry's request, because
+/// older etcd members skip them too. The field is a ringd extension.
 pub(super) const OMITTED_FIELD: u32 = 2003;
-/// A ringd extension: a bumped revision, sent together with a no-op request.
+/// Number of the protobuf field in which a log entry carries the revision set by a restore with `--bump-revision`. The
+/// field is a ringd extension, sent together with a no-op request.
 pub(super) const BUMP_FIELD: u32 = 2004;
 
 /// The identity of requests that have no authenticated user.
@@ -80,7 +87,7 @@ pub enum Request {
     Auth(Box<auth::Request>),
     Downgrade(DowngradeInfoSetRequest),
     Level(LevelSetRequest),
-    /// Any other request type. It has no effect.
+    /// A request type that no other variant covers. Applying it has no effect.
     Other,
 }
 
@@ -108,12 +115,14 @@ impl From<prost::DecodeError> for Undecodable {
     }
 }
 
-/// Builds an entry from `request`, an encoded message of type `kind`, and its proposal ID.
+/// Builds the data of a log entry from `request`, an encoded message of type `kind`. `id` is the proposal ID, by which
+/// the proposer recognizes its entry.
 pub fn wrap(id: u64, kind: Kind, request: &[u8]) -> Vec<u8> {
     wrap_for(NOBODY, id, kind as u32, request)
 }
 
-/// Like `wrap`, on behalf of the user `who`. `kind` is the field number of the request.
+/// Builds the data of a log entry from the encoded `request` of the user `who`, with the proposal ID `id`. `kind` is
+/// the field number of the request's type in `InternalRaftRequest`.
 pub fn wrap_for(who: &auth::Identity, id: u64, kind: u32, request: &[u8]) -> Vec<u8> {
     let auth::Identity { user, revision } = who;
     let header = RequestHeader { id, username: user.clone(), auth_revision: *revision };
@@ -143,7 +152,7 @@ pub fn original_of(entry: &[u8]) -> Option<&[u8]> {
     field_of(entry, ORIGINAL_FIELD)
 }
 
-/// Whether an entry has a request that etcd knows, without decoding it.
+/// Whether a log entry contains a request type that etcd knows. Only the field numbers are read.
 pub fn has_etcd_request(entry: &[u8]) -> bool {
     fields(entry)
         .any(|(field, _)| ![HEADER_FIELD, ORIGINAL_FIELD, Kind::Level as u32].contains(&field))
@@ -159,7 +168,8 @@ pub fn granted_lease(entry: &[u8]) -> Option<i64> {
     LeaseGrantRequest::decode(request_of(entry, Kind::LeaseGrant)?).ok().map(|request| request.id)
 }
 
-/// The request in an entry that raises the cluster level. `None` for any other entry.
+/// Returns the entry's request to raise the cluster feature level (the version of ringd's rules for applying entries).
+/// `None` if the entry holds another request.
 pub fn level_of(entry: &[u8]) -> Option<LevelSetRequest> {
     LevelSetRequest::decode(request_of(entry, Kind::Level)?).ok()
 }
@@ -250,7 +260,7 @@ mod tests {
     use crate::proto::etcdserverpb::{AuthUserGetRequest, InternalRaftRequest};
 
     #[test]
-    fn a_wrapped_request_is_an_internal_raft_request() {
+    fn encoded_entry_decodes_as_etcds_internal_raft_request() {
         let put = PutRequest { key: "k".into(), value: "v".into(), lease: 7, ..Default::default() };
         let entry = wrap(1 << 63, Kind::Put, &put.encode_to_vec());
         let decoded = InternalRaftRequest::decode(entry.as_slice()).unwrap();
@@ -286,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn cluster_level_entry_is_recognized_and_is_a_no_op_for_old_releases() {
+    fn entry_that_raises_the_feature_level_round_trips_and_is_a_no_op_for_old_releases() {
         let request = LevelSetRequest { level: 2, release: "0.2.0".to_owned() };
         let entry = wrap(7, Kind::Level, &request.encode_to_vec());
         assert_eq!((id_of(&entry), level_of(&entry)), (7, Some(request.clone())));

@@ -32,17 +32,19 @@ const BUCKETS: [&str; 10] = [
 /// The revision of an auth store in which nothing was ever changed.
 const AUTH_REVISION: u64 = 1;
 
-/// Keys and values of a bucket.
+/// The key-value pairs of one bucket of an etcd backend file.
 type Entries = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// An item that a scan of the export yields.
+/// One item of the state as exported in etcd's backend format: the start of a bucket, or a key-value pair in that
+/// bucket.
 pub enum Item<'a> {
-    /// The entries that follow are in this bucket.
+    /// Starts the named bucket. The `Entry` items that follow belong to it.
     Bucket(&'static str),
     Entry(&'a [u8], &'a [u8]),
 }
 
-/// An export in progress: a read view and the position of the scan.
+/// An export of the applied state as the buckets of an etcd backend. It holds an unchanging view of the store, and the
+/// position reached in that view.
 pub struct Export {
     pinned: ReadView,
     revisions: Revisions,
@@ -50,11 +52,12 @@ pub struct Export {
     versions: Versions,
     at: Position,
     is_first_scan: bool,
-    /// The cluster level supports lease checkpoints. If not, imported ones are stale, and are not exported.
+    /// Whether the cluster has enabled lease checkpoints (stored remaining TTLs). If not, any stored checkpoint was
+    /// imported from etcd and is stale, so the export omits it.
     has_checkpoints: bool,
 }
 
-/// The versions to record in the exported backend.
+/// The cluster version and the downgrade target to record in the exported etcd backend.
 #[derive(Clone)]
 pub struct Versions {
     pub cluster: String,
@@ -70,7 +73,8 @@ enum Position {
 }
 
 impl Export {
-    /// Pins a read view of the store, which must have no uncommitted changes.
+    /// Starts an export of the store's current state, which later writes do not affect. The store must have no
+    /// uncommitted changes.
     pub fn begin(applier: &mut Applier, versions: Versions) -> Export {
         Export {
             pinned: applier.store.read_view(),
@@ -92,13 +96,14 @@ impl Export {
         entries
     }
 
-    /// Restarts the scan from the beginning.
+    /// Restarts the export at its first bucket, so that the same entries are produced again.
     pub fn rewind(&mut self) {
         self.at = Position::Before(0);
         self.is_first_scan = false;
     }
 
-    /// Passes about `budget` more bytes to `visit`. Returns false when the scan is complete.
+    /// Passes the next exported items to `visit`, about `budget` bytes of them. Returns false when the export is
+    /// complete.
     pub fn step(
         &mut self,
         store: &Store,
@@ -112,7 +117,8 @@ impl Export {
         (self.pinned.clone(), self.revisions)
     }
 
-    /// Like `step`, for a caller that has opened `view` from the result of `read_view`.
+    /// Passes about `budget` more bytes of exported items to `visit`, and returns false when the export is complete.
+    /// Unlike `step`, it reads from a `view` that the caller has opened from the result of `read_view`.
     pub fn step_in(
         &mut self,
         view: View<'_>,
@@ -174,7 +180,8 @@ impl Export {
         Ok(!matches!(self.at, Position::End))
     }
 
-    /// The entries of a bucket that is always small, in the order of their keys.
+    /// Returns all key-value pairs of `bucket`, sorted by key. It serves only the buckets that are always small, so not
+    /// `key` or `lease`.
     fn small(&self, view: View<'_>, bucket: &str) -> Result<Entries, MvccError> {
         let mut entries: Entries = match bucket {
             "alarm" => alarms(view)?,
@@ -248,7 +255,8 @@ fn auth_state(view: View<'_>) -> Result<Entries, MvccError> {
     Ok(entries)
 }
 
-/// The bucket of users or of roles. ringd stores these records in etcd's format, so they are copied unchanged.
+/// Returns the key-value pairs of etcd's `authUsers` or `authRoles` bucket, as `kind` selects. ringd stores users and
+/// roles in etcd's format, so they are copied unchanged.
 fn named(view: View<'_>, kind: &[u8]) -> Result<Entries, MvccError> {
     let prefix = [state::AUTH, kind].concat();
     let mut entries = Vec::new();

@@ -11,25 +11,28 @@ use crate::store::{Corruption, Store};
 
 const RECORD: &[u8] = b"history";
 
-/// The origin of a cluster that was bootstrapped empty, not from a backup.
+/// The value of `origin` for a cluster that was bootstrapped without data. A cluster restored from a backup has the
+/// backup's digest instead.
 pub(crate) const EMPTY_ORIGIN: u64 = 0;
 
-/// The history marker: the content of the entry that gives a cluster's history its ID.
+/// The content of the log entry that gives a cluster its history ID: a random number that tells apart clusters that
+/// were bootstrapped with the same flags.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Mark {
-    /// Random, and never 0.
+    /// The random number that tells this cluster apart from others that were bootstrapped with the same flags. Never 0.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     #[prost(fixed64, tag = "2")]
     pub origin: u64,
-    /// The previous history ID, if `--force-new-cluster` replaces it; otherwise 0.
+    /// The random ID that the cluster had before `--force-new-cluster` gave it a new one. 0 if this entry assigns the
+    /// cluster's first random ID.
     #[prost(fixed64, tag = "3")]
     pub replaces: u64,
 }
 
 impl Mark {
-    /// Encodes the marker as an entry: a request to list the alarms, with the marker in an extra field. etcd and
-    /// earlier releases skip that field, so the entry needs no cluster level.
+    /// Builds the log entry that gives the cluster its random ID: a request to list the alarms, with `self` in an extra
+    /// protobuf field. etcd and earlier ringd releases skip that field, so the entry is safe in any cluster.
     pub fn entry(&self) -> Vec<u8> {
         let mut entry = envelope::wrap(0, Kind::Alarm, &[]);
         prost::encoding::message::encode(envelope::HISTORY_FIELD, self, &mut entry);
@@ -42,15 +45,18 @@ impl Mark {
     }
 }
 
-/// The history's origin and ID as stored. Stores from earlier releases or from etcd have no such record until they
-/// apply a history marker.
+/// The stored identity of a cluster: the data that it was bootstrapped from, and a random ID that tells apart clusters
+/// with the same flags. A store from etcd or an earlier release has no such record until it applies the entry that
+/// assigns the ID ([`Mark`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     /// The data that the cluster was bootstrapped from: [`EMPTY_ORIGIN`], or the digest of a backup.
     pub origin: u64,
-    /// 0 until a history marker is applied.
+    /// The random ID that tells apart clusters that were bootstrapped with the same flags. 0 until the log entry that
+    /// assigns it is applied.
     pub id: u64,
-    /// The index of the history marker. While `id` is 0, the index up to which only empty entries were applied.
+    /// The log index of the entry that assigned the cluster's random `id`. While `id` is still 0, it is the index up to
+    /// which only empty entries were applied.
     pub index: u64,
 }
 
@@ -70,7 +76,8 @@ impl Record {
     }
 }
 
-/// Records the data that a new cluster is bootstrapped from.
+/// Stores what a new cluster is bootstrapped from. `origin` is the digest of a backup, or [`EMPTY_ORIGIN`] if the
+/// cluster starts without data.
 pub(crate) fn set_origin(store: &mut Store, origin: u64) -> Result<Record, Corruption> {
     Record { origin, id: 0, index: FOUNDING_INDEX }.save(store)
 }
@@ -87,7 +94,8 @@ impl Applier {
         self.history
     }
 
-    /// Applies an empty entry. A cluster that has applied only empty entries still counts as new.
+    /// Applies an empty log entry, such as a new leader appends. If all earlier entries were empty too, it records this
+    /// in the store, because such a cluster still counts as newly bootstrapped.
     pub(super) fn apply_empty(&mut self) -> Result<(), Corruption> {
         let index = self.applied_index;
         if let Some(record) = self.history.filter(|it| it.id == 0 && it.index + 1 == index) {

@@ -35,7 +35,7 @@ impl From<Corruption> for ImportError {
     }
 }
 
-/// An import in progress.
+/// An import of an etcd backend file into a ringd store, while it is in progress.
 #[derive(Debug)]
 pub struct Import {
     pub origin: Origin,
@@ -43,17 +43,19 @@ pub struct Import {
     /// Revisions of the last scheduled and of the last finished compaction; -1 if there was none.
     scheduled: i64,
     finished: i64,
-    /// Checksum of the keys, leases, users and roles so far.
+    /// A checksum of the keys, leases, users and roles that have been imported so far.
     content: u32,
 }
 
-/// The member that a backend belonged to, as the backend describes it.
+/// What an etcd backend file says about the member that wrote it: its applied index, its cluster's members, and its
+/// versions.
 #[derive(Clone, Debug, Default)]
 pub struct Origin {
     /// Index and term of the last applied entry. etcd up to 3.4 does not store the term.
     pub index: u64,
     pub term: u64,
-    /// `None` up to etcd 3.5, which does not keep its member list in the backend.
+    /// The `storageVersion` in the backend's `meta` bucket. `None` for etcd 3.5 and older, whose member list must be
+    /// read from outside the backend.
     pub storage_version: Option<String>,
     pub members: Vec<Member>,
     pub removed: Vec<u64>,
@@ -73,14 +75,15 @@ pub struct Versions {
 pub struct NewIdentity<'a> {
     pub cluster: &'a Cluster,
     pub member_id: u64,
-    /// Index and term of the last entry before the member's log begins.
+    /// The Raft index and term at which the imported state counts as applied. The member's log begins with the next
+    /// index.
     pub position: (u64, u64),
     /// Raft configuration (voters and learners), encoded. `None` if all members vote.
     pub configuration: Option<&'a [u8]>,
     pub versions: Versions,
 }
 
-/// Result of an import.
+/// The current revision and the number of keys after an import.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Imported {
     pub revision: i64,
@@ -144,7 +147,7 @@ impl Import {
         Ok(())
     }
 
-    /// The newest revision so far.
+    /// The current revision of the data that has been imported so far.
     pub fn revision(&self) -> i64 {
         // A bump, or the compaction of a deletion, leaves no change at the newest revision. An empty store is at
         // revision 1.
@@ -157,8 +160,8 @@ impl Import {
         self.history.note_bump(revision);
     }
 
-    /// Records the content as the origin of a new cluster. Members that restore the same content with the same revision
-    /// get the same origin, even from different files.
+    /// Stores a digest of the imported data and revisions, which identifies the data that the new cluster starts from.
+    /// Members that restore the same data with the same revision get the same digest, even from different files.
     pub(crate) fn found_cluster(&self, store: &mut Store) -> Result<(), Corruption> {
         let revisions = [self.revision(), self.scheduled].map(i64::to_be_bytes);
         let digest =
@@ -167,7 +170,8 @@ impl Import {
         history::set_origin(store, digest.max(history::EMPTY_ORIGIN + 1)).map(drop)
     }
 
-    /// Completes the import after the last entry.
+    /// Completes the import: stores the member's new identity and applied index, and commits. Call it after the last
+    /// key-value pair of the backend.
     pub fn finish(
         self,
         store: &mut Store,
@@ -197,7 +201,8 @@ impl Import {
 }
 
 impl Origin {
-    /// Reads an entry if it describes the member. Other entries are ignored.
+    /// Records one key-value pair of an etcd backend if it holds the applied index or term, a member, or a version.
+    /// Other pairs are ignored.
     pub fn entry(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), ImportError> {
         let text = || String::from_utf8_lossy(value).into_owned();
         match (bucket, key) {

@@ -46,8 +46,8 @@ impl Applier {
         Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) })
     }
 
-    /// Forgets the members that a joining member was given as hints. Called before it applies the cluster's first
-    /// entry.
+    /// Clears the member list with which this member joined the cluster. That list served only to find the cluster.
+    /// Called before this member applies the cluster's first log entry.
     pub fn forget_members(&mut self) -> Result<(), Corruption> {
         let ids: Vec<u64> = self.cluster.members().map(|member| member.id).collect();
         ids.into_iter().try_for_each(|id| state::forget_member(&mut self.store, id))?;
@@ -55,7 +55,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Skips the entry of an invalid membership change, and returns the error as its outcome.
+    /// Counts the log entry of a rejected membership change as applied, without changing the members. Returns `error`
+    /// as the outcome for the proposer.
     pub fn refuse_change(
         &mut self,
         index: u64,

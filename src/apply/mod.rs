@@ -47,11 +47,13 @@ use crate::version::{self, CLUSTER_VERSION, TooOld};
 use envelope::{DecodedEntry, LevelSetRequest, Request};
 use omitted::Omitted;
 
-/// The index of the implicit first entry of a new cluster. It stands for the initial members, and no log contains it.
+/// The applied index at which a new cluster starts. The initial member list counts as the entry at this index, although
+/// no log contains such an entry.
 pub const FOUNDING_INDEX: u64 = 1;
 const FOUNDING_TERM: u64 = 1;
 
-/// The store holds an upper bound of the used proposal IDs, which is raised in steps of this size.
+/// How far the stored upper bound of this member's proposal IDs is set ahead of the last used ID. The margin avoids a
+/// store write for each proposal.
 const PROPOSALS_STEP: u64 = 1 << 16;
 
 /// Why an applied entry failed. A failed entry changes nothing.
@@ -82,7 +84,8 @@ pub struct Outcome {
     pub result: Result<Reply, ApplyError>,
 }
 
-/// A change other than to keys, reported to the layers that have requests waiting for it.
+/// An event that applying has caused, such as a revoked lease or a changed member list. The server uses it to update
+/// requests that wait for it. Changes to keys are not reported this way.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Notice {
     LeaseGranted {
@@ -104,10 +107,11 @@ pub enum Notice {
 pub struct Options {
     /// Minimum lease TTL in seconds. etcd derives it from the election timeout.
     pub lease_ttl_min_s: i64,
-    /// This member joins an existing cluster, so a new store starts empty and gets its state from the leader. The given
-    /// members are only hints for finding the cluster. Ignored if the store already has a member identity.
+    /// Whether this member joins an existing cluster. If so, a new store starts empty and gets its state from the
+    /// leader, and the configured members serve only to find the cluster. Ignored if the store already has a member ID.
     pub joins: bool,
-    /// The highest cluster level that this member supports: `version::LEVEL`, or less to simulate an earlier release.
+    /// The highest cluster feature level (version of the rules for applying entries) that this member supports:
+    /// `version::LEVEL`, or less to simulate an earlier release.
     pub level_max: u16,
 }
 
@@ -123,7 +127,7 @@ pub struct UsersValue {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
     pub txns: u64,
-    /// Requests that can make the store grow.
+    /// Number of applied requests that can make the store grow: puts, lease grants, and transactions with a put.
     pub growing: u64,
     pub leases_granted: u64,
     pub leases_revoked: u64,
@@ -140,11 +144,13 @@ pub struct Applier {
     pub downgrade: Option<String>,
     /// The cluster version: the etcd version whose behaviour all members have agreed on.
     pub cluster_version: String,
-    /// The version to which an operator has allowed the cluster to rise.
+    /// The etcd version to which the cluster version may be raised. It is set when an operator cancels a downgrade.
     pub(crate) version_goal: Option<String>,
-    /// The cluster level: the feature version that decides how entries are applied (`version::LEVELS`).
+    /// The cluster feature level: the version of ringd's rules for applying entries that all members use
+    /// (`version::LEVELS`).
     pub level: u16,
-    /// The first release that supports this level.
+    /// The first ringd release that supports the cluster's current feature level (the version of the rules for applying
+    /// entries).
     release: String,
     history: Option<history::Record>,
     checksum: checksum::Running,
@@ -155,7 +161,7 @@ pub struct Applier {
     proposals: u64,
     pub notices: Vec<Notice>,
     pub counts: Counts,
-    /// Number of lease keys that permission checks have visited.
+    /// Number of keys that were visited to check a user's permissions on all keys of a lease.
     pub lease_keys_checked: Cell<u64>,
     options: Options,
     applied_index: u64,
@@ -165,7 +171,8 @@ pub struct Applier {
 impl Applier {
     /// Loads the applied state from the store. Leases restart with their full TTL.
     ///
-    /// `cluster` and `member_id` are the result of `identity`, or the initial values for a new store.
+    /// For an existing store, pass the `cluster` and `member_id` that [`identity`] reads from it. For a new store, pass
+    /// the initial members and this member's ID.
     pub fn open(
         mut store: Store,
         cluster: Cluster,
@@ -254,7 +261,8 @@ impl Applier {
         self.member_id
     }
 
-    /// Fails if this release does not support the cluster level. The state must not be used in that case.
+    /// Fails if this ringd release is too old for the cluster's feature level (the version of the rules for applying
+    /// entries). The loaded state must not be used in that case.
     pub fn expect_support(&self) -> Result<(), TooOld> {
         let is_known = self.level <= self.options.level_max;
         if is_known { Ok(()) } else { Err(TooOld { release: self.release.clone() }) }
@@ -265,7 +273,8 @@ impl Applier {
         self.proposals
     }
 
-    /// Saves an upper bound of the used proposal IDs. The bound is far ahead of them, so it is rarely rewritten.
+    /// Keeps the stored upper bound of this member's proposal IDs above the last used ID. The bound is set far ahead,
+    /// so it is rarely rewritten.
     fn save_proposals(&mut self) -> Result<(), Corruption> {
         let last_id = self.last_proposal;
         // The second condition lowers the bound after the counter has restarted at a lower value.
@@ -437,7 +446,7 @@ impl Applier {
         }
     }
 
-    /// Rejects a request that an active CORRUPT or NOSPACE alarm forbids.
+    /// Checks a request against the active alarms. Fails if a CORRUPT or NOSPACE alarm forbids the request.
     fn admit(&mut self, request: &Request, entry: &[u8]) -> Result<(), ApplyError> {
         // Alarm requests must stay allowed, or an alarm could never be disarmed.
         let writes = !matches!(
@@ -467,8 +476,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Starts or ends a downgrade. A cancellation by ringd names the version to which the cluster may rise. One by etcd
-    /// names no version, and is also used to end a successful downgrade.
+    /// Applies an entry that starts or ends a downgrade. When ringd cancels a downgrade, the entry also names the
+    /// version to which the cluster version may be raised again. etcd's entry names no version, and etcd also sends it
+    /// after a successful downgrade.
     fn set_downgrade(&mut self, request: &DowngradeInfoSetRequest) -> Result<Reply, ApplyError> {
         self.downgrade = request.enabled.then(|| request.ver.clone());
         state::set_downgrade(&mut self.store, self.downgrade.as_deref())
@@ -491,7 +501,8 @@ impl Applier {
         Ok(self.reply(Vec::new()))
     }
 
-    /// Raises the cluster level. The level is never lowered, so a duplicate entry has no effect.
+    /// Raises the cluster feature level, which is the version of the rules for applying entries. The level is never
+    /// lowered, so a duplicate entry has no effect.
     fn set_level(&mut self, request: &LevelSetRequest) -> Result<Reply, ApplyError> {
         // Saturate, so that a huge level fails the assertion instead of wrapping to a supported one.
         let level = u16::try_from(request.level).unwrap_or(u16::MAX);
@@ -509,8 +520,8 @@ impl Applier {
         Ok(self.reply(Vec::new()))
     }
 
-    /// Clears lease checkpoints that were imported from etcd. Below the level that supports them, they are ignored and
-    /// renewals do not reset them, so they are out of date.
+    /// Clears the lease checkpoints (stored remaining TTLs) that were imported from etcd. Called when the cluster
+    /// enables lease checkpoints. Until then, renewals did not reset the imported values, so they are out of date.
     fn forget_lease_checkpoints(&mut self) -> Result<(), ApplyError> {
         // Collect first: the store cannot be changed while a cursor is reading it.
         let mut marked = Vec::new();

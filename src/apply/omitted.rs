@@ -12,21 +12,22 @@ use super::{Applier, state};
 use crate::auth;
 use crate::mvcc::MvccError;
 
-/// A set of request checks that an etcd release omits. The bit values are part of the entry format.
+/// A set of permission and quota checks that an older etcd release skips, and that ringd must then skip too to keep the
+/// same state. The bit values are part of the log entry format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Omitted(pub u8);
 
 impl Omitted {
-    /// Permission checks inside a nested transaction.
+    /// Older etcd releases skip the permission checks inside a nested transaction.
     pub const NESTED_PERMISSIONS: Omitted = Omitted(1);
-    /// Permission checks for the lease and the `prev_kv` of a put.
+    /// Older etcd releases skip the permission checks for the `lease` and `prev_kv` fields of a put in a transaction.
     pub const PUT_OPTIONS: Omitted = Omitted(2);
-    /// The NOSPACE check for puts in a nested transaction.
+    /// Older etcd releases let a put in a nested transaction succeed despite a NOSPACE alarm.
     pub const NESTED_QUOTA: Omitted = Omitted(4);
-    /// All permission checks, from a NOSPACE alarm until an etcd member restarts.
+    /// Older etcd 3.5 releases skip all permission checks from the time a NOSPACE alarm is raised until they restart.
     pub const PERMISSIONS_WITHOUT_SPACE: Omitted = Omitted(8);
 
-    /// The checks that an etcd version, such as `3.5.21`, omits.
+    /// The permission and quota checks that an etcd version, such as `3.5.21`, skips when it applies a request.
     pub fn by_etcd(version: &str) -> Omitted {
         let mut numbers = version.split(['.', '-', '+']).map(|part| part.parse::<u16>().ok());
         let [major, minor, patch] = [(); 3].map(|()| numbers.next().flatten());
@@ -48,7 +49,7 @@ impl Omitted {
         Omitted(omitted.map(|(check, _)| check.0).sum())
     }
 
-    /// The checks that an etcd member of a cluster with this version may omit.
+    /// All permission and quota checks that any etcd patch release of `cluster_version` skips.
     pub fn at_most(cluster_version: &str) -> Omitted {
         // Patch release 0 omits the most.
         let minor = cluster_version.rsplit_once('.').map_or("", |(minor, _)| minor);
@@ -64,7 +65,8 @@ impl Omitted {
         Omitted(bits.copied().unwrap_or_default())
     }
 
-    /// Whether these omitted checks can affect a request with this field number.
+    /// Whether skipping the checks in this set can change the outcome of a request. `field` is the field number of the
+    /// request's type in `InternalRaftRequest`.
     pub fn concerns(self, field: u32) -> bool {
         // Permissions are omitted only during NOSPACE, which rejects puts and lease grants anyway.
         let is_allowed_without_space = [Kind::DeleteRange, Kind::LeaseRevoke, Kind::Alarm]
@@ -75,7 +77,8 @@ impl Omitted {
             || (self.contains(Omitted::PERMISSIONS_WITHOUT_SPACE) && is_allowed_without_space)
     }
 
-    /// Writes the set into an entry, if it affects the entry's request and the entry has no such set yet.
+    /// Appends this set of skipped checks to a log entry, so that all ringd members skip the same checks. Does nothing
+    /// if the checks do not affect the entry's request, or if the entry already has a set.
     pub fn mark(self, entry: &mut Bytes) {
         if self != Omitted::default()
             && envelope::fields(entry).any(|(field, _)| self.concerns(field))
@@ -90,13 +93,15 @@ impl Omitted {
 }
 
 impl Applier {
-    /// Whether an entry is applied without any check of its permissions.
+    /// Whether `entry` must be applied without permission checks, to match etcd 3.5 members that stopped checking after
+    /// a NOSPACE alarm.
     pub(super) fn is_unchecked(&self, entry: &[u8]) -> Result<bool, MvccError> {
         Ok(Omitted::of_entry(entry).contains(Omitted::PERMISSIONS_WITHOUT_SPACE)
             && self.store.view().get(state::META, state::UNCHECKED)?.is_some())
     }
 
-    /// Records that etcd members have stopped, or resumed, checking permissions.
+    /// Stores whether the cluster's etcd members currently skip all permission checks, as some 3.5 releases do after a
+    /// NOSPACE alarm.
     pub(super) fn set_unchecked(&mut self, is_unchecked: bool) -> Result<(), MvccError> {
         if is_unchecked {
             self.store.put(state::META, state::UNCHECKED, &[1], false)?;
@@ -112,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_omitted_checks_depend_on_the_patch_release() {
+    fn permission_and_quota_checks_that_etcd_skips_depend_on_its_patch_release() {
         for (version, bits) in [
             ("3.5.21", 15),
             ("3.5.30", 12),
@@ -131,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn omitted_checks_are_recorded_once_and_only_in_transactions() {
+    fn checks_that_etcd_skips_are_recorded_once_in_a_txn_entry_and_not_in_a_put_entry() {
         let [mut txn, mut put] = [Kind::Txn, Kind::Put].map(|it| envelope::wrap(1, it, b"").into());
         for omitted in [Omitted(6), Omitted(7)] {
             omitted.mark(&mut txn);

@@ -62,7 +62,8 @@ pub fn set_applied(store: &mut Store, index: u64, term: u64) -> Result<(), Corru
     store.put(META, APPLIED, &two_words(index, term), false)
 }
 
-/// Rewrites the applied index. This changes nothing, but dirties the store so that a checkpoint can run.
+/// Writes the applied index to the store again, with the same value. The store then counts as modified, so that it can
+/// be written to disk (checkpointed) without a new entry.
 pub fn touch(store: &mut Store) -> Result<(), MvccError> {
     let (index, term) = applied(store)?;
     Ok(set_applied(store, index, term)?)
@@ -85,7 +86,7 @@ pub fn identity(store: &Store) -> Result<Option<(Cluster, u64)>, MvccError> {
     Ok(Some((Cluster::restore(id, members(view)?).with_removed(removed(view)?), own)))
 }
 
-/// The members stored in a view.
+/// Reads the cluster's members from a view of the store.
 pub fn members(view: View<'_>) -> Result<Vec<Member>, MvccError> {
     let mut members = Vec::new();
     let mut cursor = view.cursor(META);
@@ -111,8 +112,9 @@ pub fn removed(view: View<'_>) -> Result<Vec<u64>, MvccError> {
     Ok(removed)
 }
 
-/// Turns a snapshot from another member into the store of member `own`, by replacing the member ID and the last
-/// proposal ID. Returns false if the snapshot belongs to another cluster, or its applied (index, term) is not `at`.
+/// Turns a Raft snapshot from another member into the store of member `own`, by replacing the member ID and the last
+/// proposal ID in it. Returns false if the snapshot belongs to another cluster, or if its applied index and term differ
+/// from `at`.
 pub fn adopt(
     store: &mut Store,
     cluster: u64,
@@ -126,15 +128,17 @@ pub fn adopt(
         && set_proposals(store, last_proposal).is_ok()
 }
 
-/// Whether a record is the same on all members at the same applied index. The exceptions are the member's own ID, the
-/// bound of its proposal IDs, its checksum, its compaction progress, and the flag for etcd's omitted permission checks.
+/// Whether the stored record `key` is the same on all members at the same applied index. The exceptions are the
+/// member's own ID, the upper bound of its proposal IDs, its running checksum, its compaction progress, and the flag
+/// that says etcd members are skipping permission checks.
 pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
         || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD].contains(&key)
             && !key.starts_with(b"mvcc/"))
 }
 
-/// The cluster level, and the first release that supports it.
+/// Reads the cluster feature level (the version of the rules for applying entries), and the first ringd release that
+/// supports it.
 pub fn level(store: &Store) -> Result<(u16, String), MvccError> {
     let Some(record) = store.view().get(META, LEVEL)? else { return Ok((1, String::new())) };
     let level = record.try_into().map_err(|_| MvccError::damaged("the cluster's level"))?;
@@ -180,8 +184,8 @@ pub(super) fn set_version_goal(store: &mut Store, version: &str) -> Result<(), C
     store.put(META, VERSION_GOAL, version.as_bytes(), false)
 }
 
-/// A hash of all users and roles. They are few enough to be held in memory, so they are not hashed in slices. Passwords
-/// are excluded, because each etcd 3.4 member has salted them differently.
+/// A hash of all users and roles. They are few enough to be held in memory, so one call hashes them all. Passwords are
+/// excluded, because each etcd 3.4 member has salted them differently.
 pub fn hash_of_users(view: View<'_>) -> Result<u32, Corruption> {
     const USERS: &[u8] = b"auth/user/";
     let mut hash = 0;
