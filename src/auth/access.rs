@@ -65,7 +65,8 @@ pub fn delete_range<'r, E>(
     Ok(())
 }
 
-/// Selects which parts of a transaction are checked. Parts are skipped only for entries from older etcd members.
+/// Selects which parts of a transaction get permission checks. Parts are skipped only to match older etcd members,
+/// which do not check them either.
 #[derive(Clone, Copy)]
 pub(crate) struct Depth {
     pub nested: bool,
@@ -114,7 +115,8 @@ pub fn lease_keep_alive<E>(lease: i64, visit: Visit<'_, '_, E>) -> Result<(), E>
     visit(Need::Lease { right: Right::Write, lease })
 }
 
-/// Listing the keys of a lease requires read permission on them. Asking only for the TTL requires none.
+/// Passes to `visit` the permission that a `LeaseTimeToLive` request requires. With `keys`, that is read permission on
+/// the lease's keys. Asking only for the TTL requires none.
 pub fn lease_time_to_live<E>(lease: i64, keys: bool, visit: Visit<'_, '_, E>) -> Result<(), E> {
     if keys { visit(Need::Lease { right: Right::Read, lease }) } else { Ok(()) }
 }

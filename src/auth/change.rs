@@ -391,7 +391,8 @@ impl Auth {
         self.holders(name).iter().for_each(|user| self.refresh(user));
     }
 
-    /// Completes a change by incrementing the auth revision and queueing it for storage.
+    /// Completes a change to users, roles or auth settings: increments the auth revision, and queues the new revision
+    /// to be persisted.
     fn commit(&mut self) {
         self.revision += 1;
         let value = Some(self.revision.to_be_bytes().to_vec());

@@ -74,7 +74,8 @@ fn content<'a>(element: &Any<'a>, tag: Tag) -> Option<&'a [u8]> {
     (element.class() == Class::Universal && element.tag() == tag).then_some(element.data)
 }
 
-/// Returns the bytes of a BIT STRING. Its first byte counts the unused bits, and a key has none.
+/// Returns the bytes of a BIT STRING, without the leading byte that counts its unused bits. That count must be 0, as it
+/// is for every key.
 fn bit_string<'a>(element: &Any<'a>) -> Option<&'a [u8]> {
     content(element, Tag::BitString)?.strip_prefix(&[0])
 }

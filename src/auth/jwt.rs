@@ -25,7 +25,7 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
         .with_decode_allow_trailing_bits(true),
 );
 
-/// Capacity of the cache of verified tokens. Chosen to use a few megabytes.
+/// Maximum number of JWTs in the cache of verified tokens. A full cache takes a few megabytes.
 const VERIFIED_MAX: usize = 4_096;
 
 /// The reason why the configured JWT keys are unusable, reported to the operator.
@@ -48,7 +48,7 @@ pub enum KeyError {
 pub struct Method {
     name: &'static str,
     family: Family,
-    /// Size of the hash, in bits.
+    /// Output size of the signing algorithm's hash function in bits, such as 256 for `RS256`.
     bits: u16,
 }
 
@@ -95,7 +95,8 @@ enum Verifying {
 pub struct Jwt {
     method: Method,
     ttl_s: u64,
-    /// `None` if only a public key was configured. Tokens are then issued elsewhere.
+    /// The key that signs new tokens. `None` if only a public key was configured; this server then only verifies tokens
+    /// issued elsewhere.
     signing: Option<Signing>,
     verifying: Verifying,
 }
@@ -287,7 +288,8 @@ impl Method {
 }
 
 impl Signing {
-    /// Returns the public key in the encoding that key files use, so that the two can be compared.
+    /// Returns the public half of this signing key, encoded as in a key file, so that it can be compared with the
+    /// configured public key.
     fn public_key(&self) -> Vec<u8> {
         match self {
             Signing::Hmac(_) => Vec::new(),
@@ -345,7 +347,8 @@ fn public_key(file: &[u8]) -> Option<Vec<u8>> {
 /// Cache of verified tokens, so that each signature is checked only once.
 #[derive(Default)]
 pub struct Verified {
-    /// Uses a keyed hash because clients choose the tokens. Nothing depends on the iteration order.
+    /// Maps each verified JWT to its user and its expiry in Unix milliseconds. The hasher is randomly seeded, because
+    /// clients choose the tokens. Nothing depends on the iteration order.
     by_token: HashMap<String, (Identity, u64)>,
 }
 

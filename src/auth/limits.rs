@@ -8,5 +8,5 @@ pub const NAME_BYTES_MAX: usize = 3_900;
 /// a password check of at least a few milliseconds, and lives for five minutes.
 pub const TOKENS_MAX: usize = 100_000;
 
-/// How often expired tokens are removed: etcd's interval.
+/// Interval in milliseconds at which expired simple tokens are removed. Same as in etcd.
 pub const TOKEN_SWEEP_MS: u64 = 1_000;

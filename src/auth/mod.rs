@@ -41,7 +41,7 @@ pub use tokens::{TOKEN_TTL_MS, Tokens};
 use crate::proto::authpb;
 use permissions::Permissions;
 
-/// The user and the role that may do everything.
+/// The name of the root user and of the root role, which has all permissions.
 pub const ROOT: &str = "root";
 
 /// The auth revision before the first change.
@@ -54,7 +54,8 @@ pub struct Identity {
     pub revision: u64,
 }
 
-/// A change to persist: a put, or a delete if `value` is `None`. `Auth::load` reads the same keys back.
+/// A change of the auth state that the caller must write to the store: a put of `key`, or a delete if `value` is
+/// `None`. `Auth::load` reads these records back.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Record {
     pub key: Vec<u8>,
@@ -108,7 +109,8 @@ impl Default for Auth {
 }
 
 impl Auth {
-    /// Loads one persisted record. Call [`Auth::loaded`] after the last one.
+    /// Loads one stored record of the auth state: a user, a role, the auth revision, or the enabled flag. Call
+    /// [`Auth::loaded`] after the last one.
     pub fn load(&mut self, key: &[u8], value: &[u8]) -> Result<(), Damaged> {
         if key == ENABLED {
             self.is_enabled = value == [1];
@@ -134,8 +136,8 @@ impl Auth {
         names.iter().for_each(|name| self.refresh(name));
     }
 
-    /// Takes over the tokens of `former`, the state that this one replaces. Drops the tokens of users who have since
-    /// been deleted or changed their password.
+    /// Moves the simple tokens from `former`, the auth state before a snapshot was installed, into this state. Drops
+    /// the tokens of users who have since been deleted or changed their password.
     pub fn take_tokens(&mut self, former: Auth) {
         self.tokens = former.tokens;
         // A snapshot skips the entries that would have dropped these tokens, so compare the two states instead.

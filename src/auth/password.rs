@@ -10,7 +10,8 @@ use zeroize::Zeroize;
 use super::Identity;
 use super::jwt::Jwt;
 
-/// The bcrypt cost must be within `COST_MIN..=COST_MAX`; any other is replaced by `COST_DEFAULT`, etcd's default.
+/// The lowest valid bcrypt cost. A configured cost outside `COST_MIN..=COST_MAX` is replaced by `COST_DEFAULT`, etcd's
+/// default.
 pub const COST_MIN: u32 = 4;
 pub const COST_MAX: u32 = 31;
 pub const COST_DEFAULT: u32 = 10;

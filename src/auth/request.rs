@@ -7,7 +7,7 @@ use crate::proto::etcdserverpb::*;
 
 macro_rules! requests {
     ($($name:ident = $field:literal, $message:ident;)*) => {
-        /// The kinds of requests, with their field numbers.
+        /// The kinds of auth requests. Each value is the request's field number in etcd's `InternalRaftRequest`.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         #[repr(u32)]
         pub enum Kind { $($name = $field),* }

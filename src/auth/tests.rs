@@ -7,7 +7,7 @@ use crate::proto::authpb::UserAddOptions;
 use crate::proto::authpb::permission::Type;
 use crate::proto::etcdserverpb as pb;
 
-/// The auth state of one member, with a map that stands in for its store.
+/// The auth state of one member, with an in-memory map in place of the on-disk store.
 #[derive(Default)]
 struct Fixture {
     auth: Auth,

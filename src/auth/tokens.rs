@@ -10,7 +10,7 @@ use std::collections::HashMap;
 
 use super::limits::{TOKEN_SWEEP_MS, TOKENS_MAX};
 
-/// etcd's default time to live.
+/// The default lifetime of an unused simple token, in milliseconds. Same as in etcd.
 pub const TOKEN_TTL_MS: u64 = 300_000;
 
 struct Token {
@@ -21,9 +21,11 @@ struct Token {
 pub struct Tokens {
     ttl_ms: u64,
     is_enabled: bool,
-    /// Whether new tokens carry the index before their entry's, as etcd's do. Set while the cluster has etcd members.
+    /// Whether a new simple token ends in the index of its log entry minus one, as etcd's tokens do, instead of that
+    /// index itself. True while the cluster has etcd members.
     pub names_index_before: bool,
-    /// Uses a keyed hash because clients choose the lookup keys. Nothing depends on the iteration order.
+    /// The simple tokens, by their text. The hasher is randomly seeded, because clients choose the text that is looked
+    /// up. Nothing depends on the iteration order.
     by_text: HashMap<String, Token>,
     sweep_ms: u64,
 }
@@ -146,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_also_found_by_the_preceding_index_that_etcd_uses() {
+    fn token_is_also_accepted_with_its_log_index_minus_one_as_etcd_issues_it() {
         let mut tokens = tokens();
         tokens.assign("a", "letters.9201", 0);
         for (token, user) in [
@@ -163,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_token_waits_for_one_more_entry_in_mixed_cluster() {
+    fn with_etcd_members_an_unknown_token_is_rejected_only_after_applying_one_more_entry() {
         let mut tokens = tokens();
         tokens.assign("a", "known.7", 0);
         assert_eq!(tokens.known_at("other.7"), Some(7));
@@ -202,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn token_count_is_capped() {
+    fn number_of_stored_tokens_is_capped() {
         let mut tokens = tokens();
         for n in 0..TOKENS_MAX as u64 + 5 {
             // The last tokens expire later, which fixes the eviction order. No sweep runs in between.
@@ -213,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn token_index_is_parsed_after_the_dot() {
+    fn log_index_is_parsed_from_the_part_of_a_token_after_the_dot() {
         assert_eq!(applied_at("abcdefghijklmnop.17"), Some(17));
         for token in ["", "abc", "abc.", "abc.x", "abc.+1", "a.1.2", "abc.99999999999999999999"] {
             assert_eq!(applied_at(token), None, "{token:?}");

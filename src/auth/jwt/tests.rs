@@ -79,7 +79,7 @@ fn tampered_token_is_rejected() {
 }
 
 #[test]
-fn token_with_another_algorithm_is_rejected() {
+fn token_not_signed_with_the_configured_algorithm_is_rejected() {
     let rsa = Jwt::new("RS256", Some(RSA_PUBLIC), None, 60).unwrap();
     // Anyone can know the public key, so an HMAC made with it proves nothing.
     let forged = Jwt::new("HS256", None, Some(RSA_PUBLIC), 60).unwrap();
