@@ -13,11 +13,11 @@ type Entry = (u64, LeaseId);
 
 #[derive(Default)]
 pub struct LeaseList {
-    /// The slab key at which the next slice begins.
+    /// The index in the lessor's slab of leases at which the next call of `collect` resumes.
     next: usize,
     is_complete: bool,
-    /// The sorted slices, without their first entries, which are in the heap. Each is in descending order, so that
-    /// `pop` gives its next entry.
+    /// One sorted batch of leases per call of `collect`. Each batch is in descending order of expiry, so that `pop`
+    /// gives the earliest. The lease that is next in each batch has been moved to `heap`.
     slices: Vec<Vec<Entry>>,
     heap: BinaryHeap<Reverse<(Entry, usize)>>,
 }
@@ -28,7 +28,7 @@ impl LeaseList {
         self.is_complete
     }
 
-    /// Collects up to `max` more leases, and returns their IDs.
+    /// Adds up to `max` more of the lessor's leases to this list, and returns their IDs.
     pub fn collect(&mut self, lessor: &Lessor, max: usize) -> Vec<LeaseId> {
         // Slab keys have gaps where leases were revoked, so the scan must go up to the capacity, not the length.
         let end = lessor.leases.capacity().min(self.next.saturating_add(max));
@@ -44,7 +44,7 @@ impl LeaseList {
         found
     }
 
-    /// The next lease in order of expiry. The list must be complete.
+    /// Returns the next lease in order of expiry. Call it only after `collect` has added all leases.
     #[expect(
         clippy::should_implement_trait,
         reason = "it can only be iterated once it is complete"

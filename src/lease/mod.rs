@@ -24,18 +24,19 @@ use slab::Slab;
 use self::wheel::Wheel;
 pub use list::LeaseList;
 
-/// An expired lease that is still not revoked after this time is reported again, because the proposal may have been
-/// lost. Same as in etcd.
+/// Milliseconds after which an expired lease that is still not revoked is reported again, because the proposal to
+/// revoke it may have been lost. Same as in etcd.
 pub const EXPIRED_RETRY_MS: u64 = 3000;
 
 /// Maximum TTL in seconds, as in etcd. Callers reject larger values.
 pub const TTL_MAX_S: i64 = 9_000_000_000;
 
-/// Maximum number of leases that one call of [`Lessor::expired`] reschedules in the wheel. At about 20 ns each, that
-/// takes well under a millisecond.
+/// Maximum number of leases that one call of [`Lessor::expired`] moves to another slot of the timing wheel. At about 20
+/// ns each, that takes well under a millisecond.
 const MOVES_PER_CALL_MAX: u32 = 4096;
 
-/// Leases that one call of [`Lessor::checkpoints`] inspects, and so the maximum per entry. Same as in etcd.
+/// Maximum number of leases that one call of [`Lessor::checkpoints`] inspects. This also limits the lease checkpoints
+/// in one log entry. Same as in etcd.
 const CHECKPOINTS_PER_CALL: usize = 1000;
 
 /// A lease ID, never 0. The client may choose it; IDs that the server chooses are positive.
@@ -50,17 +51,19 @@ struct Lease {
     retry_ms: u64,
     /// Seconds left at the last lease checkpoint; 0 if there was none since the last renewal.
     remaining_s: i64,
-    /// A lease checkpoint is proposed but not applied yet.
+    /// Whether this member has proposed a checkpoint of the lease's remaining TTL that is not applied yet.
     is_checkpoint_proposed: bool,
 }
 
 pub struct Lessor {
-    /// A lease's slab key is also its token in the wheel.
+    /// All leases. A lease's index in this slab also identifies its timer in the timing wheel.
     leases: Slab<Lease>,
-    /// Clients choose the IDs, so this uses a keyed hash. Its iteration order is never used.
+    /// Maps a lease ID to its index in `leases`. The hasher is randomly seeded, because clients choose the IDs. The
+    /// iteration order is never used.
     by_id: HashMap<LeaseId, usize>,
     wheel: Wheel,
-    /// The slab key at which the next call of [`Lessor::checkpoints`] resumes, and when that call is due.
+    /// The index in `leases` at which the next call of [`Lessor::checkpoints`] resumes. `checkpoint_ms` is the time at
+    /// which that call is due.
     checkpoint_from: usize,
     checkpoint_ms: u64,
 }
@@ -179,7 +182,8 @@ impl Lessor {
         }
     }
 
-    /// Applies a lease checkpoint: the lease had `remaining_s` seconds left. 0 means that it was renewed.
+    /// Applies a lease checkpoint, which records that the lease had `remaining_s` seconds left. 0 clears the
+    /// checkpoint, because the lease was renewed.
     pub fn checkpoint(&mut self, id: LeaseId, remaining_s: i64) {
         let Some(lease) = self.by_id.get(&id).and_then(|token| self.leases.get_mut(*token)) else {
             return;
@@ -187,14 +191,14 @@ impl Lessor {
         (lease.remaining_s, lease.is_checkpoint_proposed) = (remaining_s, false);
     }
 
-    /// Whether a lease checkpoint is proposed or applied, so that the next leader may give the lease less than its full
-    /// TTL.
+    /// Whether a checkpoint of the lease's remaining TTL has been proposed or applied. If so, the next leader may give
+    /// the lease less than its full TTL.
     pub fn is_checkpointed(&self, id: LeaseId) -> bool {
         self.lease(id).is_some_and(|lease| lease.is_checkpoint_proposed || lease.remaining_s > 0)
     }
 
-    /// Sets each checkpointed lease to its recorded remaining TTL plus `extra_ms`. A new leader calls this once it has
-    /// applied all lease checkpoints.
+    /// Sets each lease that has a checkpoint to the remaining TTL recorded there, plus `extra_ms`. A new leader calls
+    /// this once it has applied all lease checkpoints.
     pub fn resume(&mut self, now_ms: u64, extra_ms: u64) {
         for token in 0..self.leases.capacity() {
             let remaining_s = self.leases.get(token).map_or(0, |lease| lease.remaining_s);
@@ -252,7 +256,8 @@ impl Lessor {
         self.leases.get(*self.by_id.get(&id)?)
     }
 
-    /// Updates a lease's expiry. The wheel is changed only if its timer would otherwise fire too late.
+    /// Sets the expiry of the lease at slab index `token`. Its timer is rescheduled only if it would otherwise fire too
+    /// late.
     fn set_expiry(&mut self, token: usize, expiry_ms: u64) {
         let Some(lease) = self.leases.get_mut(token) else { return };
         lease.expiry_ms = expiry_ms;

@@ -77,7 +77,7 @@ fn expired_leases_are_reported_in_bounded_batches() {
 }
 
 #[test]
-fn mass_expiry_is_spread_over_several_calls() {
+fn many_leases_expiring_at_once_are_reported_over_several_calls() {
     let count = 5 * i64::from(MOVES_PER_CALL_MAX);
     let mut lessor = Lessor::new(0);
     for id in 1..=count {
@@ -129,7 +129,8 @@ fn maximum_ttl_does_not_overflow() {
     assert_eq!(lessor.expired((1 << 40) + 9_000_000_000_000, 1), [A]);
 }
 
-/// A naive model of the lessor, which scans every lease on every call.
+/// A naive reference implementation of `Lessor`, which scans every lease on every call. For each lease it keeps the TTL
+/// in seconds, the expiry time, and the earliest time to report the expiry again.
 #[derive(Default)]
 struct Model(BTreeMap<LeaseId, (i64, u64, u64)>);
 
@@ -225,7 +226,7 @@ fn unrenewed_lease_is_checkpointed_once_per_interval() {
 }
 
 #[test]
-fn lease_checkpoint_scan_is_spread_over_several_calls() {
+fn search_for_leases_that_need_a_checkpoint_is_spread_over_several_calls() {
     let mut lessor = Lessor::new(0);
     (1..=2_500).for_each(|id| lessor.grant(LeaseId(id), 100, 0));
     let mut found = Vec::new();

@@ -19,18 +19,19 @@
 //! Inserting and removing cost a few instructions, and a token cascades at most seven times. The caller limits the
 //! moves per call, so that a million tokens in one slot do not block the thread.
 
-/// Sentinel for "no token" in the linked lists.
+/// The null link in the linked lists of timers: no timer has this ID.
 const NONE: u32 = u32::MAX;
-/// The slot number of a token that is not in the wheel.
+/// The value of `Node::slot` for a timer that is not scheduled in the wheel.
 const NO_SLOT: u16 = u16::MAX;
 
 const DIGIT_BITS: u32 = 6;
 const SLOTS: usize = 1 << DIGIT_BITS;
 const LEVELS: usize = 8;
-/// The latest time that the wheel can represent, about 8,900 years. Later times are clamped to it.
+/// The latest time in milliseconds that the timing wheel can represent, about 8,900 years. Later times are clamped to
+/// it.
 const TIME_MAX: u64 = (1 << (DIGIT_BITS * LEVELS as u32)) - 1;
 
-/// A token's node in the circular linked list of its slot.
+/// One timer of the timing wheel. It is a node in the circular linked list of the timers that share a slot.
 #[derive(Clone, Copy)]
 struct Node {
     when_ms: u64,
@@ -41,11 +42,11 @@ struct Node {
 
 pub struct Wheel {
     now_ms: u64,
-    /// Indexed by token.
+    /// The timers, indexed by their integer ID (`token`).
     nodes: Vec<Node>,
-    /// The first token of each slot, indexed by `level * SLOTS + digit`.
+    /// The ID of the first timer in each slot's linked list, indexed by `wheel level * SLOTS + slot within that level`.
     heads: Box<[u32; LEVELS * SLOTS]>,
-    /// For each level, a bitmap of the slots that contain tokens.
+    /// For each level of the hierarchical timing wheel, a bitmap of the slots that contain timers.
     occupied: [u64; LEVELS],
 }
 
@@ -59,7 +60,8 @@ impl Wheel {
         }
     }
 
-    /// Adds a token that is not in the wheel. Tokens should be small, because memory grows with the largest one.
+    /// Schedules a timer with the ID `token`, which must not be scheduled already. IDs should be small, because memory
+    /// grows with the largest one.
     pub fn insert(&mut self, token: u32, when_ms: u64) {
         let index = token as usize;
         if index >= self.nodes.len() {
@@ -87,7 +89,7 @@ impl Wheel {
         self.nodes[index] = Node { when_ms, prev, next, slot: slot as u16 };
     }
 
-    /// Removes a token. Returns false if it is not in the wheel.
+    /// Cancels the timer with the ID `token`. Returns false if it is not scheduled.
     pub fn remove(&mut self, token: u32) -> bool {
         let Some(node) = self.nodes.get_mut(token as usize) else { return false };
         let Node { prev, next, slot, .. } = *node;
@@ -110,13 +112,14 @@ impl Wheel {
         true
     }
 
-    /// When a token is due. `None` if it is not in the wheel.
+    /// The time at which the timer with the ID `token` is due. `None` if it is not scheduled.
     pub fn when_ms(&self, token: u32) -> Option<u64> {
         self.nodes.get(token as usize).filter(|node| node.slot != NO_SLOT).map(|node| node.when_ms)
     }
 
-    /// Removes and returns the earliest token that is due at `now_ms`. Each token that cascades decrements `moves`.
-    /// When `moves` reaches 0, this may return `None` although a token is due.
+    /// Removes the earliest timer that is due at `now_ms`, and returns its ID. `moves` is a work budget: it is
+    /// decremented for each timer that moves down to a finer level of the wheel. Once it is 0, this may return `None`
+    /// although a timer is due.
     pub fn pop(&mut self, now_ms: u64, moves: &mut u32) -> Option<u32> {
         loop {
             let Some((slot, start_ms)) =
@@ -142,13 +145,14 @@ impl Wheel {
         }
     }
 
-    /// A lower bound for the time at which the next token is due. It is earlier if tokens have to cascade first.
+    /// The time at which `pop` should be called next. No timer is due before then. The time can be too early if timers
+    /// must first move down to a finer level of the wheel.
     pub fn next_deadline(&self) -> Option<u64> {
         self.earliest().map(|(_, start_ms)| start_ms)
     }
 
-    /// The occupied slot that starts first, and its start time. On a tie the highest level wins, because its tokens
-    /// were inserted before those on lower levels.
+    /// Returns the index and start time of the earliest slot that contains timers. On a tie the coarsest level of the
+    /// wheel wins, because its timers were inserted before those on finer levels.
     fn earliest(&self) -> Option<(usize, u64)> {
         let mut earliest = None;
         for (level, occupied) in self.occupied.iter().enumerate() {
@@ -182,13 +186,13 @@ mod tests {
 
     use super::*;
 
-    /// A duration whose order of magnitude is uniformly distributed.
+    /// Returns a random duration in milliseconds. All orders of magnitude are equally likely.
     fn span_ms(random: &mut Random) -> u64 {
         let bits = random.below(44);
         random.below(1 << bits)
     }
 
-    /// Pops all due tokens from the wheel and from the model, and compares them.
+    /// Pops all due timers from the timing wheel and from the reference model, and checks that they are the same.
     fn pop_all(
         wheel: &mut Wheel,
         model: &mut BTreeMap<(u64, u32), ()>,
@@ -261,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn token_due_in_the_past_pops_immediately() {
+    fn timer_due_in_the_past_fires_immediately() {
         let mut wheel = Wheel::new(1_000_000);
         wheel.insert(3, 5);
         assert_eq!(wheel.next_deadline(), Some(1_000_000));
@@ -269,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn due_time_is_clamped_to_the_maximum() {
+    fn timer_beyond_the_wheels_range_fires_at_the_latest_representable_time() {
         let mut wheel = Wheel::new(0);
         wheel.insert(0, u64::MAX);
         assert_eq!(wheel.pop(TIME_MAX - 1, &mut 100), None);
@@ -279,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn large_slot_cascades_over_several_calls() {
+    fn many_timers_in_one_wheel_slot_are_processed_over_several_calls() {
         let mut wheel = Wheel::new(0);
         for token in 0..1000 {
             wheel.insert(token, 70_000 + u64::from(token));
@@ -296,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_due_at_the_same_time_pop_in_insertion_order() {
+    fn timers_due_at_the_same_time_fire_in_insertion_order() {
         let mut wheel = Wheel::new(0);
         for token in [5, 1, 9, 3] {
             wheel.insert(token, 5000);
