@@ -48,7 +48,8 @@ pub enum ChangeError {
 }
 
 const VERSION: u8 = 1;
-/// The encoding version for clusters with etcd members, which reject a change that exceeds `--max-learners`.
+/// The version byte that marks an encoded membership change as subject to `--max-learners`. It is used while the
+/// cluster has etcd members, because they reject a change that exceeds this limit.
 const VERSION_LIMITED: u8 = 2;
 
 impl ProposedChange {
@@ -61,14 +62,15 @@ impl ProposedChange {
         out
     }
 
-    /// Like `encode`, for a cluster with etcd members: the change is subject to `--max-learners`.
+    /// Encodes the change like `encode`, and marks it as subject to `--max-learners`. Used while the cluster has etcd
+    /// members, which enforce that limit.
     pub fn encode_limited(&self) -> Vec<u8> {
         let mut out = self.encode();
         out[0] = VERSION_LIMITED;
         out
     }
 
-    /// Whether `bytes` were produced by `encode_limited`.
+    /// Whether the encoded membership change in `bytes` is marked as subject to `--max-learners`.
     pub fn is_limited(bytes: &[u8]) -> bool {
         bytes.first() == Some(&VERSION_LIMITED)
     }

@@ -29,7 +29,7 @@ pub struct Member {
     pub peer_urls: Vec<String>,
     #[serde(rename = "isLearner", default, skip_serializing_if = "is_false")]
     pub is_learner: bool,
-    /// Empty until the member has started once and published its attributes.
+    /// The member's name. Empty until the member has started once and published its name and client URLs.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub name: String,
     #[serde(
@@ -60,7 +60,7 @@ pub enum DecodeError {
 }
 
 impl Member {
-    /// The record's key: the ID in lower-case hexadecimal, without leading zeros.
+    /// The key under which a member is stored: its ID in lower-case hexadecimal, without leading zeros.
     pub fn key(id: u64) -> String {
         format!("{id:x}")
     }
@@ -70,7 +70,8 @@ impl Member {
         serde_json::to_vec(self).unwrap_or_default()
     }
 
-    /// Decodes a record without a key, as members send it to each other.
+    /// Decodes a member from JSON, as members send it to each other. Unlike `decode`, it has no storage key to check
+    /// the ID against.
     pub fn read(record: &[u8]) -> Result<Self, DecodeError> {
         Ok(serde_json::from_slice(record)?)
     }

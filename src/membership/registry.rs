@@ -37,7 +37,7 @@ struct Registered {
 /// The members that have registered with the discovery service.
 pub struct Registry {
     prefix: String,
-    /// Sorted by create revision.
+    /// The registered members in order of registration, which is the create revision of their keys.
     members: Vec<Registered>,
 }
 
@@ -82,7 +82,8 @@ impl Registry {
         self.members.len()
     }
 
-    /// Fails if `size` other members have registered before member `id`.
+    /// Checks that member `id` can be among the first `size` members to register with the discovery service. Fails if
+    /// `size` others have registered before it.
     pub fn expect_place(&self, id: u64, size: usize) -> Result<(), RegistryError> {
         let key = self.key_of(id);
         let has_place = self.members.iter().take(size).any(|member| member.key == key);
@@ -106,7 +107,8 @@ pub fn registered_size(value: Option<&[u8]>) -> Result<usize, RegistryError> {
     }
 }
 
-/// Builds a key under a token. `.`, `..` and empty segments are resolved as in a file path.
+/// Builds the discovery service key `/_etcd/registry/<token>/<rest>`. `.`, `..` and empty segments are resolved as in a
+/// file path.
 fn path(token: &str, rest: &str) -> String {
     let mut parts = Vec::new();
     for part in ["_etcd", "registry"].into_iter().chain(token.split('/')).chain(rest.split('/')) {
