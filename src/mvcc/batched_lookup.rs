@@ -11,14 +11,17 @@ use super::reader::{Entry, MessageLookup};
 use super::revision::Revision;
 use crate::store::limits::LOOKUPS_TOGETHER;
 
-/// Changes that are fewer than this many revisions apart usually share a leaf, and need no batching.
+/// A value is looked up at once, not in a batch, if its revision differs from the previous key's by less than this. The
+/// two values then usually share a B-tree leaf, so batching saves no CPU cache miss.
 const NEAR_REVISIONS: u64 = 4;
-/// Longer values are not batched. They gain nothing, and would let a response far exceed its size limit.
+/// Maximum length in bytes of a value whose lookup is batched with others. Batching gains nothing for longer values,
+/// and would let a response far exceed its size limit.
 const VALUE_BYTES_MAX: u64 = 4_096;
 
 pub(super) struct BatchedLookup<'a> {
     messages: MessageLookup<'a>,
-    /// The revisions of the pending lookups, each with the approximate length of its message.
+    /// The lookups that wait for the next batch: the revision of each key-value pair, and its approximate encoded
+    /// length.
     pending: SmallVec<[(Revision, usize); LOOKUPS_TOGETHER]>,
     previous: i64,
     /// Offset in the response at which the last key-value pair starts.
@@ -30,7 +33,8 @@ impl<'a> BatchedLookup<'a> {
         BatchedLookup { messages, pending: SmallVec::new(), previous: 0, last: out.len() }
     }
 
-    /// Appends a key-value pair to `out`, either now or with a later batch.
+    /// Appends a key-value pair to `out`, or queues it so that its value is looked up together with others and appended
+    /// later.
     #[inline]
     pub fn add(
         &mut self,
@@ -55,7 +59,8 @@ impl<'a> BatchedLookup<'a> {
         query.write(&self.messages, entry, out)
     }
 
-    /// Appends the pending key-value pairs. Returns the offset in `out` at which the last pair starts.
+    /// Looks up the queued key-value pairs and appends them to `out`. Returns the offset in `out` at which the last
+    /// pair starts.
     #[inline]
     pub fn flush(&mut self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<usize, MvccError> {
         if !self.pending.is_empty() {

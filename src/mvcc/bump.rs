@@ -18,12 +18,15 @@ pub(crate) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
     store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
 }
 
-/// Tracks the bump record during a scan of the history. It is `None` once the scan has passed the record.
+/// The revision of the empty record that etcd writes for a restore with `--bump-revision`. Hashes and exports use it to
+/// insert that record among the changes that they read. `None` if there is no such record, or once it has been
+/// inserted.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bump(Option<Revision>);
 
 impl Bump {
-    /// Loads the bump record for a scan that starts at `from`.
+    /// Loads the revision of the empty record that a restore with `--bump-revision` leaves in etcd. The result is empty
+    /// unless there is such a record at or after revision `from`.
     pub fn ahead_of(view: View<'_>, from: Revision) -> Result<Bump, MvccError> {
         Ok(Bump(load(view)?.map(|main| Revision::new(main, 0)).filter(|at| from <= *at)))
     }
@@ -32,8 +35,8 @@ impl Bump {
         self.0.is_some()
     }
 
-    /// If the bump record comes before the change `next`, calls `visit` with its key in etcd's `key` bucket. `None`
-    /// means the end of the history.
+    /// Calls `visit` with the etcd bucket key of the `--bump-revision` record, if that record comes before revision
+    /// `next` and was not visited yet. Pass `None` for `next` after the last change.
     pub fn pass(&mut self, next: Option<Revision>, visit: impl FnOnce(&[u8])) {
         if let Some(at) = self.0.take_if(|at| next.is_none_or(|next| *at < next)) {
             visit(at.write_bucket_key(false, &mut [0; 18]));

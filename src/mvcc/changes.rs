@@ -9,13 +9,14 @@ use super::revision::Revision;
 use super::wire::{delimited_len, put_int, put_varint, tag_bytes};
 use crate::store::{Cursor, View};
 
-/// Field numbers of `mvccpb.Event`, and the value of its type `DELETE`.
+/// Field number of `type` in `mvccpb.Event`. The next constants are the message's other field numbers, and the value of
+/// the event type `DELETE`.
 const EVENT_TYPE: u8 = 1;
 const EVENT_KV: u8 = 2;
 const EVENT_PREV_KV: u8 = 3;
 const EVENT_DELETE: i64 = 1;
 
-/// One put or delete in the history.
+/// One put or delete of a key, as recorded in the MVCC history.
 #[derive(Clone, Copy)]
 pub struct Change<'a> {
     pub revision: Revision,
@@ -109,7 +110,7 @@ impl<'a> Reader<'a> {
 pub struct Changes<'a> {
     view: View<'a>,
     cursor: Cursor<'a>,
-    /// The start revision, until the first call of `next`.
+    /// The revision that the first call of `next` seeks to. `None` after that call.
     from: Option<Revision>,
 }
 

@@ -12,13 +12,15 @@ use super::revision::{REVISION_LEN, Revision};
 use super::wire::{put_varint, tag_bytes, take_bytes};
 use crate::store::{self, Store, Tree, View};
 
-/// Length range of the records that may be split into chunks. Shorter ones gain too little, and longer ones waste
-/// little.
+/// Minimum length in bytes of a stored change that may be split into chunks to fill pages better. Splitting a shorter
+/// one saves too little space. Above `CHUNKED_BYTES_MAX`, storing it whole wastes little.
 const CHUNKED_BYTES_MIN: usize = 1_600;
 pub(super) const CHUNKED_BYTES_MAX: usize = u16::MAX as usize;
-/// A record is split if storing it whole would waste more than 1/`WASTE_SHARE` of its length.
+/// A stored change is split into chunks if storing it whole would waste more page space than its length divided by this
+/// number.
 const WASTE_SHARE: usize = 7;
-/// Minimum size of a first chunk. A leaf with less free space counts as full.
+/// Minimum size in bytes of the first chunk of a split value. If the last B-tree leaf has less free space, the chunk
+/// goes into a new leaf.
 const CHUNK_BYTES_MIN: usize = 64;
 const CHUNK_KEY_LEN: usize = REVISION_LEN + 1;
 
@@ -33,7 +35,8 @@ fn is_wasteful(len: usize) -> bool {
         && store::space_for(REVISION_LEN, len) > len + len / WASTE_SHARE
 }
 
-/// Writes the record of the newest change, split into chunks if that is allowed and saves space.
+/// Stores a new put or delete under its `revision`. The record is split into chunks if `may_cut` is true and splitting
+/// saves page space.
 pub(super) fn write(
     store: &mut Store,
     revision: Revision,
@@ -74,7 +77,8 @@ fn write_chunked(store: &mut Store, revision: Revision, whole: &[u8]) -> Result<
     Ok(store.put_with(REV, &revision.to_bytes(), len, false, |place| rest.encode(head, place))?)
 }
 
-/// Removes a record and its chunks. Returns false if it did not exist.
+/// Removes the stored change at `revision`, including any chunks that it was split into. Returns false if it did not
+/// exist.
 pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, MvccError> {
     // Without any chunks in the store, the extra lookup is not needed.
     if store.view().entries(CHUNKS) > 0 {
@@ -86,10 +90,11 @@ pub(super) fn remove(store: &mut Store, revision: Revision) -> Result<bool, Mvcc
     Ok(store.delete(REV, &revision.to_bytes())?)
 }
 
-/// The encoded `mvccpb.KeyValue` of a change. If it is chunked, the chunks are read on demand.
+/// The encoded `mvccpb.KeyValue` of a put or delete in the store. If the message was split into chunks, they are read
+/// on demand.
 #[derive(Clone, Copy)]
 pub struct Stored<'a> {
-    /// The whole message, or only its key field if it is chunked.
+    /// The whole encoded `KeyValue`, or only its key field if the rest is stored separately in chunks.
     pub(super) head: &'a [u8],
     rest: Option<Rest>,
     view: View<'a>,
@@ -102,7 +107,8 @@ impl<'a> Stored<'a> {
         Stored { head: record.head, rest: record.rest, view, revision, reads_ahead: false }
     }
 
-    /// Enables read-ahead, for callers that will also read the following changes.
+    /// Enables disk read-ahead when this value's chunks are read. For callers that will also read the changes at the
+    /// following revisions.
     pub(super) fn in_order(self) -> Stored<'a> {
         Stored { reads_ahead: true, ..self }
     }
@@ -115,7 +121,7 @@ impl<'a> Stored<'a> {
         key_of(self.head).ok_or_else(malformed)
     }
 
-    /// Passes the encoded message to `visit`, in one or more parts.
+    /// Passes the encoded `KeyValue` to `visit`, in several parts if it is stored in chunks.
     #[inline]
     pub(super) fn visit(&self, mut visit: impl FnMut(&[u8])) -> Result<(), MvccError> {
         visit(self.head);
@@ -143,7 +149,7 @@ impl<'a> Stored<'a> {
         }
     }
 
-    /// Appends the message to `out` as protobuf field `field`.
+    /// Appends the encoded `KeyValue` to `out` as protobuf field `field`.
     #[inline]
     pub(super) fn put(&self, out: &mut Vec<u8>, field: u8) -> Result<(), MvccError> {
         out.push(tag_bytes(field));
@@ -174,7 +180,7 @@ fn malformed() -> MvccError {
     MvccError::damaged("a stored message is malformed")
 }
 
-/// The number of entries and bytes that a tree would have if no record were chunked.
+/// The number of entries and bytes that a B-tree of the store would have if no value were split into chunks.
 pub fn unchunked_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     let bookkeeping =
         view.entries(CHUNKS) * CHUNK_KEY_LEN as u64 + view.counted(CHUNKS) * REST_BYTES as u64;
@@ -187,7 +193,8 @@ pub fn unchunked_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     }
 }
 
-/// The value of an entry of any tree. A chunked record is reassembled.
+/// Returns the complete value of the entry `key` in `tree`, given its stored `value`. If the entry was split into
+/// chunks, they are read and joined.
 pub fn unchunked<'a>(
     view: View<'a>,
     tree: Tree,
@@ -206,8 +213,8 @@ pub fn unchunked<'a>(
     Ok(value.into())
 }
 
-/// Stores an entry from [`unchunked`] in chunks, if it is a record that should be chunked. Otherwise returns false, and
-/// the caller must put the entry itself.
+/// Stores a complete tree entry, as [`unchunked`] returns it, split into chunks if it is a change record that would
+/// waste page space. Otherwise stores nothing and returns false; the caller must then put the entry itself.
 pub fn put_chunked(
     store: &mut Store,
     tree: Tree,

@@ -27,7 +27,7 @@ use super::{Mvcc, ResidencyProbe, Revisions, chunks};
 use crate::mutants::{self, Mutant};
 use crate::store::Store;
 
-/// Number of changes that are scanned before their garbage is deleted.
+/// Maximum number of changes that a compaction scans before it deletes the obsolete versions found among them.
 const BATCH: usize = 64;
 
 /// Whether the compaction has more history to remove.
@@ -58,7 +58,8 @@ impl Mvcc {
         Ok(())
     }
 
-    /// Residency probe: touches the pages that `compact_step` will read.
+    /// Does a dry run of the reads of the next `compact_step`, to find the store pages that must first be loaded from
+    /// disk.
     pub fn try_compaction(&self, store: &Store, budget: usize) {
         ResidencyProbe::new(self.reader(store.view()))
             .compaction(self.compact_cursor, budget as u64);
@@ -100,7 +101,7 @@ impl Mvcc {
     }
 }
 
-/// Obsolete changes that were found and not yet removed.
+/// The obsolete key versions that a compaction has found and not yet removed.
 #[derive(Default)]
 struct Garbage {
     changes: Vec<(Revision, usize)>,
@@ -110,7 +111,8 @@ struct Garbage {
 }
 
 impl Garbage {
-    /// Scans up to `count` changes starting at `from`. Returns false once the compact revision `bound` is passed.
+    /// Scans up to `count` changes starting at `from`, and records the key versions that they make obsolete. Returns
+    /// false once no change is left up to the compact revision `bound`.
     fn collect(
         &mut self,
         store: &Store,
@@ -166,7 +168,8 @@ impl Garbage {
     }
 }
 
-/// Loads the compaction's revisions and cursor from the META tree.
+/// Loads the compaction state from the store: the scheduled and finished compact revisions, and the revision at which
+/// the removal of old versions resumes.
 pub(super) fn load(store: &Store) -> Result<(Revisions, Revision), MvccError> {
     let number = |name| -> Result<Option<i64>, MvccError> {
         let Some(bytes) = store.view().get(META, name)? else { return Ok(None) };

@@ -23,7 +23,8 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 pub(super) struct CompareProgress {
     /// Number of compares that are known to hold.
     conditions: usize,
-    /// Where to resume the next compare. It holds for all keys before this one, and at least one such key exists.
+    /// The key at which evaluation resumes, if a compare over a key range was interrupted. The compare has held for all
+    /// earlier keys of the range, and there was at least one.
     keys: Option<Bytes>,
 }
 
@@ -36,7 +37,8 @@ impl Reader<'_> {
         Ok(result.unwrap_or(false))
     }
 
-    /// Like `all_hold`, but resumes from `progress`. Returns `None` if `steps` keys were not enough to decide.
+    /// Evaluates whether all `compares` hold, resuming from `progress`. `steps` is a budget of keys to check. Returns
+    /// `None` if it runs out before the result is known.
     pub(super) fn hold_from(
         &self,
         compares: &[Compare],
@@ -115,8 +117,8 @@ fn holds_without_key(compare: &Compare) -> bool {
         && satisfies(compare, integer_ordering(compare, Revision::default(), &KeyMeta::default()))
 }
 
-/// Orders the stored integer field against the compare's operand. A missing or mismatched operand counts as 0, and an
-/// unknown target compares as equal.
+/// Compares a key's version, create revision, mod revision or lease, as `compare` selects, with the operand in
+/// `compare`. A missing operand, or one for another field, counts as 0. An unknown target compares as equal.
 fn integer_ordering(compare: &Compare, modified: Revision, meta: &KeyMeta) -> Ordering {
     let Ok(target) = CompareTarget::try_from(compare.target) else { return Ordering::Equal };
     let (stored, wanted) = match (target, &compare.target_union) {

@@ -10,7 +10,9 @@ use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
 
-/// Always allow undoing this many changes, however few keys exist now, because many may have been deleted.
+/// Keys at a past revision are counted by undoing the later changes, or by scanning the range if there are too many
+/// changes. Up to this many changes are always undone, however few keys exist now, because the scan may meet many
+/// deleted keys.
 const UNDO_MIN: u64 = 1024;
 
 impl Reader<'_> {
@@ -37,7 +39,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Number of keys in `interval` at `revision`, or `None` if counting would take more than `steps_max` steps.
+    /// Number of keys in `interval` at `revision`. Returns `None` if counting would have to read more than `steps_max`
+    /// later changes.
     pub(super) fn count_within(
         &self,
         interval: Interval<'_>,

@@ -23,18 +23,20 @@ use super::revision::Revision;
 
 const BUCKET: &[u8] = b"key";
 
-/// A HashKV in progress. It pins nothing between steps: new changes are above its revision, and changes that a
-/// compaction removes are omitted anyway.
+/// A HashKV computation that runs in several steps. The store may change between steps: new changes are above the
+/// hashed revision, and the changes that a compaction removes are not part of the hash.
 #[derive(Clone, Debug)]
 pub struct HashKv {
     crc: u32,
     revision: i64,
     compact: i64,
-    /// Whether any key exists at the revision.
+    /// Whether any key exists at the hashed revision. As in etcd, this decides which versions up to the compact
+    /// revision are hashed.
     keeps: bool,
     next: Revision,
     bump: Bump,
-    /// The hash including the `--bump-revision` record, if there is one. `crc` excludes that record.
+    /// A second running CRC that also covers the empty record that etcd writes for a restore with `--bump-revision`.
+    /// `None` if there is no such record. `crc` never covers it.
     bumped_crc: Option<u32>,
 }
 
@@ -65,7 +67,7 @@ impl HashKv {
         })
     }
 
-    /// The revision at which the next step starts.
+    /// The revision of the next change to hash.
     pub fn position(&self) -> Revision {
         self.next
     }
@@ -145,15 +147,15 @@ impl HashKv {
         HashKvValue { hash, compact_revision: self.compact, hash_revision: self.revision }
     }
 
-    /// The finished hash without the `--bump-revision` record. ringd members compare this hash, because releases before
-    /// 0.3.0 dropped that record on import.
+    /// The finished hash, excluding the empty record that etcd writes for a restore with `--bump-revision`. ringd
+    /// members compare this hash, because releases before 0.3.0 dropped that record on import.
     pub(crate) fn without_bump(&self) -> u32 {
         self.crc
     }
 }
 
-/// Hashes the `key` bucket for the `Hash` RPC: all remaining changes. As in etcd, the result changes while a compaction
-/// removes history.
+/// Computes the hash of etcd's `key` bucket (all stored puts and deletes) for the `Hash` RPC. As in etcd, the result
+/// changes while a compaction removes old versions.
 #[derive(Clone, Debug)]
 pub struct HashBucket {
     crc: u32,
@@ -161,12 +163,12 @@ pub struct HashBucket {
 }
 
 impl HashBucket {
-    /// Continues `crc`, the CRC-32C of the buckets whose names sort before `key`.
+    /// Starts hashing etcd's `key` bucket. `crc` is the CRC-32C of the buckets whose names sort before `key`.
     pub fn begin(crc: u32) -> HashBucket {
         HashBucket { crc: crc32c::crc32c_append(crc, BUCKET), next: Revision::default() }
     }
 
-    /// The revision at which the next step starts.
+    /// The revision of the next change to hash.
     pub fn position(&self) -> Revision {
         self.next
     }

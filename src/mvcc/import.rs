@@ -25,11 +25,11 @@ pub enum ImportError {
     Store(#[from] MvccError),
 }
 
-/// An import in progress.
+/// An import of etcd's `key` bucket (all stored puts and deletes), while it is in progress.
 #[derive(Debug, Default)]
 pub struct Import {
     last: Revision,
-    /// The revision of the last `--bump-revision` record seen.
+    /// The revision of the last imported empty record, which etcd writes for a restore with `--bump-revision`.
     bump: Option<i64>,
 }
 
@@ -43,7 +43,7 @@ impl Import {
         self.bump = Some(revision);
     }
 
-    /// Imports the next entry of the bucket. After an error, the store must be discarded.
+    /// Imports the next put or delete from etcd's `key` bucket. After an error, the store must be discarded.
     pub fn change(
         &mut self,
         store: &mut Store,

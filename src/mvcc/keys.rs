@@ -26,26 +26,32 @@ pub const META: Tree = Tree(2);
 pub const LEASE_KEYS: Tree = Tree(4);
 pub const CHUNKS: Tree = Tree(5);
 
-/// This layer's keys in the META tree. All start with `mvcc/`, and their values are big-endian.
+/// The names under which the MVCC layer stores its metadata in the store's META tree. All start with `mvcc/`, and their
+/// values are big-endian.
 pub mod meta {
-    /// The compact revision that clients see (8 bytes).
+    /// Name of the record that holds the compact revision as clients see it (8 bytes).
     pub const COMPACT_SCHEDULED: &[u8] = b"mvcc/compact/scheduled";
-    /// The revision of the last compaction that has finished removing history (8 bytes).
+    /// Name of the record that holds the revision of the last compaction that has removed all its old versions (8
+    /// bytes).
     pub const COMPACT_FINISHED: &[u8] = b"mvcc/compact/finished";
-    /// The compaction has scanned all changes below this revision (main and sub, 12 bytes).
+    /// Name of the record that holds the revision at which a compaction resumes removing old versions (main and sub
+    /// revision, 12 bytes).
     pub const COMPACT_CURSOR: &[u8] = b"mvcc/compact/cursor";
-    /// The revision set by the last restore with `--bump-revision` (8 bytes).
+    /// Name of the record that holds the revision set by the last restore with `--bump-revision` (8 bytes).
     pub const BUMP: &[u8] = b"mvcc/bump";
 }
 
-/// Tree keys up to this length are built without a heap allocation. Kubernetes keys have 40 to 130 bytes.
+/// Maximum length in bytes of a B-tree key that is built without a heap allocation. Kubernetes keys have 40 to 130
+/// bytes.
 const INLINE: usize = 256;
 
 const TERMINATOR: [u8; 2] = [0, 0];
-/// Replaces the terminator's last byte to sort after all versions of a key, but before an escaped zero.
+/// An encoded user key ends in the bytes `00 00`. Replacing the last byte with this one gives a bound that sorts after
+/// all versions of the key, and before all greater keys. Those continue with at least `00 ff`, an escaped zero byte.
 const AFTER: u8 = 1;
 
-/// Builds keys of the KEY tree: the escaped and terminated user key, plus a replaceable revision suffix.
+/// A buffer that builds keys of the KEY tree, which indexes all versions of all user keys. A tree key is the user key
+/// with its zero bytes escaped, a terminator, and a revision. The revision can be replaced in place.
 pub struct KeyBuf {
     bytes: SmallVec<[u8; INLINE]>,
     prefix_len: usize,
@@ -74,30 +80,32 @@ impl KeyBuf {
         KeyBuf { bytes: SmallVec::new(), prefix_len: 0 }
     }
 
-    /// Sets the escaped user key to `prefix`, as returned by [`split`].
+    /// Replaces the buffer's content with `prefix`, an escaped and terminated user key as [`split`] returns it.
     pub fn set_prefix(&mut self, prefix: &[u8]) {
         self.bytes.clear();
         self.bytes.extend_from_slice(prefix);
         self.prefix_len = prefix.len();
     }
 
-    /// The escaped user key. It sorts before all versions of this key, and after all versions of smaller keys.
+    /// The user key as encoded in the B-tree, without a revision. It sorts before all versions of this key, and after
+    /// all versions of smaller keys.
     pub fn prefix(&self) -> &[u8] {
         &self.bytes[..self.prefix_len]
     }
 
-    /// Sets the buffer to a full tree key, given in two parts.
+    /// Replaces the buffer's content with a complete B-tree key: `first` is the escaped user key, and `second` the
+    /// encoded revision.
     pub fn set_full(&mut self, (first, second): (&[u8], &[u8])) {
         self.set_prefix(first);
         self.bytes.extend_from_slice(second);
     }
 
-    /// The escaped user key, followed by the most recently added revision.
+    /// The complete B-tree key in the buffer: the escaped user key, followed by the revision that was last set.
     pub fn full(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// The tree key of this key's version at `revision`.
+    /// Returns the B-tree key under which this user key's version at `revision` is stored.
     pub fn version(&mut self, revision: Revision) -> &[u8] {
         self.bytes.truncate(self.prefix_len);
         self.bytes.extend_from_slice(&revision.to_bytes_newest_first());
@@ -116,7 +124,8 @@ impl KeyBuf {
     }
 }
 
-/// Splits a key of the KEY tree into the escaped and terminated user key and the revision.
+/// Splits a B-tree key that identifies a key version into its two parts: the user key, still escaped and terminated,
+/// and the revision.
 pub fn split(key: &[u8]) -> Option<(&[u8], Revision)> {
     let (prefix, revision) = key.split_at_checked(key.len().checked_sub(REVISION_LEN)?)?;
     prefix.ends_with(&TERMINATOR).then_some(())?;
@@ -141,7 +150,7 @@ pub fn unescape(prefix: &[u8], mut write: impl FnMut(&[u8])) {
     write(rest);
 }
 
-/// A key of the LEASE_KEYS tree.
+/// A key of the LEASE_KEYS tree, which lists the keys attached to each lease: a lease ID followed by a user key.
 pub type LeaseKey = SmallVec<[u8; INLINE]>;
 
 pub fn lease_key(lease: i64, user_key: &[u8]) -> LeaseKey {
@@ -151,7 +160,8 @@ pub fn lease_key(lease: i64, user_key: &[u8]) -> LeaseKey {
     key
 }
 
-/// The user key in a key of the LEASE_KEYS tree, if it belongs to `lease`.
+/// Extracts the user key from `key`, which is a lease ID followed by a user key. Returns `None` if that ID is not
+/// `lease`.
 pub fn key_of_lease(key: &[u8], lease: i64) -> Option<&[u8]> {
     key.strip_prefix(&lease.to_be_bytes())
 }
@@ -171,7 +181,8 @@ pub enum End<'r> {
 }
 
 impl<'r> Interval<'r> {
-    /// Follows etcd's convention: an empty `range_end` means a single key, and a zero byte means no upper bound.
+    /// Builds the key range of a request. As in etcd, an empty `range_end` means a single key, and a zero byte means no
+    /// upper bound.
     pub fn new(key: &'r [u8], range_end: &'r [u8]) -> Interval<'r> {
         let end = match range_end {
             [] => End::Single,
@@ -181,7 +192,8 @@ impl<'r> Interval<'r> {
         Interval { start: key, end }
     }
 
-    /// The range's inclusive start and exclusive end (if any) in the KEY tree. Read both with [`KeyBuf::prefix`].
+    /// The range's inclusive start and exclusive end (if any), encoded as B-tree keys. Get the bytes of each with
+    /// [`KeyBuf::prefix`].
     pub fn bounds(&self) -> (KeyBuf, Option<KeyBuf>) {
         let end = match self.end {
             End::Open => None,
@@ -262,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn seek_to_a_revision_starts_at_its_last_sub_revision() {
+    fn seek_key_for_a_revision_sorts_after_newer_versions_and_before_its_sub_revisions() {
         let mut buffer = KeyBuf::of(b"k");
         let from = buffer.version(Revision::new(10, u32::MAX)).to_vec();
         assert!(buffer.version(Revision::new(11, 0)) < &from[..]);
@@ -270,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn split_rejects_malformed_keys() {
+    fn splitting_a_malformed_tree_key_into_user_key_and_revision_fails() {
         assert_eq!(split(b""), None);
         assert_eq!(split(&[0; 13]), None);
         assert_eq!(split(b"a\0\x01\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"), None);

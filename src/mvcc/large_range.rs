@@ -21,11 +21,12 @@ use super::residency_probe::ResidencyProbe;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// Cost, in steps, of reading a value that does not follow the previous one in the REV tree, and so misses the CPU
-/// cache.
+/// The work of reading a value that is not stored next to the previous one, and so misses the CPU cache. The unit is
+/// the work of scanning one key.
 const STEPS_OF_LOOKUP: u64 = 8;
 
-/// The state of a large range request between two steps.
+/// A range request whose response is too large to build at once. It is served in bounded steps and two passes: the
+/// first measures the response's length, and the second writes the response.
 #[derive(Clone, Debug)]
 pub struct LargeRange {
     request: RangeRequest,
@@ -33,34 +34,37 @@ pub struct LargeRange {
     /// Protobuf field number under which the key-value pairs are written.
     field: u8,
     stage: Stage,
-    /// The user key at which the current pass resumes.
+    /// The user key at which the next step resumes measuring or writing the response.
     next: Bytes,
-    /// Number of keys scanned, number of keys to return, and the encoded length of those.
+    /// Number of keys scanned so far. Of these, `chosen` will be returned, and their key-value pairs take `len` bytes.
     seen: u64,
     chosen: u64,
     len: u64,
     more: bool,
-    /// The key just after the last returned key, if the limit ended a scan in key order.
+    /// The key at which the client's next page would start: the successor of the last returned key. Set only if an
+    /// unsorted request has reached its limit.
     after_last: Bytes,
-    /// The rows being sorted. `None` if the response is in key order.
+    /// The keys to return, for sorting them as the request asks. `None` if the response is in ascending key order.
     rows: Option<Rows>,
-    /// Number of keys that the second pass has written.
+    /// Number of key-value pairs written to the response so far.
     written: u64,
-    /// Work done by the second pass since the caller last reset it: one step per key, and more for a scattered value.
+    /// The work spent on writing the response since the caller last reset this counter: one unit per key, and more for
+    /// a value that is not stored next to the previous one.
     pub(super) steps: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// The first pass, which adds up lengths.
+    /// The keys are being scanned to add up the length of the response.
     Measuring,
-    /// The rest of the first pass after the limit is reached. It only counts keys.
+    /// The remaining keys are only being counted for the response's `count`, because the request's limit is reached or
+    /// it is `count_only`.
     Counting,
     Sorting,
     Writing,
 }
 
-/// The result of the first pass.
+/// The length and summary of a range response, which are computed before its key-value pairs are written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Measured {
     /// Encoded length of the response's `kvs`.
@@ -69,8 +73,8 @@ pub struct Measured {
 }
 
 impl LargeRange {
-    /// `reader` must be able to serve `request`. The request's keys are copied, because a `Bytes` slice would keep the
-    /// whole receive buffer alive.
+    /// Prepares to serve `request` in steps. Fails if `reader` cannot read the requested revision. The request's keys
+    /// are copied, because a `Bytes` slice would keep the whole receive buffer alive.
     pub fn new(request: &RangeRequest, reader: &Reader<'_>) -> Result<LargeRange, MvccError> {
         LargeRange::of_field(KVS, request, reader)
     }
@@ -108,24 +112,27 @@ impl LargeRange {
         }
     }
 
-    /// Frees the sorted rows, if there are any. The range must then be measured again before it is written.
+    /// Frees the memory that holds the sort order of a sorted range. `measure` must then run again before `write`. Does
+    /// nothing for a range in key order.
     pub(super) fn drop_sorted_rows(&mut self) {
         if self.rows.is_some() {
             *self = LargeRange::begin(self.field, self.request.clone(), self.revision);
         }
     }
 
-    /// Whether measuring is complete, so that writing can start.
+    /// Whether the response's length is known, so that writing the response can start.
     pub(super) fn is_measured(&self) -> bool {
         self.stage == Stage::Writing
     }
 
-    /// Whether the range is sorted by value. Measuring then reads the values, and takes several times as long.
+    /// Whether the range is sorted by value. Computing the response's length then reads the values, and takes several
+    /// times as long.
     pub(super) fn sorts_by_value(&self) -> bool {
         Sort::of(&self.request).is_some_and(Sort::by_value) && !self.request.count_only
     }
 
-    /// Residency probe: touches the pages that the next step will read.
+    /// Does a dry run of the reads of the next `measure` or `write` call, to find the store pages that must first be
+    /// loaded from disk.
     pub(super) fn try_slice(&self, probe: &mut ResidencyProbe<'_>) {
         let values = match (self.stage, &self.rows) {
             (Stage::Sorting, Some(rows)) if self.sorts_by_value() => {
@@ -142,7 +149,8 @@ impl LargeRange {
         let _ = probe.read(rest_of(&self.request, &self.next), self.revision, 0, values);
     }
 
-    /// Runs one step of the first pass, over about `keys_max` keys. Returns the result once the pass is complete.
+    /// Continues computing the response's length, over about `keys_max` more keys. Returns the result once all keys are
+    /// measured.
     pub fn measure(
         &mut self,
         reader: &Reader<'_>,
@@ -188,7 +196,8 @@ impl LargeRange {
         Ok(Some(Measured { kvs_len: self.len, outcome }))
     }
 
-    /// Continues the first pass. Returns true at the end of the range.
+    /// Scans about `keys_max` more keys to count them and add up their encoded lengths. Returns true once no keys are
+    /// left to scan.
     fn measure_keys(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         let request = self.request.clone();
         let query = Query::of(&request, self.revision);
@@ -233,7 +242,8 @@ impl LargeRange {
         Ok(true)
     }
 
-    /// Adds a key that passed the filters to the response. Returns false if a range in key order has reached its limit.
+    /// Selects a key that passed the request's revision filters for the response. Returns false instead if the response
+    /// is in key order and already has `limit` keys.
     fn choose(
         &mut self,
         reader: &Reader<'_>,

@@ -8,11 +8,11 @@ use super::wire::{put_bytes, varint_len};
 #[derive(Debug)]
 pub(super) struct LeasedKeys {
     lease: i64,
-    /// Protobuf field number under which the keys are written.
+    /// The protobuf field number under which the lease's keys are written to the response.
     field: u8,
-    /// Encoded length of the keys measured so far.
+    /// Total encoded length in bytes of the lease's keys that `measure` has visited so far.
     pub len: u64,
-    /// The user key at which the current pass resumes.
+    /// The key at which the next call of `measure` or `write` resumes. Empty to start at the lease's first key.
     next: Vec<u8>,
 }
 
@@ -21,7 +21,7 @@ impl LeasedKeys {
         LeasedKeys { lease, field, len: 0, next: Vec::new() }
     }
 
-    /// Measures up to `keys_max` more keys. Returns true after the last one.
+    /// Adds the encoded lengths of up to `keys_max` more keys of the lease to `len`. Returns true after the last key.
     pub fn measure(&mut self, reader: &Reader<'_>, keys_max: u64) -> Result<bool, MvccError> {
         // An empty `next` marks the start of a pass.
         let mut len = if self.next.is_empty() { 0 } else { self.len };
@@ -33,8 +33,8 @@ impl LeasedKeys {
         Ok(is_over)
     }
 
-    /// Appends up to `keys_max` more keys, and stops once `bytes_max` bytes are written. Returns true after the last
-    /// key.
+    /// Appends up to `keys_max` more keys of the lease to `out`, and stops once `bytes_max` bytes are written. Returns
+    /// true after the last key.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,
@@ -49,7 +49,8 @@ impl LeasedKeys {
         })
     }
 
-    /// Passes up to `keys_max` keys to `take`, until it returns false. Returns true after the last key.
+    /// Passes up to `keys_max` more keys of the lease to `take`, and stops early if `take` returns false. Returns true
+    /// once no keys are left.
     fn for_each(
         &mut self,
         reader: &Reader<'_>,

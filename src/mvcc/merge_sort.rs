@@ -15,23 +15,23 @@ use super::reader::{Entry, MessageLookup, Reader};
 use super::revision::Revision;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 
-/// A sorted run has at most `2^RUN_BITS` rows. A row's position stores its index within the run in these low bits, and
-/// the run's number above them. Smaller in tests, which have few keys.
+/// The merge sort first sorts batches (runs) of at most `2^RUN_BITS` keys. A key's position is one integer: its index
+/// within the run in the low `RUN_BITS` bits, and the run's number above them. Smaller in tests, which have few keys.
 const RUN_BITS: u32 = if cfg!(test) { 2 } else { 11 };
 const RUN_ROWS: usize = 1 << RUN_BITS;
-/// Comparing this many value bytes costs as much as scanning one key.
+/// Number of value bytes whose comparison counts as one unit of work. One unit is the cost of scanning one key.
 const BYTES_PER_STEP: u64 = 4 << 10;
 
-/// A key to be sorted.
+/// One key of a range response that is being sorted. It identifies the key by the revision of its version.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
     /// The integer sort key, negated for descending order. 0 when sorting by value.
     rank: i64,
     ordinal: u32,
-    /// The revision of the version to return.
+    /// The main revision of the key version that the response returns.
     main: i64,
     sub: u32,
-    /// Encoded length of its entry in the response.
+    /// Encoded length in bytes of this key-value pair in the response.
     pub len: u32,
 }
 
@@ -44,15 +44,17 @@ impl Row {
 #[derive(Clone, Debug)]
 pub struct Rows {
     sort: Sort,
-    /// The request's limit, beyond which no rows are needed.
+    /// The range request's `limit`: only this many keys of the sorted order are needed.
     wanted: usize,
-    /// The unsorted rows of the next run, and the total size of their values when sorting by value.
+    /// The keys that were added since the last batch was sorted. When sorting by value, `open_bytes` is the total size
+    /// of their values.
     open: Vec<Row>,
     open_bytes: u64,
     runs: Vec<Run>,
-    /// The runs that have rows left, as a min-heap ordered by each run's next row.
+    /// The indices of the sorted runs that are not fully merged, as a min-heap ordered by each run's next element.
     heap: Vec<u32>,
-    /// Positions of the rows merged so far, in response order.
+    /// The keys merged so far, in response order. Each is given as its run's number and its index in that run, packed
+    /// into one integer.
     merged: Vec<u32>,
 }
 
@@ -62,7 +64,7 @@ struct Run {
     next: usize,
 }
 
-/// A row with its value, which is empty unless the sort is by value.
+/// A key to be sorted, together with its value. The value is empty unless the sort is by value.
 type Keyed<'a> = (Row, Cow<'a, [u8]>);
 
 impl Rows {
@@ -78,7 +80,8 @@ impl Rows {
         }
     }
 
-    /// Adds the `ordinal`th key of the scan. Returns the cost in steps, excluding the one step for scanning the key.
+    /// Adds a key to be sorted. `ordinal` is its position in key order, and `len` its encoded length in the response.
+    /// Returns the work done beyond scanning the key, in units of one scanned key.
     pub fn add(
         &mut self,
         reader: &Reader<'_>,
@@ -111,7 +114,7 @@ impl Rows {
         Ok(1 + entry.meta.value_len / BYTES_PER_STEP)
     }
 
-    /// Sorts the rows that were added since the last run into a new run.
+    /// Sorts the keys that were added since the last call, and keeps them as a new sorted run for the merge.
     pub fn close_run(&mut self, reader: &Reader<'_>) -> Result<(), MvccError> {
         if self.open.is_empty() {
             return Ok(());
@@ -152,7 +155,8 @@ impl Rows {
         Ok((row, value(self.sort, messages, &row)?))
     }
 
-    /// Merges about `steps_max` more rows. Returns true once all needed rows are merged.
+    /// Merges about `steps_max` more keys from the sorted runs. Returns true once all keys that the response needs are
+    /// merged.
     pub fn merge(&mut self, reader: &Reader<'_>, steps_max: u64) -> Result<bool, MvccError> {
         let messages = reader.messages();
         // The next row of each run. Its value is looked up once per call.
@@ -182,7 +186,8 @@ impl Rows {
         Ok(self.merged.len() == self.wanted || self.heap.is_empty())
     }
 
-    /// Restores the order of the heap after its first run has changed.
+    /// Restores the min-heap of sorted runs after the run at its top has advanced or was removed. `heads` holds each
+    /// run's next element.
     fn sift_down(&mut self, heads: &[Option<Keyed<'_>>]) {
         let less = |a: u32, b: u32| match (&heads[a as usize], &heads[b as usize]) {
             (Some(a), Some(b)) => compare(self.sort, a, b).is_lt(),
@@ -204,7 +209,7 @@ impl Rows {
         }
     }
 
-    /// The rows that will probably be merged next: the first few of each run.
+    /// The keys that will probably be merged next: the first few unmerged keys of each sorted run.
     pub fn upcoming(&self) -> impl Iterator<Item = &Row> {
         let depths = 0..=RUN_ROWS / self.runs.len().max(1);
         depths.flat_map(|depth| {
@@ -212,12 +217,12 @@ impl Rows {
         })
     }
 
-    /// Number of rows that are merged so far.
+    /// Number of keys that the merge has put in their final order so far.
     pub fn len(&self) -> usize {
         self.merged.len()
     }
 
-    /// The row at index `at` of the response.
+    /// The key at index `at` of the sorted response. `None` if the merge has not reached that index.
     pub fn get(&self, at: usize) -> Option<&Row> {
         let place = *self.merged.get(at)? as usize;
         self.runs.get(place >> RUN_BITS)?.rows.get(place & (RUN_ROWS - 1))

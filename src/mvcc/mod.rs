@@ -83,13 +83,14 @@ pub struct Mvcc {
     compact: i64,
     removed: i64,
     compact_cursor: Revision,
-    /// All changes up to this revision have been offered to the synced watchers. Compaction removes nothing until this
-    /// reaches the compact revision.
+    /// The revision up to which all changes have been sent to the synced watchers, or left for them to catch up on.
+    /// Compaction removes nothing until this reaches the compact revision.
     pub offered: i64,
     pages: pagination::PageCounts,
     pub counts: Counts,
     put_sum: u64,
-    /// Whether new records may be split into chunks. The first release cannot read chunked records.
+    /// Whether new values may be split into chunks that fill the store's pages better. The first ringd release cannot
+    /// read split values.
     pub may_cut: bool,
     /// Maximum bytes of a write's response that are encoded when the write is applied. The rest is encoded later.
     at_once_bytes: usize,
@@ -135,7 +136,8 @@ impl Mvcc {
         })
     }
 
-    /// Sum of the hashes of all puts since startup. Each hash covers the key, its metadata and the value's length.
+    /// Sum of the hashes of all puts since startup, which members use to detect diverging state. Each hash covers the
+    /// key, its metadata and the value's length.
     pub(crate) fn put_sum(&self) -> u64 {
         self.put_sum
     }
@@ -164,12 +166,14 @@ impl Mvcc {
         self.reader_at(view, self.revisions())
     }
 
-    /// A reader for a read view. `revisions` must be the values from when the view was taken.
+    /// Returns a reader for `view`, which may show an earlier state of the store. `revisions` must be the current and
+    /// compact revisions of that state.
     pub fn reader_at<'a>(&'a self, view: View<'a>, revisions: Revisions) -> Reader<'a> {
         Reader { pages: Some(&self.pages), ..Reader::new(view, revisions) }
     }
 
-    /// Like [`Mvcc::reader_at`], but for use on another thread, through a read guard.
+    /// Like [`Mvcc::reader_at`], but returns a handle from which another thread can create the reader. `loan` keeps the
+    /// memory of the store's view valid meanwhile.
     pub fn guarded_reader(&self, loan: ReadGuard, revisions: Revisions) -> GuardedReader {
         GuardedReader { loan, revisions, pages: self.pages.clone() }
     }

@@ -14,25 +14,28 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::keys::{End, Interval};
 
-/// Maximum number of cached counts: one for each request that ten busy connections can have in flight.
+/// Maximum number of key counts cached for paginated range requests: one for each request that ten busy connections can
+/// have in flight.
 const CACHED_MAX: usize = 512;
-/// Ranges whose start and end keys are longer than this are not cached, so the whole cache takes about a megabyte.
+/// Maximum combined length in bytes of the start and end key of a range whose key count is cached. This keeps the whole
+/// cache at about a megabyte.
 const BOUNDS_BYTES_MAX: usize = 2_048;
 
-/// The cache of remaining key counts. Clones share it, because the pages of one list may be served on different
-/// threads.
+/// A cache of how many keys remain after each recent page of a paginated range request. Clones share the cache, because
+/// consecutive pages may be served on different threads.
 #[derive(Clone, Debug, Default)]
 pub struct PageCounts(Arc<Mutex<VecDeque<Remainder>>>);
 
-/// The key range that remains after a page, and its number of keys.
+/// The key range that a paginating client has yet to read, and the number of keys in it.
 #[derive(Debug)]
 struct Remainder {
     revision: i64,
     keys: u64,
-    /// Number of lists that have yet to request this remainder.
+    /// Number of paginating clients that are expected to request this key range as their next page, and have not yet
+    /// done so.
     lists: Cell<u32>,
     start: Box<[u8]>,
-    /// `None` if the range has no upper bound.
+    /// The exclusive end of the key range. `None` if the range has no upper bound.
     end: Option<Box<[u8]>>,
 }
 
@@ -52,7 +55,8 @@ impl PageCounts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The cached number of keys in `interval` at `revision`, if an earlier page ended just before that range.
+    /// Returns the cached number of keys in `interval` at `revision`. There is one only if an earlier page of a
+    /// paginated range request ended just before `interval`.
     pub(super) fn find(&self, interval: Interval<'_>, revision: i64) -> Option<u64> {
         let entries = self.entries();
         let rest = entries.iter().find(|rest| rest.is(interval, revision))?;
@@ -60,7 +64,8 @@ impl PageCounts {
         Some(rest.keys)
     }
 
-    /// Records that `keys` keys remain in `interval`, the range after a page that was read at `revision`.
+    /// Caches that `interval` has `keys` keys at `revision`. `interval` is the key range that a paginating client will
+    /// request next.
     pub(super) fn note(&self, interval: Interval<'_>, revision: i64, keys: u64) {
         let Interval { start, end } = interval;
         let end_bytes = if let End::Before(end) = end { end.len() } else { 0 };
@@ -100,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_list_stays_cached_while_other_lists_paginate() {
+    fn key_count_for_a_slowly_paginating_client_stays_cached_while_others_paginate() {
         let counts = PageCounts::default();
         // Use half as many lists as the cache holds. One advances rarely, and the others constantly.
         let lists = CACHED_MAX as i64 / 2;
@@ -121,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn count_shared_by_two_lists_stays_cached_for_both() {
+    fn key_count_needed_by_two_paginating_clients_stays_cached_until_both_used_it() {
         let counts = PageCounts::default();
         counts.note(from_key(b"k"), 1, 7);
         counts.note(from_key(b"k"), 1, 7);

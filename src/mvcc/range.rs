@@ -24,7 +24,7 @@ use super::wire::take_bytes;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-/// Field numbers of `etcdserverpb.RangeResponse`.
+/// Field number of `kvs` in `etcdserverpb.RangeResponse`.
 pub const KVS: u8 = 2;
 pub const MORE: u8 = 3;
 pub const COUNT: u8 = 4;
@@ -36,11 +36,12 @@ pub struct RangeOutcome {
     pub more: bool,
     /// The current revision, even if the request read an older one.
     pub revision: i64,
-    /// The number of keys that were written.
+    /// The number of key-value pairs that were written to the response.
     pub written: i64,
 }
 
-/// Whether the request wants ascending key order, so that the scan can stop at the limit.
+/// Whether the request has no sort order, or asks for ascending key order. Reading keys can then stop at the request's
+/// limit.
 pub fn is_default_order(request: &RangeRequest) -> bool {
     request.sort_order == SortOrder::None as i32
         || (request.sort_target == SortTarget::Key as i32
@@ -51,7 +52,7 @@ pub fn has_revision_filters(request: &RangeRequest) -> bool {
     Filter::of(request) != Filter::default()
 }
 
-/// Whether the caller needs the exact `count`.
+/// Whether a range read must compute the exact `count` of its response, which includes the keys beyond the limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Counting {
     Exact,
@@ -119,7 +120,8 @@ impl<'a> Reader<'a> {
         Ok(count.map(|count| (self.outcome(count, found.more, found.written), looked_at)))
     }
 
-    /// Caches the count for the next page of a paginated list, which starts at `next` and has `left` keys remaining.
+    /// Caches the `count` for the next page of a paginated range request. That page will start at the key `next`, and
+    /// `left` keys remain from there on.
     pub(super) fn cache_remaining_count(
         &self,
         request: &RangeRequest,
@@ -203,7 +205,8 @@ impl<'a> Reader<'a> {
         Ok(true)
     }
 
-    /// Reads a single key, for which limit and sort order do not matter.
+    /// Serves a range request for a single key, and appends the key-value pair to `out`. Limit and sort order do not
+    /// matter here.
     fn single(&self, query: &Query<'_>, out: &mut Vec<u8>) -> Result<Found, MvccError> {
         let mut key = KeyBuf::of(query.interval.start);
         let Some(version) = self.visible(&mut key, query.revision)? else {
@@ -323,7 +326,8 @@ pub(super) struct Query<'r> {
     pub bounds: Bounds,
 }
 
-/// The budget of a single-step read. A read that exceeds it is abandoned, and writes nothing.
+/// The maximum response bytes and scanned keys of a read that runs in one call. A read that exceeds either is
+/// abandoned, and writes nothing.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bounds {
     pub bytes: usize,
@@ -334,17 +338,20 @@ pub(super) struct Bounds {
 pub(super) const UNBOUNDED: Bounds = Bounds { bytes: usize::MAX, keys: u64::MAX };
 
 impl Bounds {
-    /// Maximum bytes of values to sort in one step. Comparing more would take longer than scanning the keys.
+    /// Maximum total bytes of values that a read within these bounds may sort by value. Comparing more would take
+    /// longer than scanning the keys.
     fn compared_bytes(self) -> u64 {
         if self.keys == u64::MAX { u64::MAX } else { COMPARED_AT_ONCE_MAX_BYTES }
     }
 }
 
-/// Maximum number of keys that one step of a resumable read scans. That takes a few milliseconds.
+/// Maximum number of keys that a read scans in one call. That takes a few milliseconds. Longer reads are split into
+/// several steps.
 pub(super) const KEYS_AT_ONCE_MAX: u64 = 10_000;
-/// After this many keys, the size of the whole page is estimated and reserved.
+/// Number of keys after which a range request with a limit estimates the size of its whole response, and reserves that
+/// much buffer space.
 const PAGE_SAMPLE_KEYS: u64 = 32;
-/// Maximum bytes of values that one step of a sort by value compares.
+/// Maximum total bytes of values that are compared in one call when a range response is sorted by value.
 pub(super) const COMPARED_AT_ONCE_MAX_BYTES: u64 = 4 << 20;
 
 impl<'r> Query<'r> {
@@ -439,7 +446,7 @@ struct Found {
     written: u64,
     /// Offset in the output at which the last key-value pair starts.
     last: usize,
-    /// The read was abandoned because it exceeded its budget.
+    /// True if the read was abandoned because it exceeded its limit on response bytes or scanned keys.
     over_budget: bool,
 }
 
@@ -453,7 +460,7 @@ impl Found {
     }
 }
 
-/// Number of keys that a scan found, before filtering.
+/// The number of keys in a range before revision filters apply. It is exact, or a lower bound if reading stopped early.
 enum Seen {
     All(u64),
     AtLeast(u64),
@@ -463,7 +470,7 @@ enum Seen {
 pub(super) struct Sort {
     pub target: SortTarget,
     pub descending: bool,
-    /// The request gave a sort target but no sort order.
+    /// Whether ascending order is only implied, because the request gave a sort target but no sort order.
     pub implied: bool,
 }
 
@@ -504,7 +511,7 @@ impl Sort {
 struct Row<'a> {
     /// The key and its metadata, without the value.
     message: KeyValue<'a>,
-    /// Empty unless the sort is by value.
+    /// The key's value if the response is sorted by value. Otherwise empty.
     value: Cow<'a, [u8]>,
     stored: Stored<'a>,
 }

@@ -17,23 +17,25 @@ use super::residency_probe::ResidencyProbe;
 use super::wire::{take_bytes, varint_len};
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// etcd's `initialStreamChunkLimit`.
+/// Maximum number of keys in the first message of a RangeStream. Same as etcd's `initialStreamChunkLimit`.
 const FIRST_CHUNK_KEYS: i64 = 10;
 
-/// The state of a RangeStream between messages: a request that starts where the last chunk ended.
+/// The state of a RangeStream RPC between two response messages. It holds a range request that starts after the last
+/// key sent.
 #[derive(Clone, Debug)]
 pub struct RangeStream {
     request: RangeRequest,
-    /// The client's limit for the whole stream.
+    /// The maximum number of keys that the client wants from the whole stream.
     limit: i64,
     written: i64,
     chunk_size_bytes: usize,
     header_revision: Option<i64>,
-    /// Counts the keys that are not sent, if that takes several calls.
+    /// The state of counting the keys beyond the client's limit, for the `count` in the last message. `Some` only if
+    /// counting takes several calls.
     counting: Option<LargeRange>,
 }
 
-/// The result of [`RangeStream::next_chunk`].
+/// The kind of message that a call of [`RangeStream::next_chunk`] has produced, if any.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Chunk {
     More,
@@ -48,7 +50,8 @@ pub enum Chunk {
 }
 
 impl RangeStream {
-    /// `chunk_size_bytes` is the target size of a chunk. etcd uses its maximum request size.
+    /// Starts a RangeStream for `request`. `chunk_size_bytes` is the target size of each message; etcd uses its maximum
+    /// request size for this.
     pub fn new(mut request: RangeRequest, chunk_size_bytes: usize) -> RangeStream {
         let limit = if request.limit == 0 { i64::MAX } else { request.limit };
         request.limit = FIRST_CHUNK_KEYS.min(limit);
@@ -57,7 +60,8 @@ impl RangeStream {
         RangeStream { request, limit, written: 0, chunk_size_bytes, header_revision, counting }
     }
 
-    /// Residency probe: touches the pages that the next chunk will read.
+    /// Does a dry run of the reads for the stream's next message, to find the store pages that must first be loaded
+    /// from disk.
     pub fn try_chunk(&self, reader: Reader<'_>) {
         let mut probe = ResidencyProbe::of_slice(reader, KEYS_AT_ONCE_MAX, self.chunk_size_bytes);
         match &self.counting {
@@ -98,8 +102,8 @@ impl RangeStream {
 }
 
 impl RangeStream {
-    /// Counts the remaining keys in bounded steps, because that may need a scan of all of them. Returns `Chunk::Last`
-    /// once the count is known.
+    /// Continues counting the keys that the stream does not send, for the `count` in its last message. Each call does
+    /// bounded work, because all those keys may have to be scanned. Returns `Chunk::Last` once the count is known.
     fn count(&mut self, reader: &Reader<'_>, revision: i64) -> Result<Option<Chunk>, MvccError> {
         // Check on every call, because a compaction may have passed the stream's revision meanwhile.
         let at = reader.resolve(self.request.revision)?;
@@ -157,8 +161,9 @@ fn field_of(bytes: &[u8]) -> Option<&[u8]> {
     take_bytes(&mut rest)
 }
 
-/// Length of the `RangeResponse` that etcd would build for this chunk, which determines the size of the next one. It
-/// covers the keys, `more`, a header with the revision, and the count of scanned keys.
+/// The encoded length of the `RangeResponse` that etcd would build for one message of the stream: the key-value pairs,
+/// `more`, a header with the revision, and the count of scanned keys. As in etcd, this length decides how many keys the
+/// next message has.
 fn response_len(outcome: &RangeOutcome, kvs_len: usize) -> usize {
     let int_len = |value: i64| 1 + varint_len(value as u64);
     2 + int_len(outcome.revision) + kvs_len + 2 * usize::from(outcome.more) + int_len(outcome.count)

@@ -14,8 +14,8 @@ use super::record::{KeyMeta, Record};
 use super::revision::Revision;
 use crate::store::{Cursor, Lookup, Opening, ReadGuard, View};
 
-/// Number of a key's versions that a scan steps over before it seeks past them. A step is cheaper than a seek, and most
-/// keys have few versions.
+/// Maximum number of versions of one key that a range scan skips one by one. It then seeks past the rest. Advancing the
+/// cursor is cheaper than a seek, and most keys have few versions.
 const STEPS_MAX: u32 = 2;
 
 /// The current and compact revisions of one version of the store.
@@ -34,13 +34,15 @@ pub struct Revisions {
 pub struct Reader<'a> {
     pub(super) view: View<'a>,
     pub(super) revisions: Revisions,
-    /// The cache of remaining key counts for paginated lists. Only set for a committed state.
+    /// The cache of how many keys remain after each page of a paginated range request. `None` for a reader inside a
+    /// write transaction.
     pub(super) pages: Option<&'a PageCounts>,
     /// The newest change that this reader sees. `None` means all changes in the view.
     pub(super) until: Option<Revision>,
 }
 
-/// A read guard with its revisions, from which another thread creates a [`Reader`].
+/// A handle from which another thread creates a [`Reader`]. It keeps the memory of one version of the store valid, and
+/// holds that version's revisions.
 pub struct GuardedReader {
     pub loan: ReadGuard,
     pub(super) revisions: Revisions,
@@ -53,15 +55,16 @@ impl GuardedReader {
     }
 }
 
-/// A point in the history between two changes, possibly in the middle of a transaction.
+/// A point between two changes of the MVCC history, possibly in the middle of a transaction. A read that runs later
+/// uses it to see the state at that point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Moment {
-    /// The current revision at that point.
+    /// The revision that a read at this point in the MVCC history reports as the current one.
     pub current: i64,
     pub last_change: Revision,
 }
 
-/// One version of a key, as stored in the KEY tree.
+/// The revision and metadata of one version of a key, without its value.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Version {
     pub revision: Revision,
@@ -73,7 +76,8 @@ impl<'a> Reader<'a> {
         Reader { view, revisions, pages: None, until: None }
     }
 
-    /// A reader that sees the state at an earlier `moment`. Compaction must not have removed that history.
+    /// Returns a reader that sees the state at `moment`, an earlier point in the MVCC history. Compaction must not have
+    /// removed the versions that were visible then.
     pub(super) fn at(self, moment: Moment) -> Reader<'a> {
         let revisions = Revisions { current: moment.current, ..self.revisions };
         // The cache is keyed by main revision, which cannot identify a point within a transaction.
@@ -108,12 +112,13 @@ impl<'a> Reader<'a> {
         Ok(revision)
     }
 
-    /// The REV record at `revision`, or `None` if it never existed or was compacted.
+    /// The stored put or delete at `revision`, or `None` if it never existed or was compacted.
     pub(super) fn record(&self, revision: Revision) -> Result<Option<Record<'a>>, MvccError> {
         self.view.get(REV, &revision.to_bytes())?.map(decode_record).transpose()
     }
 
-    /// The encoded `KeyValue` of a version that was found in the KEY tree.
+    /// The encoded `KeyValue` of the key version at `revision`. The caller has found that version in the key index, so
+    /// a missing record means corruption.
     pub(super) fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         self.messages().stored(revision)
     }
@@ -123,7 +128,7 @@ impl<'a> Reader<'a> {
         MessageLookup(self.view.lookup(REV))
     }
 
-    /// Like `messages`, with disk read-ahead for long scans.
+    /// Returns a handle for looking up the encoded `KeyValue`s of many versions, with disk read-ahead for long scans.
     pub(super) fn messages_ahead(&self) -> MessageLookup<'a> {
         MessageLookup(self.view.lookup(REV).read_ahead())
     }
@@ -155,7 +160,7 @@ impl<'a> Reader<'a> {
         Scan::new(self.view, interval, self.newest_at(revision))
     }
 
-    /// Like `scan`, with disk read-ahead for long scans.
+    /// Scans the keys that exist in `interval` at `revision`, with disk read-ahead for long scans.
     pub(super) fn scan_ahead(&self, interval: Interval<'_>, revision: i64) -> Scan<'a> {
         let mut scan = self.scan(interval, revision);
         scan.cursor.read_ahead();
@@ -176,12 +181,14 @@ fn decode_record(bytes: &[u8]) -> Result<Record<'_>, MvccError> {
 pub(super) struct MessageLookup<'a>(Lookup<'a>);
 
 impl<'a> MessageLookup<'a> {
-    /// The encoded `KeyValue` of a version that was found in the KEY tree.
+    /// The encoded `KeyValue` of the key version at `revision`. The caller has found that version in the key index, so
+    /// a missing record means corruption.
     pub fn stored(&self, revision: Revision) -> Result<Stored<'a>, MvccError> {
         self.decode(revision, self.0.get(&revision.to_bytes())?)
     }
 
-    /// Batched form of `stored` for scattered versions, each given with its expected length.
+    /// Looks up the encoded `KeyValue`s of several key versions in one batch, which is faster if they are stored far
+    /// apart. Each version is given as its revision and its expected length.
     pub fn together(
         &self,
         versions: &[(Revision, usize)],
@@ -211,7 +218,7 @@ impl<'a> MessageLookup<'a> {
     }
 }
 
-/// The version at the cursor, if it belongs to `key`.
+/// Returns the key version that the cursor points at, or `None` if that is not a version of `key`.
 fn version_under(
     cursor: &Cursor<'_>,
     found: bool,
@@ -225,7 +232,8 @@ fn version_under(
     Ok(Some(Version { revision: entry.revision, meta: entry.meta }))
 }
 
-/// The newest existing version of `key`, which directly follows the insertion point of its next version.
+/// Returns the newest stored version of `key`, given the B-tree position at which a new version is about to be
+/// inserted. Versions sort newest first, so it is the entry directly after that position.
 pub(super) fn version_after(
     opening: &Opening<'_, '_>,
     key: &KeyBuf,
@@ -250,7 +258,7 @@ fn malformed_entry() -> MvccError {
 
 /// The key version at a scan's current position.
 pub(super) struct Entry<'c> {
-    /// The escaped and terminated user key.
+    /// The user key as encoded in the B-tree: its zero bytes are escaped, and a terminator follows.
     pub prefix: &'c [u8],
     pub revision: Revision,
     pub meta: KeyMeta,
@@ -269,12 +277,13 @@ fn split_key<'c>(cursor: &'c Cursor<'_>) -> Result<(&'c [u8], Revision), MvccErr
 /// Scans the keys of a range in ascending order, and yields the visible version of each.
 pub(super) struct Scan<'a> {
     cursor: Cursor<'a>,
-    /// The newest visible change. `None` means all changes in the view.
+    /// The revision of the newest change that this scan sees. `None` means that it sees all changes in the store's
+    /// view.
     at: Option<Revision>,
     start: KeyBuf,
     end: Option<KeyBuf>,
     started: bool,
-    /// The key whose versions are being skipped.
+    /// The user key whose remaining versions the cursor is skipping to reach the next key.
     group: KeyBuf,
 }
 
@@ -301,8 +310,8 @@ impl<'a> Scan<'a> {
         self.end.as_ref().is_none_or(|end| self.cursor.key() < end.prefix())
     }
 
-    /// At the current revision, the live keys are exactly the counted entries. So this skips old versions and
-    /// tombstones without reading them.
+    /// Moves to the next key that exists at the current revision; false after the last. The B-tree flags exactly the
+    /// live version of each key, so old versions and tombstones are skipped without being read.
     fn next_current(&mut self) -> Result<bool, MvccError> {
         let found = if self.started {
             self.cursor.next_counted()?
@@ -363,12 +372,13 @@ impl<'a> Scan<'a> {
 pub struct LeaseKeys<'a> {
     cursor: Cursor<'a>,
     lease: i64,
-    /// The key that the next call seeks to. `None` means it advances by one entry.
+    /// The position that the next call of `next` seeks to. If `None`, that call advances the cursor by one entry
+    /// instead.
     from: Option<LeaseKey>,
 }
 
 impl LeaseKeys<'_> {
-    /// The next user key.
+    /// Returns the next key that is attached to the lease, or `None` after the last.
     #[expect(clippy::should_implement_trait, reason = "the key is borrowed from the cursor")]
     pub fn next(&mut self) -> Result<Option<&[u8]>, MvccError> {
         let found = match self.from.take() {

@@ -25,7 +25,7 @@ const TOMBSTONE: u8 = 1;
 const CREATE: u8 = 2;
 const CHUNKED: u8 = 4;
 
-/// Field numbers of `mvccpb.KeyValue`.
+/// Field number of `key` in `mvccpb.KeyValue`.
 const KEY: u8 = 1;
 const CREATE_REVISION: u8 = 2;
 const MOD_REVISION: u8 = 3;
@@ -33,7 +33,7 @@ const VERSION: u8 = 4;
 const VALUE: u8 = 5;
 const LEASE: u8 = 6;
 
-/// The metadata that the KEY tree stores for one version of a key.
+/// The metadata of one version of a key. It is stored in the key index (the KEY tree), apart from the value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct KeyMeta {
     pub tombstone: bool,
@@ -43,7 +43,7 @@ pub struct KeyMeta {
     pub value_len: u64,
 }
 
-/// Maximum encoded size: the flags byte and four varints of up to ten bytes each.
+/// Maximum size in bytes of an encoded `KeyMeta`: the flags byte and four varints of up to ten bytes each.
 const KEY_META_MAX: usize = 41;
 
 impl KeyMeta {
@@ -84,20 +84,22 @@ impl KeyMeta {
     }
 }
 
-/// One change, as stored in the REV tree under its revision.
+/// One put or delete, as stored in the B-tree that is ordered by revision (the REV tree).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Record<'a> {
     pub tombstone: bool,
-    /// The key did not exist before this put.
+    /// Whether this change is a put that created the key.
     pub create: bool,
     /// The revision of the key's previous change.
     pub prev: Option<Revision>,
-    /// The encoded `mvccpb.KeyValue`, or only its key field if the `rest` is stored in chunks.
+    /// The encoded `mvccpb.KeyValue`. If the message was split into chunks, this is only its key field, and `rest`
+    /// describes the chunks.
     pub head: &'a [u8],
     pub rest: Option<Rest>,
 }
 
-/// Length and number of a record's chunks in the CHUNKS tree.
+/// Describes the part of a stored `KeyValue` that was split off into chunks: its length in bytes, and the number of
+/// chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rest {
     pub len: u16,
@@ -107,15 +109,16 @@ pub struct Rest {
 pub const REST_BYTES: usize = 3;
 
 impl Rest {
-    /// Encodes the REV entry of a chunked record into `place`. `beginning` is the whole record up to the end of its
-    /// key.
+    /// Writes into `place` the main entry of a record that is split into chunks. The entry is `beginning`, the record
+    /// up to the end of its key, with the chunks' total length and number inserted.
     pub fn encode(self, beginning: &[u8], place: &mut [u8]) {
         let [low, high] = self.len.to_le_bytes();
         place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CHUNKED, low, high, self.chunks]);
         place[1 + REST_BYTES..].copy_from_slice(&beginning[1..]);
     }
 
-    /// The inverse of `encode`: returns the record's beginning without the chunk information.
+    /// Takes the main entry of a record that is split into chunks, and removes the chunks' length and number from it.
+    /// Appending the chunks to the result gives the original record.
     pub fn strip(self, record: &[u8]) -> Vec<u8> {
         let mut beginning = Vec::with_capacity(record.len() + usize::from(self.len));
         beginning.push(record[0] & !CHUNKED);
@@ -140,7 +143,7 @@ impl<'a> Record<'a> {
         Some(Record { tombstone, create, prev, head: rest, rest: cut })
     }
 
-    /// The user key: the first field of the message.
+    /// The key that was put or deleted, read from the first field of the encoded `KeyValue`.
     pub fn key(&self) -> Option<&'a [u8]> {
         key_of(self.head)
     }
@@ -167,7 +170,7 @@ pub fn value_of(kv: &[u8]) -> Option<&[u8]> {
     Some(&[])
 }
 
-/// A change that is about to be written.
+/// A put or delete that is about to be stored, with the revision of the key's previous change.
 #[derive(Clone, Copy, Debug)]
 pub struct NewRecord<'a> {
     pub prev: Option<Revision>,
@@ -210,7 +213,7 @@ pub struct KeyValue<'a> {
 }
 
 impl<'a> KeyValue<'a> {
-    /// Decodes a message. Returns `None` if it is truncated or has unknown fields.
+    /// Decodes an encoded `mvccpb.KeyValue`. Returns `None` if it is truncated or has unknown fields.
     pub fn decode(mut bytes: &'a [u8]) -> Option<KeyValue<'a>> {
         let mut kv = KeyValue::default();
         while let Some((&tag, rest)) = bytes.split_first() {
@@ -275,8 +278,8 @@ fn int_len(value: i64) -> usize {
     if value == 0 { 0 } else { 1 + varint_len(value as u64) }
 }
 
-/// Encoded length of an `mvccpb.KeyValue` as a protobuf field, computed from the KEY tree alone. Pass 0 for `value_len`
-/// or `lease` if the response omits that field.
+/// Encoded length of an `mvccpb.KeyValue` as a protobuf field, computed from the key and its metadata without reading
+/// the value. Pass 0 for `value_len` or `lease` if the response omits that field.
 pub fn field_len(
     prefix: &[u8],
     modified: i64,
@@ -290,8 +293,8 @@ pub fn field_len(
     delimited_len(key_len + value_len + ints.into_iter().map(int_len).sum::<usize>())
 }
 
-/// Appends a key's `mvccpb.KeyValue` without its value, as protobuf field `field`. `prefix` is the escaped key. Pass 0
-/// for `lease` where etcd omits it.
+/// Appends a key's `mvccpb.KeyValue` without its value, as protobuf field `field`. `prefix` is the key as encoded in
+/// the B-tree. Pass 0 for `lease` if the response must omit the lease.
 pub fn put_key_only(
     out: &mut Vec<u8>,
     field: u8,

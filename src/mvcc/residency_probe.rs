@@ -10,10 +10,12 @@ use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest};
 
-/// Maximum keys and value bytes of one probe. This covers a page of a Kubernetes list, and takes about a millisecond.
+/// Maximum number of keys that one dry run of a request visits to find store pages that are not in memory. `BYTES_MAX`
+/// limits the value bytes. These limits cover a page of a Kubernetes list, and take about a millisecond.
 const KEYS_MAX: u64 = 1_000;
 const BYTES_MAX: u64 = 4 << 20;
-/// Bytes of values that are loaded together for a long scan. Other requests wait a few milliseconds behind such a load.
+/// Bytes of values that are loaded from disk together once a long read finds a value that is not in memory. Other
+/// requests wait a few milliseconds behind such a load.
 const AHEAD_BYTES: u64 = 512 << 10;
 
 pub struct ResidencyProbe<'a> {
@@ -29,13 +31,14 @@ impl<'a> ResidencyProbe<'a> {
         ResidencyProbe::of_slice(reader, KEYS_MAX, BYTES_MAX as usize)
     }
 
-    /// A probe for one step of a long scan. If values are missing, it probes further ahead, so that one load serves
-    /// many steps.
+    /// Creates a dry run for one step of a long read, to find the store pages that are not in memory. It covers
+    /// `keys_max` keys and `bytes_max` bytes. If a value is not in memory, it looks further ahead, so that one disk
+    /// load serves many steps.
     pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> ResidencyProbe<'a> {
         ResidencyProbe { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
     }
 
-    /// Probes the changes from `from` on.
+    /// Does a dry run of reading the changes from revision `from` on, to find the store pages that are not in memory.
     pub fn history(&mut self, from: Revision) {
         let mut changes = self.reader.changes(from);
         while self.has_budget()
@@ -48,7 +51,8 @@ impl<'a> ResidencyProbe<'a> {
         }
     }
 
-    /// Probes the reads of a compaction step: `count` changes from `from` on, and the versions that they replaced.
+    /// Does a dry run of a compaction step, to find the store pages that are not in memory. It visits `count` changes
+    /// from revision `from` on, and the versions that they replaced.
     pub(super) fn compaction(&mut self, from: Revision, count: u64) {
         let (mut changes, messages) = (self.reader.changes(from), self.reader.messages());
         for _ in 0..count {
@@ -104,7 +108,8 @@ impl<'a> ResidencyProbe<'a> {
         let _ = self.read(Interval::new(&request.key, &request.range_end), 0, 0, request.prev_kv);
     }
 
-    /// Probes the compares and both branches, because the state may change before the transaction runs.
+    /// Does a dry run of a transaction's reads, to find the store pages that are not in memory. It covers the compares
+    /// and both branches, because the state may change before the transaction runs.
     pub fn txn(&mut self, request: &TxnRequest) {
         for compare in &request.compare {
             let values = compare.target() == CompareTarget::Value;

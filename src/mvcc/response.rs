@@ -22,7 +22,8 @@ use super::residency_probe::ResidencyProbe;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 
-/// Maximum bytes of a response that are encoded immediately. The same limit applies to a range request.
+/// Maximum bytes of a response that are encoded in one call. A larger response, including that of a plain range
+/// request, is encoded later in steps.
 pub(super) const BYTES_AT_ONCE_MAX: usize = 1 << 20;
 
 /// A response body under construction.
@@ -33,17 +34,19 @@ pub(super) struct ResponseBuilder {
     budget: Bounds,
 }
 
-/// A deferred part of the response.
+/// A part of a response that is left out at first, and encoded later in steps.
 #[derive(Debug)]
 struct Gap {
-    /// Offset in the encoded bytes at which the part belongs.
+    /// The offset in the already encoded response bytes at which the postponed part must be inserted.
     at: usize,
     what: Deferred,
 }
 
 #[derive(Debug)]
 enum Deferred {
-    /// A message's length prefix, for which one byte is reserved. The message ends at `end` and contains `gaps` gaps.
+    /// The length prefix of a nested message that contains postponed parts, so that its length is not known at first.
+    /// One byte is reserved for the prefix. The message ends at offset `end` and has `gaps` postponed parts. `len` is
+    /// its length once that is computed.
     Length {
         end: usize,
         gaps: usize,
@@ -56,9 +59,10 @@ enum Deferred {
 #[derive(Debug)]
 struct Keys {
     range: LargeRange,
-    /// The point in the history to read at. `None` means the newest state of the read view.
+    /// The point within a write transaction whose state the range must be read at. `None` means the newest state that
+    /// the reader sees.
     moment: Option<Moment>,
-    /// Whether the fields `more` and `count` follow the keys.
+    /// Whether the `RangeResponse` fields `more` and `count` are written after the key-value pairs.
     has_tail: bool,
     measured: Option<Measured>,
 }
@@ -97,7 +101,8 @@ impl ResponseBuilder {
         result
     }
 
-    /// Appends all fields of a `RangeResponse` except the header, or defers them if they exceed the budget.
+    /// Executes a range request, and appends all fields of its `RangeResponse` except the header. If they exceed this
+    /// builder's limit on bytes or keys, they are left for a [`LargeResponse`] to encode later.
     pub fn range(
         &mut self,
         reader: &Reader<'_>,
@@ -120,7 +125,8 @@ impl ResponseBuilder {
         Ok(())
     }
 
-    /// Appends the current key-value pairs of a key range as field `field`, or defers them if they exceed the budget.
+    /// Appends the current key-value pairs of a key range as protobuf field `field`. If they exceed this builder's
+    /// limit on bytes or keys, they are left for a [`LargeResponse`] to encode later.
     pub fn keys(
         &mut self,
         reader: &Reader<'_>,
@@ -143,8 +149,8 @@ impl ResponseBuilder {
         Ok(())
     }
 
-    /// Appends the current key-value pair of `key`, or defers it if it exceeds the budget. `stored` is its stored
-    /// message.
+    /// Appends `stored`, the current key-value pair of `key`, as protobuf field `field`. If it exceeds this builder's
+    /// byte limit, it is left for a [`LargeResponse`] to encode later.
     pub fn key(
         &mut self,
         reader: &Reader<'_>,
@@ -177,7 +183,8 @@ impl ResponseBuilder {
         self.budget = Bounds { bytes: 0, keys: 0 };
     }
 
-    /// Returns the complete body, or an empty one and a [`LargeResponse`] if any part was deferred.
+    /// Returns the encoded response body. If any part was too large to encode at once, returns an empty body and a
+    /// [`LargeResponse`] that produces the whole body in steps.
     pub fn finish(self) -> (Vec<u8>, Option<Box<LargeResponse>>) {
         if self.is_complete() {
             return (self.bytes, None);
@@ -188,17 +195,19 @@ impl ResponseBuilder {
     }
 }
 
-/// A response that is measured and then encoded in bounded steps. Every call must use a reader of the same read view.
+/// A response that is too large to encode at once. Its length is computed first, and it is then encoded, both in
+/// bounded steps. Every call must read the same version of the store.
 #[derive(Debug, Default)]
 pub struct LargeResponse {
     /// A read-only transaction whose compares are still being evaluated.
     undecided: Option<(TxnRequest, CompareProgress)>,
     bytes: Vec<u8>,
     gaps: Vec<Gap>,
-    /// Progress of the current pass (measuring or writing): the next gap, and the offset in `bytes`.
+    /// The index in `gaps` of the next postponed part of the response to measure or write. `position` is the offset up
+    /// to which `bytes` has been written.
     gap: usize,
     position: usize,
-    /// See `take_steps`.
+    /// The work that `write` has done since the last call of `take_steps`, in units of about 100 ns.
     steps: u64,
 }
 
@@ -238,7 +247,8 @@ impl LargeResponse {
         Ok(Some(out))
     }
 
-    /// Whether the next step is several times slower than usual, because it sorts by value or evaluates compares.
+    /// Whether the next call of `measure` or `write` is several times slower than usual, because it sorts by value or
+    /// evaluates a transaction's compares.
     pub fn is_laborious(&self) -> bool {
         match self.gaps.get(self.gap).map(|gap| &gap.what) {
             Some(Deferred::Keys(keys)) => keys.range.sorts_by_value(),
@@ -246,7 +256,8 @@ impl LargeResponse {
         }
     }
 
-    /// Residency probe: touches the pages that the next step will read, up to `keys_max` keys and `bytes_max` bytes.
+    /// Does a dry run of the reads of the next `measure` or `write` call, to find the store pages that must first be
+    /// loaded from disk. It covers up to `keys_max` keys and `bytes_max` bytes.
     pub fn try_slice(&self, reader: &Reader<'_>, keys_max: u64, bytes_max: usize) {
         let mut gaps = self.gaps.iter().skip(self.gap).map(|gap| &gap.what);
         if let Some(Deferred::Keys(keys)) =
@@ -260,7 +271,8 @@ impl LargeResponse {
         }
     }
 
-    /// Measures the response, about `keys_max` keys per call. Returns the length once it is known.
+    /// Continues computing the response's encoded length, over about `keys_max` more keys. Returns the length once it
+    /// is known.
     pub fn measure(
         &mut self,
         reader: &Reader<'_>,
@@ -309,7 +321,8 @@ impl LargeResponse {
         Ok(Some(self.resolve_lengths()))
     }
 
-    /// Computes the length prefix of each message that contains gaps, and returns the total response length.
+    /// Computes the length prefix of each nested message that contains postponed parts, after all those parts are
+    /// measured. Returns the total length of the response.
     fn resolve_lengths(&mut self) -> u64 {
         // For each gap, the bytes that its content adds beyond the space reserved for it.
         let mut longer = vec![0; self.gaps.len()];
@@ -376,8 +389,8 @@ impl LargeResponse {
         Ok(self.gap == self.gaps.len() && self.position == self.bytes.len())
     }
 
-    /// Returns and resets the work that `write` has done, in units of about 100 ns. With small values, the number of
-    /// bytes is a poor measure of that work.
+    /// Returns the work that `write` has done since the last call, in units of about 100 ns. The number of bytes
+    /// written would understate that work when values are small.
     pub fn take_steps(&mut self) -> u64 {
         std::mem::take(&mut self.steps)
     }
@@ -396,7 +409,7 @@ impl Keys {
         self.moment.map_or(*pinned, |moment| pinned.at(moment))
     }
 
-    /// Encoded length of the gap's content.
+    /// The number of bytes that these key-value pairs add to the response, including `more` and `count` if they follow.
     fn len(&self) -> u64 {
         let mut tail = Vec::new();
         self.put_tail(&mut tail);

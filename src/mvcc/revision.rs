@@ -8,7 +8,8 @@ pub struct Revision {
     pub sub: u32,
 }
 
-/// Encoded length of a revision in a tree key: main (8 bytes) and sub (4 bytes).
+/// Length in bytes of a revision as encoded in a B-tree key: the main revision (8 bytes) and the sub revision (4
+/// bytes).
 pub const REVISION_LEN: usize = 12;
 
 impl Revision {

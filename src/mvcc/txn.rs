@@ -23,7 +23,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
 use crate::store::Store;
 
-/// Field numbers of the messages that are written here.
+/// Field number of `header` in the response messages. The next constants are the other field numbers that a
+/// `TxnResponse` needs.
 const HEADER: u8 = 1;
 const HEADER_REVISION: u8 = 3;
 const TXN_SUCCEEDED: u8 = 2;
@@ -124,7 +125,8 @@ impl Reader<'_> {
         Ok(is_complete.then(|| Reply::of(self.revisions.current, body)))
     }
 
-    /// Executes the range requests of one branch.
+    /// Executes the range requests of a read-only transaction's success or failure branch, as `succeeded` selects, and
+    /// appends the responses to `out`.
     pub(super) fn read_branch(
         &self,
         request: &TxnRequest,
@@ -143,7 +145,8 @@ impl Reader<'_> {
     }
 }
 
-/// The branch that each transaction takes, in depth-first order starting with the outermost. All passes use this order.
+/// Whether the compares succeeded, for a transaction and each nested transaction that runs, in depth-first order.
+/// Validation and execution both consume the results in this order.
 struct Path(SmallVec<[bool; 8]>);
 
 struct Steps<'p>(std::slice::Iter<'p, bool>);
@@ -201,7 +204,8 @@ fn check(
     Ok(())
 }
 
-/// Unlike in a standalone range request, a negative revision counts as a past revision here.
+/// Checks that the revision of a range request inside a transaction is readable. A negative revision counts as a past
+/// revision here, whereas in a standalone range request it means the current one.
 fn check_range(reader: &Reader<'_>, range: &RangeRequest) -> Result<(), MvccError> {
     let revisions = reader.revisions();
     match range.revision {

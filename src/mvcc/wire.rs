@@ -1,7 +1,7 @@
 //! Hand-written protobuf helpers. This layer stores messages in wire format, and builds responses by copying them.
 
-/// Tags (field number and wire type) of the fields written here. All field numbers are below 16,
-/// so a tag is one byte.
+/// The protobuf tag (field number and wire type) of a varint field. All field numbers used here are below 16, so a tag
+/// is one byte.
 pub const fn tag_varint(field: u8) -> u8 {
     field << 3
 }

@@ -20,7 +20,8 @@ use super::wire::put_int;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use crate::store::{Edge, Store, Swept};
 
-/// Field numbers of `etcdserverpb.PutResponse` and `DeleteRangeResponse`.
+/// Field number of `prev_kv` in `etcdserverpb.PutResponse`. The next two constants are field numbers of
+/// `DeleteRangeResponse`.
 const PUT_PREV_KV: u8 = 2;
 const DELETED: u8 = 2;
 const DELETED_PREV_KVS: u8 = 3;
@@ -30,19 +31,22 @@ pub(super) struct WriteTxn<'m> {
     mvcc: &'m mut Mvcc,
     store: &'m mut Store,
     changes: u32,
-    /// The cached last leaf of the REV tree, to which bulk deletes append their records. Any other write resets it.
+    /// The cached position of the last leaf in the B-tree of revisions, so that a bulk delete appends its tombstones
+    /// without a search. Any other write resets it.
     edge: Option<Edge>,
 }
 
-/// A delete of at least `MANY` keys works a whole leaf at a time. If a leaf has fewer than `FEW` keys of a revoked
-/// lease, the next `MANY` keys are deleted one by one again. Both are smaller in tests, which have few keys.
+/// Minimum number of keys for which a delete processes a whole B-tree leaf at a time, instead of key by key. A lease
+/// revocation that finds fewer than `FEW` of its keys in a leaf deletes the next `MANY` keys one by one again. Both
+/// numbers are smaller in tests, which have few keys.
 const MANY: u64 = if cfg!(test) { 2 } else { 16 };
 const FEW: u64 = if cfg!(test) { 2 } else { 4 };
 
-/// The keys that were deleted in one leaf.
+/// The keys that a bulk delete has deleted in one B-tree leaf.
 #[derive(Default)]
 struct Deletions {
-    /// For each delete: the previous version, its lease, and the end offset of the user key in `keys`.
+    /// For each deleted key: the revision and lease of the version that it had, and the offset in `keys` at which the
+    /// key ends.
     changes: Vec<(Revision, i64, usize)>,
     keys: Vec<u8>,
 }
@@ -91,7 +95,8 @@ impl<'m> WriteTxn<'m> {
         Reader::new(self.store.view(), revisions)
     }
 
-    /// The current point in the history, with which a deferred read can later see the same state.
+    /// Returns the point that this transaction has reached in the MVCC history. A response that is encoded later uses
+    /// it to read the state as it is now.
     pub fn moment(&self) -> Moment {
         let last_change = match self.changes.checked_sub(1) {
             Some(last) => Revision::new(self.main(), last),
@@ -126,8 +131,9 @@ impl<'m> WriteTxn<'m> {
 
     /// Puts a key. If `out` is given, appends the `PutResponse` without its header.
     ///
-    /// With `ignore_value` or `ignore_lease`, the key may have been deleted earlier in the same transaction, because
-    /// validation misses open-ended deletes. The kept value or lease is then empty.
+    /// `ignore_value` and `ignore_lease` require an existing key. But an earlier delete without an upper bound in the
+    /// same transaction may have removed the key, because validation misses that overlap. The put then gets an empty
+    /// value or no lease.
     pub fn put(
         &mut self,
         request: &PutRequest,
@@ -252,8 +258,8 @@ impl<'m> WriteTxn<'m> {
         }
     }
 
-    /// Deletes the keys in `from..until` that are in one leaf of the KEY tree. With `only_of_lease`, deletes only that
-    /// lease's keys.
+    /// Deletes the keys in `from..until` that share one B-tree leaf with the first of them. With `only_of_lease`,
+    /// deletes only the keys attached to that lease.
     fn delete_in_leaf(
         &mut self,
         deletions: &mut Deletions,
@@ -400,7 +406,8 @@ impl<'m> WriteTxn<'m> {
         self.detach(live.meta.lease, user_key)
     }
 
-    /// Writes a change's entry in the KEY tree, and clears the counted flag of the previous live version `live`.
+    /// Adds a new version of `key` to the key index (the KEY tree). `live` is the version that it replaces, if any,
+    /// which then no longer counts as an existing key.
     fn write_version(
         &mut self,
         key: &mut KeyBuf,
@@ -424,7 +431,7 @@ impl<'m> WriteTxn<'m> {
         Ok(())
     }
 
-    /// Writes a change's record in the REV tree.
+    /// Stores a put or delete under its `revision`, with a link to `former`, the key's previous version.
     fn write_record(
         &mut self,
         former: Option<Version>,
@@ -510,8 +517,8 @@ pub struct Reply {
     pub revision: i64,
     /// The encoded response fields, without the header.
     pub body: Vec<u8>,
-    /// Produces the fields in place of `body` if they are too large to encode at once. It must read the next commit, or
-    /// a later one from which compaction has removed no history since.
+    /// Encodes the response in steps if it is too large for `body`, which is then empty. It must read the store as of
+    /// the commit that contains this write. A later commit also works if compaction has removed nothing in between.
     pub large: Option<Box<LargeResponse>>,
 }
 

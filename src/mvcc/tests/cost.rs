@@ -7,7 +7,7 @@ use crate::store::{MemoryDisk, Options, Store};
 use prost::Message;
 
 const KEYS: u64 = 60_000;
-/// Upper bound of the tree height with `KEYS` keys.
+/// Upper bound of the height of a B-tree that holds the `KEYS` keys of these tests.
 const HEIGHT_MAX: u64 = 4;
 
 fn key(number: u64) -> Vec<u8> {
@@ -57,7 +57,7 @@ fn count_at_current_revision_costs_two_tree_descents() {
 }
 
 #[test]
-fn count_at_recent_revision_scales_with_changes_not_keys() {
+fn cost_of_counting_keys_at_a_past_revision_grows_with_later_changes_not_with_keys() {
     let (mut store, mut mvcc) = filled();
     for changes in [1, 30, 1_000] {
         let revision = mvcc.current_revision();
@@ -82,7 +82,7 @@ fn count_at_recent_revision_scales_with_changes_not_keys() {
 }
 
 #[test]
-fn single_key_read_costs_one_descent_per_tree() {
+fn single_key_read_costs_one_lookup_in_the_key_tree_and_one_in_the_revision_tree() {
     let (store, mvcc) = filled();
     for number in (0..KEYS).step_by(997) {
         let before = store.page_lookups();
@@ -96,7 +96,8 @@ fn single_key_read_costs_one_descent_per_tree() {
     }
 }
 
-/// Pages through a list while keys change. Each page gets its `count` from the previous page.
+/// Reads a key range page by page while keys change. Each page's `count` must be derived from the previous page, so the
+/// writes in between add no page lookups in the store.
 #[test]
 fn pagination_cost_is_independent_of_later_writes() {
     const LIMIT: u64 = 500;

@@ -112,7 +112,7 @@ fn txn_changes_share_a_revision_with_increasing_sub_revisions() {
 }
 
 #[test]
-fn txn_op_headers_reflect_preceding_writes() {
+fn header_revision_of_each_txn_op_includes_earlier_writes_of_the_txn() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let nested = then(vec![op_range(range("a", ""))]);
@@ -230,7 +230,7 @@ fn txn_range_at_negative_revision_fails_below_compact_revision() {
 }
 
 #[test]
-fn open_ended_delete_may_overlap_a_put_in_one_txn() {
+fn txn_may_put_a_key_that_its_delete_without_upper_bound_also_covers() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let ops = vec![op_delete(delete("a", "\0")), op_put(put("a", "2"))];
@@ -363,7 +363,7 @@ fn filters_apply_before_limit_and_do_not_change_count() {
 }
 
 #[test]
-fn uncompacted_revisions_are_readable_with_current_header_revision() {
+fn read_at_a_past_revision_returns_the_old_value_and_the_current_header_revision() {
     let mut fixture = Fixture::new();
     for value in ["1", "2", "3", "4"] {
         fixture.put("a", value);
@@ -535,9 +535,10 @@ fn range_stream_count_includes_keys_beyond_the_limit() {
     assert!(bytes.is_empty());
 }
 
-/// Counting in one step would scan all keys or all later changes, and delay every other request.
+/// A RangeStream at an old revision must spread counting its keys over several calls. One call would have to scan all
+/// keys or all later changes, and would delay every other request.
 #[test]
-fn range_stream_at_old_revision_counts_incrementally() {
+fn range_stream_at_old_revision_counts_its_keys_over_several_calls() {
     let mut fixture = Fixture::new();
     for i in 0..50 {
         fixture.put(&format!("k{i:03}"), "");
@@ -639,7 +640,7 @@ fn the_revision_does_not_go_back_when_everything_is_deleted_and_compacted() {
 }
 
 #[test]
-fn empty_history_reopens_at_the_compact_revision() {
+fn store_without_changes_reopens_with_the_compact_revision_as_current_revision() {
     let mut fixture = Fixture::new();
     fixture.store.put(META, meta::COMPACT_SCHEDULED, &10i64.to_be_bytes(), false).unwrap();
     fixture.reopen();
@@ -731,7 +732,7 @@ fn hash_kv_matches_etcd() {
 }
 
 #[test]
-fn a_hash_in_progress_survives_writes_and_compactions() {
+fn hash_kv_stays_correct_across_writes_and_compactions_between_its_steps() {
     let mut fixture = Fixture::new();
     for i in 0..20 {
         fixture.put(&format!("k{}", i % 5), &i.to_string());

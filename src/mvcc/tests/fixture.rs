@@ -35,7 +35,7 @@ impl Fixture {
         self.disk.checkpoint(&mut self.store);
     }
 
-    /// Simulates a crash: reopens the store at its last checkpoint.
+    /// Simulates a crash: reopens the store in the state that was last made durable.
     pub fn crash(&mut self) {
         self.store = self.disk.open().unwrap();
         self.mvcc = Mvcc::open(&self.store).unwrap();

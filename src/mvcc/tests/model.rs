@@ -22,7 +22,7 @@ use crate::proto::mvccpb::KeyValue;
 pub struct Change {
     pub revision: Revision,
     pub delete: bool,
-    /// For a delete, only the key is set.
+    /// The key-value pair that this change wrote. For a delete, only the key is set.
     pub kv: KeyValue,
 }
 
@@ -150,7 +150,8 @@ impl Model {
         Ok(response)
     }
 
-    /// All messages of a RangeStream merged into one, because the chunk sizes are unspecified.
+    /// The expected result of a RangeStream, with all its messages merged into one, because the message sizes are
+    /// unspecified.
     pub fn stream(&self, request: &RangeRequest) -> Result<RangeResponse, Rejected> {
         let whole = RangeRequest { limit: request.limit.max(0), ..request.clone() };
         self.range(&whole)
@@ -212,8 +213,9 @@ impl Model {
         keys.filter(|kv| kv.lease == lease).map(|kv| kv.key.to_vec()).collect()
     }
 
-    /// The history after a finished compaction: all later changes, plus each key's last change up to the compact
-    /// revision if that is a put, or a delete exactly at that revision.
+    /// The changes that must remain after compaction has finished. These are all changes above the compact revision,
+    /// and each key's last change up to that revision. That last change is dropped if it is a delete below the compact
+    /// revision.
     pub fn history(&self) -> Vec<Change> {
         let is_last = |change: &Change| {
             !self.changes.iter().any(|other| {

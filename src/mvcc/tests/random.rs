@@ -22,7 +22,7 @@ use crate::proto::mvccpb::{self, event::EventType};
 /// Generates random requests.
 struct Generator {
     random: seeded::Random,
-    /// Length of a prefix that nearly all keys share.
+    /// Length in bytes of a prefix that nearly all generated keys share.
     alike: usize,
 }
 
@@ -167,18 +167,19 @@ fn rejected(error: MvccError) -> Rejected {
     }
 }
 
-/// A model and two members. One member builds responses. The other only applies the writes, and removes compacted
-/// history at a different pace.
+/// A reference model and two stores that get the same random requests. The `responder` store also builds responses. The
+/// `follower` store only applies the writes, and removes compacted versions at a different pace.
 struct Simulation {
     random: Generator,
     model: Model,
-    /// The model at the last checkpoint.
+    /// The reference model as it was when the store was last made durable. A simulated crash returns to this state.
     durable: Model,
     responder: Fixture,
     follower: Fixture,
 }
 
-/// Whether a step kept the store or reopened it, which invalidates read views.
+/// Whether a step of the simulation kept the store open or reopened it. Reopening invalidates earlier views of the
+/// store.
 #[derive(PartialEq)]
 enum StoreState {
     Kept,
@@ -287,7 +288,7 @@ impl Simulation {
         wrote
     }
 
-    /// Exports the history of the follower in etcd's format, and imports it into a new store.
+    /// Exports the changes in the `follower` store in etcd's format, and imports them into a new store.
     fn reimport_follower(&mut self) {
         let mut moved = Fixture::new();
         let mut import = Import::default();
@@ -390,7 +391,7 @@ fn compare_reads(random: &mut Generator, reader: &Reader<'_>, model: &Model) {
     }
 }
 
-/// Checks a read-only transaction, both in one step and incrementally.
+/// Checks the response to a read-only transaction, both when it is built at once and when it is built in steps.
 fn compare_read_txn(
     random: &mut Generator,
     reader: &Reader<'_>,
@@ -456,7 +457,8 @@ fn compare_bounded(random: &mut Generator, reader: &Reader<'_>, request: &RangeR
     }
 }
 
-/// Checks that the next page is the same with and without the cached count.
+/// Checks that the next page of a paginated range request is the same with and without the cached count of remaining
+/// keys.
 fn compare_next_page(reader: &Reader<'_>, request: &RangeRequest, page: &[u8]) {
     let page = RangeResponse::decode(page).unwrap();
     let Some(last) = page.kvs.last() else { return };
@@ -536,16 +538,17 @@ fn run(seed: u64, alike: usize, steps: usize) {
 }
 
 #[test]
-fn random_histories_agree_with_the_model() {
+fn random_request_sequences_agree_with_the_reference_model() {
     for seed in 0..60 {
         let outcome = std::panic::catch_unwind(|| run(seed, 0, 200));
         assert!(outcome.is_ok(), "seed {seed}: replay with run({seed}, 0, 200)");
     }
 }
 
-/// Uses keys around and above the store's inline key limit. Their stand-ins must not affect any result.
+/// Uses keys around and above the longest length that the store keeps whole in a B-tree page. The shortened form in
+/// which it keeps longer keys must not affect any result.
 #[test]
-fn random_histories_of_long_keys_agree_with_the_model() {
+fn random_request_sequences_with_long_keys_agree_with_the_reference_model() {
     for seed in 0..12 {
         let alike = [3460, 3470, 3485, 5000][seed as usize % 4];
         let outcome = std::panic::catch_unwind(|| run(seed, alike, 150));
@@ -554,7 +557,7 @@ fn random_histories_of_long_keys_agree_with_the_model() {
 }
 
 #[test]
-fn interval_contains_matches_the_model() {
+fn key_range_membership_agrees_with_the_reference_model() {
     let mut random = Generator { random: seeded::Random::new(7), alike: 0 };
     for _ in 0..2_000 {
         let (key, start, end) = (random.key(), random.key(), random.range_end());

@@ -16,50 +16,59 @@ use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
-/// A watcher joins an existing scan that is at most this many revisions behind it, instead of starting a new one.
+/// Maximum number of revisions by which a running scan of past changes may trail an unsynced watcher that joins it. A
+/// watcher that is further ahead starts a new scan if it can.
 const NEAR_REVISIONS: i64 = 10_000;
 
-/// A response up to this size is sent even if its stream is full, because buffering it is cheaper than reading the
-/// history again. `SMALL_TOGETHER_BYTES` limits the total of such responses per scan.
+/// Maximum size in bytes of a response that is sent to an unsynced watcher even if its stream's send buffer is full.
+/// Buffering so little is cheaper than reading the events again. `SMALL_TOGETHER_BYTES` limits the total size of such
+/// responses.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 const SMALL_TOGETHER_BYTES: usize = 32 << 20;
 
 #[derive(Default)]
 pub(super) struct CatchUp {
-    /// Unsynced watchers that are not in any scan. Handles of removed watchers stay until they are checked.
+    /// The queue of unsynced watchers that wait to start reading their missed events. A cancelled watcher's handle
+    /// stays until it reaches the front.
     waiting: VecDeque<WatcherSlot>,
-    /// Number of waiting watchers that remain to be checked in this round.
+    /// Number of watchers that the current pass over the `waiting` queue has yet to examine. One pass may take several
+    /// calls.
     unchecked: usize,
     scans: VecDeque<CatchUpScan>,
-    /// Bytes sent to full streams since a scan last started sending.
+    /// Total bytes of small responses that were sent to unsynced watchers although their stream's send buffer was full.
+    /// Reset whenever a scan of past changes starts sending its events.
     small_bytes: usize,
 }
 
 struct CatchUpScan {
-    /// The next change to read.
+    /// The revision of the next change that this scan of past changes reads.
     at: Revision,
     members: Vec<Member>,
-    /// Indices into `members`, by group. A group id may have been reused, so the members' handles must still be
-    /// checked.
+    /// For each group of watchers with the same key range, the indices in `members` of those that take part in this
+    /// scan. A group's ID may have been reused, so each watcher's handle must still be checked.
     by_group: FxHashMap<GroupId, SmallVec<[u32; 2]>>,
     events: Events,
-    /// Total number of buffered events over all members.
+    /// Number of buffered events, summed over all watchers that share this scan of past changes.
     pairs: usize,
-    /// Index of the next member to send to. The scan does not read while it is sending.
+    /// While buffered events are being sent, the index in `members` of the next watcher to send to. No more changes are
+    /// read until this is `None` again.
     sending: Option<usize>,
-    /// The compact revision when the scan started sending. No remaining member needs anything below it.
+    /// The compact revision at the time when this scan started sending its buffered events. Watchers that need older
+    /// revisions leave during the sending, so reading resumes at this revision or later.
     compact: i64,
-    /// The scan has not started reading, so that more watchers can join first.
+    /// True while this scan of past changes delays its first read, so that more unsynced watchers can join it.
     is_new: bool,
 }
 
 struct Member {
     slot: WatcherSlot,
-    /// The events of the watcher's next response, the number of revisions they cover, and the last of those revisions.
+    /// The indices of the buffered events for this watcher's next response. They span `revisions` revisions, of which
+    /// `last` is the newest.
     events: Vec<u32>,
     revisions: u32,
     last: i64,
-    /// The watcher has left the scan: it is synced, waiting or removed.
+    /// Whether the watcher no longer takes part in this scan of past changes, because it became synced, went back to
+    /// the waiting queue, or was cancelled.
     has_left: bool,
 }
 
@@ -68,8 +77,8 @@ impl CatchUp {
         self.waiting.push_back(slot);
     }
 
-    /// Adds a watcher to a scan that has not yet passed revision `next`, or to a new scan. Returns false if no scan
-    /// fits and the scan limit is reached.
+    /// Adds an unsynced watcher to a shared scan of past changes that has not yet passed revision `next`, or starts a
+    /// new scan. Returns false if no scan fits and the maximum number of scans is running.
     fn join(&mut self, slot: WatcherSlot, group: GroupId, next: i64, limits: Limits) -> bool {
         let start = Revision::new(next, 0);
         // A scan only moves forwards, so it must not have passed the watcher's first revision.
@@ -122,8 +131,9 @@ impl CatchUpScan {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Runs one step of catch-up for unsynced watchers. Returns whether this method or [`WatchHub::notify`] has more
-    /// work right now. Watchers with a full stream do not count as work.
+    /// Does a bounded amount of work to send unsynced watchers their missed events. Returns whether this method or
+    /// [`WatchHub::notify`] has more work right now. Watchers whose stream cannot accept a response do not count as
+    /// work.
     pub fn catch_up(
         &mut self,
         reader: Reader<'_>,
@@ -148,8 +158,9 @@ impl<S: Copy> WatchHub<S> {
         Ok(!is_notified || !self.scans.scans.is_empty() || self.scans.unchecked > 0)
     }
 
-    /// Assigns waiting watchers whose stream is ready to a scan or read job, oldest first. Cancels those whose next
-    /// revision is compacted.
+    /// Takes unsynced watchers from the waiting queue, oldest first, and starts reading their missed events, in a
+    /// shared scan or on another thread. Skips watchers whose stream cannot accept a response, and cancels those whose
+    /// next revision is compacted.
     fn schedule_waiting(&mut self, compact: i64, sink: &mut dyn Sink<S>) {
         // A round checks each waiting watcher once. Those that are queued again wait for the next round.
         if self.scans.unchecked == 0 {
@@ -201,7 +212,8 @@ impl<S: Copy> WatchHub<S> {
         self.send(reader, scan, sink)
     }
 
-    /// Reads changes until the step's budget is used up, or it is time to send.
+    /// Reads past changes, and buffers their events for the unsynced watchers that share `scan`. Stops when this call's
+    /// work limit is reached, or when the buffered events should be sent.
     fn read(
         &mut self,
         scan: &mut CatchUpScan,
@@ -250,7 +262,8 @@ impl<S: Copy> WatchHub<S> {
         }
     }
 
-    /// Buffers a change for the scan's members in `group`. Returns the number of members that receive it.
+    /// Buffers the event of `change` for the watchers in `scan` that watch the key range of `group`. Returns the number
+    /// of watchers that will receive the event.
     fn collect(
         &mut self,
         scan: &mut CatchUpScan,
@@ -290,8 +303,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(watchers)
     }
 
-    /// Sends a member its buffered events below revision `next`, and advances it to `next`. Returns whether its stream
-    /// is ready for more, and the bytes sent.
+    /// Sends one unsynced watcher its buffered events below revision `next`, and records that the watcher resumes at
+    /// `next`. Returns whether its stream can accept more responses, and the number of bytes sent.
     fn respond(
         &mut self,
         reader: Reader<'_>,
@@ -342,15 +355,16 @@ impl<S: Copy> WatchHub<S> {
         Ok((is_ready, bytes.unwrap_or(bytes_max)))
     }
 
-    /// Removes a member from the scan. It waits until its stream is ready, and then resumes or is cancelled as
-    /// compacted.
+    /// Moves an unsynced watcher from its scan of past changes back to the waiting queue. Once its stream can accept
+    /// responses, the watcher resumes, or is cancelled if its next revision is compacted.
     fn leave(&mut self, member: &mut Member) {
         member.has_left = true;
         member.events = Vec::new();
         self.scans.wait(member.slot);
     }
 
-    /// Sends the members their events, within this call's byte budget. Members that have caught up become synced.
+    /// Sends the buffered events of `scan` to its watchers, up to the byte limit of one call. Watchers that have caught
+    /// up become synced.
     fn send(
         &mut self,
         reader: Reader<'_>,
@@ -394,8 +408,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(())
     }
 
-    /// Frees memory when one revision has too many events for all members. The first member stays, and others leave to
-    /// catch up later.
+    /// Frees memory when `scan` has buffered too many events for its watchers, as one huge revision can cause. The
+    /// first watcher with events stays in the scan. Others go back to the waiting queue, and catch up later.
     fn shed_members(
         &mut self,
         reader: Reader<'_>,
@@ -423,7 +437,8 @@ impl<S: Copy> WatchHub<S> {
 }
 
 impl CatchUpScan {
-    /// Finishes a send phase: drops the buffered events, and the members that have left.
+    /// Cleans up after the buffered events were sent: drops the events, and removes the watchers that no longer take
+    /// part in this scan.
     fn finish_sending(&mut self) {
         self.events.clear();
         self.pairs = 0;

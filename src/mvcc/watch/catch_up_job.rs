@@ -7,7 +7,8 @@ use super::events::EVENTS_FIELD;
 use super::{KeyRange, Limits, Sink, WatchHub, WatcherSlot};
 use crate::mvcc::{MvccError, Reader, ResidencyProbe, Revision};
 
-/// A read job for one response to an unsynced watcher, and the job's result.
+/// A job for another thread: read and encode the missed events for one response to an unsynced watcher. It also carries
+/// the encoded events back.
 pub struct Backlog {
     slot: WatcherSlot,
     range: KeyRange,
@@ -15,21 +16,22 @@ pub struct Backlog {
     no_delete: bool,
     prev_kv: bool,
     limits: Limits,
-    /// The first revision not yet read, and the last revision that may be read.
+    /// The first revision that this job has not yet read. `until` is the last revision that it may read.
     next: i64,
     until: i64,
-    /// The encoded events, and the end offset of each.
+    /// The encoded watch events, concatenated. `ends` holds the end offset of each.
     bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
 impl Backlog {
-    /// Residency probe: touches the first pages that `read` needs.
+    /// Does a dry run of the first reads of `read`, to find the store pages that must first be loaded from disk.
     pub fn try_read(&self, reader: Reader<'_>) {
         ResidencyProbe::of_slice(reader, 64, 64 << 10).history(Revision::new(self.next, 0));
     }
 
-    /// Reads and encodes whole revisions. `reader` must show the state in which the hub created this job.
+    /// Reads and encodes the watcher's missed events for one response, in whole revisions. `reader` must show the store
+    /// as it was when this job was created.
     pub fn read(&mut self, reader: Reader<'_>) -> Result<(), MvccError> {
         let limits = self.limits;
         let mut changes = reader.changes(Revision::new(self.next, 0));
@@ -63,8 +65,8 @@ impl Backlog {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Offers the sink a read job for a waiting watcher's next response. Returns false if the watcher needs a catch-up
-    /// scan instead.
+    /// Asks `sink` to have another thread read the next missed events of an unsynced watcher. Returns false if no such
+    /// job was started; the watcher must then join a shared scan of past changes on this thread.
     pub(super) fn start_read_job(&mut self, slot: WatcherSlot, sink: &mut dyn Sink<S>) -> bool {
         let watcher = &self.watchers[slot.index as usize];
         let is_far = self.notified - watcher.next >= self.limits.far_revisions;
@@ -85,7 +87,8 @@ impl<S: Copy> WatchHub<S> {
         })
     }
 
-    /// Sends the events that another thread has read, if the watcher still exists and its stream is ready.
+    /// Sends an unsynced watcher the events that another thread has read for it. Drops them if the watcher was
+    /// cancelled, or if its stream cannot accept a response.
     pub fn take_back(&mut self, backlog: Backlog, sink: &mut dyn Sink<S>) {
         let Backlog { slot, next, until, bytes, ends, .. } = backlog;
         let Some(to) = self.get(slot).map(|watcher| watcher.recipient(slot)) else { return };

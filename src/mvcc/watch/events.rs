@@ -13,17 +13,20 @@ use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
-/// The field of `WatchResponse` that holds events.
+/// Field number of `events` in `WatchResponse`.
 pub(super) const EVENTS_FIELD: u8 = 11;
-/// A response that needs more `prev_kv` lookups than this is encoded incrementally.
+/// Maximum number of `prev_kv` lookups for a watch response that is encoded in one call. A response that needs more is
+/// encoded in steps.
 const READ_AT_ONCE_MAX: usize = 1_000;
 
-/// Encoded events that are shared between watchers. Reused to avoid reallocating its buffers.
+/// A buffer of watch events, each encoded once for all watchers that receive it. The buffer is cleared and reused to
+/// avoid allocations.
 #[derive(Default)]
 pub(super) struct Events {
     bytes: Vec<u8>,
     events: Vec<Encoded>,
-    /// Index of the current change's event. `None` until a watcher needs it.
+    /// The index in `events` of the event for the put or delete that is being matched against the watchers. `None`
+    /// until a watcher needs that event.
     current: Option<u32>,
 }
 
@@ -33,26 +36,26 @@ struct Encoded {
     with_prev: WithPrev,
 }
 
-/// The state of an event's encoding with `prev_kv`.
+/// Whether the variant of a watch event that includes `prev_kv` has been encoded, and if not, why.
 enum WithPrev {
     /// No watcher has asked for `prev_kv` yet.
     Unwanted,
-    /// There is no previous value, so the plain encoding applies.
+    /// The key has no previous value, so the event is the same with and without `prev_kv`.
     Same,
     Encoded(Range<usize>),
-    /// Encoding is deferred until the event is sent.
+    /// The event buffer was full, so `prev_kv` is read and encoded only when the event is sent.
     Deferred,
 }
 
-/// The events of one response whose encoding with `prev_kv` was deferred. `None` for a change that has since been
-/// compacted.
+/// Watch events of one response that were encoded with their `prev_kv` only at send time, to save memory. `events`
+/// holds the range of each in `bytes`, or `None` if its change was compacted meanwhile.
 #[derive(Default)]
 pub(super) struct DeferredEvents {
     bytes: Vec<u8>,
     events: SmallVec<[Option<Range<usize>>; 4]>,
 }
 
-/// The events of a response, each a complete protobuf field.
+/// The events of one watch response, each encoded as a complete protobuf field with tag and length.
 pub(super) type Fields<'e> = SmallVec<[&'e [u8]; 8]>;
 
 impl Events {
@@ -66,7 +69,7 @@ impl Events {
         self.bytes.len()
     }
 
-    /// Moves on to the next change.
+    /// Starts a new event: the following calls of `add` are for the next put or delete.
     pub fn next(&mut self) {
         self.current = None;
     }
@@ -124,7 +127,7 @@ impl Events {
         self.events[event as usize].revision
     }
 
-    /// Size of the event's largest encoding so far.
+    /// Size in bytes of an encoded event, including its `prev_kv` if that has been encoded.
     pub fn size(&self, event: u32) -> usize {
         self.field(event, true).len()
     }
@@ -138,8 +141,8 @@ impl Events {
         }
     }
 
-    /// Encodes the events whose `prev_kv` was deferred. Returns the response's size, or `None` if it is too large to
-    /// encode at once.
+    /// Prepares the events of one watch response: those whose `prev_kv` was not read yet are encoded into `deferred`.
+    /// Returns the response's size in bytes, or `None` if it is too large to encode at once.
     pub fn complete(
         &self,
         reader: Reader<'_>,
@@ -183,7 +186,8 @@ impl Events {
         Ok(Some(bytes))
     }
 
-    /// The encoded events of a response, after [`Events::complete`] has filled `deferred`.
+    /// Returns the encoded events of one watch response. Call [`Events::complete`] first: it puts into `deferred` the
+    /// events whose `prev_kv` had not been read yet.
     pub fn fields<'e>(
         &'e self,
         events: impl Iterator<Item = u32>,

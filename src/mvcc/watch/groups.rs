@@ -15,7 +15,7 @@ use smallvec::SmallVec;
 
 use crate::proto::prefix_end;
 
-/// A key without spare capacity.
+/// A watched key, boxed so that it takes no more memory than its length.
 type Key = Box<[u8]>;
 
 /// The key range of a watcher. Its keys are exact-size copies, because there may be millions of watchers.
@@ -64,7 +64,8 @@ impl KeyRange {
     }
 }
 
-/// The kind of a range, which determines how its group is looked up.
+/// Whether a watched key range is a single key, a prefix, or any other range. Each kind has its own way to find the
+/// watchers of a changed key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Kind {
     Single,
@@ -81,8 +82,8 @@ pub struct Group {
     pub members: SmallVec<[u32; 4]>,
 }
 
-/// The ranges that are neither single keys nor prefixes, sorted by start. `reach[i]` is the greatest end among the
-/// first `i + 1` ranges, and `None` means unbounded.
+/// An index of the watched key ranges that are neither single keys nor prefixes, sorted by start key. `reach[i]` is the
+/// greatest end key among the first `i + 1` ranges, or `None` if one of them is unbounded.
 #[derive(Default)]
 struct Ordered {
     stale: bool,
@@ -93,9 +94,10 @@ struct Ordered {
 #[derive(Default)]
 pub struct Groups {
     groups: Slab<Group>,
-    /// Indexes all groups by range kind and start key. The keys stay in `groups`, so an entry takes only a few bytes.
+    /// Finds a group of watchers by the kind and start key of the range that they watch. The keys stay in `groups`, so
+    /// an entry takes only a few bytes.
     table: HashTable<GroupId>,
-    /// Number of prefix groups for each prefix length.
+    /// For each prefix length, the number of distinct prefixes of that length that are watched.
     prefix_lengths: BTreeMap<usize, usize>,
     ordered: Ordered,
 }
@@ -109,7 +111,8 @@ impl Groups {
         &self.groups[id.0 as usize]
     }
 
-    /// Adds a watcher to the group for `range`. Returns the group, and the watcher's index in it.
+    /// Adds the watcher with the index `member` to the group of all watchers of `range`. Returns the group's ID, and
+    /// the watcher's position in the group.
     pub fn join(&mut self, range: KeyRange, member: u32) -> (GroupId, u32) {
         let kind = range.kind();
         let groups = &self.groups;
@@ -127,8 +130,8 @@ impl Groups {
         (id, members.len() as u32 - 1)
     }
 
-    /// Removes the member at `index`. Returns the member that was moved to that index, so that the caller can
-    /// update it.
+    /// Removes the watcher at position `index` from the watcher group `id`. The group's last watcher moves into the
+    /// gap, and is returned so that the caller can record its new position.
     pub fn leave(&mut self, id: GroupId, index: u32) -> Option<u32> {
         let group = &mut self.groups[id.0 as usize];
         group.members.swap_remove(index as usize);
@@ -175,7 +178,7 @@ impl Groups {
         }
     }
 
-    /// Appends the groups whose range contains `key`.
+    /// Appends to `found` each group of watchers whose key range contains `key`.
     pub fn matching(&mut self, key: &[u8], found: &mut Vec<GroupId>) {
         found.extend(self.find(Kind::Single, key));
         for len in self.prefix_lengths.range(..=key.len()).map(|(len, _)| *len) {
@@ -188,7 +191,7 @@ impl Groups {
         self.ordered.stab(key, found);
     }
 
-    /// Looks up the group of a single key or of a prefix.
+    /// Looks up the group of watchers that watch exactly the key `start`, or the prefix `start`, as `kind` selects.
     fn find(&self, kind: Kind, start: &[u8]) -> Option<GroupId> {
         let is_it = |id: &GroupId| {
             let group = &self.groups[id.0 as usize];

@@ -12,7 +12,8 @@ use crate::mvcc::revision::Revision;
 pub struct LongEvents {
     changes: Vec<Revision>,
     prev_kv: bool,
-    /// Index of the next event in the current pass, and the total length measured so far.
+    /// The index of the next event to measure or write. `len` is the total encoded length of the events measured so
+    /// far.
     next: usize,
     len: u64,
 }
@@ -22,7 +23,8 @@ impl LongEvents {
         LongEvents { changes: changes.collect(), prev_kv, next: 0, len: 0 }
     }
 
-    /// Measures up to `events_max` more events. Returns the length of all of them once it is known.
+    /// Adds up the encoded lengths of up to `events_max` more events. Returns the total length in bytes after the last
+    /// event.
     pub fn measure(
         &mut self,
         reader: &Reader<'_>,
@@ -61,7 +63,8 @@ impl LongEvents {
         })
     }
 
-    /// Passes up to `events_max` events to `take`, until it returns false. Returns true after the last event.
+    /// Passes up to `events_max` more events to `take`, and stops early if `take` returns false. Returns true once no
+    /// events are left.
     fn for_each(
         &mut self,
         reader: &Reader<'_>,

@@ -17,36 +17,40 @@ use crate::mvcc::revision::Revision;
 /// Indices of a watcher's events in [`Events`].
 type EventIndices = SmallVec<[u32; 4]>;
 
-/// After this many consecutive calls that leave new revisions undelivered, a call's budget has doubled.
+/// The work limit of `notify` grows while delivery to watchers lags behind the writes. It has doubled after this many
+/// consecutive calls that leave new revisions undelivered.
 const BOOST_CALLS: usize = 32;
 
-/// Events that were read for synced watchers but not yet delivered. Empty between revisions, unless a send is in
-/// progress.
+/// Events that were read for synced watchers but not yet sent. It holds events between calls of `notify` only while a
+/// revision is partly read, or a batch is partly sent.
 #[derive(Default)]
 pub(super) struct LiveDelivery {
-    /// The change to resume from, if a revision was only partly read.
+    /// The main and sub revision at which reading resumes, if the last call of `notify` read only part of a revision.
     at: Option<Revision>,
     events: Events,
-    /// The (watcher, event) pairs of this call, not yet sorted by watcher.
+    /// The events that the current call of `notify` has matched, as (watcher, event index) pairs. They are not yet
+    /// sorted by watcher.
     pairs: Vec<(WatcherSlot, u32)>,
-    /// The pairs from earlier calls, grouped by watcher, and their total number.
+    /// The indices of the unsent events that earlier calls of `notify` have matched, by watcher. `set_aside_len` is
+    /// their total number.
     set_aside: FxHashMap<WatcherSlot, EventIndices>,
     set_aside_len: usize,
     sending: Option<Sending>,
-    /// Number of consecutive calls that left new revisions undelivered. Each raises the next call's budget, so that
-    /// delivery outpaces the writes.
+    /// Number of consecutive calls of `notify` that left new revisions undelivered. Each one raises the next call's
+    /// work limit, so that delivery outpaces the writes.
     boost: usize,
 }
 
-/// A delivery that takes several calls.
+/// A batch of events whose sending to the synced watchers takes several calls of `notify`.
 struct Sending {
-    /// The last revision in this delivery.
+    /// The newest revision in the batch of events that is being sent.
     up_to: i64,
     rest: IntoIter<WatcherSlot, EventIndices>,
 }
 
 impl LiveDelivery {
-    /// The revision that is only partly read, or has been offered to only some of the synced watchers.
+    /// The revision whose delivery to the synced watchers is in progress: it is only partly read, or was sent to only
+    /// some of them. `None` if there is no such revision.
     pub fn partial_revision(&self) -> Option<i64> {
         let sending = self.sending.as_ref().map(|sending| sending.up_to);
         sending.or_else(|| self.at.map(|at| at.main))
@@ -69,7 +73,8 @@ impl LiveDelivery {
         self.set_aside_len = 0;
     }
 
-    /// Adds the pairs of this call to those of earlier calls.
+    /// Moves the newly matched (watcher, event) pairs into `set_aside`, where the events wait, grouped by watcher,
+    /// until they are sent.
     fn put_aside(&mut self) {
         self.set_aside_len += self.pairs.len();
         for (slot, event) in self.pairs.drain(..) {
@@ -79,8 +84,8 @@ impl LiveDelivery {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Offers new revisions to the synced watchers. Work beyond one call's budget is left for the next call; see
-    /// [`WatchHub::catch_up`].
+    /// Sends the events of new revisions to the synced watchers. Each call does bounded work, and leaves the rest for
+    /// the next call. [`WatchHub::catch_up`] reports whether any is left.
     pub fn notify(&mut self, reader: Reader<'_>, sink: &mut dyn Sink<S>) -> Result<(), MvccError> {
         let current = reader.revisions().current;
         if self.notified >= current {
@@ -165,8 +170,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(())
     }
 
-    /// Sends the buffered events up to revision `up_to`, within this call's byte budget. Returns true once all are
-    /// sent.
+    /// Sends the synced watchers their buffered events up to revision `up_to`, until `bytes_left` is used up. Returns
+    /// true once all events are sent.
     fn deliver(
         &mut self,
         reader: Reader<'_>,
@@ -200,7 +205,8 @@ impl<S: Copy> WatchHub<S> {
         self.resume_sending(reader, live, bytes_left, sink)
     }
 
-    /// Continues a delivery that an earlier call started. Returns true once it is complete.
+    /// Continues sending a partly sent batch of events to the synced watchers, until `bytes_left` is used up. Returns
+    /// true once the whole batch is sent.
     fn resume_sending(
         &mut self,
         reader: Reader<'_>,
@@ -224,8 +230,9 @@ impl<S: Copy> WatchHub<S> {
         Ok(false)
     }
 
-    /// Sends a synced watcher its events under the revision of the last one, and returns their size. If the watcher's
-    /// stream is full, the watcher becomes unsynced instead.
+    /// Sends a synced watcher one response with its events, and returns their size in bytes. The response header has
+    /// the revision of the last event. If the watcher's stream cannot accept a response, the watcher becomes unsynced
+    /// instead.
     fn offer_to(
         &mut self,
         reader: Reader<'_>,
@@ -261,7 +268,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(bytes.unwrap_or(bytes_max))
     }
 
-    /// Drops the pending events when there are too many. Their watchers become unsynced, and catch up in batches.
+    /// Drops all buffered events, to bound memory when there are too many. The watchers that were to receive them
+    /// become unsynced, and read them from the store later.
     fn shed(&mut self, live: &mut LiveDelivery) {
         live.put_aside();
         for (slot, events) in std::mem::take(&mut live.set_aside) {

@@ -39,28 +39,32 @@ pub use catch_up_job::Backlog;
 pub use groups::KeyRange;
 pub use large_response::LongEvents;
 
-/// Work and memory limits, chosen so that each call of the hub takes a millisecond or two.
+/// Limits on work and memory, chosen so that each call that delivers watch events takes a millisecond or two.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    /// Read budget of one call, in the units of [`work`].
+    /// Maximum work that one call spends on reading changes and matching them to watchers. The function [`work`] gives
+    /// the cost of one change.
     work: usize,
     /// Maximum bytes that one call sends. Each response counts as at least [`RESPONSE_COST_BYTES`].
     sent_bytes: usize,
-    /// Maximum number of waiting unsynced watchers that one call checks.
+    /// Maximum number of queued unsynced watchers that one call of `catch_up` examines to see whether they can start
+    /// catching up.
     checks: usize,
     /// Once this many bytes of events are buffered, they are sent at the next revision boundary.
     read_bytes: usize,
-    /// Maximum size of a response that is encoded at once. Once this many bytes of events are buffered, reading
-    /// `prev_kv` is deferred.
+    /// Maximum size in bytes of a watch response that is encoded in one call. Also, once this many bytes of events are
+    /// buffered, the `prev_kv` of further events is read only when they are sent.
     response_bytes: usize,
-    /// Batch size, in (watcher, event) pairs, that is sorted and sent at once.
+    /// The scale of a batch of (watcher, event) pairs for synced watchers. A batch below twice this size can be sorted
+    /// and sent in one call. At four times this size, a batch ends at the next revision boundary.
     pairs_at_once: usize,
     /// Maximum number of (watcher, event) pairs in memory. Beyond this, some watchers have to catch up later.
     pairs: usize,
     /// Maximum number of revisions in one response to an unsynced watcher (etcd: `watchBatchMaxRevs`).
     revisions: u32,
-    /// Maximum number of concurrent catch-up scans: one for watchers that start at the oldest revision, and a few for
-    /// others. `members` is the maximum number of watchers per scan.
+    /// Maximum number of concurrent scans of past changes, each shared by many unsynced watchers. One scan serves
+    /// watchers that start at the oldest revision, and a few serve the others. `members` is the maximum number of
+    /// watchers per scan.
     scans: usize,
     members: usize,
     /// A watcher that is at least this many revisions behind has its events read on another thread.
@@ -83,12 +87,13 @@ const LIMITS: Limits = Limits {
 
 const RESPONSE_COST_BYTES: usize = 1_000;
 
-/// Cost of one change that is sent to `watchers` watchers, out of `looked_at` that were checked.
+/// The cost of processing one put or delete, which counts against `Limits::work`. `looked_at` watchers were checked for
+/// the change, and `watchers` of them receive its event.
 fn work(watchers: usize, looked_at: usize) -> usize {
     4 + (watchers + looked_at) / 8
 }
 
-/// The parameters of a new watcher. `S` is the sink's stream id, which is never reused.
+/// The parameters of a new watcher. `S` identifies the watch stream that it belongs to; stream IDs are never reused.
 #[derive(Clone, Debug)]
 pub struct NewWatcher<S> {
     pub stream: S,
@@ -111,7 +116,7 @@ pub struct Recipient<S> {
     pub fragment: bool,
 }
 
-/// Receives the hub's output, and sends it on the watch streams.
+/// The interface through which [`WatchHub`] sends responses on the clients' watch streams. `S` identifies a stream.
 pub trait Sink<S> {
     /// Whether the stream can accept more responses.
     fn ready(&mut self, stream: S) -> bool;
@@ -125,8 +130,9 @@ pub trait Sink<S> {
     /// Like [`Sink::events`], for a response that is too large to encode at once. The stream is not ready again until
     /// that response is sent.
     fn long_events(&mut self, to: Recipient<S>, revision: i64, is_late: bool, events: LongEvents);
-    /// Asks whether another thread can read the events of a watcher on this stream. If so, the sink creates the read
-    /// job with `order`, and later passes the result to [`WatchHub::take_back`].
+    /// Asks to have another thread read the missed events of an unsynced watcher on this stream. If that is possible,
+    /// the implementation calls `order` to create the job, returns true, and later passes the finished job to
+    /// [`WatchHub::take_back`].
     fn read_elsewhere(&mut self, _stream: S, _order: &dyn Fn() -> Backlog) -> bool {
         false
     }
@@ -134,8 +140,9 @@ pub trait Sink<S> {
     fn compacted(&mut self, to: Recipient<S>, compact_revision: i64);
 }
 
-/// A generational handle of a watcher. It never matches a later watcher at the same index, which matters because a
-/// compaction can cancel a watcher whose handle is still held elsewhere.
+/// A handle of a watcher: its index in the table of watchers, and its serial number. The handle never matches a later
+/// watcher that reuses the index. This matters because a compaction can cancel a watcher whose handle is still held
+/// elsewhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WatcherSlot {
     index: u32,
@@ -149,8 +156,8 @@ struct Watcher<S> {
     stream: S,
     id: i64,
     start_revision: i64,
-    /// For an unsynced watcher, the first revision not yet offered. For a synced one, the lowest revision that it
-    /// accepts.
+    /// The lowest revision whose events this watcher may still be sent. An unsynced watcher resumes catching up from
+    /// here.
     next: i64,
     group: GroupId,
     group_index: u32,
@@ -159,9 +166,10 @@ struct Watcher<S> {
     no_delete: bool,
     prev_kv: bool,
     fragment: bool,
-    /// Whether events were sent since the last periodic progress check.
+    /// Whether this watcher was sent events since the last check for a periodic progress notification.
     active: bool,
-    /// The next events must come from a catch-up scan, not from a read job on another thread.
+    /// Whether this unsynced watcher must get its next events from a shared scan of past changes, instead of having
+    /// another thread read them.
     needs_scan: bool,
     generation: Generation,
 }
@@ -181,7 +189,7 @@ pub struct WatchHub<S> {
 }
 
 impl<S: Copy> WatchHub<S> {
-    /// Creates an empty hub that delivers the revisions after `current_revision`.
+    /// Creates a hub without watchers. It will deliver the events of the revisions after `current_revision`.
     pub fn new(current_revision: i64) -> WatchHub<S> {
         WatchHub {
             watchers: Slab::new(),
@@ -208,13 +216,14 @@ impl<S: Copy> WatchHub<S> {
         self.unsynced
     }
 
-    /// The revision up to which all events have been offered to the synced watchers.
+    /// The revision up to which the synced watchers have been sent all their events.
     pub fn notified(&self) -> i64 {
         self.notified
     }
 
-    /// Registers a watcher. `current` is the revision reported to its client. It can be ahead of `notified`, because a
-    /// Raft snapshot is installed before the hub learns of it.
+    /// Registers a watcher. `current` is the revision that its client is told in the creation response. `current` can
+    /// be ahead of the last revision delivered to watchers, because a Raft snapshot is installed before
+    /// [`WatchHub::replaced`] is called.
     pub fn create(&mut self, new: NewWatcher<S>, current: i64) -> WatcherSlot {
         let index = self.watchers.vacant_key() as u32;
         let (group, group_index) = self.groups.join(new.range, index);
@@ -287,8 +296,8 @@ impl<S: Copy> WatchHub<S> {
         self.scans.wait(slot);
     }
 
-    /// Whether a progress notification may be sent for these watchers: all exist, are synced, and have a start revision
-    /// of at most `notified`.
+    /// Whether a progress notification may be sent for these watchers. All must exist and be synced, and none may start
+    /// after the last delivered revision ([`WatchHub::notified`]).
     pub fn all_synced(&self, slots: impl IntoIterator<Item = WatcherSlot>) -> bool {
         // During a delivery, some watchers already have events beyond `notified`. A progress notification would take
         // them back in time.
@@ -329,12 +338,12 @@ impl<S: Copy> WatchHub<S> {
 }
 
 impl<S: Copy> Watcher<S> {
-    /// The watcher's handle, given its `index` in the hub.
+    /// Builds this watcher's handle from its `index` in the table of watchers.
     fn slot(&self, index: u32) -> WatcherSlot {
         WatcherSlot { index, generation: self.generation }
     }
 
-    /// The fields that a sink needs to address a response to this watcher.
+    /// The stream, watch ID and other details that are needed to send a response to this watcher.
     fn recipient(&self, slot: WatcherSlot) -> Recipient<S> {
         Recipient { slot, stream: self.stream, id: self.id, fragment: self.fragment }
     }

@@ -15,20 +15,24 @@ use crate::proto::mvccpb::{Event, KeyValue};
 /// The responses that one watcher received, each with its header revision.
 type Sent = Vec<(i64, Vec<Event>)>;
 
-/// An oversized response, or a response that is queued behind one on the same stream.
+/// A watch response that the test has not recorded as sent yet. It is either too large to encode at once, or queued
+/// behind such a response on the same stream.
 enum Held {
     Events(Vec<Event>),
     Long(LongEvents),
 }
 
-/// A sink that records responses, and whose streams can be blocked.
+/// A test implementation of `Sink` that records the watch responses. A test can block its streams to simulate slow
+/// clients.
 #[derive(Default)]
 struct Recorder {
     blocked: HashSet<u64>,
-    /// For each stream with an oversized response: that response and all later ones.
+    /// The responses that wait on each stream, as (watch ID, revision, events). The first is too large to encode at
+    /// once, and the others are queued behind it.
     held: BTreeMap<u64, Vec<(i64, i64, Held)>>,
     long_total: usize,
-    /// Pending read jobs for another thread (`None` disables them), and the finished jobs.
+    /// The jobs that wait to read unsynced watchers' events, as another thread would. `None` makes this sink decline
+    /// such jobs. Finished jobs move to `read`.
     ordered: Option<Vec<Backlog>>,
     read: Vec<Backlog>,
     /// Responses by stream and watch id.
@@ -73,7 +77,7 @@ impl Sink<u64> for Recorder {
     }
 }
 
-/// The expected event for a change, recorded when the test made it.
+/// The watch event that the test expects for a put or delete, recorded when the test made that change.
 struct Recorded {
     revision: i64,
     event: Event,
@@ -92,7 +96,8 @@ struct Bench {
     sink: Recorder,
     random: Random,
     history: Vec<Recorded>,
-    /// Each watcher, with its first expected revision.
+    /// The watchers by (stream, watch ID): each one's handle, its parameters, and the first revision that it should
+    /// receive.
     watchers: BTreeMap<(u64, i64), (WatcherSlot, NewWatcher<u64>, i64)>,
     next_id: i64,
 }
@@ -100,7 +105,7 @@ struct Bench {
 const KEYS: [&str; 6] = ["a", "a\0", "ab", "b", "ba", "c"];
 
 impl Limits {
-    /// Random limits so small that one call's usual work takes many calls.
+    /// Returns random, very small work limits, so that a delivery that usually takes one call takes many.
     fn tiny(random: &mut Random) -> Limits {
         let mut up_to = |most: u64| 1 + random.below(most) as usize;
         Limits {
@@ -151,7 +156,7 @@ impl Bench {
         }
     }
 
-    /// Runs the hub until every watcher has received all its events.
+    /// Keeps delivering events until every watcher has received all of its events.
     fn feed_all(&mut self) {
         let current = self.fixture.mvcc.current_revision();
         while self.hub.unsynced() > 0 || self.hub.notified() < current {
@@ -232,7 +237,8 @@ impl Bench {
         }
     }
 
-    /// Encodes the oversized responses in small steps, and then delivers the responses queued behind them.
+    /// Encodes, in small steps, the watch responses that were too large to encode at once. Then delivers the responses
+    /// that were queued behind them.
     fn end_long_responses(&mut self) {
         for (stream, held) in std::mem::take(&mut self.sink.held) {
             for (id, revision, held) in held {
@@ -366,7 +372,7 @@ fn watch_of(id: i64, key: &'static str, start_revision: i64) -> NewWatcher<u64> 
 }
 
 #[test]
-fn stale_watcher_handle_does_not_affect_a_new_watcher() {
+fn handle_of_a_cancelled_watcher_does_not_affect_a_new_watcher() {
     let mut bench = Bench::new(5);
     bench.fixture.put("a", "1");
     let compacted = bench.fixture.put("a", "2");
@@ -477,7 +483,7 @@ fn watch_from_compact_revision_sees_delete_at_that_revision() {
 }
 
 #[test]
-fn new_watch_starts_after_reported_revision_even_if_hub_lags() {
+fn new_watch_gets_no_events_from_before_its_creation_even_if_delivery_lags() {
     for is_replaced in [false, true] {
         let mut bench = Bench::new(3);
         bench.fixture.put("a", "before");
@@ -507,7 +513,7 @@ fn new_watch_starts_after_reported_revision_even_if_hub_lags() {
 }
 
 #[test]
-fn catch_up_responses_end_at_revision_boundaries() {
+fn responses_to_an_unsynced_watcher_never_split_a_revision() {
     let mut bench = Bench::new(2);
     for _ in 0..3 * LIMITS.revisions {
         bench.write();
@@ -540,7 +546,7 @@ fn catch_up_responses_end_at_revision_boundaries() {
 /// Checks that a test detects a compaction that drops the tombstone at the compact revision. Run with `cargo test --lib
 /// mutants`.
 #[test]
-fn compaction_mutants_are_detected() {
+fn compaction_mutants_that_drop_a_needed_tombstone_are_detected() {
     use crate::mutants::{Mutant, set};
     set(Some(Mutant::CompactionTakesTombstone));
     let outcome =
