@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_and_configurations_round_trip() {
+    fn configurations_and_configuration_changes_survive_encoding_and_decoding() {
         for change in [change(), ConfChange::leave(), ConfChange::of(ChangeStep::Remove(NodeId(3)))]
         {
             assert_eq!(ConfChange::decode(&change.encode()), Ok(change));
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn truncation_is_detected_and_bit_flips_never_panic() {
+    fn decoding_rejects_truncated_input_and_never_panics_on_bit_flips() {
         let bytes = configuration().encode();
         for cut in 0..bytes.len() {
             assert_eq!(Configuration::decode(&bytes[..cut]), Err(ConfChangeError::Damaged));

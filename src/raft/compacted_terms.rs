@@ -9,8 +9,9 @@ use super::types::{LogIndex, LogPosition, Term};
 
 #[derive(Debug)]
 pub(super) struct Past {
-    /// The first position of each run of equal terms, oldest first. Never empty. Of the very first position only the
-    /// term is known; all later entries can be read back.
+    /// The terms of compacted entries, run-length encoded: the index and term at which each term begins, oldest first.
+    /// Never empty. The entry at the very first position is gone, and only its term is known; all later entries can
+    /// still be read from disk.
     runs: VecDeque<LogPosition>,
 }
 
@@ -19,20 +20,21 @@ impl Past {
         Past { runs: VecDeque::from([start]) }
     }
 
-    /// Records the next compacted entry.
+    /// Records the index and term of the next entry that is dropped from memory.
     pub(super) fn add(&mut self, position: LogPosition) {
         if self.runs.back().is_none_or(|run| run.term != position.term) {
             self.runs.push_back(position);
         }
     }
 
-    /// The term of the compacted entry at `index`, or `None` if it has been forgotten.
+    /// The term of the compacted entry at `index`, or `None` if `forget` was called with a later index.
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
         let later = self.runs.partition_point(|run| run.index <= index);
         self.runs.get(later.checked_sub(1)?).map(|run| run.term)
     }
 
-    /// Records that entries up to `index` can no longer be read back.
+    /// Records that the entries up to `index` can no longer be read from disk, and drops the terms of those before
+    /// `index`.
     pub(super) fn forget(&mut self, index: LogIndex) {
         // Keep the run that contains `index`: its term is the `prev` term of the first entry that can be read back.
         while self.runs.get(1).is_some_and(|next| next.index <= index) {
@@ -53,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_of_compacted_entries_are_kept_until_forgotten() {
+    fn terms_of_compacted_entries_are_known_until_the_entries_are_deleted_from_disk() {
         let terms = [2, 2, 2, 5, 5, 6, 9, 9, 9, 9];
         for forgotten in 3..=13 {
             let mut past = Past::new(at(3, 1));

@@ -10,14 +10,17 @@ pub struct Config {
     pub election_ticks: u32,
     /// Ticks between two heartbeats of a leader.
     pub heartbeat_ticks: u32,
-    /// Seeds the randomized timeouts, together with `id` and `incarnation`. The same seed and inputs give the same
-    /// outputs.
+    /// The seed for the randomized election timeouts. It is mixed with `id` and `incarnation`, so that members and
+    /// restarts get different timeouts. With the same seed and inputs, Raft produces the same outputs.
     pub seed: u64,
-    /// Must differ at each process start, so that ReadIndex responses meant for an earlier run can be ignored.
+    /// A number that identifies this run of the process. It must differ at each start, so that ReadIndex responses
+    /// meant for an earlier run can be ignored.
     pub incarnation: u64,
-    /// Return committed entries for applying before they are durable locally (they are durable on a quorum). If the
-    /// caller's durable state gets ahead of its log this way, it must restart with a log that begins at that state, as
-    /// after a snapshot, and discard the old log.
+    /// Whether `ready` returns committed entries for applying before they are durable in the local log. They are
+    /// already durable on a quorum.
+    ///
+    /// After a crash, the caller's saved state machine may then be ahead of its log. The caller must then discard the
+    /// log and start a new one at the applied index, as after a snapshot.
     pub apply_unpersisted: bool,
     /// Maximum bytes of entries in one `Append`. A single entry may be larger.
     pub append_bytes_max: usize,
@@ -25,13 +28,13 @@ pub struct Config {
     pub inflight_appends_max: usize,
     /// Maximum bytes of in-flight entries per follower. One `Append` is always allowed.
     pub inflight_bytes_max: usize,
-    /// The leader rejects proposals that would raise its uncommitted entries above this many bytes. One entry is always
-    /// allowed.
+    /// Maximum bytes of uncommitted entries on the leader; it rejects proposals that would exceed this. A proposal of
+    /// any size is accepted while nothing is uncommitted.
     pub uncommitted_bytes_max: usize,
     /// Maximum bytes of committed entries in one `Ready`. A single entry may be larger.
     pub committed_bytes_max: usize,
-    /// While the in-memory log is at most this many bytes, `compact` keeps the entries that a follower will need after
-    /// the snapshot it is receiving.
+    /// Maximum size of the in-memory log up to which `compact` keeps extra entries for a follower that is receiving a
+    /// snapshot. The follower needs the entries after that snapshot in order to catch up.
     pub log_bytes_max: usize,
     /// Maximum number of pending ReadIndex requests.
     pub reads_max: usize,
@@ -75,21 +78,27 @@ impl Config {
 }
 
 pub mod limits {
-    /// etcd's `maxSizePerMsg` is 1 MiB: one message keeps a 1 Gbit/s link busy for 8 ms, below a
-    /// heartbeat interval.
+    /// Default maximum bytes of entries in one `Append` message. Equals etcd's `maxSizePerMsg`. A message of this size
+    /// occupies a 1 Gbit/s link for 8 ms, which is less than a heartbeat interval.
     pub const APPEND_BYTES_MAX: usize = 1 << 20;
-    /// 256 in-flight messages cover a 100 ms round trip at one message every 0.4 ms. etcd allows 512.
+    /// Default maximum number of unacknowledged `Append` messages per follower. It allows one message every 0.4 ms over
+    /// a 100 ms round trip. etcd allows 512.
     pub const INFLIGHT_APPENDS_MAX: usize = 256;
-    /// 16 MiB covers a 128 ms round trip at 1 Gbit/s, and limits the buffer memory spent on an unresponsive follower.
+    /// Default maximum bytes of unacknowledged entries per follower. It fills a 1 Gbit/s link with a 128 ms round trip,
+    /// and limits the buffer memory spent on an unresponsive follower.
     pub const INFLIGHT_BYTES_MAX: usize = 16 << 20;
-    /// A few seconds of writes on a very slow disk. Beyond that, an error serves clients better than waiting.
+    /// Default maximum bytes of uncommitted entries on the leader; further proposals are rejected. A very slow disk
+    /// needs a few seconds to write this much. Beyond that, an error serves clients better than waiting.
     pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
-    /// Applying this many bytes of small entries takes about a millisecond. An entry of etcd's default
-    /// `max-request-bytes` (1.5 MiB) is still returned, on its own.
+    /// Default maximum bytes of committed entries that one `Ready` returns for applying. Applying this many bytes of
+    /// small entries takes about a millisecond. A larger entry (etcd's default `max-request-bytes` is 1.5 MiB) is
+    /// returned on its own.
     pub const COMMITTED_BYTES_MAX: usize = 1 << 20;
-    /// Larger than [`UNCOMMITTED_BYTES_MAX`], so that a follower receiving a snapshot does not need a second one.
+    /// Default maximum size of the in-memory log up to which entries are kept for a follower that is receiving a
+    /// snapshot. It is larger than [`UNCOMMITTED_BYTES_MAX`], so that the follower can then catch up from the log
+    /// without a second snapshot.
     pub const LOG_BYTES_MAX: usize = 256 << 20;
-    /// Far more than the requests a member receives in one round trip. Only a member without a quorum reaches this
-    /// limit.
+    /// Default maximum number of pending ReadIndex requests. It is far more than a member receives in one round trip,
+    /// so only a member without a quorum reaches it.
     pub const READS_MAX: usize = 65_536;
 }

@@ -11,8 +11,8 @@ use bytes::Bytes;
 use super::error::ConfChangeError;
 use super::types::NodeId;
 
-/// Maximum number of members in a configuration. Limits the memory that decoding one can allocate. etcd recommends 7
-/// voters.
+/// Maximum number of members in a configuration. It bounds the memory that decoding a configuration can allocate. It is
+/// far above the 7 voters that etcd recommends at most.
 pub const MEMBERS_MAX: usize = 64;
 
 /// A sorted set of member IDs.
@@ -76,7 +76,8 @@ pub struct Configuration {
     pub learners: NodeSet,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: NodeSet,
-    /// Whether the leader leaves the joint configuration automatically.
+    /// Whether the leader proposes the change that ends the joint configuration by itself, without a call from the
+    /// application.
     pub auto_leave: bool,
 }
 
@@ -94,7 +95,7 @@ impl Configuration {
         self.voters.contains(id) || self.outgoing.contains(id)
     }
 
-    /// Whether `id` is a learner now. Does not include `learners_next`.
+    /// Whether `id` is a learner now. False for a voter that only becomes a learner when the joint configuration ends.
     pub fn is_learner(&self, id: NodeId) -> bool {
         self.learners.contains(id)
     }
@@ -108,7 +109,7 @@ impl Configuration {
         self.voters.iter().chain(self.outgoing.iter()).chain(self.learners.iter()).collect()
     }
 
-    /// The union of `voters` and `outgoing`.
+    /// All members that vote: in a joint configuration, both the old and the new voters.
     pub fn all_voters(&self) -> NodeSet {
         self.voters.iter().chain(self.outgoing.iter()).collect()
     }
@@ -236,8 +237,8 @@ impl ChangeStep {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// Change directly if at most one voter is added or removed (thesis, section 4.1). Otherwise use a joint
-    /// configuration that the leader leaves automatically.
+    /// Switch to the new configuration in one step if at most one voter is added or removed (Raft thesis, section 4.1).
+    /// Otherwise go through a joint configuration, which the leader ends automatically.
     #[default]
     Auto,
     /// Use a joint configuration that the leader leaves automatically.

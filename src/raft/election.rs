@@ -23,8 +23,9 @@ pub(super) fn random_timeout(random: &mut Random, election_ticks: u32) -> u32 {
 }
 
 impl Raft {
-    /// Starts an election now, or as soon as this member is allowed to (see `is_promotable`), unless it hears from a
-    /// leader first. Used by a sole voter at startup, and by a member that wants to become leader.
+    /// Starts an election now, or as soon as this member is allowed to campaign (see `is_promotable`). A delayed
+    /// election is cancelled if this member hears from a leader first. Used by a sole voter at startup, and by a member
+    /// that wants to become leader.
     pub fn campaign(&mut self) {
         self.is_campaign_wanted = true;
         self.campaign_if_wanted();
@@ -38,8 +39,8 @@ impl Raft {
         }
     }
 
-    /// Campaigns to replace the failed leader of term `ended`, unless that would disturb an election that may still
-    /// succeed. Does not reset the election timer.
+    /// Starts an election because the leader of term `ended` has failed. Does nothing if a leader is known, or if an
+    /// election that may still succeed is under way. The regular election timer keeps running either way.
     pub fn campaign_after(&mut self, ended: Term) {
         let may_succeed = match self.role {
             // This member has voted for another candidate, which may be about to win.
@@ -69,8 +70,9 @@ impl Raft {
         }
     }
 
-    /// Whether this member may campaign. It must not while a committed configuration change is unapplied, because it
-    /// would count votes against a configuration that may be two changes old.
+    /// Whether this member may start an election. It must be a voter, must not be installing a snapshot, and must have
+    /// applied all committed configuration changes. With an unapplied change, it would count votes against a
+    /// configuration that may be two changes old.
     fn is_promotable(&self) -> bool {
         self.configuration.is_voter(self.config.id)
             // A snapshot that is still being installed may be lost in a crash, along with its configuration.
@@ -108,7 +110,7 @@ impl Raft {
         }
     }
 
-    /// Starts an election without PreVote, because the leader itself asked for it.
+    /// Starts an election without PreVote, because the current leader is transferring leadership to this member.
     pub(super) fn campaign_for_transfer(&mut self) {
         if self.is_promotable() {
             self.start_election(true);
@@ -127,8 +129,9 @@ impl Raft {
         self.record_vote(self.config.id, true);
     }
 
-    /// On a non-voter, sends PreVote requests that it cannot win. They carry the commit position to the voters, and let
-    /// a voter that has removed this member tell it so.
+    /// Sends PreVote requests although this member is not a voter and cannot win; does nothing on a voter. The requests
+    /// tell the voters this member's commit index, and give them a chance to reply that this member was removed from
+    /// the cluster.
     pub fn ask_in_vain(&mut self) {
         if self.configuration.is_voter(self.config.id) {
             return;
@@ -146,8 +149,8 @@ impl Raft {
         }
     }
 
-    /// Starts an election in the next term. With `transfer`, the leader asked for it, so voters grant their vote even
-    /// though they still hear from that leader.
+    /// Starts an election in the next term. `transfer` is true if the current leader is transferring leadership to this
+    /// member. Voters then grant their vote even though they still hear from that leader.
     fn start_election(&mut self, transfer: bool) {
         self.mark(Mark::ElectionStarted);
         self.set_term(self.term.next());
@@ -236,12 +239,13 @@ impl Raft {
         self.send(candidate, body);
     }
 
-    /// Advances the commit index to `position`, which another member reported as committed, if the local log contains
-    /// it.
+    /// Advances the commit index to `position`, which another member reported as committed in a vote message. Does
+    /// nothing unless the local log contains that entry.
     ///
-    /// Without this a cluster can get stuck. A leader commits and applies the change that removes its own vote, and
-    /// steps down before any other member learns of the commit. In their configuration the others still need its vote.
-    /// It rejects them if its log is longer, and it does not campaign itself.
+    /// Without this, a cluster can get stuck. Suppose a leader commits and applies its own removal from the voters, and
+    /// steps down before any other member learns of the commit. The others still use the old configuration, in which
+    /// they need the former leader's vote. The former leader denies that vote if its log is longer, and it no longer
+    /// campaigns itself.
     pub(super) fn learn_commit(&mut self, position: LogPosition) {
         // With a matching index and term, all earlier entries match too (Log Matching Property). A leader ignores the
         // report, because it derives its commit index from acknowledgements.
@@ -300,7 +304,8 @@ impl Raft {
         self.append_entry(EntryKind::Normal, Bytes::new());
     }
 
-    /// Becomes a follower of `leader`, if known, and advances to `term` if it is newer.
+    /// Makes this member a follower. `leader` is the current leader, or `None` if it is unknown. If `term` is newer
+    /// than the current term, the member also moves to that term.
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>) {
         if self.role == Role::Leader {
             self.mark(Mark::SteppedDown);

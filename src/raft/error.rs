@@ -2,7 +2,7 @@
 
 use super::types::{LogIndex, NodeId, Term};
 
-/// Why a proposal was rejected. The state is unchanged.
+/// Why a proposal was rejected. A rejected proposal leaves the Raft state unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("there is no leader")]
@@ -36,14 +36,15 @@ pub enum ConfChangeError {
     Damaged,
 }
 
-/// Why a proposed configuration change was rejected. The state is unchanged.
+/// Why a proposed configuration change was rejected. A rejected proposal leaves the Raft state unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeConfChangeError {
     #[error(transparent)]
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Invalid(#[from] ConfChangeError),
-    /// Only one configuration change may be in progress at a time (thesis, section 4.1).
+    /// An earlier configuration change, at or before `index`, may not be applied yet. Only one change may be in
+    /// progress at a time (Raft thesis, section 4.1).
     #[error("a configuration change up to index {index} may not be applied yet")]
     Pending { index: LogIndex },
     /// The leader must first commit an entry of its own term (Ongaro, "bug in single-server membership changes",
@@ -96,8 +97,8 @@ pub enum StepError {
 }
 
 impl StepError {
-    /// Whether this member must stop, because some member's data contradicts what it has acknowledged. After any other
-    /// error the message is simply dropped.
+    /// Whether this member must stop, because the error shows that some member has lost or changed data that it had
+    /// acknowledged, such as log entries or a vote. After a non-fatal error, the message is simply dropped.
     pub fn is_fatal(&self) -> bool {
         match self {
             StepError::DataLost { .. }

@@ -8,13 +8,15 @@ use super::Raft;
 use super::progress::ProgressState;
 use super::types::{LogIndex, NodeId};
 
-/// A member that lags by at most this many ticks still counts as caught up: one tick for its response, and one because
-/// the leader samples once per tick.
+/// The replication lag, in ticks, up to which a member always counts as caught up with the leader. One tick allows for
+/// the member's response time, and one for the leader measuring only once per tick.
 const FOLLOWING_TICKS: u32 = 2;
-/// A member's maximum lag is tracked in periods of this many election timeouts, and kept for one to two periods.
+/// The length, in election timeouts, of the period over which the leader tracks each member's maximum replication lag.
+/// The leader remembers the maximum of the current and of the previous period.
 const MEMORY_ELECTIONS: u32 = 5;
 
-/// The leader's last log index at each recent tick.
+/// Records the leader's last log index at each recent tick. This converts a member's position in the log into a
+/// replication lag in ticks.
 #[derive(Default)]
 pub(super) struct Timeline {
     ends: VecDeque<LogIndex>,
@@ -31,14 +33,16 @@ impl Timeline {
         self.age = self.age.saturating_add(1);
     }
 
-    /// How many ticks ago the log grew past `index`; 0 if that happened after the last tick, or not yet.
+    /// The replication lag, in ticks, of a member whose log ends at `index`: how long ago the leader appended the next
+    /// entry. 0 if there is no next entry, or if it was appended after the last tick.
     fn lag(&self, index: LogIndex) -> u32 {
         // The log of a leader only grows, so `ends` is sorted.
         (self.ends.len() - self.ends.partition_point(|end| *end <= index)) as u32
     }
 }
 
-/// A member's maximum lag in the current and the previous period, in ticks.
+/// A member's highest recent replication lag, in ticks. It is tracked for the current and the previous period of
+/// `MEMORY_ELECTIONS` election timeouts, so that old peaks expire.
 #[derive(Default)]
 pub(super) struct MaxLag {
     now: u32,
@@ -60,7 +64,7 @@ impl MaxLag {
 }
 
 impl Raft {
-    /// Resets lag tracking for a new leader.
+    /// Restarts the measurement of replication lag. Called when this member becomes leader.
     pub(super) fn reset_lags(&mut self) {
         self.timeline = Timeline::default();
     }
@@ -75,21 +79,23 @@ impl Raft {
         }
     }
 
-    /// On the leader: how many ticks its own disk lags behind its log.
+    /// On the leader: how many ticks ago it appended the oldest entry that is not yet durable on its own disk. 0 if all
+    /// entries are durable.
     pub fn own_lag(&self) -> u32 {
         self.timeline.lag(self.log.persisted())
     }
 
-    /// On the leader: a member's maximum recent lag, in ticks. `None` for an unknown member, and during the first two
-    /// election timeouts.
+    /// On the leader: the highest recent replication lag of member `id`, in ticks. `None` for an unknown member, and
+    /// until this member has been leader for two election timeouts.
     pub fn slowest_lag(&self, id: NodeId) -> Option<u32> {
         let progress = self.progress.iter().find(|progress| progress.id == id)?;
         let is_known = self.timeline.age >= 2 * self.config.election_ticks;
         is_known.then(|| progress.max_lag.lag())
     }
 
-    /// On the leader: whether a member is caught up, so that commits would not slow down if they needed its
-    /// acknowledgement. Its lag must not exceed `FOLLOWING_TICKS` or the lag of the commit index, whichever is larger.
+    /// On the leader: whether member `id` is caught up, so that commits would not slow down if they needed its
+    /// acknowledgement. That is the case if its replication lag is at most `FOLLOWING_TICKS`, or at most the age of the
+    /// oldest uncommitted entry.
     pub fn is_following(&self, id: NodeId) -> bool {
         let Some(progress) = self.progress.iter().find(|progress| progress.id == id) else {
             // The leader has no `Progress` for itself.
@@ -109,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_counts_ticks_since_the_log_passed_an_index() {
+    fn replication_lag_is_the_age_in_ticks_of_the_oldest_missing_entry() {
         let mut timeline = Timeline::default();
         assert_eq!(timeline.lag(LogIndex(0)), 0);
         for end in [5, 5, 9, 9, 9, 20] {
@@ -120,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn maximum_lag_expires_after_two_periods() {
+    fn peak_replication_lag_is_forgotten_after_two_measurement_periods() {
         let mut max_lag = MaxLag::default();
         max_lag.note(7, false);
         max_lag.note(1, true);

@@ -27,7 +27,8 @@ use super::error::RestoreError;
 use super::types::{Entry, EntryKind, LogIndex, LogPosition, Term, Token};
 
 pub(super) struct Log {
-    /// The position just before the first of `entries`. Everything up to here is compacted.
+    /// The index and term of the last entry that was dropped from memory by compaction. `entries` begins directly after
+    /// it.
     start: LogPosition,
     past: Past,
     entries: VecDeque<Entry>,
@@ -40,7 +41,8 @@ pub(super) struct Log {
     batches: VecDeque<Batch>,
 }
 
-/// A pending disk write: once `token` is persisted, all entries up to `last` are durable.
+/// A disk write of log entries that has not completed yet. `token` identifies the write. Once the caller reports it as
+/// complete, all entries up to `last` are durable.
 struct Batch {
     token: Token,
     last: LogIndex,
@@ -129,7 +131,8 @@ impl Log {
         self.entry(index).map(|entry| entry.term)
     }
 
-    /// Like `term`, but also covers compacted entries that can be read back from disk.
+    /// The term of the entry at `index`. Covers the entries in memory, and compacted entries that the caller can still
+    /// read from disk.
     pub(super) fn term_in_past(&self, index: LogIndex) -> Option<Term> {
         if index < self.start.index { self.past.term(index) } else { self.term(index) }
     }
@@ -162,7 +165,8 @@ impl Log {
         self.entries.range(from..to)
     }
 
-    /// Copies entries from `first..=last`, up to `bytes_max`, but at least one if the range is not empty.
+    /// Copies entries from the start of `first..=last` until their total size would exceed `bytes_max`. Returns at
+    /// least one entry unless the range is empty.
     pub(super) fn page(&self, first: LogIndex, last: LogIndex, bytes_max: usize) -> Vec<Entry> {
         let mut bytes = 0;
         let within = |entry: &&Entry| {
@@ -174,8 +178,9 @@ impl Log {
         self.range(first, last).take_while(within).cloned().collect()
     }
 
-    /// The last position, at or before `position`, where this log could match a log that contains `position`. Later
-    /// entries cannot match, because their terms are higher. Terms never decrease, so this is a binary search.
+    /// Finds the last entry at which this log could still match another member's log, given that the other log contains
+    /// `position`. That is the last entry whose index and term are both at most those of `position`. Terms never
+    /// decrease along a log, so a binary search finds it.
     pub(super) fn last_possible_match(&self, position: LogPosition) -> LogPosition {
         if position.index <= self.start.index {
             // Compacted entries cannot be ruled out. Only a leader gets here, and it uses only the index.
@@ -207,7 +212,7 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// Drops all entries after `keep`, which must be at least `commit`.
+    /// Drops all entries after index `keep`. Panics if that would drop a committed entry.
     pub(super) fn truncate(&mut self, keep: LogIndex) {
         assert!(keep >= self.commit, "cutting committed entries: {keep} < {}", self.commit);
         let kept = (keep.0 - self.start.index.0) as usize;
@@ -239,17 +244,18 @@ impl Log {
         self.handed = position.index;
     }
 
-    /// Records that the snapshot at the start of the log has been installed.
+    /// Records that the snapshot received from the leader has been installed, so all entries that it covers count as
+    /// applied.
     pub(super) fn snapshot_persisted(&mut self) {
         self.applied = self.applied.max(self.start.index);
     }
 
-    /// Whether the snapshot at the start of the log is durable. True if there is no such snapshot.
+    /// Whether the snapshot that last replaced this log is durable. True if no snapshot has replaced the log.
     pub(super) fn is_start_persisted(&self) -> bool {
         self.persisted >= self.start.index
     }
 
-    /// Raises the commit index, and returns the bytes of the entries that became committed.
+    /// Raises the commit index to `index`. Returns the total size in bytes of the newly committed entries.
     pub(super) fn commit_to(&mut self, index: LogIndex) -> usize {
         if index <= self.commit {
             return 0;
@@ -264,7 +270,8 @@ impl Log {
         self.range(self.commit.next(), self.last().index).map(Entry::size_bytes).sum()
     }
 
-    /// Returns the entries not yet handed out for persisting, and records them as a pending write under `token`.
+    /// Returns the entries that the caller has not yet been asked to write to disk, and records them as a pending write
+    /// identified by `token`.
     pub(super) fn hand_out(&mut self, token: Token) -> Vec<Entry> {
         let last = self.last().index;
         let entries = self.range(self.handed.next(), last).cloned().collect();
@@ -277,7 +284,8 @@ impl Log {
         self.handed < self.last().index
     }
 
-    /// Marks all writes up to `token` as durable.
+    /// Records that the disk write identified by `token`, and all earlier writes, have completed. Their entries now
+    /// count as durable.
     pub(super) fn persist(&mut self, token: Token) {
         while let Some(batch) = self.batches.pop_front_if(|batch| batch.token <= token) {
             // A batch that a truncation has cut back must not lower `persisted`.
@@ -285,7 +293,8 @@ impl Log {
         }
     }
 
-    /// The last index that may be released for applying.
+    /// The highest index that may be given to the caller for applying. The entry must be committed and, unless
+    /// `unpersisted_too` is set, durable on this member.
     fn releasable(&self, unpersisted_too: bool) -> LogIndex {
         if !self.is_start_persisted() {
             // Entries after a snapshot can only be applied once that snapshot is installed.
@@ -294,8 +303,9 @@ impl Log {
         if unpersisted_too { self.commit } else { self.commit.min(self.persisted) }
     }
 
-    /// Returns the next committed entries to apply: up to `bytes_max`, but at least one if any is available. Stops
-    /// after a configuration change.
+    /// Returns the next committed entries to apply: up to `bytes_max` bytes, but at least one entry if any is
+    /// available. A configuration change ends the batch. With `unpersisted_too`, entries that are not yet durable
+    /// locally are included.
     pub(super) fn release(&mut self, unpersisted_too: bool, bytes_max: usize) -> Vec<Entry> {
         let last = self.releasable(unpersisted_too);
         if last <= self.released {
@@ -388,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn last_possible_match_agrees_with_linear_search() {
+    fn binary_search_for_where_two_logs_may_match_agrees_with_linear_search() {
         let mut random = Random::new(5);
         for _ in 0..2000 {
             let mut term = 1;
@@ -411,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn write_completed_after_truncation_persists_only_kept_entries() {
+    fn disk_write_begun_before_log_truncation_does_not_mark_replacement_entries_durable() {
         let mut log = log(&[]);
         for index in 4..=9 {
             log.push(entry(index, 2));
@@ -434,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_counts_track_commit_truncation_and_compaction() {
+    fn log_size_in_bytes_stays_correct_after_commit_truncation_and_compaction() {
         let mut log = log(&[1, 1, 2, 2, 2]);
         let size = entry(1, 1).size_bytes();
         assert_eq!((log.bytes(), log.uncommitted_bytes()), (5 * size, 5 * size));

@@ -16,7 +16,9 @@ pub struct Message {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// PreVote (thesis, section 9.6). All vote messages carry the sender's commit position; see `learn_commit`.
+    /// Asks whether the receiver would vote for the sender (PreVote; Raft thesis, section 9.6). Like all vote messages,
+    /// it also carries the sender's last committed entry, so that the receiver can advance its commit index
+    /// (`learn_commit`).
     PreVoteRequest {
         last: LogPosition,
         committed: LogPosition,
@@ -25,8 +27,8 @@ pub enum Body {
         granted: bool,
         committed: LogPosition,
     },
-    /// RequestVote in the paper. `transfer` means that the leader asked for this election, so voters do not treat it as
-    /// disruptive (thesis, section 4.2.3).
+    /// Raft's RequestVote. `transfer` means that the leader is transferring leadership to the sender, so voters
+    /// consider the request even though they still hear from that leader (Raft thesis, section 4.2.3).
     VoteRequest {
         last: LogPosition,
         committed: LogPosition,
@@ -46,14 +48,15 @@ pub enum Body {
     AppendAccepted {
         matched: LogIndex,
     },
-    /// The follower has no entry matching the `Append`'s `prev`. `hint` is the last position where the logs could still
-    /// match.
+    /// The follower rejects an `Append`, because its log does not contain the entry (`prev`) that precedes the new
+    /// entries. `hint` is the last position at which the two logs could still match.
     AppendRejected {
         prev: LogIndex,
         hint: LogPosition,
     },
-    /// Sent every heartbeat interval, and immediately to confirm leadership for reads. `commit` never exceeds the
-    /// receiver's match index. `round` numbers the leader's ReadIndex rounds.
+    /// The leader's heartbeat. It is sent every heartbeat interval, and immediately when a linearizable read needs the
+    /// leadership confirmed. `commit` never exceeds the receiver's match index. `round` is a counter that the response
+    /// echoes, so that the leader knows which reads the response confirms.
     Heartbeat {
         commit: LogIndex,
         round: u64,
@@ -61,14 +64,15 @@ pub enum Body {
     HeartbeatResponse {
         round: u64,
     },
-    /// Announces a snapshot, whose data is sent separately. The receiver passes this message to `step` only once it has
-    /// all the data.
+    /// Carries the metadata of a snapshot; the snapshot's data is sent separately. The receiver passes this message to
+    /// `Raft::step` only once it has all the data.
     Snapshot {
         snapshot: SnapshotMeta,
     },
     /// Tells the target of a leadership transfer to start an election immediately (thesis, section 3.10).
     TimeoutNow,
-    /// Asks the leader for a read index. The response echoes `incarnation` and `context`.
+    /// Asks the leader for the index that a linearizable read must wait for. `incarnation` identifies the sender's
+    /// process run, and `context` the read; the response echoes both.
     ReadIndex {
         incarnation: u64,
         context: u64,

@@ -101,7 +101,8 @@ pub struct Raft {
 
     // Time, in ticks.
     ticks: u64,
-    /// Ticks since the leader was last heard from; on the leader, since the last CheckQuorum.
+    /// On a follower or candidate: ticks since it last heard from the leader or restarted its election timer. On the
+    /// leader: ticks since it last checked that a quorum is responding (CheckQuorum).
     election_elapsed: u32,
     election_timeout: u32,
     heartbeat_elapsed: u32,
@@ -124,13 +125,14 @@ pub struct Raft {
     steps_down_after: Option<LogIndex>,
     is_heartbeat_due: bool,
     timeline: Timeline,
-    /// Whether the caller reads compacted entries back from disk. If not, a follower that needs them gets a snapshot.
+    /// Whether the caller can supply compacted entries by reading them from disk. If not, a follower that needs
+    /// compacted entries gets a snapshot.
     reads_back: bool,
 
     // Follower state.
-    /// The index up to which the log is known to match the leader's.
+    /// On a follower: the index up to which its log is known to match the leader's.
     matched: LogIndex,
-    /// The highest index acknowledged to the leader.
+    /// On a follower: the highest log index that it has acknowledged to the leader.
     acknowledged: LogIndex,
     is_ack_due: bool,
     responds_to_next_append: bool,
@@ -143,7 +145,8 @@ pub struct Raft {
     last_soft_state: SoftState,
     /// The index of a configuration change that `ready` has returned and the caller has not yet applied or skipped.
     open_conf_change: Option<LogIndex>,
-    /// A snapshot to install that `ready` has not returned yet.
+    /// A snapshot received from the leader that the caller must install. It is kept here until the next `ready` returns
+    /// it.
     unhanded_snapshot: Option<SnapshotMeta>,
 }
 
@@ -217,8 +220,8 @@ impl Raft {
         })
     }
 
-    /// Advances time by one tick. A delayed caller catches up with one call per elapsed tick, but must step the
-    /// messages received meanwhile at least every `election_ticks` calls.
+    /// Advances Raft's clock by one tick. A caller that was delayed catches up with one call per missed tick. While
+    /// catching up, it must pass the received messages to `step` at least once every `election_ticks` calls.
     pub fn tick(&mut self) {
         self.ticks += 1;
         self.expire_forwarded_reads();
@@ -268,9 +271,11 @@ impl Raft {
         self.campaign_if_wanted();
     }
 
-    /// Drops applied, durable entries up to `index` from memory. If the caller does not read entries back, it keeps
-    /// those that a follower will need after its snapshot, unless the log exceeds `log_bytes_max`. Returns the index up
-    /// to which the caller may also delete entries from disk, once the applied state is durable.
+    /// Drops entries up to `index` from memory, as far as they are applied and durable. Returns the index up to which
+    /// the caller may also delete entries from disk, once its applied state is durable.
+    ///
+    /// A follower that is receiving a snapshot will need the entries after that snapshot. They stay in memory, unless
+    /// the caller can supply them from disk (`set_reads_back`) or the log exceeds `log_bytes_max`.
     pub fn compact(&mut self, index: LogIndex) -> LogIndex {
         let mut index = index;
         if !self.reads_back && self.log.bytes() <= self.config.log_bytes_max {
@@ -313,7 +318,7 @@ impl Raft {
         self.log.applied()
     }
 
-    /// The last compacted index.
+    /// The index of the last entry that was dropped from memory. The in-memory log begins just after it.
     pub fn start_index(&self) -> LogIndex {
         self.log.start().index
     }
@@ -337,7 +342,7 @@ impl Raft {
         self.log.term(index)
     }
 
-    /// Bytes of entries in memory; see `compact`.
+    /// The total size in bytes of the log entries held in memory. `compact` reduces it.
     pub fn log_bytes(&self) -> usize {
         self.log.bytes()
     }

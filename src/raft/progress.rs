@@ -16,7 +16,8 @@ use super::types::{LogIndex, NodeId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressState {
     Probe {
-        /// A probe is in flight. The next one waits for its response or for a heartbeat response.
+        /// Whether the leader has sent an `Append` to find where the follower's log matches its own, and is waiting. It
+        /// sends the next one only after a response to that `Append` or to a heartbeat.
         sent: bool,
     },
     Replicate,
@@ -31,25 +32,30 @@ pub(super) struct Progress {
     pub(super) next: LogIndex,
     pub(super) state: ProgressState,
     pub(super) inflight: Inflight,
-    /// The commit index in the last `Append`. Another `Append` is sent when the leader's commit index exceeds it.
+    /// The commit index that the leader put into its last `Append` to this follower. When the commit index rises above
+    /// this value, the leader sends another `Append` to announce it.
     pub(super) sent_commit: LogIndex,
-    /// Whether the follower has responded since the last CheckQuorum.
+    /// Whether the follower has responded since the leader last checked that a quorum is reachable (CheckQuorum).
     pub(super) is_recently_active: bool,
     /// The tick at which the follower last responded.
     pub(super) heard_ticks: u64,
-    /// The follower's maximum recent lag.
+    /// The highest recent replication lag of this follower, in ticks.
     pub(super) max_lag: MaxLag,
-    /// The latest ReadIndex round that the follower has confirmed.
+    /// The highest heartbeat round number that the follower has echoed. A linearizable read completes once a quorum has
+    /// echoed a round that began after the read arrived.
     pub(super) confirmed_round: u64,
-    /// A heartbeat response showed that the follower is behind. Send an `Append`, even an empty one, to detect whether
-    /// an earlier one was lost.
+    /// Set when the follower answers a heartbeat while it still has unacknowledged entries. The leader then sends an
+    /// `Append`, even an empty one, to detect whether an earlier `Append` was lost.
     pub(super) needs_append: bool,
-    /// Limits `needs_append` to once per timed heartbeat, because heartbeats for reads are much more frequent.
+    /// Whether the next heartbeat response may trigger an extra `Append` to this follower. Each periodic heartbeat sets
+    /// this flag, and the trigger clears it. Otherwise the much more frequent heartbeats for reads would each cause an
+    /// `Append`.
     pub(super) may_force_append: bool,
 }
 
 impl Progress {
-    /// Starts in the probe state. `ticks` is the current time, which counts as the follower's last response.
+    /// Creates the leader's record of follower `id`, in the `Probe` state: it is not yet known where the logs match.
+    /// `ticks` is the current time, and is recorded as the time of the follower's last response.
     pub(super) fn new(id: NodeId, next: LogIndex, ticks: u64) -> Progress {
         Progress {
             id,
@@ -96,8 +102,8 @@ impl Progress {
         }
     }
 
-    /// Returns to probing after a snapshot transfer has succeeded or failed. The follower's next response shows whether
-    /// it installed the snapshot.
+    /// Moves the follower back to the `Probe` state after the transfer of the snapshot at `index` has ended. `arrived`
+    /// is whether the transfer succeeded. The follower's next response shows whether it installed the snapshot.
     pub(super) fn snapshot_finished(&mut self, index: LogIndex, arrived: bool) {
         self.become_probe();
         // Wait for a heartbeat response before probing, so that a failing transfer is not restarted in a tight loop.
@@ -107,7 +113,8 @@ impl Progress {
         }
     }
 
-    /// Records an acknowledgement up to `matched`. Returns whether the match index advanced.
+    /// Records that the follower has acknowledged the entries up to `matched`. Returns whether its match index
+    /// advanced.
     pub(super) fn accept(&mut self, matched: LogIndex) -> bool {
         // Acknowledgements may arrive out of order, so neither index may move back.
         self.next = self.next.max(matched.next());
@@ -117,8 +124,9 @@ impl Progress {
         has_changed
     }
 
-    /// Handles the rejection of the `Append` after `prev`; `hint` is the last index where the logs could match. Returns
-    /// false if the rejection is stale.
+    /// Handles the follower's rejection of an `Append` whose entries followed index `prev`, by lowering the next index
+    /// to send. `hint` is the last index at which the logs could match. Returns false if the rejection is stale and was
+    /// ignored.
     pub(super) fn reject(&mut self, prev: LogIndex, hint: LogIndex) -> bool {
         // The follower has since acknowledged `prev`, so this rejection was delayed.
         if prev <= self.matched {
@@ -164,7 +172,8 @@ impl Inflight {
         }
     }
 
-    /// Frees the oldest slot of the window, because its acknowledgement may have been lost.
+    /// Stops counting the oldest unacknowledged `Append` as in flight, which makes room to send another. Used when its
+    /// acknowledgement may have been lost.
     pub(super) fn free_first(&mut self) {
         if let Some((_, bytes)) = self.sent.pop_front() {
             self.bytes -= bytes;
@@ -200,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn rejections_lower_next_index_but_not_below_match_index() {
+    fn rejected_appends_lower_next_index_but_not_below_match_index() {
         let mut progress = probing(3, 20);
         assert!(progress.reject(LogIndex(19), LogIndex(12)));
         assert_eq!(progress.next, LogIndex(13));
@@ -216,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn inflight_window_limits_count_and_bytes_until_acknowledged() {
+    fn unacknowledged_appends_are_limited_in_number_and_bytes() {
         let mut inflight = Inflight::default();
         assert!(!inflight.is_full(2, 0));
         inflight.add(LogIndex(5), 700);
@@ -231,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn next_index_moves_past_snapshot_only_if_it_arrived() {
+    fn next_index_moves_past_snapshot_only_if_the_transfer_succeeded() {
         for (arrived, next) in [(true, 51), (false, 4)] {
             let mut progress = probing(3, 4);
             progress.become_snapshot(LogIndex(50));

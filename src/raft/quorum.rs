@@ -21,7 +21,8 @@ pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The largest value that a majority of `voters` has reached, or `u64::MAX` if there are no voters.
+/// The highest number that a majority of `voters` has reached, where `value` gives each voter's number, such as its
+/// match index. Returns `u64::MAX` if there are no voters.
 pub(super) fn reached(voters: &NodeSet, value: impl Fn(NodeId) -> u64) -> u64 {
     if voters.is_empty() {
         // Outside a joint configuration `outgoing` is empty, and must not limit the minimum over both halves.
@@ -47,12 +48,14 @@ pub(super) fn vote_result(voters: &NodeSet, vote: impl Fn(NodeId) -> Option<bool
     }
 }
 
-/// The largest value that a majority of both the old and the new voters has reached.
+/// The highest number that both a majority of the old voters and a majority of the new voters have reached. `halves`
+/// holds the two voter sets, and `value` gives each voter's number, such as its match index.
 pub(super) fn joint_reached(halves: [&NodeSet; 2], value: impl Fn(NodeId) -> u64) -> u64 {
     reached(halves[0], &value).min(reached(halves[1], &value))
 }
 
-/// The vote result in a joint configuration: won if both voter sets are won, lost if either is lost.
+/// Counts the votes in a joint configuration, whose new and old voters are `halves`. The election is won with a
+/// majority in both sets, and lost once either set can no longer give a majority.
 pub(super) fn joint_vote_result(
     halves: [&NodeSet; 2],
     vote: impl Fn(NodeId) -> Option<bool>,
@@ -68,7 +71,7 @@ pub(super) fn joint_vote_result(
 mod tests {
     use super::*;
 
-    /// Naive reference implementation: lists every subset that is larger than its complement.
+    /// Lists every majority of `voters` by brute force, as a reference for the tests.
     fn quorums(voters: &[u64]) -> Vec<Vec<u64>> {
         (0..1u32 << voters.len())
             .map(|mask| {
@@ -114,7 +117,7 @@ mod tests {
         ids.iter().map(|&id| NodeId(id)).collect()
     }
 
-    /// Counts through all `length`-digit numbers of the given base.
+    /// Calls `visit` with every possible list of `length` digits, each in `0..base`.
     fn all_digits(length: u32, base: u64, mut visit: impl FnMut(&[u64])) {
         let mut digits = vec![0; length as usize];
         for number in 0..base.pow(length) {

@@ -10,8 +10,9 @@ impl Random {
         Random(SplitMix64::seed_from_u64(seed))
     }
 
-    /// Derives a sequence from `seed` and `parts`. Members and their incarnations need different sequences, or they
-    /// would time out together and split the vote again and again.
+    /// Creates a generator from `seed` mixed with `parts`: the member ID and a number that differs at each process
+    /// start. Different members need different random sequences, or they would time out together and split the vote
+    /// again and again.
     pub(super) fn of(seed: u64, parts: [u64; 2]) -> Random {
         parts.iter().fold(Random::new(seed), |mut random, part| Random::new(random.next() ^ part))
     }
@@ -47,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn members_and_incarnations_get_different_sequences() {
+    fn each_member_and_each_restart_gets_a_different_random_sequence() {
         let firsts: HashSet<u64> =
             (0..10_000).map(|i| Random::of(1, [i % 100, i / 100]).next()).collect();
         assert_eq!(firsts.len(), 10_000);

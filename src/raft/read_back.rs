@@ -9,8 +9,8 @@ use super::progress::{Progress, ProgressState};
 use super::types::{Entry, LogIndex, LogPosition, NodeId, Term};
 
 impl Raft {
-    /// Sets whether the caller reads compacted entries back from disk. If not, a follower that needs one gets a
-    /// snapshot.
+    /// Sets whether the caller can supply compacted entries by reading them from disk. If not, a follower that needs a
+    /// compacted entry gets a snapshot.
     pub fn set_reads_back(&mut self, reads_back: bool) {
         self.reads_back = reads_back;
     }
@@ -20,8 +20,8 @@ impl Raft {
         self.log.forget_past(index);
     }
 
-    /// The term of the entry at `index`, including compacted entries that can be read back. An entry on disk with that
-    /// index and another term is not part of the log.
+    /// The term of the log entry at `index`, even if the entry was dropped from memory and is only on disk. The disk
+    /// may also hold replaced entries with the same index; the caller uses this term to pick the right one.
     pub fn term_in_past(&self, index: LogIndex) -> Option<Term> {
         self.log.term_in_past(index)
     }
@@ -31,14 +31,15 @@ impl Raft {
         self.reads_back && self.log.term_in_past(index).is_some()
     }
 
-    /// On the leader: the followers that can accept more entries but whose next entry must be read back from disk, each
-    /// with that entry's index.
+    /// On the leader: lists the followers that are ready for more entries, but whose next entry is no longer in memory.
+    /// Each comes with the index of that entry. The caller reads the entries from disk and passes them to `give_page`.
     pub fn wanted_pages(&self) -> impl Iterator<Item = (NodeId, LogIndex)> + '_ {
         let wanted = self.progress.iter().filter(|progress| self.wants_page(progress));
         wanted.map(|progress| (progress.id, progress.next))
     }
 
-    /// On the leader: the index of the entry that must be read back from disk for follower `to`, if any.
+    /// On the leader: the index of the next entry for follower `to`, if the follower is ready for it and the caller
+    /// must read it from disk because it is no longer in memory.
     pub fn wanted_page(&self, to: NodeId) -> Option<LogIndex> {
         self.wanted_pages().find(|(id, _)| *id == to).map(|(_, next)| next)
     }
@@ -56,8 +57,9 @@ impl Raft {
         has_capacity && index < self.log.start().index && self.is_read_back(index)
     }
 
-    /// Sends entries read back from disk to a follower. Returns false if it no longer needs them. The entries must be
-    /// contiguous, and their terms must match `term_in_past`.
+    /// Sends compacted entries, which the caller has read from disk, to follower `to`. Returns false if the follower no
+    /// longer needs them. The entries must be contiguous, and each must have the term that `term_in_past` returns for
+    /// its index.
     pub fn give_page(&mut self, to: NodeId, entries: Vec<Entry>) -> bool {
         let slot = self.progress.iter().position(|progress| progress.id == to);
         let (Some(slot), Some(first)) = (slot, entries.first()) else { return false };
@@ -74,8 +76,9 @@ impl Raft {
         true
     }
 
-    /// On the leader: the lowest index after which a follower still needs entries. Considers only followers heard from
-    /// within `silence_ticks`, and only entries that are still available.
+    /// On the leader: the log index of the follower that is furthest behind; the entries after it should be kept.
+    /// Ignores followers that have not responded within `silence_ticks`, and followers whose next entries are already
+    /// gone from both memory and disk.
     pub fn oldest_needed(&self, silence_ticks: u64) -> Option<LogIndex> {
         let is_active = |progress: &&Progress| progress.heard_ticks + silence_ticks >= self.ticks;
         let needed = |progress: &Progress| match progress.state {

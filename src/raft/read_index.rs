@@ -24,19 +24,21 @@ use crate::mutants::{self, Mutant};
 #[derive(Default)]
 pub(super) struct Reads {
     last_context: Option<u64>,
-    /// The number of the latest heartbeat round sent.
+    /// The number of the latest round of heartbeats that the leader sent to confirm its leadership for reads.
     round: u64,
     /// Reads waiting for the leader's first commit in its term.
     deferred: Vec<ReadRequest>,
-    /// Reads waiting for their round to be confirmed, ordered by round.
+    /// The reads that wait for a quorum to answer their round of heartbeats, oldest round first.
     pending: VecDeque<Pending>,
-    /// Reads forwarded to the leader: the context, and the deadline in ticks.
+    /// The reads that this follower has forwarded to the leader. Each is the caller's ID for the read (its context),
+    /// and the tick at which the read expires.
     forwarded: VecDeque<(u64, u64)>,
     pub(super) answered: Vec<ReadState>,
     pub(super) lost: Vec<u64>,
 }
 
-/// Identifies a ReadIndex request: the requesting member, its incarnation and its context.
+/// Identifies a ReadIndex request by the requesting member, the run of that member's process (`incarnation`), and the
+/// caller's ID for the read (`context`).
 #[derive(Clone, Copy)]
 struct ReadRequest {
     from: NodeId,
@@ -125,7 +127,8 @@ impl Raft {
         }
     }
 
-    /// Starts a new round if reads have arrived since the last one. Returns whether heartbeats must be sent for it.
+    /// Starts a new round of heartbeats to confirm the leadership, if reads have arrived since the last round began.
+    /// Returns true if it did; the caller must then send the heartbeats.
     pub(super) fn open_read_round(&mut self) -> bool {
         let opens =
             self.reads.pending.back().is_some_and(|pending| pending.round > self.reads.round);

@@ -14,35 +14,40 @@ use super::status::Mark;
 use super::types::{Entry, HardState, LogIndex, Role, SoftState, Term, Token};
 use crate::mutants::{self, Mutant};
 
-/// A batch of work for the caller. The [module documentation](super) describes how to process it.
+/// The work that Raft asks its caller to do: data to persist, messages to send, entries to apply and reads to serve.
+/// The [module documentation](super) describes how to process it.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Ready {
     pub persist: Option<Persist>,
     /// Messages to send immediately, without waiting for `persist`.
     pub messages: Vec<Message>,
-    /// Committed entries to apply, in order. A configuration change is always the last entry.
+    /// Committed entries to apply, in order. If they include a configuration change, it is the last of them.
     pub committed: Vec<Entry>,
     /// Reads that may be served once their index is applied.
     pub read_states: Vec<ReadState>,
-    /// The contexts of failed reads. The caller may retry them with new contexts.
+    /// The IDs (`context` in `read_index`) of the reads that have failed. The caller may retry them with new IDs.
     pub lost_reads: Vec<u64>,
-    /// Set if the role, term or leader has changed.
+    /// The member's current role, term and leader, if any of them has changed since the last `Ready`.
     pub soft_state: Option<SoftState>,
 }
 
-/// Data to make durable. Write `Persist`s in token order, and each one in the order of its fields. A crash may leave
-/// any prefix of these writes. Therefore a commit index never covers an entry written after it: without that entry, the
-/// log on disk may still hold the older entry that it replaces.
+/// One batch of Raft state that the caller must write to disk. The caller writes batches in the order of their `token`,
+/// and the fields of a batch in their declared order.
+///
+/// A crash may keep any prefix of these writes. A commit index is therefore always written after the entries that it
+/// covers. Otherwise a crash could leave it pointing at an old entry that the new entries were meant to replace.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Persist {
     pub token: Token,
-    /// A snapshot that replaces the whole state. The log restarts after it, and earlier entries are discarded.
+    /// A snapshot to install, which replaces the whole state machine. The log restarts after the snapshot's index, and
+    /// the existing entries are discarded.
     pub snapshot: Option<SnapshotMeta>,
     /// The hard state, if it has changed.
     pub hard_state: Option<HardState>,
     /// Entries to append. If the first index is already in the log, that entry and all later ones are replaced.
     pub entries: Vec<Entry>,
-    /// A second hard state, written after `entries`. Set if the commit index covers some of them.
+    /// A second hard state, to be written after `entries`. It is set if the commit index covers some of those entries,
+    /// because a commit index must not reach the disk before the entries that it covers.
     pub hard_state_behind: Option<HardState>,
 }
 
@@ -55,22 +60,23 @@ pub struct ReadState {
 
 pub(super) enum Held {
     Send(Message),
-    /// A candidate's vote for itself in this term.
+    /// A candidate's vote for itself in the given term. The vote is counted only once it is durable.
     OwnVote(Term),
 }
 
 pub(super) struct Durability {
-    /// The token of the next `Persist`.
+    /// The sequence number (`Token`) that the next disk write (`Persist`) will get.
     next: Token,
-    /// The last token reported as durable.
+    /// The sequence number (`Token`) of the last disk write that the caller has reported as durable.
     persisted: Token,
-    /// The token of the last `Persist` that changed the term or vote.
+    /// The sequence number (`Token`) of the last disk write that changed the term or the vote.
     hard_state_in: Token,
     /// The hard state last returned for persisting, or restored from disk.
     hard_state: HardState,
     /// Forces a `Persist` that saves the commit index, even if there is nothing else to write.
     is_commit_wanted: bool,
-    /// Messages and own votes waiting for their token to become durable, in token order.
+    /// Vote messages, and this member's votes for itself, that must wait for a disk write. Each is paired with the
+    /// sequence number (`Token`) of that write, in ascending order.
     held: VecDeque<(Token, Held)>,
 }
 
@@ -92,7 +98,8 @@ impl Durability {
 }
 
 impl Raft {
-    /// Returns the pending work, or `None` if there is none.
+    /// Returns the work that the caller must do now: data to persist, messages to send, entries to apply and reads to
+    /// serve. Returns `None` if there is none.
     pub fn ready(&mut self) -> Option<Ready> {
         // Build the messages only now, so that one message covers everything since the last call.
         if self.role == Role::Leader {
@@ -119,7 +126,7 @@ impl Raft {
         (ready != Ready::default()).then_some(ready)
     }
 
-    /// Reports that every `Persist` up to `token` is durable.
+    /// Tells Raft that the disk write (`Persist`) identified by `token`, and all earlier ones, are durable.
     pub fn persisted(&mut self, token: Token) {
         assert!(token < self.durability.next, "token {token} was never given out");
         if token <= self.durability.persisted {
@@ -162,8 +169,8 @@ impl Raft {
         }
     }
 
-    /// Holds a message or own vote until the current term and vote are durable. If those are new, their `Persist` also
-    /// makes the whole current log durable.
+    /// Delays sending a vote message, or counting this member's vote for itself, until the current term and vote are
+    /// durable. If the term or vote has just changed, the same disk write also makes the whole current log durable.
     pub(super) fn hold(&mut self, held: Held) {
         // Wait for the write that carries the term and vote, not the newest one, so that later entries add no delay.
         let token = if self.is_hard_state_unhanded() {
@@ -188,13 +195,14 @@ impl Raft {
         !self.is_hard_state_unhanded() && self.durability.hard_state_in <= self.durability.persisted
     }
 
-    /// Requests a `Persist` if the commit index has advanced since the last one.
+    /// Makes the next `ready` ask for a disk write of the commit index, if that index has advanced since the last
+    /// write.
     pub fn save_commit(&mut self) {
         self.durability.is_commit_wanted = self.log.commit() > self.durability.hard_state.commit;
     }
 
-    /// Builds the next `Persist`, if needed. A new commit index alone does not cause a write: it is saved with the next
-    /// write, or when the caller asks with `save_commit`.
+    /// Builds the next disk write (`Persist`), or returns `None` if nothing must be written. A new commit index alone
+    /// does not cause a write: it is saved with the next write, or when the caller asks with `save_commit`.
     fn take_persist(&mut self) -> Option<Persist> {
         let is_urgent = self.is_hard_state_unhanded();
         let is_commit_wanted = std::mem::take(&mut self.durability.is_commit_wanted);

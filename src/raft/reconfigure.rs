@@ -83,8 +83,8 @@ impl Raft {
         index
     }
 
-    /// Advances to a new term for forced entries, so that they cannot collide with a lost leader's entries in any term
-    /// that this member has seen.
+    /// Moves this member to the next term before entries are committed by force, without a quorum. The forced entries
+    /// then cannot have the same index and term as entries of a lost leader from any term that this member has seen.
     pub fn enter_next_term(&mut self) {
         let term = self.term.next();
         self.become_follower(term, None);
@@ -104,8 +104,8 @@ impl Raft {
         result.map(|()| &self.configuration)
     }
 
-    /// Skips the configuration change at `index`, because the application rejects it. All members must decide alike.
-    /// The entry counts as applied.
+    /// Marks the configuration change at `index` as applied without changing the configuration, because the application
+    /// rejects the change. Every member must make the same decision for this entry.
     pub fn skip_conf_change(&mut self, index: LogIndex) {
         self.close_conf_change(index);
         self.after_applying();
@@ -153,9 +153,12 @@ impl Raft {
         self.respond_to_confirmed_reads();
     }
 
-    /// Steps down a leader that is no longer a voter, once one more entry is committed. (In thesis section 4.2.2 it
-    /// steps down immediately, but there a change takes effect when appended.) By rule 4, each member with that entry
-    /// durable knows that the change is committed, so the remaining voters can elect a leader without this member.
+    /// Makes a leader that is no longer a voter step down, once the entry that it appended after applying that change
+    /// is committed.
+    ///
+    /// A member that has stored this later entry also knows durably that the change is committed. So the remaining
+    /// voters can elect a leader without this member. (In section 4.2.2 of the Raft thesis the leader steps down
+    /// immediately, but there a change takes effect when it is appended, not when it is applied.)
     pub(super) fn maybe_step_down(&mut self) {
         if self.steps_down_after.is_none_or(|index| index > self.log.commit()) {
             return;
@@ -170,7 +173,8 @@ impl Raft {
         self.become_follower(self.term, None);
     }
 
-    /// Leaves a joint configuration that has `auto_leave` set, even if an earlier leader entered it.
+    /// On the leader: appends the change that ends a joint configuration, if that configuration has `auto_leave` set.
+    /// It does so even if an earlier leader began the joint configuration.
     pub(super) fn maybe_leave_joint(&mut self) {
         if self.role == Role::Leader
             && self.configuration.auto_leave

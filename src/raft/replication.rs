@@ -50,8 +50,8 @@ impl Raft {
         index
     }
 
-    /// Sends heartbeats if they are due or reads need a new round. Called before appends, so that data never delays
-    /// them.
+    /// Sends heartbeats if the heartbeat interval has passed, or if new linearizable reads need the leadership
+    /// confirmed. Called before appends are sent, so that entries never delay a heartbeat.
     pub(super) fn send_heartbeats(&mut self) {
         let opens_round = self.open_read_round();
         if !self.is_heartbeat_due && !opens_round {
@@ -78,7 +78,8 @@ impl Raft {
         }
     }
 
-    /// Sends one `Append` to a follower if needed. Returns whether another may be needed.
+    /// Sends one `Append` to the follower at `self.progress[slot]`, if it needs one. Returns true if the caller should
+    /// call again, because there may be more to send.
     fn send_append(&mut self, slot: usize) -> bool {
         let last = self.log.last().index;
         let commit = self.log.commit();
@@ -113,7 +114,8 @@ impl Raft {
         is_replicating
     }
 
-    /// Sends `entries` in one `Append` and updates the follower's progress. The in-flight window must have capacity.
+    /// Sends `entries` in one `Append` to the follower at `self.progress[slot]`, and records them as sent. The caller
+    /// must have checked that the follower's limit on unacknowledged appends allows this.
     pub(super) fn send_page(&mut self, slot: usize, prev: LogPosition, entries: Vec<Entry>) {
         let commit = self.log.commit();
         let progress = &mut self.progress[slot];
@@ -198,7 +200,8 @@ impl Raft {
         self.respond_to_confirmed_reads();
     }
 
-    /// Reports that a member is unreachable, so in-flight messages may be lost. Replication falls back to probing.
+    /// Reports that member `id` is unreachable, so messages to it may have been lost. The leader stops pipelining, and
+    /// sends it one `Append` at a time until one is acknowledged.
     pub fn unreachable(&mut self, id: NodeId) {
         if let Some(progress) = self.progress_of(id)
             && progress.state == ProgressState::Replicate
@@ -235,8 +238,8 @@ impl Raft {
 
 // Follower side.
 impl Raft {
-    /// Makes this follower acknowledge the next `Append` even if it only carries a commit index, because its sender
-    /// expects a response.
+    /// Makes this follower acknowledge the next `Append` even if it carries only a new commit index and no entries.
+    /// Normally that needs no acknowledgement, but an etcd leader expects one.
     pub fn answer_next_append(&mut self) {
         self.responds_to_next_append = true;
     }
@@ -303,8 +306,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Handles a heartbeat. Its commit index never exceeds what this member has acknowledged, so a shorter log means
-    /// that this member has lost data.
+    /// Handles a heartbeat from the leader. The leader never sends a `commit` above the index that this member has
+    /// acknowledged. So if the local log ends before `commit`, this member has lost data, and an error is returned.
     pub(super) fn handle_heartbeat(
         &mut self,
         from: NodeId,

@@ -11,8 +11,8 @@ use super::status::Mark;
 use super::types::{LogIndex, LogPosition, NodeId};
 
 impl Raft {
-    /// Emits a snapshot message for the current applied index. The caller may stream a newer snapshot if it updates the
-    /// message to match.
+    /// Emits a `Snapshot` message at the current applied index for the follower at `self.progress[slot]`. The caller
+    /// sends the snapshot's data. It may send a newer snapshot instead, if it updates the message to match.
     pub(super) fn send_snapshot(&mut self, slot: usize) {
         let progress = &mut self.progress[slot];
         // Streaming to an inactive member would only waste memory.
@@ -35,8 +35,8 @@ impl Raft {
         self.progress.iter().find(|progress| progress.id == to)?.pending_snapshot()
     }
 
-    /// Reports the actual index of the snapshot being sent to `to`, which may be newer than the message said. Older
-    /// entries need not be kept for that follower.
+    /// Tells Raft the index of the snapshot that the caller is actually sending to follower `to`. It may be later than
+    /// the index in Raft's `Snapshot` message. Raft then no longer keeps the entries up to `index` for that follower.
     pub fn snapshot_begun(&mut self, to: NodeId, index: LogIndex) {
         assert!(index <= self.log.applied(), "snapshot index is not applied yet: {index}");
         if let Some(progress) = self.progress_of(to)
@@ -46,8 +46,8 @@ impl Raft {
         }
     }
 
-    /// Reports that the snapshot transfer to `to` has succeeded or failed. No appends are sent to that follower until
-    /// this is called or it acknowledges more entries.
+    /// Reports that the snapshot transfer to follower `to` has ended; `arrived` is whether it succeeded. The leader
+    /// sends that follower no appends until this is called or the follower acknowledges more entries.
     pub fn snapshot_finished(&mut self, to: NodeId, arrived: bool) {
         if let Some(progress) = self.progress_of(to)
             && let ProgressState::Snapshot { index } = progress.state

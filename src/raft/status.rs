@@ -33,14 +33,14 @@ pub struct Status {
 pub struct MemberStatus {
     pub id: NodeId,
     pub is_learner: bool,
-    /// The last index known to be durable on that member.
+    /// The last log index that the leader knows to be durable on this follower or learner.
     pub matched: LogIndex,
     pub next: LogIndex,
     pub replication: Replication,
-    /// The number of in-flight `Append`s. `inflight_bytes` is their size.
+    /// The number of `Append` messages sent to this member and not yet acknowledged.
     pub inflight: usize,
     pub inflight_bytes: usize,
-    /// Whether the member has responded since the last CheckQuorum.
+    /// Whether the member has responded since the leader last checked that a quorum is reachable (CheckQuorum).
     pub is_recently_active: bool,
 }
 
@@ -52,7 +52,8 @@ pub enum Replication {
 }
 
 impl Raft {
-    /// Whether this member is the leader and accepts proposals, ignoring the limit on uncommitted bytes.
+    /// Whether this member is the leader and accepts proposals: it is neither transferring leadership nor about to step
+    /// down. A proposal can still fail if too many bytes are uncommitted.
     pub fn is_accepting(&self) -> bool {
         self.role == Role::Leader && self.transfer.is_none() && self.steps_down_after.is_none()
     }
@@ -62,8 +63,8 @@ impl Raft {
         if self.is_leader() { self.uncommitted_bytes } else { 0 }
     }
 
-    /// The applied entries after index `after`, up to `bytes_max` but at least one if there is any. `after` must not be
-    /// below the start of the log.
+    /// Returns the applied entries after index `after`: up to `bytes_max` bytes, but at least one entry if there is
+    /// any. The entries after `after` must still be in memory.
     pub(crate) fn applied_entries(&self, after: LogIndex, bytes_max: usize) -> Vec<super::Entry> {
         let applied = self.log.applied();
         if after < applied { self.log.page(after.next(), applied, bytes_max) } else { Vec::new() }
@@ -115,7 +116,8 @@ impl Raft {
         }
     }
 
-    /// How often each rare branch has been taken since startup.
+    /// Returns each counted rare code branch (`Mark`) with the number of times it has run since startup. Tests use this
+    /// to check their coverage.
     pub fn marks(&self) -> impl Iterator<Item = (Mark, u64)> + '_ {
         Mark::ALL.iter().map(|&mark| (mark, self.marks.0[mark as usize]))
     }
@@ -123,7 +125,8 @@ impl Raft {
 
 macro_rules! marks {
     ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Coverage marks: rare branches that are counted, so that tests can check that they reached them.
+        /// Names a rare branch of the Raft code. Raft counts how often each one runs, so that tests can check that they
+        /// reached it.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
         pub enum Mark {
             $($(#[$doc])* $name,)*
@@ -143,18 +146,19 @@ marks! {
     CampaignLost,
     /// A voter ignored a candidate because it recently heard from the leader.
     LoyalToLeader,
-    /// A message from a leader of an earlier term was rejected with the current term.
+    /// A member rejected a message from the leader of an earlier term, and told that leader the current term.
     DeafToOldLeader,
     LowerTermPreVote,
     LearnerVoted,
     CampaignWithUnappliedChange,
     QuorumLost,
-    /// A message that waited for the disk was dropped because it had become obsolete.
+    /// A vote or vote request was dropped, because the election had moved on while the message waited for a disk write.
     HeldMessageDropped,
     LogTruncated,
     AppendRejected,
     OldRejection,
-    /// A slot of a full in-flight window was freed, because an acknowledgement was probably lost.
+    /// The leader allowed one more `Append` to a follower that had reached the limit on unacknowledged appends, because
+    /// an acknowledgement was probably lost.
     FullWindowOpened,
     ReadDeferred,
     UnaskedReadAnswer,
@@ -167,7 +171,7 @@ marks! {
     TransferAborted,
     EarlyConfChangeRefused,
     LeaderRemoved,
-    /// The commit index was learned from a vote message.
+    /// A member advanced its commit index because a vote or pre-vote message reported a higher one.
     CommitByVote,
     JointLeft,
 }

@@ -7,14 +7,15 @@ use super::status::Mark;
 use super::types::{LogPosition, NodeId, Role, Term};
 use crate::mutants::{self, Mutant};
 
-/// The highest accepted term. No real cluster reaches it, and it leaves headroom against overflow.
+/// The highest term accepted in a message. No real cluster reaches it, and it leaves headroom against overflow.
 const TERM_MAX: Term = Term(1 << 62);
-/// The highest accepted index of a snapshot, for the same reason.
+/// The highest log index accepted in a snapshot message. No real cluster reaches it, and it leaves headroom against
+/// overflow.
 const SNAPSHOT_INDEX_MAX: u64 = 1 << 62;
 
 impl Raft {
-    /// Processes a message from another member. On error, nothing but the term may have changed; see
-    /// [`StepError::is_fatal`].
+    /// Processes a message from another member. An error leaves the log unchanged, but this member may already have
+    /// adopted the message's term. [`StepError::is_fatal`] tells whether the member must stop.
     pub fn step(&mut self, message: Message) -> Result<(), StepError> {
         self.validate(&message)?;
         let Message { from, term, body, .. } = message;
@@ -67,7 +68,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Rejects messages that no correct member sends, so that the handlers need not expect them.
+    /// Returns an error for a message that no correct member would send. The message handlers can then assume
+    /// well-formed input.
     fn validate(&self, message: &Message) -> Result<(), StepError> {
         let Message { from, to, term, .. } = *message;
         let malformed = |what| Err(StepError::Malformed { from, what });
@@ -113,7 +115,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Handles a term higher than the local one. Returns false if the message must be ignored.
+    /// Handles a message whose term is higher than this member's, usually by becoming a follower in that term. Returns
+    /// false if the message must be ignored.
     fn enter_higher_term(&mut self, from: NodeId, term: Term, body: &Body) -> bool {
         match body {
             Body::PreVoteRequest { .. } | Body::VoteRequest { transfer: false, .. }
@@ -133,8 +136,8 @@ impl Raft {
         true
     }
 
-    /// Responds to a message from an earlier term if the sender needs to learn the current one: a stale leader, or a
-    /// candidate that would otherwise wait forever. Other messages are dropped.
+    /// Handles a message from an earlier term. A stale leader or a candidate gets a response with the current term, so
+    /// that the leader steps down and the candidate does not wait forever. Other messages are dropped.
     fn reject_lower_term(&mut self, from: NodeId, body: Body) {
         match body {
             Body::Append { prev, .. } => {

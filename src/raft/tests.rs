@@ -17,7 +17,8 @@ fn sole_voter() -> Raft {
     .unwrap()
 }
 
-/// Processes every `Ready`, with an instant disk and a no-op state machine.
+/// Processes `Ready`s until none is left, and returns them. Every write is reported as durable at once, and committed
+/// entries are reported as applied.
 fn settle(raft: &mut Raft) -> Vec<Ready> {
     let mut all = Vec::new();
     while let Some(ready) = raft.ready() {
@@ -134,7 +135,7 @@ fn read_index_waits_for_first_commit_of_the_term() {
 }
 
 #[test]
-fn reused_read_context_is_rejected() {
+fn read_index_rejects_a_request_id_that_does_not_increase() {
     let mut raft = leader();
     raft.read_index(7).unwrap();
     assert_eq!(raft.read_index(7), Err(ReadError::ContextReused { context: 7 }));
@@ -142,7 +143,7 @@ fn reused_read_context_is_rejected() {
 }
 
 #[test]
-fn commit_index_is_saved_only_with_the_next_write() {
+fn new_commit_index_causes_no_disk_write_and_is_saved_with_the_next_entries() {
     let mut raft = leader();
     raft.propose(Bytes::from_static(b"a")).unwrap();
     let first = raft.ready().unwrap().persist.unwrap();
@@ -155,7 +156,7 @@ fn commit_index_is_saved_only_with_the_next_write() {
 }
 
 #[test]
-fn persisted_token_completes_all_earlier_writes() {
+fn reporting_one_write_as_durable_also_covers_all_earlier_writes() {
     let mut raft = leader();
     let mut tokens = Vec::new();
     for piece in ["a", "b", "c"] {
@@ -259,7 +260,7 @@ fn restart_applies_committed_entries_and_campaigns_in_next_term() {
 }
 
 #[test]
-fn campaign_waits_for_unapplied_configuration_change() {
+fn election_starts_only_after_a_committed_configuration_change_is_applied() {
     let change = ConfChange::of(ChangeStep::AddLearner(NodeId(2)));
     let entry = Entry {
         term: Term(1),
@@ -346,7 +347,7 @@ fn message_with_term_above_maximum_is_rejected() {
 }
 
 #[test]
-fn append_that_contradicts_a_committed_term_is_an_error() {
+fn append_with_a_different_term_for_a_committed_entry_is_an_error() {
     let entry = |index, term| Entry {
         index: LogIndex(index),
         term: Term(term),

@@ -13,7 +13,8 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
-    /// Starts transferring leadership to the voter `to`. Naming the leader itself aborts a running transfer.
+    /// Starts transferring leadership to the voter `to`. If `to` is the leader itself, any running transfer is aborted
+    /// instead.
     pub fn transfer_leadership(&mut self, to: NodeId) -> Result<(), TransferError> {
         if self.role != Role::Leader {
             return Err(TransferError::NotLeader);

@@ -31,7 +31,8 @@ newtype! {
     NodeId
 }
 newtype! {
-    /// Identifies one [`Persist`](super::Persist). Tokens increase by one and are never reused within a process.
+    /// The sequence number of one disk write ([`Persist`](super::Persist)), with which the caller reports its
+    /// completion. Tokens increase by one and are never reused within a process.
     Token
 }
 
@@ -77,12 +78,13 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The size that counts towards every byte limit: the data plus a fixed overhead.
+    /// The size of this entry as counted by all of Raft's byte limits: the length of its data plus a fixed overhead.
     pub fn size_bytes(&self) -> usize {
         self.data.len() + Entry::OVERHEAD_BYTES
     }
 
-    /// Per-entry overhead: the index, term, kind and data handle in memory. About the same on the wire.
+    /// The bytes that each entry counts for in addition to its data. This is the memory taken by its index, term, kind
+    /// and `Bytes` handle. The overhead on the wire is about the same.
     pub const OVERHEAD_BYTES: usize = 56;
 
     pub fn position(&self) -> LogPosition {
@@ -90,11 +92,11 @@ impl Entry {
     }
 }
 
-/// The state besides the log that must survive a restart ("persistent state" in figure 2 of the paper).
+/// The state besides the log that must survive a restart ("persistent state" in figure 2 of the Raft paper).
 ///
-/// `commit` is a lower bound, because it is normally written only together with the next entries. However, entries are
-/// never acknowledged before the commit index that arrived with them is durable. The safety of configuration changes
-/// depends on that (see `reconfigure.rs`).
+/// The saved `commit` may lag behind the real commit index, because it is normally written only together with the next
+/// entries. However, a follower acknowledges entries only once the commit index that arrived with them is durable. The
+/// safety of configuration changes depends on that rule (see `reconfigure.rs`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: Term,

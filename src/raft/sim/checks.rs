@@ -22,14 +22,17 @@ pub(super) fn digest(before: u64, entry: &Entry) -> u64 {
 
 #[derive(Default)]
 pub(super) struct Checks {
-    /// Election Safety: the leader seen in each term.
+    /// The leader seen in each term. Used to check Raft's Election Safety property: at most one leader per term.
     leaders: HashMap<Term, NodeId>,
     votes: HashMap<(Term, NodeId), NodeId>,
-    /// Log Matching: an entry's index and term determine its content and the previous entry's term.
+    /// The content hash and the previous entry's term, for each index and term seen in any log. Used to check Raft's
+    /// Log Matching property: both must be the same on all members.
     entries: HashMap<LogPosition, (u64, Term)>,
-    /// Leader Append-Only: the last seen end of each leader's log.
+    /// For each leader: its term and its last log entry at the previous check. Used to check Raft's Leader Append-Only
+    /// property.
     leader_ends: HashMap<NodeId, (Term, LogPosition)>,
-    /// Leader Completeness and State Machine Safety: the term of each committed index.
+    /// The term of the entry committed at each index. Used to check Raft's Leader Completeness and State Machine Safety
+    /// properties.
     committed: BTreeMap<LogIndex, Term>,
     states: BTreeMap<LogIndex, (u64, Configuration)>,
     seen: HashMap<NodeId, (LogIndex, Configuration)>,
@@ -48,7 +51,8 @@ impl Checks {
         self.states.get(&index).map_or(0, |(digest, _)| *digest)
     }
 
-    /// Checks that an outgoing message promises nothing that is missing from the sender's disk.
+    /// Checks that the vote, term or entries that an outgoing message vouches for are already durable on the sender's
+    /// disk.
     pub(super) fn sent(&mut self, message: &Message, disk: &Disk, raft: &Raft) {
         let Message { from, to, term, ref body } = *message;
         let voted_for = match body {

@@ -24,7 +24,8 @@ pub(super) struct Disk {
     pub(super) entries: Vec<Entry>,
     pub(super) state: State,
     pub(super) pending: VecDeque<Persist>,
-    /// Compacted entries that can still be read back. The last one is at `start`.
+    /// Compacted entries that can still be read from this disk, oldest first. The last of them is the entry at position
+    /// `start`.
     past: VecDeque<Entry>,
 }
 
@@ -69,8 +70,9 @@ impl Disk {
         Some(persist)
     }
 
-    /// Simulates a torn write: only the first `parts` of the oldest write become durable. The parts are the hard state
-    /// (if any), each entry, and the second hard state. A snapshot is atomic.
+    /// Simulates a torn write: only the first `parts` records of the oldest pending write become durable. A write's
+    /// records are, in order, its first hard state (if any), each entry, and its second hard state. A write with a
+    /// snapshot is never torn.
     fn complete_partly(&mut self, parts: usize, checks: &Checks) {
         let Some(persist) = self.pending.front_mut() else { return };
         if persist.snapshot.is_some() || parts == 0 {
@@ -84,7 +86,8 @@ impl Disk {
         self.complete_one(checks);
     }
 
-    /// The number of parts in the pending write that follows the `kept` oldest ones.
+    /// The number of records (hard states and entries) in the pending write at position `kept`, counted from the
+    /// oldest. 0 if there is no such write.
     pub(super) fn parts_after(&self, kept: usize) -> usize {
         let of = |persist: &Persist| {
             let states = [persist.hard_state, persist.hard_state_behind];
@@ -98,14 +101,15 @@ pub(super) struct Member {
     pub(super) id: NodeId,
     pub(super) disk: Disk,
     pub(super) state: State,
-    /// `None` while the member is down.
+    /// The member's Raft state machine, or `None` while the member is crashed.
     pub(super) raft: Option<Raft>,
     incarnation: u64,
     next_context: u64,
-    /// Pending reads: the context, and the minimum index that the result must have.
+    /// The pending reads. Each is the read's ID, and the lowest read index that would be linearizable.
     reads: VecDeque<(u64, LogIndex)>,
     config: Config,
-    /// Whether this member reads compacted entries back for followers. `pages` counts these reads.
+    /// Whether this member, as leader, reads compacted entries from its disk for lagging followers instead of sending a
+    /// snapshot.
     reads_back: bool,
     pub(super) pages: u64,
 }
@@ -162,8 +166,9 @@ impl Member {
         self.raft = Some(raft);
     }
 
-    /// Crashes the member. Of its pending writes, the `kept` oldest and `parts` parts of the next one survive. Read
-    /// contexts restart from zero, as they would with a careless caller.
+    /// Crashes the member. Its `kept` oldest pending writes reach the disk completely, and so do the first `parts`
+    /// records of the next write; the rest is lost. Read IDs restart from zero, to test that Raft copes with IDs reused
+    /// after a restart.
     pub(super) fn crash(&mut self, kept: usize, parts: usize, checks: &Checks) -> Option<Raft> {
         for _ in 0..kept {
             self.disk.complete_one(checks);
@@ -193,8 +198,8 @@ impl Member {
         }
     }
 
-    /// Makes the state durable and compacts the log, keeping `keep` applied entries. Up to `readable` compacted entries
-    /// can still be read back.
+    /// Saves the applied state to the simulated disk, and compacts the log except for the last `keep` applied entries.
+    /// Up to `readable` of the compacted entries stay readable on disk for lagging followers.
     pub(super) fn checkpoint(&mut self, keep: u64, readable: usize) {
         let Some(raft) = &mut self.raft else { return };
         // Skip if a pending snapshot will replace the state, or if the state would become durable ahead of the log.
@@ -218,7 +223,8 @@ impl Member {
         }
     }
 
-    /// Sends followers a few of the compacted entries that they need from disk.
+    /// Reads a few compacted entries from the simulated disk for each follower that needs them, and gives them to Raft
+    /// to send.
     fn read_back(&mut self) {
         let Some(raft) = &mut self.raft else { return };
         let wanted: Vec<_> = raft.wanted_pages().collect();

@@ -15,8 +15,8 @@ use world::World;
 const STEPS: usize = 5000;
 const SEEDS: u64 = 120;
 
-/// Coverage marks that a short run need not hit: they are too rare or, for the last one, unreachable with correct
-/// members. The scripted interaction tests cover all marks.
+/// The counted Raft branches (`Mark`s) that a short simulation is not required to reach. The first three are too rare,
+/// and the last cannot happen with correct members. The scripted interaction tests reach every counted branch.
 const RARE: [Mark; 4] = [
     Mark::LearnerVoted,
     Mark::CampaignWithUnappliedChange,
@@ -28,7 +28,7 @@ fn setting(name: &str, default: u64) -> u64 {
     std::env::var(name).ok().and_then(|value| value.parse().ok()).unwrap_or(default)
 }
 
-/// Prints the command that replays the seed if a check panics.
+/// A drop guard that holds a simulation seed. If the run panics, it prints the command that reruns that seed.
 struct Replay(u64);
 
 impl Drop for Replay {
@@ -51,7 +51,7 @@ fn run(seed: u64) -> World {
 }
 
 #[test]
-fn random_faults_keep_raft_safe_and_cluster_recovers() {
+fn raft_stays_safe_under_random_faults_and_recovers_when_they_stop() {
     let first = setting("RAFT_SIM_FIRST", 0);
     let seeds = setting("RAFT_SIM_SEEDS", SEEDS);
     let mut marks = vec![0; Mark::ALL.len()];

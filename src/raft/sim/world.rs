@@ -18,7 +18,8 @@ const ELECTION_TICKS: u32 = 4;
 /// The longest randomized election timeout, in ticks.
 const ELECTION_TIMEOUT_MAX: u32 = 2 * ELECTION_TICKS;
 
-/// Fault probabilities and action weights. Drawn per seed, so that one kind of fault may be absent or dominate.
+/// The fault probabilities and action frequencies of one simulation run. They are chosen randomly for each seed, so
+/// that a kind of fault may be absent in one run and dominate another.
 struct Params {
     loss: u64,
     repeat: u64,
@@ -70,7 +71,8 @@ impl Action {
         Action::Campaign,
     ];
 
-    /// The upper end of this action's normal weight range.
+    /// The usual upper bound for this action's weight, which is its relative probability in a simulation run. Some runs
+    /// deliberately exceed the bound.
     fn weight_max(self) -> u64 {
         match self {
             Action::Tick => 600,
@@ -88,7 +90,8 @@ impl Action {
         }
     }
 
-    /// The minimum weight. Nonzero for actions that a run needs in order to make progress.
+    /// The lower bound for this action's weight, which is its relative probability in a simulation run. Nonzero for
+    /// actions without which the cluster makes no progress.
     fn weight_min(self) -> u64 {
         match self {
             Action::Tick => 60,
@@ -230,7 +233,8 @@ impl World {
         self.turn_in_time(member_index);
     }
 
-    /// Usually processes the member's `Ready`s, but sometimes skips that, as a busy caller would. Then runs the checks.
+    /// Lets the member process its pending Raft work (`Ready`s), then checks the invariants. Sometimes it randomly
+    /// skips the processing, to simulate a busy caller.
     fn turn_in_time(&mut self, member_index: usize) {
         let late = self.params.late_ready;
         if !self.chance(late) {
@@ -243,7 +247,8 @@ impl World {
         (0..self.members.len()).max_by_key(|&member_index| self.members[member_index].leads_in())
     }
 
-    /// The member with the lowest term among those that consider themselves leader.
+    /// Finds the member that is most likely a stale leader: the one with the lowest term among those that consider
+    /// themselves leader. Returns its index in `members`.
     fn deposed(&self) -> Option<usize> {
         let leads = |&member_index: &usize| self.members[member_index].leads_in().is_some();
         (0..self.members.len())
@@ -326,7 +331,8 @@ impl World {
         }
     }
 
-    /// Cuts one direction of a link, both directions, or all links of a member.
+    /// Creates a random network partition. It blocks the messages from the member at `member_index` to `other`, or the
+    /// messages between those two in both directions, or all messages to and from the first member.
     fn cut_somewhere(&mut self, member_index: usize, other: NodeId) {
         let id = self.members[member_index].id;
         match self.random.below(3) {
@@ -486,7 +492,7 @@ impl World {
         }
     }
 
-    /// The number of entry batches that were read back from disk.
+    /// The number of batches of compacted entries that leaders have read from disk for lagging followers.
     pub(super) fn pages(&self) -> u64 {
         self.members.iter().map(|member| member.pages).sum()
     }
