@@ -10,28 +10,32 @@ use super::{End, Inbound, Links};
 use crate::node::Node;
 use crate::raft::NodeId;
 
-/// The role of a connection's sender, which determines how the budget applies to it.
+/// The role of the peer that sends on a connection. The role determines whether the peer's partly received messages
+/// count towards the memory limit for receive buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
-    /// The leader. Its log can contain entries larger than this member's `--max-request-bytes`.
+    /// The leader. Its messages may be very large, because its log can contain entries above this member's
+    /// `--max-request-bytes`.
     Leader,
-    /// Another member of the cluster.
+    /// A member of the cluster that is not the leader.
     Member,
     Unknown,
 }
 
-/// The incomplete message of one connection.
+/// Describes the partly received message on one peer connection: its size so far and its sender.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Receiving {
     pub end: End,
     pub bytes: usize,
     pub sender: Sender,
-    /// The sender was named in an HTTP request, not in a handshake, so many connections can claim the same sender.
+    /// Whether the message is an HTTP request in etcd's peer protocol. Its sender is then known only from a request
+    /// header, so any number of connections can pretend to come from the same member.
     pub is_request: bool,
     pub is_etcd: bool,
 }
 
-/// The connections whose incomplete messages count towards the budget.
+/// Lists the peer connections that have buffered more than `RECEIVING_BYTES_FREE` of a partly received message. Only
+/// these connections can count towards the memory limit for receive buffers.
 pub(super) fn receiving(
     node: &Node,
     links: &Links,
@@ -56,14 +60,15 @@ pub(super) fn receiving(
 
 #[derive(Default)]
 pub(super) struct Budget {
-    /// For each connection: the size of its incomplete message at the last check, and the number of the check that
-    /// first saw that message.
+    /// For each connection with a partly received message: the bytes buffered at the last call of `check`, and the
+    /// sequence number of the call that first saw the message. The sequence number orders the messages by age.
     seen: BTreeMap<End, (usize, u64)>,
     checks: u64,
 }
 
 impl Budget {
-    /// Returns the connections to close in order to stay within the budget, oldest incomplete message first.
+    /// Returns the connections to close so that partly received messages stay within their memory limit. The
+    /// connections whose messages began earliest are chosen first.
     pub fn check(&mut self, mut all: Vec<Receiving>, request_bytes_max: usize) -> Vec<End> {
         self.checks += 1;
         let since = |it: &Receiving| match self.seen.get(&it.end) {
@@ -111,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn budget_closes_oldest_connection_but_spares_cluster_traffic() {
+    fn receive_memory_limit_closes_oldest_connection_but_spares_normal_member_traffic() {
         let mut budget = Budget::default();
         let mut all = vec![receiving(1, Sender::Leader, 500), receiving(9, Sender::Unknown, 30)];
         all.extend((100..200).map(|number| receiving(number, Sender::Member, 2)));

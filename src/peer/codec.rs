@@ -107,7 +107,7 @@ fn put(out: &mut Vec<u8>, version: u16, kind: u8, write: impl FnOnce(&mut Vec<u8
     }
 }
 
-/// The approximate wire size of a message, used to limit send queues.
+/// The approximate size of a message on the wire. Send queues use it to enforce their byte limit.
 pub fn size_bytes(message: &PeerMessage) -> usize {
     let data = match message {
         PeerMessage::Raft(Message { body: Body::Append { entries, .. }, .. }) => {

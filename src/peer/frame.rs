@@ -71,20 +71,22 @@ impl Header {
     }
 }
 
-/// Decodes frames from input that arrives in arbitrary chunks. A frame within one chunk is returned as a slice; only a
-/// frame that spans chunks is copied.
+/// Decodes the frames of ringd's peer protocol from input that arrives in arbitrary chunks. A frame that lies within
+/// one chunk is returned without copying; only a frame that spans chunks is copied.
 #[derive(Debug)]
 pub struct Frames {
     magic_due: bool,
     length_max: usize,
     /// The unread part of the current chunk.
     input: Bytes,
-    /// The start of a frame, or of the magic, that continues in the next chunk.
+    /// The bytes received so far of a frame, or of the connection's opening magic bytes, whose rest is in a later input
+    /// chunk.
     buffered: Vec<u8>,
 }
 
 impl Frames {
-    /// A decoder for bytes from the dialling side, which start with the magic.
+    /// Creates a decoder for the bytes sent by the peer that opened the connection. That peer sends the protocol's
+    /// magic bytes before its first frame.
     pub fn of_dialler() -> Frames {
         Frames {
             magic_due: true,

@@ -60,7 +60,7 @@ fn raft() -> Vec<(&'static str, Body)> {
     ]
 }
 
-/// One message of each kind and form.
+/// Returns named sample messages that cover every kind of peer message and every kind of Raft message.
 pub fn messages() -> Vec<(&'static str, PeerMessage)> {
     let refused = |refusal| PeerMessage::Refused { id: 0x71, attempt: 0x72, refusal };
     let raft = raft().into_iter().map(|(name, body)| {
@@ -255,7 +255,7 @@ fn golden_messages_of_every_version_decode() {
 }
 
 #[test]
-fn newer_message_kinds_are_rejected_in_version_1() {
+fn protocol_version_1_rejects_message_kinds_added_in_later_versions() {
     for (name, bytes) in golden(VERSION) {
         let mut frames = Frames::of_dialled();
         frames.feed(bytes.into());

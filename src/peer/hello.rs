@@ -40,10 +40,11 @@ pub const VERSION: u16 = 3;
 /// The oldest supported peer protocol version, used by the first release.
 pub const VERSION_MIN: u16 = 1;
 
-/// The first version in which the accepting side can also send messages on a connection.
+/// The first peer protocol version in which the member that accepted a connection can also send messages on it.
 pub const BIDIRECTIONAL_SINCE: u16 = 2;
 
-/// The first version in which members exchange history claims and compare checksums.
+/// The first peer protocol version in which members tell each other which bootstrap or restore their logs descend from,
+/// and compare checksums of their applied entries.
 pub const HISTORY_CLAIMS_SINCE: u16 = 3;
 
 pub const HELLO: u8 = 1;
@@ -61,14 +62,17 @@ pub struct Identity {
     pub member: NodeId,
 }
 
-/// The cluster state that the accepting side needs to check handshakes and respond to requests.
+/// The local view of the cluster that an inbound peer connection needs in order to check handshakes and answer
+/// requests.
 #[derive(Clone, Copy, Debug)]
 pub struct Roster<'a> {
     pub own: NodeId,
     pub cluster: &'a Cluster,
-    /// Whether removed members may be told that they were removed (`Node::settled_removal`).
+    /// Whether the last member removal is durably committed on this member. Only then may a removed member be told that
+    /// it was removed; until then its vote may still be needed.
     pub is_removal_settled: bool,
-    /// The minimum protocol version. Older peers are refused because they could not follow the cluster.
+    /// The oldest peer protocol version that this member accepts. A peer with an older version is refused, because its
+    /// release lacks features that the cluster uses.
     pub minimum: u16,
     pub told: LocalState<'a>,
 }
@@ -84,7 +88,8 @@ pub struct Hello {
     pub lane: Class,
 }
 
-/// Why a handshake was refused. Each variant carries the refusing side's own version or ID.
+/// Why a handshake was refused. For a mismatch of protocol version, cluster ID or member ID, the variant carries the
+/// refusing member's own value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Version(u16),
@@ -125,7 +130,8 @@ impl Hello {
         });
     }
 
-    /// Decodes a handshake. An unknown version gives a `Refusal`, because its other fields may have another layout.
+    /// Decodes a handshake request. Returns `Ok(Err(refusal))` for an unknown protocol version without reading further,
+    /// because the remaining fields may have another layout in that version.
     pub fn decode(frame: Frame) -> Result<Result<Hello, Refusal>, PeerError> {
         let malformed = PeerError::Malformed { kind: frame.kind };
         let mut body = frame.body;
@@ -138,8 +144,9 @@ impl Hello {
         }
     }
 
-    /// Checks the handshake against the cluster state. An unknown sender is accepted, because it may have been added by
-    /// a change that this member has not seen yet.
+    /// Decides whether to accept this handshake: checks its protocol version, cluster ID and receiver ID, and that the
+    /// sender was not removed. An unknown sender is accepted, because it may have been added by a membership change
+    /// that this member has not seen yet.
     pub fn judge(&self, roster: Roster<'_>) -> Result<(), Refusal> {
         if self.version < roster.minimum {
             return Err(Refusal::Version(VERSION));
@@ -177,8 +184,8 @@ pub fn put_welcome(version: u16, out: &mut Vec<u8>) {
     frame::put(out, WELCOME, |out| out.put_u16_le(version));
 }
 
-/// Appends the frame that refuses a handshake. It echoes `version`, except that a version mismatch carries the local
-/// version.
+/// Appends the frame that refuses a handshake to `out`. The frame normally repeats `version`, the protocol version that
+/// the peer proposed. If that version is the reason for the refusal, the frame carries this member's version instead.
 pub fn put_refused(version: u16, refusal: Refusal, out: &mut Vec<u8>) {
     let (reason, what) = match refusal {
         Refusal::Version(version) => (0, version.into()),
@@ -194,7 +201,8 @@ pub fn put_refused(version: u16, refusal: Refusal, out: &mut Vec<u8>) {
     });
 }
 
-/// Decodes the response to a handshake or query that was sent with `version`.
+/// Decodes the peer's response to a handshake or member list query that was sent in protocol `version`. Returns `Ok` if
+/// the peer accepted the handshake; a refusal is returned as an error.
 pub fn read_response(version: u16, frame: Frame) -> Result<(), PeerError> {
     let malformed = PeerError::Malformed { kind: frame.kind };
     let mut body = frame.body;
@@ -249,7 +257,7 @@ pub struct Listing {
 }
 
 impl Query {
-    /// Creates a query in the newest protocol version. Also returns the bytes to send.
+    /// Creates a member list query in the newest protocol version. Returns the query and the request bytes to send.
     pub fn new() -> (Query, Vec<u8>) {
         Query::of_version(VERSION)
     }
@@ -260,7 +268,8 @@ impl Query {
         (Query { version, frames: frame::Frames::of_dialled(), of_etcd: None }, out)
     }
 
-    /// After a protocol or version mismatch, returns the query to retry on a new connection in the peer's protocol.
+    /// Builds a new member list query if `error` shows that the peer is an etcd member or uses an older protocol
+    /// version. Returns the query and the request bytes to send on a new connection, or `None` if a retry cannot help.
     pub fn again(&self, error: &PeerError) -> Option<(Query, Vec<u8>)> {
         // Only once: a failed HTTP query gives the same error, and would be retried forever.
         if *error == PeerError::Etcd && self.of_etcd.is_none() {
@@ -271,7 +280,8 @@ impl Query {
         error.older_version(self.version, VERSION_MIN).map(Query::of_version)
     }
 
-    /// Processes response bytes. Returns the listing once it is complete.
+    /// Processes bytes of the peer's response. Returns the cluster ID and member list once the whole response has
+    /// arrived.
     pub fn receive(&mut self, chunk: Bytes) -> Result<Option<Listing>, PeerError> {
         if let Some(of_etcd) = &mut self.of_etcd {
             let found = of_etcd.receive(chunk).map_err(|_| PeerError::Etcd)?;
@@ -294,8 +304,9 @@ impl Query {
     }
 }
 
-/// Returns the protocol version of a query, if supported. The cluster's minimum version is not enforced here: a peer
-/// that is too old learns that in its handshake.
+/// Decodes a member list query and returns its protocol version, or a refusal if this build does not support that
+/// version. A version below the cluster's current minimum is still accepted here; that peer is refused later, in its
+/// handshake.
 pub fn read_query(frame: Frame) -> Result<u16, Refusal> {
     let mut body = frame.body;
     match (body.try_get_u16_le(), body.is_empty()) {

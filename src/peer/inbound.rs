@@ -19,10 +19,11 @@ use crate::raft::{NodeId, SnapshotMeta};
 #[derive(Debug)]
 pub struct Inbound {
     frames: Frames,
-    /// Set if the peer is an etcd member.
+    /// The state of etcd's HTTP peer protocol on this connection. `None` unless the peer is an etcd member.
     etcd: Option<Box<EtcdInbound>>,
     stage: Stage,
-    /// Handshake responses, pongs and HTTP responses. They are sent before queued messages.
+    /// Encoded handshake responses, pongs and HTTP responses that wait to be sent. They are sent before the messages in
+    /// `queue`.
     output: Vec<u8>,
     /// Messages to send to the peer.
     queue: Queue,
@@ -47,11 +48,13 @@ pub enum InboundEvent {
     /// A handshake that was refused. The connection closes afterwards.
     Refused(Hello, Refusal),
     Message(PeerMessage),
-    /// A request from an etcd member, to be passed to the node with the sender `etcd::ASKER`.
+    /// A lease, HashKV or learner promotion request from an etcd member. The caller passes it to the local node with
+    /// the placeholder sender ID `etcd::ASKER`.
     Question(PeerMessage),
     /// The next chunk of a snapshot from an etcd member, to be written to a file.
     Piece(Bytes),
-    /// The snapshot is complete. Pass its metadata to the node, and the node's result to `Inbound::conclude`.
+    /// A snapshot from an etcd member has arrived completely. The caller passes this metadata to the local node, and
+    /// then tells `Inbound::conclude` whether the node accepted the snapshot.
     State(SnapshotInfo),
 }
 
@@ -60,7 +63,8 @@ pub enum InboundEvent {
 pub struct SnapshotInfo {
     pub from: NodeId,
     pub meta: SnapshotMeta,
-    /// The cluster's members, which the database files of etcd up to 3.5 do not contain.
+    /// The cluster's members as of the snapshot. They are passed separately, because the database file of etcd up to
+    /// 3.5 does not contain them.
     pub cluster: Cluster,
 }
 
@@ -86,13 +90,15 @@ impl Inbound {
         }
     }
 
-    /// The sender of the last messages.
+    /// The member that sends on this connection, if known. It comes from the handshake or, for an etcd member's HTTP
+    /// requests, from the most recent Raft message.
     pub fn sender(&self) -> Option<NodeId> {
         let of_etcd = self.etcd.as_ref().and_then(|etcd| etcd.sender);
         self.hello().map(|hello| hello.from).or(of_etcd)
     }
 
-    /// Returns the size of the incomplete message, its claimed sender, and whether it is a request in etcd's protocol.
+    /// Describes the partly received message on this connection. Returns the number of bytes buffered, the member that
+    /// the peer says it is, and whether the connection uses etcd's protocol.
     pub(super) fn receiving(&self) -> (usize, Option<NodeId>, bool) {
         match self.etcd.as_ref().map(|etcd| etcd.receiving()) {
             Some((bytes, from)) => (bytes, from, true),
@@ -206,7 +212,8 @@ impl Inbound {
         self.hello().filter(|_| self.etcd.is_none())
     }
 
-    /// Whether this connection can carry messages of `class` back to the member `to`.
+    /// Whether this inbound connection can carry messages of the priority `class` to member `to`. It can if `to` opened
+    /// it for that class, in a protocol version that allows messages in both directions.
     pub fn leads_to(&self, to: NodeId, class: Class) -> bool {
         self.hello().is_some_and(|hello| {
             (hello.from, hello.lane) == (to, class) && hello.version >= BIDIRECTIONAL_SINCE
@@ -219,7 +226,8 @@ impl Inbound {
         self.queue.push(message)
     }
 
-    /// Whether any message was queued here, so that closing the connection may have lost one.
+    /// Whether any message was ever queued for sending on this connection. If so, closing the connection may lose a
+    /// message.
     pub fn has_sent(&self) -> bool {
         self.has_sent
     }
@@ -247,21 +255,24 @@ impl Inbound {
         !self.output.is_empty() || !self.queue.is_empty() || self.claims.has_output()
     }
 
-    /// For an etcd peer, sends stream heartbeats and responds to requests that have completed or timed out.
+    /// If the peer is an etcd member: sends a keep-alive heartbeat on its Raft stream when one is due, and responds to
+    /// its pending HTTP request once that has completed or timed out.
     pub fn tick_etcd(&mut self, now_us: u64, cluster: &Cluster) {
         if let Some(etcd) = &mut self.etcd {
             etcd.tick(now_us, cluster, &mut self.output);
         }
     }
 
-    /// Passes on the node's response to a pending request from an etcd member.
+    /// Sends the HTTP response for an etcd member's pending request, if `message` is the local node's answer to that
+    /// request.
     pub fn hear(&mut self, message: &PeerMessage, keys_of: etcd::KeysOf<'_>) {
         if let Some(etcd) = &mut self.etcd {
             etcd.hear(message, keys_of, &mut self.output);
         }
     }
 
-    /// Responds to an etcd member's snapshot upload. Returns false if no upload is waiting for a response.
+    /// Responds to an etcd member's snapshot upload. `is_taken` is whether this member accepted the snapshot. Returns
+    /// false if no upload is waiting for a response.
     pub fn conclude(&mut self, is_taken: bool) -> bool {
         let output = &mut self.output;
         self.etcd.as_mut().is_some_and(|etcd| etcd.conclude(is_taken, output))
@@ -272,7 +283,8 @@ impl Inbound {
         matches!(self.stage, Stage::Over) || self.etcd.as_ref().is_some_and(|etcd| etcd.is_over())
     }
 
-    /// Checks for an idle timeout; a live peer sends pings. After an error the connection must be closed.
+    /// Returns an error if the peer has sent nothing for too long; the caller must then close the connection. A healthy
+    /// ringd peer does not time out, because it sends pings.
     pub fn tick(&self, now_us: u64) -> Result<(), PeerError> {
         let max_ms = match self.stage {
             // An etcd member only receives on a stream that it has opened.

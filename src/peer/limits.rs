@@ -4,59 +4,63 @@ use crate::node::FORWARDED_BYTES_MAX;
 
 pub use super::compat::limits::*;
 
-/// Maximum size of a frame body. Entries are never split, and a request may be 512 MiB (`--max-request-bytes`); `raft`
-/// puts at most one such entry into a message. The receiver allocates memory as bytes arrive, not when the length is
-/// announced.
+/// Maximum size of a frame body in the peer protocol. It must fit the largest log entry, because an entry is never
+/// split across frames. `--max-request-bytes` allows entries of 512 MiB, and a message holds at most one entry that
+/// large. The receiver allocates memory as bytes arrive, not when the length is announced.
 pub const FRAME_BYTES_MAX: usize = 520 << 20;
 
-/// Maximum size of a frame body before the peer is known to be a member, and of any frame that carries no message. Fits
-/// a list of `MEMBERS_MAX` members with long names and several addresses.
+/// Maximum size of a frame body until the handshake shows that the peer is a member. It also bounds control frames,
+/// such as the member list. It fits a list of `MEMBERS_MAX` members with long names and several addresses.
 pub const HANDSHAKE_BYTES_MAX: usize = 256 << 10;
 
-/// Maximum number of members in a query response; far above any real cluster size.
+/// Maximum number of members in the response to a member list query; far above any real cluster size.
 pub const LISTED_MEMBERS_MAX: usize = 64;
 
-/// Maximum number of entries in a message. ringd and etcd limit appends to 1 MiB, and an empty entry counts as at least
-/// 6 bytes.
+/// Maximum number of log entries in one peer message. No valid append reaches it: ringd and etcd limit an append to 1
+/// MiB, and even an empty entry counts as at least 6 bytes.
 pub const ENTRIES_MAX: usize = 1 << 18;
 
-/// Memory budget for incomplete messages across all connections, not counting normal member traffic. Chosen to match
-/// etcd's limit for the message that precedes snapshot data.
+/// Maximum memory for partly received messages on all peer connections together. Messages from the leader, and
+/// normal-sized messages from other members, do not count. The value equals etcd's size limit for the Raft message at
+/// the start of a snapshot upload.
 pub(super) const RECEIVING_BYTES_MAX: usize = 64 << 20;
 
-/// Incomplete messages up to this size do not count towards [`RECEIVING_BYTES_MAX`]. Chosen to match one socket read.
+/// A partly received message of at most this size is exempt from the memory limit for receive buffers
+/// ([`RECEIVING_BYTES_MAX`]). The value is the size of one socket read.
 pub(super) const RECEIVING_BYTES_FREE: usize = 64 << 10;
 
-/// How far a normal message can exceed `--max-request-bytes`: an append of 1 MiB plus its framing.
+/// The number of bytes by which a normal peer message can exceed `--max-request-bytes`. It allows for 1 MiB of entries
+/// in an append, plus the message's framing.
 pub(super) const MESSAGE_OVERHEAD_BYTES: usize = 2 << 20;
 
-/// Maximum number of messages in one connection's send queue. Dropped proposals are not retried, so all of a member's
-/// pending proposals must fit: 10,000 from clients, plus some internal ones.
+/// Maximum number of messages in one connection's send queue. A proposal that the queue drops is not retried, so the
+/// queue must fit all proposals that a member can have pending: 10,000 from clients, plus some internal ones.
 pub const QUEUE_MESSAGES_MAX: usize = 12_000;
 
-/// Maximum bytes in one connection's send queue: enough for a member's forwarded proposals plus Raft's in-flight window
-/// for one follower. An empty queue accepts a message of any size.
+/// Maximum bytes in one connection's send queue. It fits all proposals that a member may forward to the leader, plus
+/// the unacknowledged entries that a leader may send to one follower. An empty queue accepts a message of any size.
 pub const QUEUE_BYTES_MAX: usize = 80 << 20;
 const _: () = assert!(QUEUE_BYTES_MAX > FORWARDED_BYTES_MAX);
 
 /// Maximum bytes of unsent pongs on a connection.
 pub const PONGS_BYTES_MAX: usize = 4 << 10;
 
-/// Initial and maximum backoff between connection attempts. An attempt costs only a SYN, and the backoff must stay
-/// below the election timeout. The first attempts detect whether the leader's process has exited.
+/// The initial delay before a failed peer connection is retried. The delay doubles with each failure up to
+/// `RETRY_MAX_MS`, which must stay below the election timeout. It starts low because an attempt costs only a SYN, and
+/// because the first attempts detect whether the leader's process has exited.
 pub const RETRY_MIN_MS: u64 = 10;
 pub const RETRY_MAX_MS: u64 = 800;
 
-/// Timeout for connecting and for the handshake. The kernel retransmits a lost SYN after one second; a new attempt
-/// works as well, and sooner.
+/// Timeout for the TCP connect to a peer, and again for the handshake. Waiting longer would gain nothing: the kernel
+/// retransmits a lost SYN only after one second, and a new connection attempt does the same job sooner.
 pub const HANDSHAKE_TIMEOUT_MS: u64 = 1_000;
 
 /// Ping interval. Several pings fit into `PING_TIMEOUT_MS`, so one late pong does not close a connection.
 pub const PING_INTERVAL_MS: u64 = 500;
 
-/// An outbound connection is closed after receiving nothing for this long (etcd: 5 s, `raft-read-timeout`). This is not
-/// the election timeout, because reconnecting over the same network helps only once the kernel's retransmissions have
-/// backed off for seconds.
+/// An outbound peer connection is closed after it has received nothing for this long (etcd's `raft-read-timeout` is 5
+/// s). The value is deliberately not tied to the election timeout. A new connection uses the same network, so it only
+/// helps once TCP's retransmission backoff on the old connection has grown to seconds.
 pub const PING_TIMEOUT_MS: u64 = 3_000;
 
 /// Minimum interval between log lines about a connection that keeps failing.
@@ -66,5 +70,6 @@ pub const COMPLAINT_INTERVAL_MS: u64 = 10_000;
 /// detects a failure first.
 pub const INBOUND_TIMEOUT_MS: u64 = 10_000;
 
-/// Maximum number of inbound connections: for each of `MEMBERS_MAX` members, three connections and one query.
+/// Maximum number of inbound peer connections. It allows each of `MEMBERS_MAX` members its three regular connections,
+/// plus one for a member list query.
 pub const INBOUND_MAX: usize = 256;

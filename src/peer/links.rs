@@ -49,7 +49,7 @@ pub enum Event {
         url: String,
         reason: String,
     },
-    /// Another member says that this one was removed from the cluster.
+    /// The member `by` reports that the local member was removed from the cluster.
     Removed {
         by: NodeId,
     },
@@ -58,11 +58,12 @@ pub enum Event {
 struct Link {
     urls: Vec<String>,
     connections: [(Outbound, u64); 3],
-    /// The counter with which each connection rotates through the URLs and their addresses.
+    /// One counter for each of the three connections to this member. It selects the peer URL and the resolved address
+    /// to dial, and advances with each retry, so that all of them are tried in rotation.
     choices: [u64; 3],
     /// The URL of the last successful connection to the member.
     reached: Option<String>,
-    /// When the connection for urgent messages last broke.
+    /// The time at which the connection for heartbeats and votes (`Class::Urgent`) to this member last broke.
     lost_us: u64,
     next_warning_us: u64,
 }
@@ -72,9 +73,9 @@ pub struct Links {
     links: BTreeMap<NodeId, Link>,
     attempts: u64,
     events: Vec<Event>,
-    /// Connections that are to be closed.
+    /// The connections whose sockets the caller still has to close.
     closing: Vec<OutboundId>,
-    /// The minimum acceptable protocol version.
+    /// The oldest peer protocol version that an outbound connection may use.
     minimum: u16,
 }
 
@@ -157,7 +158,7 @@ impl Links {
         }
     }
 
-    /// Whether there is no other member.
+    /// Whether this member has no peers to connect to.
     pub fn is_empty(&self) -> bool {
         self.links.is_empty()
     }
@@ -177,7 +178,8 @@ impl Links {
         }
     }
 
-    /// Whether messages of `class` for `to` can be sent at once.
+    /// Whether the outbound connection that carries messages of the priority `class` to member `to` is established and
+    /// can send.
     pub fn is_up(&self, to: NodeId, class: Class) -> bool {
         self.links.get(&to).is_some_and(|link| link.connections[class as usize].0.takes_messages())
     }
@@ -186,12 +188,14 @@ impl Links {
         Some(self.links.get(&to)?.connections[class as usize].0.state())
     }
 
-    /// Whether a deliberate reconnect to the member is pending. See [`Outbound::is_reconnecting`].
+    /// Whether the connection of this priority `class` to member `to` was closed on purpose, not by a failure, and is
+    /// about to be reopened. See [`Outbound::is_reconnecting`].
     pub(super) fn is_reconnecting(&self, to: NodeId, class: Class) -> bool {
         self.links.get(&to).is_some_and(|link| link.connections[class as usize].0.is_reconnecting())
     }
 
-    /// When the connection for urgent messages to a member last broke.
+    /// The time at which the connection for heartbeats and votes (`Class::Urgent`) to member `to` last broke, or 0 if
+    /// it never did.
     pub(super) fn lost_us(&self, to: NodeId) -> u64 {
         self.links.get(&to).map_or(0, |link| link.lost_us)
     }
@@ -225,7 +229,9 @@ impl Links {
         outbound.takes_messages().then(|| outbound.version())
     }
 
-    /// Selects the connection for a message. For an etcd member, HTTP requests use the bulk connection.
+    /// Selects which of the three connections to member `to` carries `message`. Normally the message's own priority
+    /// class decides. If `to` is an etcd member, messages that become HTTP requests use the snapshot connection
+    /// (`Class::Bulk`).
     pub fn class_of(&self, to: NodeId, message: &PeerMessage) -> Class {
         let is_request = matches!(
             message,
@@ -245,7 +251,8 @@ impl Links {
         }
     }
 
-    /// Takes the messages derived from the HTTP responses of etcd members.
+    /// Returns and removes the HTTP responses received from etcd members. Each is converted to a ringd peer message and
+    /// paired with its sender.
     pub fn take_received(&mut self) -> Vec<(NodeId, PeerMessage)> {
         let (mut all, mut said) = (Vec::new(), Vec::new());
         for (&member, link) in &mut self.links {
@@ -255,15 +262,16 @@ impl Links {
         all
     }
 
-    /// Adds messages that were dropped on an inbound connection to the member's drop counter.
+    /// Adds `count` to the number of dropped messages for member `to`. Used when a message for that member is sent on
+    /// an inbound connection, and that connection's send queue overflows.
     pub fn dropped(&mut self, to: NodeId, class: Class, count: u64) {
         if let Some(link) = self.links.get_mut(&to) {
             link.connections[class as usize].0.counters.dropped += count;
         }
     }
 
-    /// Queues a message on the connection for its class, or on the request connection if the peer is an etcd member.
-    /// Drops messages to unknown members.
+    /// Queues a message for member `to` on the connection for the message's priority class. For an etcd member, every
+    /// message goes on the connection for HTTP requests. Messages to unknown members are dropped.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
         if let Some(link) = self.links.get_mut(&to) {
             // An etcd member receives only on streams that it has opened. Without one, a message is sent as a request.
@@ -344,7 +352,8 @@ impl Links {
         wanted
     }
 
-    /// Records that a blocked write on this connection made progress.
+    /// Records that a write that was blocked on a full socket has sent more bytes. This counts as a sign of life from
+    /// the peer, and restarts the connection's timeout.
     pub fn progressed(&mut self, id: OutboundId, now_us: u64) {
         if let Some(outbound) = self.outbound(id) {
             outbound.progressed(now_us);
@@ -476,7 +485,8 @@ impl Links {
         }
     }
 
-    /// Appends the connections that have output to `into`, urgent ones first.
+    /// Appends the IDs of the connections that have bytes to send to `into`. The connections for heartbeats and votes
+    /// come first.
     pub fn with_output(&self, into: &mut Vec<OutboundId>) {
         for lane in CLASSES {
             for (&member, link) in &self.links {
@@ -502,7 +512,9 @@ impl Links {
         self.closing.drain(..)
     }
 
-    /// For each member: its ID, since when its urgent connection has been up, and its traffic counters.
+    /// Returns a tuple for each other member: its ID; the time in microseconds at which the connection for heartbeats
+    /// and votes to it came up, or `None` while that is down; and the traffic counters, summed over all connections to
+    /// it.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, Option<u64>, Counters)> + '_ {
         self.links.iter().map(|(&id, link)| {
             let since = match link.connections[0].0.state() {

@@ -61,7 +61,7 @@ pub use links::{Dial, Event, Links, OutboundId};
 pub use outbound::{Counters, Outbound, State};
 pub use transport::{Effect, End, Measurement, Transport};
 
-/// An error that closes a peer connection. Each message is one line, for the log.
+/// An error that closes a peer connection. Each variant displays as a single line, for the server log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     #[error("the other side does not use ringd's peer protocol")]
@@ -76,7 +76,7 @@ pub enum PeerError {
     Refused(Refusal),
     #[error("no message for {0} ms")]
     Silent(u64),
-    /// The caller must reconnect with etcd's protocol.
+    /// The peer turned out to be an etcd member. The caller must reconnect with etcd's protocol.
     #[error("the other end is an etcd member")]
     Etcd,
     #[error("an etcd member has answered with HTTP status {0}")]
@@ -86,8 +86,9 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// The version to retry with after a handshake was refused because of its version, if that is at least `minimum`.
-    /// Each retry uses an older version, so the retries terminate.
+    /// If this error is a handshake refusal that names an older protocol version, returns that version to retry with.
+    /// It must be at least `minimum`, and below `greeted`, the version just offered. So each retry uses an older
+    /// version, and the retries terminate.
     fn older_version(&self, greeted: u16, minimum: u16) -> Option<u16> {
         match self {
             PeerError::Refused(Refusal::Version(theirs)) => {

@@ -50,17 +50,19 @@ pub struct Outbound {
     state: State,
     /// Backoff before the next connection attempt.
     retry_ms: u64,
-    /// The last connection was closed deliberately, in order to reconnect.
+    /// Whether `dial_again` closed a working connection on purpose, in order to open a new one. The next failure clears
+    /// the flag.
     is_redialled: bool,
     frames: Frames,
-    /// Set if the peer is an etcd member.
+    /// The state of etcd's HTTP peer protocol on this connection. `None` unless the peer is an etcd member.
     etcd: Option<EtcdOutbound>,
     pub ends: Ends,
     queue: Queue,
     pub(super) claims: Claims,
-    /// Handshake and ping frames. They are sent before queued messages.
+    /// Encoded handshake and ping frames that wait to be sent. They are sent before the messages in `queue`.
     control: Vec<u8>,
-    /// Messages for the node, left over from requests on a failed connection to an etcd member.
+    /// The results of HTTP requests to an etcd member that the local node had not collected when the connection failed.
+    /// They are kept here until `drain_received` is called.
     for_node: Vec<PeerMessage>,
     heard_us: u64,
     ping_due_us: u64,
@@ -87,7 +89,7 @@ impl Outbound {
         }
     }
 
-    /// Bytes buffered for the incomplete message.
+    /// The number of bytes buffered for a partly received message.
     pub(super) fn receiving_bytes(&self) -> usize {
         self.etcd.as_ref().map_or(self.frames.receiving_bytes(), EtcdOutbound::receiving_bytes)
     }
@@ -114,8 +116,9 @@ impl Outbound {
         }
     }
 
-    /// Reconnects with the older `version` that the peer named in its refusal. Queued messages are kept. After any
-    /// other disconnect, the handshake offers the newest version again, because the peer may have been upgraded.
+    /// Schedules an immediate reconnect with the older protocol `version` that the peer named when it refused the
+    /// handshake. Queued messages are kept. After the next connection failure, the handshake offers the newest version
+    /// again, because the peer may have been upgraded.
     pub fn reconnect_with_version(&mut self, version: u16, now_us: u64) {
         self.hello.version = version;
         self.state = State::Idle { retry_us: now_us };
@@ -128,8 +131,8 @@ impl Outbound {
         self.is_redialled = true;
     }
 
-    /// Reconnects with etcd's protocol, because the peer is an etcd member. This lasts for one connection, since a
-    /// ringd member may replace the peer.
+    /// Schedules an immediate reconnect with etcd's protocol, because the peer is an etcd member. After the next
+    /// connection failure, ringd's protocol is tried first again, since a ringd member may have replaced the peer.
     pub fn reconnect_as_etcd(&mut self, now_us: u64) {
         self.etcd = Some(EtcdOutbound::new(self.hello.lane));
         self.state = State::Idle { retry_us: now_us };
@@ -138,14 +141,14 @@ impl Outbound {
         self.counters.dropped += self.queue.clear();
     }
 
-    /// Whether a connection is needed. The request connection to an etcd member is opened only when requests are
-    /// queued.
+    /// Whether this connection should be opened now. Always true, except for the connection that carries HTTP requests
+    /// to an etcd member, which is opened only when requests are queued.
     fn is_needed(&self) -> bool {
         self.etcd.as_ref().is_none_or(|etcd| etcd.is_stream() || !self.queue.is_empty())
     }
 
-    /// Whether messages can be sent immediately. False for etcd peers, whose streams only carry messages to this
-    /// member.
+    /// Whether this connection is established and can send ringd's peer messages. Always false if the peer is an etcd
+    /// member: in etcd's protocol, the member that opens a Raft stream only receives on it.
     pub fn takes_messages(&self) -> bool {
         matches!(self.state, State::Up { .. }) && self.etcd.is_none()
     }
@@ -154,12 +157,12 @@ impl Outbound {
         self.etcd.is_some()
     }
 
-    /// The etcd peer's major and minor version, once it has responded to a stream request.
+    /// The etcd peer's major and minor version. `None` until it has responded to the request that opens a Raft stream.
     pub fn etcd_release(&self) -> Option<(u16, u16)> {
         self.etcd.as_ref()?.release
     }
 
-    /// Moves the messages derived from an etcd peer's HTTP responses to `into`.
+    /// Moves the HTTP responses received from an etcd peer, converted to ringd peer messages, to `into`.
     pub fn drain_received(&mut self, into: &mut Vec<PeerMessage>) {
         if let Some(etcd) = &mut self.etcd {
             etcd.asks.drain_to(into);
@@ -255,13 +258,14 @@ impl Outbound {
         }
     }
 
-    /// Records that a blocked write made progress. This counts as a sign of life, because a ping, and so its pong, can
-    /// be delayed behind a long frame.
+    /// Records that a write that was blocked on a full socket has sent more bytes, and restarts the ping timeout. This
+    /// is needed because a ping can be stuck behind a large frame, so a healthy peer may send no pong for a long time.
     pub fn progressed(&mut self, now_us: u64) {
         self.heard_us = now_us;
     }
 
-    /// Whether a deliberate reconnect is pending, as opposed to a retry after a failure.
+    /// Whether the connection was closed on purpose, for example to switch protocols, and is about to be reopened.
+    /// False while it waits to retry after a failure.
     pub fn is_reconnecting(&self) -> bool {
         let is_other = self.hello.version != VERSION || self.etcd.is_some() || self.is_redialled;
         matches!(self.state, State::Idle { .. }) && is_other

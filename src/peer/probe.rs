@@ -12,7 +12,8 @@ use crate::raft::NodeId;
 
 pub(super) struct Probe {
     pub leader: NodeId,
-    /// The voters that were dialled again.
+    /// The voters that this member reconnects to as a test. If enough of them accept, the network works, so the leader
+    /// must be refusing connections because its process has exited.
     witnesses: Vec<NodeId>,
 }
 
@@ -24,8 +25,9 @@ pub(super) enum Verdict {
 }
 
 impl Probe {
-    /// Starts a probe after the leader's host has refused a connection. Returns `None` if too few voters are
-    /// unaffected.
+    /// Starts checking whether the leader's process has exited, after its host refused a connection. The check opens
+    /// new connections to the other voters, to rule out a network fault. Returns `None` if the voters that stayed
+    /// connected, together with this member, are not a majority.
     pub fn begin(links: &mut Links, node: &Node, leader: NodeId, now_us: u64) -> Option<Probe> {
         // A proxy restart breaks the other connections too, so one that is newer than the loss proves nothing.
         let lost_us = links.lost_us(leader);
@@ -67,7 +69,7 @@ impl Probe {
     }
 }
 
-/// Whether this member and `others` more voters are a majority.
+/// Whether `others` voters, plus this member if it is a voter, form a majority of the cluster's voters.
 fn is_majority(node: &Node, others: usize) -> bool {
     others + usize::from(!node.is_learner()) > node.applier.cluster.voters().count() / 2
 }

@@ -18,9 +18,9 @@ impl Queue {
         Queue { class, messages: VecDeque::new(), bytes: 0 }
     }
 
-    /// Queues a message and returns how many messages were dropped to stay within the limits. An urgent queue drops its
-    /// oldest messages, which matter least. Other queues drop the new message, because later messages depend on earlier
-    /// ones.
+    /// Queues a message, and returns how many messages were dropped because the queue was full. The queue for
+    /// heartbeats and votes (`Class::Urgent`) drops its oldest messages, which matter least. The queues for entries and
+    /// snapshots drop the new message, because later messages depend on earlier ones.
     pub fn push(&mut self, message: PeerMessage) -> u64 {
         let mut size = codec::size_bytes(&message);
         // With a high `--max-request-bytes`, one entry can fill the queue, so one such message is exempt from the

@@ -199,7 +199,7 @@ fn hello(lane: Class) -> Hello {
     Hello { version: VERSION, cluster: 77, from: FROM, to: TO, lane }
 }
 
-/// Feeds `stream` to an inbound connection in chunks of the given size. Returns all events, or the first error.
+/// Feeds `stream` to an inbound connection in chunks of `piece` bytes. Returns all decoded events, or the first error.
 fn receive_all(stream: &[u8], piece: usize) -> Result<Vec<InboundEvent>, PeerError> {
     let cluster = cluster();
     let roster = Roster {
@@ -237,7 +237,7 @@ fn messages_round_trip_for_any_chunk_size() {
     run.unwrap();
 }
 
-/// One message of each form, so that none is missed by chance.
+/// Returns one generated message of each kind, so that a test covers every kind instead of relying on random choice.
 fn one_of_each() -> Vec<PeerMessage> {
     let mut runner = runner(1);
     let mut kinds = std::collections::BTreeMap::new();
@@ -254,7 +254,7 @@ fn one_of_each() -> Vec<PeerMessage> {
 }
 
 #[test]
-fn partial_frame_waits_and_truncated_body_is_rejected() {
+fn partial_frame_yields_nothing_and_truncated_message_is_rejected() {
     for message in one_of_each() {
         let stream = stream_of(std::slice::from_ref(&message));
         for cut in 0..stream.len() {
@@ -294,9 +294,10 @@ fn every_bit_flip_in_a_stream_is_detected() {
     assert_eq!(before.len(), 33);
 }
 
-/// Covers deliberately crafted bodies, which a checksum does not catch.
+/// Feeds random frame bodies directly to the message decoder. A hostile peer can send any body with a valid checksum,
+/// so the decoder cannot rely on checksums.
 #[test]
-fn arbitrary_bodies_never_panic_and_valid_ones_round_trip() {
+fn decoding_random_frame_bodies_never_panics_and_valid_ones_round_trip() {
     let kinds = prop_oneof![3 => 16..33u8, 1 => any::<u8>()];
     let raft = (0..16u8, vec(any::<u8>(), 0..120))
         .prop_map(|(form, rest)| [&[0; 8][..], &[form], &rest].concat());
@@ -439,7 +440,7 @@ fn refused_handshake_reports_the_reason() {
 }
 
 #[test]
-fn unknown_protocol_version_is_refused_with_local_version() {
+fn refusal_of_unknown_protocol_version_tells_the_peer_the_supported_version() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -514,7 +515,8 @@ fn proposal(id: u64, length: usize) -> PeerMessage {
     PeerMessage::Propose { id, attempt: 0, term: Term(1), kind, entry }
 }
 
-/// Creates member 1's links to member 2, with all three connections established.
+/// Creates member 1's outbound connections to member 2, and completes the handshake on all three. Returns the `Links`
+/// and the three connection IDs.
 fn connected(now_us: u64) -> (Links, Vec<OutboundId>) {
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
@@ -551,7 +553,7 @@ fn frames(out: Vec<u8>) -> Vec<PeerMessage> {
 }
 
 #[test]
-fn urgent_data_and_snapshot_messages_use_separate_connections() {
+fn heartbeats_entries_and_snapshots_use_separate_connections() {
     let (mut links, ids) = connected(0);
     for round in 0..50 {
         links.send(TO, piece(round, 100_000));
@@ -573,7 +575,7 @@ fn urgent_data_and_snapshot_messages_use_separate_connections() {
 }
 
 #[test]
-fn full_queue_drops_oldest_urgent_and_newest_other_messages() {
+fn full_send_queue_drops_the_oldest_heartbeats_but_the_newest_proposals() {
     let (mut links, ids) = connected(0);
     let max = QUEUE_MESSAGES_MAX as u64;
     (0..max + 10).for_each(|round| links.send(TO, heartbeat(round)));
@@ -599,7 +601,7 @@ fn full_queue_drops_oldest_urgent_and_newest_other_messages() {
 }
 
 #[test]
-fn failed_connection_retries_with_backoff_across_addresses() {
+fn failed_connection_is_retried_with_backoff_and_rotates_through_peer_addresses() {
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
     links.set_members([(TO, &urls[..])], 0);
@@ -647,7 +649,7 @@ fn every_connection_tries_all_addresses_of_its_member() {
 }
 
 #[test]
-fn write_progress_prevents_ping_timeout() {
+fn connection_does_not_time_out_while_a_slow_write_makes_progress() {
     let (mut links, ids) = connected(0);
     let silent = PING_TIMEOUT_MS * MS;
     for step in 1..10 {
@@ -660,7 +662,7 @@ fn write_progress_prevents_ping_timeout() {
 }
 
 #[test]
-fn pongs_are_limited_for_a_peer_that_does_not_read() {
+fn unsent_pongs_do_not_pile_up_for_a_peer_that_pings_but_never_reads() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -772,7 +774,7 @@ fn removed_member_is_disconnected_and_new_url_is_dialled_immediately() {
 }
 
 #[test]
-fn outbound_connection_goes_from_idle_to_up_and_back() {
+fn outbound_connection_is_up_after_the_handshake_and_idle_again_after_a_failure() {
     let mut lane = Outbound::new(hello(Class::Urgent), 0);
     assert_eq!(lane.state(), State::Idle { retry_us: 0 });
     assert!(lane.dial(0) && !lane.dial(0));
@@ -796,7 +798,8 @@ fn outbound_connection_goes_from_idle_to_up_and_back() {
     assert_eq!(lane.counters.dropped, 1);
 }
 
-/// Sends messages from the accepting side to the dialling side. Returns the accepting side and the received messages.
+/// Sets up a connection in protocol `version`, and sends the messages in `said` from the side that accepted it to the
+/// side that opened it. Returns the accepting side and the messages that arrived.
 fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
     let cluster = cluster();
     let roster = Roster {
@@ -826,7 +829,7 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
 }
 
 #[test]
-fn accepting_side_can_send_messages_too() {
+fn member_can_send_messages_on_a_connection_that_it_accepted() {
     // Larger than the frame limit for non-members.
     let long = proposal(1, HANDSHAKE_BYTES_MAX + 1);
     let said = [proposal(2, 10), long, proposal(3, 0)];

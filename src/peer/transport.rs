@@ -25,17 +25,18 @@ pub enum End {
 }
 
 pub enum Effect {
-    /// Open a connection, and report the result with `connected`, `refused` or `lost`.
+    /// The caller must open a connection, and report the result by calling `Transport::connected`, `Transport::refused`
+    /// or `Transport::lost`.
     Dial(Dial),
     /// Close the socket at once.
     Close(End),
-    /// Close the socket when the other side has read everything.
+    /// Close the socket gracefully, after the peer has read everything that was sent.
     Finish(End),
-    /// Give this message to the node.
+    /// Pass this message from the given member to the local node.
     Message(NodeId, PeerMessage),
-    /// A chunk of a snapshot from an etcd member has arrived on the inbound connection with this number.
+    /// A chunk of a snapshot has arrived from an etcd member. The `u64` identifies the inbound connection.
     Piece(u64, Bytes),
-    /// The snapshot from an etcd member on this inbound connection is complete.
+    /// A snapshot from an etcd member has arrived completely. The `u64` identifies the inbound connection.
     State(u64, SnapshotInfo),
     Measured(NodeId, Measurement),
 }
@@ -59,17 +60,20 @@ pub struct Transport {
     budget: Budget,
     last_number: u64,
     effects: VecDeque<Effect>,
-    /// Rate limit: the earliest time at which the next rejected connection may be logged.
+    /// The earliest time at which the next warning about a closed peer connection may be logged (a rate limit).
     next_warning_us: u64,
-    /// When the next refusal of a peer may be logged.
+    /// The earliest time at which the next warning about a refused handshake may be logged (a rate limit).
     refusal_log_us: u64,
-    /// The index of the last member removal for which connections have been closed.
+    /// The log index of the last member removal that the transport has handled, by closing the inbound connections from
+    /// removed members.
     ended_after: LogIndex,
-    /// The minimum acceptable protocol version.
+    /// The oldest peer protocol version that the cluster allowed at the last `tick`. When it changes, inbound
+    /// connections with an older version are closed.
     minimum: u16,
-    /// Set while checking whether the leader's process has exited.
+    /// The running check of whether the leader's process has exited, if there is one.
     probe: Option<Probe>,
-    /// The local history at the time when the connections' claims were last updated.
+    /// Which bootstrap or restore this member's log descends from, as last announced on the peer connections. If the
+    /// node's current value differs, the new value is announced before any further message is sent.
     claimed: History,
 }
 
@@ -112,8 +116,8 @@ impl Transport {
         }
     }
 
-    /// Dials, pings, and closes connections that timed out or are no longer allowed. Returns whether the node was told
-    /// something and so needs another event-loop iteration.
+    /// Does the periodic work: dials, sends pings, and closes connections that timed out or are no longer allowed.
+    /// Returns true if it may have reported an event to `node`; the caller must then run another event-loop iteration.
     pub fn tick(&mut self, node: &mut Node, now_us: u64) -> bool {
         self.renew_claims(node);
         let minimum = node.minimum_peer_version();
@@ -149,7 +153,8 @@ impl Transport {
         }
     }
 
-    /// Evaluates the running probe. Returns whether it found that the leader's process has exited.
+    /// Evaluates the running check of whether the leader's process has exited. If the process has exited, tells `node`
+    /// and returns true.
     fn evaluate_probe(&mut self, node: &mut Node, now_us: u64) -> bool {
         let Some(probe) = &mut self.probe else { return false };
         let (leader, verdict) = (probe.leader, probe.judge(&self.links, node));
@@ -169,8 +174,8 @@ impl Transport {
         self.accepted.values().any(|it| it.sender() == Some(member))
     }
 
-    /// Passes the responses of etcd members, and the failures of requests to them, on to the node. Call it after
-    /// sending.
+    /// Passes the results of HTTP requests to etcd members, both responses and failures, to the local node. Call it
+    /// after sending messages.
     pub fn collect_responses(&mut self, node: &Node) {
         for (from, message) in self.links.take_received() {
             self.take(node, from, message);
@@ -205,7 +210,8 @@ impl Transport {
         self.links.send(to, message);
     }
 
-    /// If the message ends a snapshot transfer from an etcd member, sends the HTTP response and returns true.
+    /// If `message` is the local node's acceptance or rejection of a snapshot that an etcd member uploaded, answers
+    /// that upload's HTTP request and returns true.
     fn conclude(&mut self, message: &PeerMessage) -> bool {
         let (transfer, is_taken) = match message {
             PeerMessage::Snapshot(SnapshotMessage::Complete { transfer }) => (transfer, true),
@@ -216,7 +222,8 @@ impl Transport {
         self.accepted.get_mut(transfer).is_some_and(|inbound| inbound.conclude(is_taken))
     }
 
-    /// The connections that need a call to `take_output`, urgent ones first.
+    /// Returns the connections that have bytes to send or are ready to close; call `take_output` for each. The
+    /// connections for heartbeats and votes come first.
     pub fn with_output(&self) -> Vec<End> {
         let mut connections = Vec::new();
         self.links.with_output(&mut connections);
@@ -226,7 +233,8 @@ impl Transport {
         connections.into_iter().map(End::Dialled).chain(accepted).collect()
     }
 
-    /// Fills the empty `out` with about `max` bytes to send. Call it until `out` stays empty.
+    /// Fills `out`, which must be empty, with about `max` bytes to send on the connection `end`. Call it repeatedly
+    /// until it produces no bytes.
     pub fn take_output(&mut self, end: End, max: usize, out: &mut Vec<u8>) {
         let to = match end {
             End::Dialled(id) => {
@@ -249,7 +257,8 @@ impl Transport {
         }
     }
 
-    /// Records that a blocked write on this connection made progress.
+    /// Records that a write that was blocked on a full socket has sent more bytes. On an outbound connection this
+    /// counts as a sign of life from the peer, and restarts the timeout.
     pub fn progressed(&mut self, end: End, now_us: u64) {
         if let End::Dialled(id) = end {
             self.links.progressed(id, now_us);
@@ -272,7 +281,8 @@ impl Transport {
         self.links.connected(id, now_us)
     }
 
-    /// Handles "connection refused" from a member's host. If that member is the leader, probes whether it has exited.
+    /// Handles "connection refused" from a member's host. If that member is the leader, this may start a check of
+    /// whether its process has exited.
     pub fn refused(&mut self, node: &mut Node, dial: &Dial, now_us: u64) {
         let member = dial.id.member;
         let may_have_ended = self.links.refused(dial, now_us) && !self.has_inbound_from(member);
@@ -320,8 +330,9 @@ impl Transport {
 
     // Receiving.
 
-    /// Processes received bytes. If they are invalid and the sender is unknown, `hint` is logged instead of the error.
-    /// `wall_ms` is the Unix time.
+    /// Processes bytes received on the connection `end`, and closes the connection if they are invalid. `hint` is the
+    /// caller's guess at the cause, such as TLS on a plaintext port; it is logged instead of the decoding error if the
+    /// sender is unknown. `wall_ms` is the Unix time.
     pub fn receive(
         &mut self,
         node: &mut Node,
@@ -350,7 +361,7 @@ impl Transport {
         self.lost(node, end, "refused", now_us);
     }
 
-    /// Closes connections whose incomplete messages take too much memory.
+    /// Closes connections whose partly received messages take too much memory.
     fn enforce_budget(&mut self, node: &mut Node, now_us: u64) {
         let all = budget::receiving(node, &self.links, &self.accepted);
         for end in self.budget.check(all, node.request_bytes_max()) {
@@ -458,8 +469,9 @@ impl Transport {
         received
     }
 
-    /// Passes a message to the node unless the sender belongs to another cluster history. `claim` is the sender's
-    /// latest claim on this connection.
+    /// Passes a message to the local node, unless the sender's log is unrelated to this member's because it descends
+    /// from another bootstrap or restore of the cluster. `claim` holds what the sender last reported about that on this
+    /// connection; a `History` message updates it.
     fn deliver_if_same_history(
         &mut self,
         node: &mut Node,
@@ -495,7 +507,8 @@ impl Transport {
         self.effects.push_back(Effect::Measured(member, measure));
     }
 
-    /// Updates the metric for a member, which counts as connected while any connection can carry urgent messages to it.
+    /// Updates the metric that shows whether `member` is connected. It counts as connected while any connection,
+    /// outbound or inbound, can carry heartbeats and votes to it.
     fn note_connection(&mut self, node: &Node, member: NodeId) {
         let is_connected = self.links.is_up(member, Class::Urgent)
             || self.accepted.values().any(|it| it.leads_to(member, Class::Urgent));
@@ -584,7 +597,8 @@ impl Transport {
     }
 }
 
-/// Logs etcd's line for a refused peer. Scripts use it to detect that this member's data belongs to a different member.
+/// Logs a refused peer handshake with the same text as etcd. Scripts that wrap etcd look for that text to detect a data
+/// directory that belongs to a different member.
 fn log_refusal(own: NodeId, hello: &Hello, refusal: Refusal) {
     match refusal {
         Refusal::Member(_) => tracing::warn!(
@@ -628,7 +642,8 @@ fn roster(node: &Node, connection: u64, wall_ms: u64) -> Roster<'_> {
     }
 }
 
-/// Whether `id` is a cluster member. Guards the metrics: an unknown peer can claim any ID, and each would add a series.
+/// Whether `id` is a member of the cluster. Checked before recording per-peer metrics, because an unknown peer can give
+/// any ID, and each ID would add a time series.
 fn knows(node: &Node, id: NodeId) -> bool {
     node.applier.cluster.member(id.0).is_some()
 }

@@ -21,7 +21,8 @@ fn roster(cluster: &Cluster, minimum: u16) -> Roster<'_> {
     }
 }
 
-/// The first release's response to the first bytes of a connection.
+/// Returns what a peer that supports only protocol version 1 would respond to `stream`, the first bytes of a
+/// connection.
 fn version_1_response(stream: &[u8]) -> Vec<u8> {
     let golden = golden(1);
     let version = u16::from_le_bytes([stream[24], stream[25]]);
@@ -59,7 +60,7 @@ fn output(links: &mut Links, id: OutboundId) -> Vec<u8> {
     out
 }
 
-/// Kinds of the frames in `stream`.
+/// Returns the kind byte of each frame in `stream`.
 fn kinds(stream: Vec<u8>) -> Vec<u8> {
     let mut frames = Frames::of_dialled();
     frames.feed(stream.into());
@@ -150,7 +151,7 @@ fn member_query_works_across_protocol_versions() {
 }
 
 #[test]
-fn peer_below_minimum_version_is_refused_in_both_directions() {
+fn peer_with_too_old_protocol_version_is_refused_on_inbound_and_outbound_connections() {
     // The old release dials this member.
     let cluster = cluster();
     let mut inbound = Inbound::new(0);
@@ -187,7 +188,7 @@ fn peer_below_minimum_version_is_refused_in_both_directions() {
 }
 
 #[test]
-fn alternating_version_refusals_cause_no_reconnect_loop() {
+fn peer_that_keeps_demanding_a_different_protocol_version_causes_no_reconnect_loop() {
     let mut links = links(&["http://a:1".to_owned()]);
     let mut dials = 0;
     for _ in 0..100 {
@@ -203,7 +204,7 @@ fn alternating_version_refusals_cause_no_reconnect_loop() {
 }
 
 #[test]
-fn newer_protocol_version_is_refused_with_local_version() {
+fn peer_with_newer_protocol_version_is_refused_and_told_the_supported_version() {
     let cluster = cluster();
     for name in ["hello-urgent", "query"] {
         let mut stream = frame::MAGIC.to_vec();

@@ -2,13 +2,13 @@
 
 use bytes::{Bytes, BytesMut};
 
-/// A reader over input chunks. A field within one chunk is returned as a slice; only a field that spans chunks is
-/// copied.
+/// Reads fields of known length from input that arrives in arbitrary chunks. A field that lies within one chunk is
+/// returned without copying; only a field that spans chunks is copied.
 #[derive(Debug, Default)]
 pub struct ChunkReader {
     /// The unread part of the current chunk.
     input: Bytes,
-    /// The start of a field that continues in the next chunk.
+    /// The bytes received so far of a field whose rest is in a later input chunk.
     buffered: BytesMut,
 }
 

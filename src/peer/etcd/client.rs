@@ -23,10 +23,12 @@ use crate::node::{PeerMessage, Refusal, SnapshotMessage};
 use crate::peer::{Hello, PeerError};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION};
 
-/// A header that marks requests sent by ringd. A ringd member that has just replaced an etcd member may receive them.
+/// The name of an HTTP header that ringd adds to the requests that it sends to etcd members. If a ringd member has
+/// replaced the etcd member, it sees this header and closes the connection, so that the sender reconnects with ringd's
+/// own protocol.
 pub const RINGD_HEADER: &str = "X-Ringd";
 
-/// The request that is waiting for its response.
+/// The HTTP request that was sent to the etcd member and has no response yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pending {
     Renewal {
@@ -57,23 +59,27 @@ enum Pending {
 #[derive(Debug, Default)]
 pub struct RequestClient {
     pending: Option<Pending>,
-    /// The time at which `tick` first ran after the request last made progress.
+    /// The time from which the pending request's timeout runs. It is cleared whenever the request makes progress, and
+    /// the next `tick` sets it to the current time.
     since_us: Option<u64>,
     header_parser: HeaderParser,
     /// Status and body of the response being read.
     response: Option<(u16, Body)>,
     content: BytesMut,
-    /// Messages for the node, derived from the peer's responses.
+    /// The etcd member's HTTP responses, converted to ringd peer messages that the local node has not collected yet.
     for_node: Vec<PeerMessage>,
     report_us: u64,
-    /// The snapshot being uploaded is obsolete. Closing the connection is the only way to abort the request.
+    /// Set when a newer snapshot transfer has replaced the one being uploaded. The connection must then be closed,
+    /// because that is the only way to abort the HTTP request.
     is_aborted: bool,
 }
 
-/// Information about both ends of the connection that is needed to build a request.
+/// What an HTTP request to an etcd member needs to know about the two members: the sender's peer URLs and the
+/// receiver's version.
 #[derive(Clone, Debug, Default)]
 pub struct Ends {
-    /// This member's peer URLs, comma-separated. A peer that does not know this member sends its Raft responses there.
+    /// This member's peer URLs, comma-separated. An etcd member that does not have this member in its member list yet
+    /// sends its Raft responses to these URLs.
     pub own_urls: String,
     /// The peer's major and minor version, once it has reported them.
     pub release: Option<(u16, u16)>,
@@ -88,7 +94,8 @@ struct HashKv {
 }
 
 impl RequestClient {
-    /// Whether `put` can accept another message now.
+    /// Whether `put` can accept another message now. It can if no HTTP request is pending, or if the pending request is
+    /// a snapshot upload that needs more chunks.
     pub fn takes_more(&self) -> bool {
         match self.pending {
             None => true,
@@ -98,12 +105,13 @@ impl RequestClient {
         }
     }
 
-    /// Moves the messages derived from the peer's responses to `into`.
+    /// Moves the etcd member's HTTP responses received so far, converted to ringd peer messages, to `into`.
     pub fn drain_to(&mut self, into: &mut Vec<PeerMessage>) {
         into.append(&mut self.for_node);
     }
 
-    /// Appends the HTTP request for a message to `out`. During a snapshot upload, all but the next chunk is ignored.
+    /// Converts `message` to an HTTP request for the etcd member, and appends the request to `out`. While a snapshot is
+    /// being uploaded, only the snapshot's next chunk is appended; other messages are dropped.
     pub fn put(&mut self, hello: &Hello, ends: &Ends, message: &PeerMessage, out: &mut Vec<u8>) {
         use SnapshotMessage::{OfferDatabase, Piece, Received};
         if let Some(Pending::State { transfer, sent, .. }) = &mut self.pending {
@@ -333,7 +341,8 @@ impl RequestClient {
     }
 }
 
-/// Appends the request line and headers. Skips extra `fields` whose value is empty or not allowed in HTTP.
+/// Appends an HTTP request line and the standard headers of etcd's peer protocol to `out`. `fields` are additional
+/// headers; one is skipped if its value is empty or contains a control character.
 pub fn put_request(
     hello: &Hello,
     method: &str,

@@ -11,7 +11,7 @@ use super::limits::{ENTRIES_MAX, SNAPSHOT_METADATA_BYTES_MAX};
 use super::stream::Malformed;
 use crate::etcd::messages::RaftMessage;
 
-/// Field numbers: two of `raftpb.Message`, one of `raftpb.Snapshot`.
+/// The protobuf field number of `entries` in etcd's `raftpb.Message`.
 const ENTRIES: u32 = 7;
 const SNAPSHOT: u32 = 9;
 const METADATA: u32 = 2;
@@ -35,7 +35,8 @@ pub fn raft_message(bytes: Bytes) -> Result<RaftMessage, Malformed> {
     RaftMessage::decode(bytes).map_err(|_| Malformed)
 }
 
-/// Calls `visit` for each field of a protobuf message, with the field number and the raw bytes after the key.
+/// Calls `visit` for each field of a protobuf message, with the field number and the still encoded value, including any
+/// length prefix.
 fn each_field(
     mut rest: &[u8],
     mut visit: impl FnMut(u32, &[u8]) -> Result<(), Malformed>,
@@ -55,7 +56,7 @@ mod tests {
     use crate::etcd::messages::Snapshot;
 
     #[test]
-    fn repeated_fields_are_limited() {
+    fn raft_message_with_too_many_entries_or_voters_is_rejected() {
         let entries = |count| raft_message([0x3a, 0].repeat(count).into());
         assert_eq!(entries(ENTRIES_MAX).unwrap().entries.len(), ENTRIES_MAX);
         assert!(entries(ENTRIES_MAX + 1).is_err());

@@ -8,7 +8,7 @@ use crate::membership::{Cluster, Member};
 use crate::peer::Roster;
 use crate::version::VERSION;
 
-/// Local state that is needed only for responses to etcd members.
+/// The facts about this member that it needs in order to answer HTTP requests from etcd members.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalState<'a> {
     /// The cluster version, or empty if it is not known yet.
@@ -17,10 +17,10 @@ pub struct LocalState<'a> {
     pub has_leader: bool,
     /// Whether this member is the leader.
     pub leads: bool,
-    /// The current revision and the compaction revision.
+    /// The current revision of this member's key-value store.
     pub revision: i64,
     pub compacted: i64,
-    /// The number of the connection on which the request arrived.
+    /// The ID of the inbound connection on which the etcd member's request arrived.
     pub connection: u64,
     /// The Unix time in milliseconds.
     pub wall_ms: u64,

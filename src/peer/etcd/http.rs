@@ -23,7 +23,7 @@ pub struct Response {
     pub fields: Headers,
 }
 
-/// Header fields.
+/// The headers of an HTTP request or response, as name-value pairs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Headers(Vec<(String, String)>);
 
@@ -51,7 +51,8 @@ pub struct HeaderParser {
 }
 
 impl HeaderParser {
-    /// Parses the next request's headers, or returns `None` if they are incomplete. Later bytes stay in `input`.
+    /// Consumes the request line and headers of the next HTTP request from `input`, and leaves the body there. Returns
+    /// `None` until the headers have arrived completely.
     pub fn request(&mut self, input: &mut Bytes) -> Result<Option<Request>, Malformed> {
         self.next(input, |bytes| {
             let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
@@ -64,7 +65,8 @@ impl HeaderParser {
         })
     }
 
-    /// Parses the next response's headers, or returns `None` if they are incomplete. Later bytes stay in `input`.
+    /// Consumes the status line and headers of the next HTTP response from `input`, and leaves the body there. Returns
+    /// `None` until the headers have arrived completely.
     pub fn response(&mut self, input: &mut Bytes) -> Result<Option<Response>, Malformed> {
         self.next(input, |bytes| {
             let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
@@ -105,7 +107,7 @@ impl HeaderParser {
 /// Reader for an HTTP body: tracks how the body is delimited and how much is left.
 #[derive(Debug)]
 pub enum Body {
-    /// The number of bytes left of a body with `Content-Length`.
+    /// A body delimited by `Content-Length`. The value is the number of bytes still to be read.
     Length(u64),
     Chunks(Chunks),
     /// The body extends until the connection closes.
@@ -130,7 +132,8 @@ enum ChunkState {
 }
 
 impl Body {
-    /// Creates the body reader that these headers call for.
+    /// Creates the reader for an HTTP body, as chosen by the `Transfer-Encoding` or `Content-Length` header. Without
+    /// either header, a response body lasts until the connection closes, and a request has no body.
     pub fn of(fields: &Headers, is_response: bool) -> Result<Body, Malformed> {
         // `Transfer-Encoding` overrides `Content-Length` (RFC 9112, section 6.3).
         if let Some(coding) = fields.get("Transfer-Encoding") {
@@ -199,7 +202,8 @@ impl Chunks {
         Ok(None)
     }
 
-    /// Moves input into `self.line`. Returns true once it holds a complete line, without the line ending.
+    /// Moves bytes from `input` to `self.line`, up to the next line ending. Returns true once `self.line` holds a
+    /// complete line; the line ending is stripped.
     fn take_line(&mut self, input: &mut Bytes) -> Result<bool, Malformed> {
         let end = input.iter().position(|byte| *byte == b'\n');
         let chunk = input.split_to(end.map_or(input.len(), |end| end + 1));

@@ -31,24 +31,25 @@ use crate::version::{MIN_CLUSTER_VERSION, VERSION, minor_of};
 pub struct EtcdInbound {
     header_parser: HeaderParser,
     stage: Stage,
-    /// The number of fully read requests.
+    /// The number of HTTP requests read completely on this connection.
     requests: u64,
-    /// The current request has `Connection: close`.
+    /// Whether the current request has `Connection: close`, which makes it the last one on this connection.
     is_last: bool,
-    /// The sender of the last message.
+    /// The member that sent the most recent Raft message or snapshot on this connection.
     pub sender: Option<NodeId>,
     /// The sender named in the current request's headers.
     requester: Option<NodeId>,
     cluster: u64,
     /// The major and minor version of the peer that opened the stream.
     release: (u16, u16),
-    /// When the next stream heartbeat is due.
+    /// The time at which the next keep-alive heartbeat must be sent, if the peer has opened a Raft stream on this
+    /// connection.
     heartbeat_us: u64,
 }
 
 #[derive(Debug, Default)]
 enum Stage {
-    /// Between two requests.
+    /// No HTTP request is in progress; the connection waits for the headers of the next one.
     #[default]
     Idle,
     Body {
@@ -64,9 +65,10 @@ enum Stage {
         head: BytesMut,
         of: Option<Box<SnapshotInfo>>,
     },
-    /// Waiting for the node to accept or reject the snapshot.
+    /// A snapshot upload has arrived completely. Its HTTP response waits until the local node accepts or rejects the
+    /// snapshot.
     AwaitingSnapshotResult,
-    /// Waiting for the node's response to a request.
+    /// An HTTP request was passed to the local node, and the connection waits for the node's response.
     AwaitingNode(PendingRequest),
     /// The connection closes once its output is sent.
     Over,
@@ -190,7 +192,7 @@ impl EtcdInbound {
         }
     }
 
-    /// The bytes buffered for the incomplete request, and the sender named in its headers.
+    /// Returns the number of bytes buffered for the partly received HTTP request, and the sender named in its headers.
     pub(crate) fn receiving(&self) -> (usize, Option<NodeId>) {
         match &self.stage {
             Stage::Body { content, .. } => (content.len(), self.requester),
@@ -199,7 +201,7 @@ impl EtcdInbound {
         }
     }
 
-    /// The kind of stream, if the peer has opened one on this connection.
+    /// Which of etcd's two long-lived Raft streams the peer has opened on this connection, if any.
     pub fn stream(&self) -> Option<Stream> {
         match self.stage {
             Stage::Stream(stream) => Some(stream),
@@ -217,7 +219,8 @@ impl EtcdInbound {
         matches!(self.stage, Stage::Over) || (self.is_last && matches!(self.stage, Stage::Idle))
     }
 
-    /// The idle timeout in the current stage.
+    /// How long this connection may receive nothing before it is closed. The timeout is much longer while the peer
+    /// waits for this member to import an uploaded snapshot.
     pub fn idle_timeout_ms(&self) -> u64 {
         if matches!(self.stage, Stage::AwaitingSnapshotResult) {
             // The sender is silent while this member imports the database, which can take minutes.
@@ -227,7 +230,8 @@ impl EtcdInbound {
         }
     }
 
-    /// Responds to a snapshot upload. Returns false if no upload is waiting for a response.
+    /// Appends the HTTP response to a snapshot upload to `out`: 204 if `is_taken` (this member accepted the snapshot),
+    /// otherwise 500. Returns false if no upload is waiting for a response.
     pub fn conclude(&mut self, is_taken: bool, out: &mut Vec<u8>) -> bool {
         if !matches!(self.stage, Stage::AwaitingSnapshotResult) {
             return false;
@@ -242,7 +246,8 @@ impl EtcdInbound {
         true
     }
 
-    /// Responds to the pending request, if `message` is the node's response to it.
+    /// Appends the HTTP response for the etcd member's pending request to `out`, if `message` is the local node's
+    /// answer to that request. Otherwise does nothing.
     pub fn hear(&mut self, message: &PeerMessage, keys_of: KeysOf<'_>, out: &mut Vec<u8>) {
         if let Stage::AwaitingNode(pending) = &self.stage
             && let Some(page) = pending.response(message, keys_of)
@@ -252,7 +257,8 @@ impl EtcdInbound {
         }
     }
 
-    /// Appends a message to the stream. Skips messages that have no etcd equivalent.
+    /// Encodes `message` for the Raft stream that the etcd member has opened, and appends it to `out`. Skips messages
+    /// that have no etcd equivalent.
     pub fn put(&self, hello: &Hello, message: &PeerMessage, out: &mut Vec<u8>) {
         if let Some(stream) = self.stream()
             // `hello` names the ends as seen by the peer, so they are swapped for a message to it.
@@ -262,8 +268,8 @@ impl EtcdInbound {
         }
     }
 
-    /// Sends a heartbeat on a stream when one is due, and responds to a pending request that has completed or timed
-    /// out.
+    /// Does the periodic work of this connection. On a Raft stream, it sends a keep-alive heartbeat when one is due.
+    /// For a pending HTTP request, it sends the response once the request has completed or timed out.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster, out: &mut Vec<u8>) {
         if let Stage::AwaitingNode(pending) = &mut self.stage
             && let Some(page) = pending.tick(now_us, cluster)
@@ -374,8 +380,9 @@ impl EtcdInbound {
     }
 }
 
-/// Parses the snapshot metadata from the Raft message at the start of the body. Returns `None` while that message is
-/// incomplete. The bytes left in the input are snapshot data.
+/// Parses the snapshot metadata from the Raft message that begins the body of a snapshot upload. Moves bytes from
+/// `chunk` to `head` until that message is complete, and returns `None` until then. The bytes that remain in `chunk`
+/// are snapshot data.
 fn snapshot_metadata_of(
     head: &mut BytesMut,
     chunk: &mut Bytes,
@@ -436,12 +443,13 @@ fn check(fields: &Headers, roster: Roster<'_>) -> Result<(u16, u16), Page> {
     }
 }
 
-/// Major and minor version of the sender.
+/// The sender's major and minor etcd version, parsed from the `X-Server-Version` header.
 pub fn release(fields: &Headers) -> Option<(u16, u16)> {
     minor_of(fields.get("X-Server-Version")?)
 }
 
-/// The messages that tell the node the version and quirks of the etcd member that sent these headers.
+/// Builds the messages that tell the local node about the etcd member that sent these headers: its version, and which
+/// request checks that version omits, if any.
 pub(super) fn version_messages(
     release: (u16, u16),
     fields: &Headers,

@@ -7,13 +7,15 @@ pub const HEADER_BYTES_MAX: usize = 32 << 10;
 /// Maximum number of headers in a request or response. etcd sends about ten.
 pub const FIELDS_MAX: usize = 64;
 
-/// Maximum size of a Raft message; etcd's limit.
+/// Maximum size of a Raft message received from an etcd member. etcd has the same limit.
 pub const MESSAGE_BYTES_MAX: usize = 512 << 20;
 
-/// Maximum size of the Raft message that precedes the snapshot data; etcd's limit.
+/// Maximum size of the Raft message at the start of a snapshot upload, before the database file. etcd has the same
+/// limit.
 pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum number of entries in an append, as in ringd's own protocol. etcd limits appends to 1 MiB.
+/// Maximum number of entries in one append message from an etcd member. ringd's own protocol has the same limit. etcd
+/// stays below it, because it limits an append to 1 MiB.
 pub const ENTRIES_MAX: usize = crate::peer::limits::ENTRIES_MAX;
 
 /// Maximum size of snapshot metadata (a log position and the member IDs). Chosen to fit thousands of members.
@@ -25,28 +27,33 @@ pub const CHUNK_LINE_BYTES_MAX: usize = 4 << 10;
 /// Maximum size of a response body, such as the member list.
 pub const PAGE_BYTES_MAX: usize = 1 << 20;
 
-/// A stream is closed after receiving nothing for this long; etcd's `--raft-read-timeout`. etcd sends three heartbeats
-/// in that time.
+/// Read timeout of a Raft stream from an etcd member: the stream is closed after receiving nothing for this long.
+/// Equals etcd's `--raft-read-timeout`, during which etcd sends three keep-alive heartbeats.
 pub const SILENCE_MS: u64 = 5_000;
 
-/// Heartbeat interval on a stream. etcd closes a stream after 5 s of silence, and itself sends three heartbeats in that
-/// time.
+/// Interval between the keep-alive heartbeats on a Raft stream to an etcd member. etcd closes a stream after 5 s of
+/// silence. This interval fits three heartbeats into those 5 s, as etcd's own interval does.
 pub const HEARTBEAT_MS: u64 = 1_600;
 
 /// Response timeout for snapshot uploads and HashKV requests, both of which may cover many gigabytes.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
-/// Response timeout for all other requests, which block the requests queued after them; etcd's timeout.
+/// Response timeout for HTTP requests to an etcd member, except snapshot uploads and HashKV. It is short because a
+/// request blocks those queued behind it. etcd uses the same timeout.
 pub const SHORT_RESPONSE_TIMEOUT_MS: u64 = 7_000;
 
-/// Interval for telling the node that an etcd member is still processing the snapshot it received.
+/// Interval between progress reports to the local node while an etcd member processes a snapshot that this member has
+/// uploaded. The reports show that the transfer is still alive.
 pub const REPORT_MS: u64 = 1_000;
 
-/// Maximum body size of a request other than a member's Raft message; etcd's limit for lease requests.
+/// Maximum body size of an incoming HTTP request, except for Raft messages and snapshots from this cluster. Equals
+/// etcd's limit for lease requests.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// A peer request gets a timeout response if the node has not responded after this long. etcd retries for 7 s in total.
+/// Maximum time that an etcd member's HTTP request waits for the local node's answer. The request then gets a timeout
+/// response. etcd retries for 7 s in total.
 pub const REQUEST_TIMEOUT_MS: u64 = 3_000;
 
-/// A connection is closed after this long without a request. etcd does the same after 5 to 10 s.
+/// Idle timeout of an inbound connection from an etcd member: it is closed after this long without a request. etcd
+/// closes idle connections after 5 to 10 s.
 pub const IDLE_MS: u64 = 10_000;

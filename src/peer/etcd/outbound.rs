@@ -13,13 +13,16 @@ use crate::peer::{Hello, PeerError, Refusal};
 
 #[derive(Debug)]
 pub struct EtcdOutbound {
-    /// `None` if the connection is used for requests.
+    /// Which of etcd's two long-lived Raft streams this connection receives. `None` if the connection carries ordinary
+    /// HTTP requests instead.
     stream: Option<Stream>,
     pub asks: RequestClient,
-    /// The peer's major and minor version. etcd reports them even when it rejects a stream.
+    /// The etcd member's major and minor version, from its response headers. etcd sends the version even when it
+    /// rejects the request to open a Raft stream.
     pub release: Option<(u16, u16)>,
     header_parser: HeaderParser,
-    /// Set once the peer has accepted the stream.
+    /// The decoders for the HTTP response body and for the Raft messages in it. Set once the etcd member has accepted
+    /// the request to open a Raft stream.
     open: Option<(Body, Reader)>,
 }
 
@@ -39,7 +42,8 @@ impl EtcdOutbound {
         self.stream.is_some()
     }
 
-    /// Appends the HTTP request that opens the stream on a new connection.
+    /// Appends to `out` the HTTP GET request that asks the etcd member to stream its Raft messages over this new
+    /// connection.
     pub fn ask(&mut self, hello: &Hello, out: &mut Vec<u8>) {
         let Some(stream) = self.stream else { return };
         *self = EtcdOutbound::new(stream.class());
@@ -50,7 +54,7 @@ impl EtcdOutbound {
         self.open.is_some()
     }
 
-    /// Bytes buffered for the incomplete message.
+    /// The number of bytes buffered for a partly received Raft message.
     pub(crate) fn receiving_bytes(&self) -> usize {
         self.open.as_ref().map_or(0, |(_, reader)| reader.receiving_bytes())
     }

@@ -17,21 +17,23 @@ use crate::node::{PeerMessage, Refusal, change_entry};
 use crate::peer::Roster;
 use crate::raft::{EntryKind, NodeId, Term};
 
-/// The placeholder sender ID under which requests from etcd members are passed to the node.
+/// The placeholder sender ID under which HTTP requests from etcd members are passed to the local node. The node
+/// addresses its responses to this ID.
 pub const ASKER: NodeId = NodeId(0);
 
-/// The number of low bits of a context that hold the connection number.
+/// How many low bits of a request's `context` hold the ID of the connection on which it arrived. The `context` is the
+/// `u64` that matches the local node's response to the request; its high bits count the requests on the connection.
 const CONNECTION_BITS: u32 = 40;
 
 /// Looks up the keys attached to a lease. Returns `None` if the store is corrupt.
 pub type KeysOf<'a> = &'a dyn Fn(i64) -> Option<Vec<Vec<u8>>>;
 
-/// A peer request that is waiting for the node's response.
+/// An HTTP request from an etcd member that is waiting for the local node's response.
 #[derive(Debug)]
 pub struct PendingRequest {
     kind: Kind,
     context: u64,
-    /// The time at which `tick` first saw this request.
+    /// The time from which this request's timeout runs. `None` until the first call of `tick` sets it.
     since_us: Option<u64>,
 }
 
@@ -49,8 +51,8 @@ struct HashRequest {
     revision: i64,
 }
 
-/// Parses a request into a message for the node, or into `Err` with an immediate response. Returns `None` if the path
-/// is not handled by this module.
+/// Parses an etcd member's lease, HashKV or learner promotion request into a message for the local node. Returns
+/// `Some(Err(response))` if the request fails at once, and `None` if it is none of these requests.
 pub fn read(
     request: &Request,
     number: u64,
@@ -125,7 +127,8 @@ fn promotion(id: u64, cluster: &Cluster, context: u64) -> Result<PeerMessage, Pa
     Ok(PeerMessage::Propose { id: context, attempt: 1, term: Term(0), kind, entry })
 }
 
-/// The number of the connection that a message addressed to [`ASKER`] belongs to.
+/// Given the local node's response to an etcd member's HTTP request, returns the ID of the connection on which that
+/// request arrived. Returns `None` for other messages.
 pub fn connection_of(message: &PeerMessage) -> Option<u64> {
     context_of(message).map(|context| context % (1 << CONNECTION_BITS))
 }
@@ -141,7 +144,7 @@ fn context_of(message: &PeerMessage) -> Option<u64> {
 }
 
 impl PendingRequest {
-    /// Builds the HTTP response, if `message` is the node's response to this request.
+    /// Builds the HTTP response to this pending request, if `message` is the local node's answer to it.
     pub fn response(&self, message: &PeerMessage, keys_of: KeysOf<'_>) -> Option<Page> {
         // A late response to an earlier request on this connection has another context.
         if context_of(message) != Some(self.context) {
@@ -190,7 +193,8 @@ impl PendingRequest {
         }
     }
 
-    /// Returns the HTTP response once a promotion is visible in the member list, or once the request has timed out.
+    /// Returns the HTTP response for this pending request if it has timed out, or if it is a learner promotion and
+    /// `cluster` now lists the learner as a voter. Otherwise returns `None`.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster) -> Option<Page> {
         if let Kind::Promotion { id } = self.kind
             && cluster.member(id).is_some_and(|member| !member.is_learner)

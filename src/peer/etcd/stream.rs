@@ -26,9 +26,9 @@ pub struct Malformed;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stream {
-    /// Carries all messages except appends.
+    /// etcd's `message` stream, which carries all Raft messages except appends and snapshots.
     Message,
-    /// Carries appends.
+    /// etcd's `msgapp` stream, which carries Raft's append messages (`MsgApp`).
     MsgApp,
 }
 
@@ -37,7 +37,8 @@ const ENTRIES: u8 = 1;
 const WHOLE: u8 = 2;
 
 impl Stream {
-    /// The stream that carries messages of this class. Snapshots use no stream.
+    /// Maps one of ringd's message priority classes to the etcd Raft stream that carries those messages. Returns `None`
+    /// for the class of snapshots, which etcd sends as separate HTTP requests.
     pub fn of(class: Class) -> Option<Stream> {
         match class {
             Class::Urgent => Some(Stream::Message),
@@ -69,7 +70,7 @@ impl Stream {
         message.encode(out).expect("a vector grows");
     }
 
-    /// Appends a link heartbeat, which keeps the stream from timing out.
+    /// Appends etcd's keep-alive message (a "link heartbeat") to `out`. It keeps an idle stream from timing out.
     pub fn put_heartbeat(self, out: &mut Vec<u8>) {
         match self {
             Stream::Message => {
@@ -80,7 +81,7 @@ impl Stream {
     }
 }
 
-/// The field that the reader expects next.
+/// The field of etcd's stream format that the decoder expects to read next.
 #[derive(Debug)]
 enum Next {
     Kind,
@@ -100,7 +101,8 @@ pub struct Reader {
     next: Next,
     entries: Vec<Entry>,
     entry_bytes: usize,
-    /// Term and last index of the previous append.
+    /// The term of the previous append on this stream. etcd's compact append format omits the term and the index, so
+    /// the decoder takes them from this field and from `index`.
     term: u64,
     index: u64,
 }
@@ -118,7 +120,7 @@ impl Reader {
         }
     }
 
-    /// The first field of each frame on this stream.
+    /// Returns the field with which each encoded message begins on the given kind of stream.
     fn first(stream: Stream) -> Next {
         match stream {
             Stream::Message => Next::Length,
@@ -126,7 +128,7 @@ impl Reader {
         }
     }
 
-    /// Bytes buffered for the incomplete message.
+    /// The number of bytes buffered for a partly received message.
     pub fn receiving_bytes(&self) -> usize {
         self.chunks.buffered_bytes() + self.entry_bytes + self.entries.len() * size_of::<Entry>()
     }
@@ -146,7 +148,8 @@ impl Reader {
         }
     }
 
-    /// Reads one field. Returns `None` if the field has not arrived, and `Some(Some(_))` if it completes a message.
+    /// Reads the next field of the stream. Returns `None` if the field has not fully arrived, `Some(None)` if it was
+    /// read but completes no Raft message, and `Some(Some(message))` if it completes one.
     fn step(&mut self) -> Result<Option<Option<RaftMessage>>, Malformed> {
         self.next = match self.next {
             Next::Kind => {

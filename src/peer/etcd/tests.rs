@@ -60,7 +60,7 @@ fn change(index: u64) -> Entry {
     Entry { kind: EntryKind::ConfChange, data, ..normal(index) }
 }
 
-/// One Raft message of each kind that exists in both protocols.
+/// Returns one Raft message body of each kind that both ringd's and etcd's peer protocol have.
 fn common_bodies() -> Vec<RaftBody> {
     // etcd's vote messages carry no commit position.
     let (last, committed) = (at(8, 3), LogPosition::default());
@@ -148,7 +148,7 @@ fn proposals_and_read_index_requests_carry_no_term() {
 }
 
 #[test]
-fn continuation_appends_take_position_from_previous_append() {
+fn append_in_compact_format_takes_term_and_index_from_the_previous_append() {
     let first = RaftBody::Append { prev: at(7, 3), commit: LogIndex(6), entries: vec![normal(8)] };
     let first = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body: first });
     let mut bytes = streamed(Stream::MsgApp, &first);
@@ -176,9 +176,10 @@ fn continuation_appends_take_position_from_previous_append() {
     }
 }
 
-/// The expected bytes are those that etcd 3.7 and 3.6 send.
+/// Checks the encoding of etcd's stream keep-alive ("link heartbeat"), and that the decoder does not pass it on as a
+/// Raft message. The expected bytes are those that etcd 3.7 and 3.6 send.
 #[test]
-fn link_heartbeat_matches_etcd_bytes_and_never_reaches_raft() {
+fn stream_keep_alive_is_encoded_as_in_etcd_and_is_not_passed_to_raft() {
     let mut out = Vec::new();
     Stream::Message.put_heartbeat(&mut out);
     assert_eq!(out, [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
@@ -190,7 +191,7 @@ fn link_heartbeat_matches_etcd_bytes_and_never_reaches_raft() {
 }
 
 #[test]
-fn declared_lengths_are_limited_and_not_preallocated() {
+fn oversized_length_prefix_is_rejected_before_the_message_arrives() {
     let long = (MESSAGE_BYTES_MAX as u64 + 1).to_be_bytes();
     assert_eq!(read(Stream::Message, &long, 8), Err(Malformed));
     assert_eq!(read(Stream::MsgApp, &[&[2][..], &long].concat(), 9), Err(Malformed));
@@ -222,7 +223,8 @@ fn head(path: &str, change: (&str, &str)) -> Vec<u8> {
     format!("{path} HTTP/1.1\r\nHost: m:2380\r\n{fields}\r\n").into_bytes()
 }
 
-/// Serves a request. Returns the response text and the received events.
+/// Feeds an HTTP request to a new inbound connection. Returns the response text and the events that the connection
+/// reported.
 fn ask(request: &[u8]) -> (String, Vec<InboundEvent>) {
     let cluster = cluster();
     let (mut served, mut out, mut into) = (EtcdInbound::default(), Vec::new(), Vec::new());
@@ -234,7 +236,7 @@ fn ask(request: &[u8]) -> (String, Vec<InboundEvent>) {
 }
 
 #[test]
-fn stream_request_is_accepted_or_rejected_with_etcd_status() {
+fn request_to_open_a_raft_stream_gets_the_same_http_status_as_from_etcd() {
     let same = ("X-Raft-To", "b2");
     for (path, lane) in [("message", Class::Urgent), ("msgapp", Class::Data)] {
         let (response, arrived) = ask(&head(&format!("GET /raft/stream/{path}/a1"), same));
@@ -474,7 +476,7 @@ fn outbound_stream_receives_messages_from_etcd_member() {
     }
 }
 
-/// One message for each kind of request.
+/// Returns one peer message for each kind of HTTP request that ringd sends to an etcd member.
 fn requests() -> Vec<PeerMessage> {
     let meta = SnapshotMeta { position: at(9, 3), configuration: Default::default() };
     let (term, cluster, version) = (Term(3), cluster(), "3.7.0".to_owned());
@@ -495,7 +497,9 @@ fn requests() -> Vec<PeerMessage> {
     ]
 }
 
-/// Returns a connection with a pending request for `message`, and that request as an etcd member would send it.
+/// Sends `message` as an HTTP request on a new outbound connection. Returns the connection, which now awaits the
+/// response, and the request bytes. The `X-Ringd` header in those bytes is renamed, so that they look like a request
+/// from etcd.
 fn request_of(message: &PeerMessage) -> (EtcdOutbound, Vec<u8>) {
     let hello = Hello { version: VERSION, cluster: CLUSTER, from: FROM, to: TO, lane: Class::Bulk };
     let ends = Ends { own_urls: "http://a:1".to_owned(), release: Some((3, 7)) };
@@ -514,7 +518,8 @@ fn request_without_response_times_out() {
     assert!(dialled.asks.tick(10_000_000).is_err());
 }
 
-/// Fuzzes with mutated, truncated and random input. `RINGD_FUZZ_ROUNDS` sets the number of rounds.
+/// Fuzzes the decoders of etcd's peer protocol with mutated, truncated and random input. `RINGD_FUZZ_ROUNDS` sets the
+/// number of rounds.
 #[test]
 fn arbitrary_input_never_panics() {
     let rounds = std::env::var("RINGD_FUZZ_ROUNDS").ok().and_then(|text| text.parse().ok());
@@ -610,7 +615,7 @@ fn oversized_headers_and_chunk_lines_are_rejected() {
 }
 
 #[test]
-fn non_member_requests_are_size_limited_and_connection_close_is_honoured() {
+fn large_request_from_non_member_is_rejected_and_connection_close_header_is_honoured() {
     let cluster = cluster();
     let serve = |request: Vec<u8>| {
         let mut served = EtcdInbound::default();

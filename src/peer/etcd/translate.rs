@@ -16,14 +16,15 @@ use crate::etcd::messages::{self, RaftMessage, kind};
 use crate::node::PeerMessage;
 use crate::raft::{Body, Entry, LogIndex, LogPosition, Message, NodeId, Term};
 
-/// The context of a vote request that is part of a leadership transfer.
+/// The value of `context` with which etcd marks a vote request as part of a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// The placeholder incarnation in ReadIndex messages from etcd members.
+/// The `incarnation` given to ReadIndex messages from etcd members. ringd uses that field to tell the runs of a process
+/// apart; etcd's messages do not have it.
 const ETCD_INCARNATION: u64 = 0;
 
-/// Converts an etcd message from member `from` and appends the result to `into`. Ignores kinds that ringd does not
-/// need.
+/// Converts a Raft message from the etcd member `from` to ringd's peer messages, and appends them to `into`. Ignores
+/// message kinds that ringd does not need.
 pub fn receive(
     from: NodeId,
     to: NodeId,
@@ -81,7 +82,8 @@ pub fn receive(
     Ok(())
 }
 
-/// Decodes a heartbeat's context as a round number. The context is empty (round 0) while no read is pending.
+/// Decodes the `context` bytes of an etcd heartbeat as a number, which identifies the round of heartbeats that confirms
+/// linearizable reads. The context is empty while no read is pending; that decodes as 0.
 fn round_of(context: &[u8]) -> Result<u64, Malformed> {
     match context {
         [] => Ok(0),
@@ -105,7 +107,8 @@ fn read_request(incarnation: u64, context: u64) -> Vec<messages::Entry> {
     vec![messages::Entry { data, ..Default::default() }]
 }
 
-/// Converts a message for an etcd member with this major and minor version. Returns `None` if etcd has no equivalent.
+/// Converts a ringd peer message to etcd's Raft message, for an etcd member whose (major, minor) version is `release`.
+/// Returns `None` if etcd has no equivalent message.
 pub fn send(
     from: NodeId,
     to: NodeId,
