@@ -25,18 +25,20 @@ const REMOVE_NODE: i32 = 1;
 const UPDATE_NODE: i32 = 2;
 const ADD_LEARNER: i32 = 3;
 
-/// The last etcd release that accepts v2 requests. 3.6 needs them to replicate them to 3.5 members.
+/// The last etcd release (major, minor) that accepts log entries with requests of the old v2 API. etcd 3.6 still
+/// accepts them so that it can replicate them to 3.5 members.
 const LAST_WITH_V2: (u16, u16) = (3, 6);
 
-/// Methods of v2 requests. One of these in field 2 means that the whole entry is a v2 request.
+/// The method names in requests of etcd's old v2 API. If protobuf field 2 of an entry's data is one of these names, the
+/// data is a bare v2 request, not wrapped in an `InternalRaftRequest`.
 const OLD_METHODS: &[&[u8]] = &[b"PUT", b"POST", b"DELETE", b"QGET", b"SYNC", b"GET", b"HEAD"];
 
-/// The entry is not in a format that etcd writes.
+/// The error for a log entry that cannot be converted, because it is not in a format that etcd writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("an entry is not readable")]
 pub struct Unreadable;
 
-/// The JSON context of a membership change: the affected member.
+/// The JSON that etcd stores in the `context` field of a membership change. It describes the affected member.
 #[derive(Serialize, Deserialize)]
 struct Context {
     #[serde(flatten)]
@@ -45,7 +47,8 @@ struct Context {
     is_promote: bool,
 }
 
-/// Converts an entry from etcd. `cluster` holds the members before this entry, and is updated by it.
+/// Converts a log entry from etcd's format to ringd's. `cluster` must hold the members as they were before this entry.
+/// If the entry is a valid membership change, the change is also applied to `cluster`.
 pub fn take_over(entry: &messages::Entry, cluster: &mut Cluster) -> Result<Entry, Unreadable> {
     let data = entry.data.clone().unwrap_or_default();
     let (kind, data) = match entry.kind {
@@ -66,8 +69,11 @@ pub fn take_over(entry: &messages::Entry, cluster: &mut Cluster) -> Result<Entry
     Ok(Entry { term: Term(entry.term), index: LogIndex(entry.index), kind, data })
 }
 
-/// Converts an entry received from an etcd member. The current members are unknown here, so a change to an existing
-/// member may carry the wrong role; the apply step takes the role from the member list instead.
+/// Converts a log entry received from an etcd member to ringd's format.
+///
+/// This function does not know the current members, so a converted membership change may give an existing member the
+/// wrong role (voter or learner). That is harmless: the code that applies the entry takes the role from the member
+/// list.
 pub fn receive(entry: &messages::Entry) -> Result<Entry, Unreadable> {
     take_over(entry, &mut Cluster::default())
 }
@@ -82,7 +88,8 @@ pub fn proposal(entry: &messages::Entry) -> Result<(u64, Entry), Unreadable> {
     Ok((id, received))
 }
 
-/// Whether an entry changes the members or the cluster version, which etcd up to 3.5 does not keep in its database.
+/// Whether an entry may change the member list or the cluster version. etcd up to 3.5 does not keep these two in its
+/// database.
 pub fn is_of_members(entry: &messages::Entry) -> bool {
     let data = entry.data.as_deref().unwrap_or_default();
     entry.kind == CONF_CHANGE
@@ -126,7 +133,8 @@ pub(super) fn change_in(entry: &messages::Entry) -> Result<Option<Change>, Unrea
     (entry.kind == CONF_CHANGE).then(|| Ok(change(data)?.change)).transpose()
 }
 
-/// Decodes the v2 request in an entry, if any, into the subset of fields that `R` declares.
+/// Decodes the request of etcd's old v2 API in an entry, if there is one. `R` is a protobuf type that declares only the
+/// request fields that the caller needs.
 pub(super) fn v2_request_in<R: Message + Default>(entry: &messages::Entry) -> Option<R> {
     let data = entry.data.as_deref().filter(|_| entry.kind == NORMAL)?;
     let outer = OldRequest::decode(data).ok().filter(|outer| !outer.method.is_empty())?;
@@ -174,7 +182,7 @@ fn request(data: Bytes) -> Result<Bytes, Unreadable> {
     }
 }
 
-/// The v2 request in an entry, if there is one.
+/// Decodes an entry's data as a request of etcd's old v2 API. Returns `None` if the data holds no v2 request.
 fn old_request(data: &[u8]) -> Option<OldRequest> {
     let outer = OldRequest::decode(data).ok().filter(|outer| !outer.method.is_empty())?;
     // Field 2 is the method if the entry is a bare v2 request, and a nested v2 request in an `InternalRaftRequest`.
@@ -184,7 +192,8 @@ fn old_request(data: &[u8]) -> Option<OldRequest> {
     OldRequest::decode(outer.method.as_slice()).ok()
 }
 
-/// The effect of a v2 request: it sets a member's attributes or the cluster version.
+/// What a request of etcd's old v2 API changes in the cluster: either a member's name and client URLs, or the cluster
+/// version.
 enum V2Effect {
     Attributes(u64, Attributes),
     Version(String),
@@ -211,7 +220,8 @@ fn effect_of(request: &OldRequest) -> Option<V2Effect> {
     ))
 }
 
-/// Encodes the effect of a v2 request as the equivalent v3 request.
+/// Encodes a change that was made through etcd's old v2 API (member attributes or cluster version) as the equivalent v3
+/// request. Returns the request's kind and its bytes.
 fn to_v3_request(effect: V2Effect) -> (Kind, Vec<u8>) {
     match effect {
         V2Effect::Attributes(member_id, attributes) => {
@@ -225,7 +235,7 @@ fn to_v3_request(effect: V2Effect) -> (Kind, Vec<u8>) {
     }
 }
 
-/// Converts a ringd entry for an etcd member with this major and minor version.
+/// Converts a ringd log entry to etcd's format, for an etcd member whose (major, minor) version is `release`.
 pub fn give_back_to(release: (u16, u16), entry: &Entry) -> Result<messages::Entry, Unreadable> {
     let mut given = give_back(entry)?;
     // An older member waits for exactly the v2 request that it proposed, and does not become ready without it.
@@ -255,8 +265,8 @@ pub fn give_back(entry: &Entry) -> Result<messages::Entry, Unreadable> {
     Ok(messages::Entry { kind, term: entry.term.0, index: entry.index.0, data })
 }
 
-/// Encodes a membership change for etcd. `is_learner` is the member's role after the change; without it, a URL update
-/// makes etcd up to 3.6 list a learner as a voter.
+/// Encodes a membership change in etcd's format. `is_learner` is whether the member is a learner after the change. An
+/// update of peer URLs must carry that flag, or etcd up to 3.6 would list the updated learner as a voter.
 fn change_of(proposed: ProposedChange, is_learner: bool) -> messages::ConfChange {
     let ProposedChange { proposal: id, change } = proposed;
     let (kind, member, is_promote) = match change {

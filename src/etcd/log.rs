@@ -22,7 +22,8 @@ pub const SNAPSHOT: i64 = 5;
 
 const LENGTH_BYTES: usize = 8;
 const LENGTH_BITS: u32 = 56;
-/// A disk writes a sector completely or not at all.
+/// The size of a disk sector. A disk writes each sector completely or not at all, so torn writes are detected per
+/// sector.
 const SECTOR_BYTES: usize = 512;
 
 /// Corruption found in an etcd WAL file: a description and the offset.
@@ -43,15 +44,16 @@ pub fn parse_name(name: &str) -> Option<(u64, u64)> {
     Some((hex(number)?, hex(index)?))
 }
 
-/// Reads the records of a log, file by file.
+/// Reads the records of an etcd write-ahead log, file by file, and verifies their checksums.
 #[derive(Debug, Default)]
 pub struct Reader {
-    /// Checksum so far; `None` before the first record of the oldest file.
+    /// The running CRC of all records read so far. `None` before the first record of the oldest file.
     crc: Option<u32>,
 }
 
 impl Reader {
-    /// Calls `visit` with the offset and the content of each record. `is_newest`: the file may end in a torn write.
+    /// Reads one WAL file, and calls `visit` with the offset and the content of each record. Set `is_newest` for the
+    /// last file of the log, which is the only one that may end in a torn write.
     pub fn file(
         &mut self,
         bytes: &[u8],
@@ -110,10 +112,10 @@ pub fn record_at(bytes: &[u8], offset: u64) -> Option<Record> {
 }
 
 struct Frame {
-    /// Offset of the record.
+    /// The file offset at which the encoded record starts, just after its length field.
     start: usize,
     length: usize,
-    /// Offset after the padding.
+    /// The file offset just after the record and its padding.
     end: usize,
 }
 
@@ -135,7 +137,8 @@ impl Frame {
         Record::decode(bytes.get(self.start..self.start + self.length)?).ok()
     }
 
-    /// Whether any sector of the frame is all zeros or missing, which means that it was never written.
+    /// Whether any disk sector that this record spans is all zeros or missing from the file. This is the sign of a torn
+    /// write.
     fn is_torn(&self, bytes: &[u8]) -> bool {
         let mut from = self.start;
         while from < self.end {
@@ -149,7 +152,7 @@ impl Frame {
     }
 }
 
-/// Writes a new log, which has a single file.
+/// Writes a new write-ahead log in etcd's format, as a single file.
 #[derive(Debug)]
 pub struct Writer {
     crc: u32,

@@ -25,10 +25,10 @@ pub enum SnapError {
 /// The members and cluster version as of a log index.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
-    /// The members. The cluster ID is not set, because it is stored in the log.
+    /// The members. The cluster ID is left unset, because etcd stores it in the write-ahead log, not with the members.
     pub cluster: Cluster,
     pub version: Option<String>,
-    /// Index of the last entry that is included.
+    /// The index of the last log entry that the members and the cluster version reflect.
     pub index: u64,
 }
 
@@ -59,7 +59,8 @@ impl Node {
         self.children.as_ref()?.get(name)
     }
 
-    /// Adds the paths of all keys below this node, whose own path is `path`. The JSON parser limits the depth.
+    /// Adds the paths of all keys below this node of etcd's v2 key tree to `keys`. `path` is the path of this node. The
+    /// recursion is bounded, because the JSON parser limits the depth of the tree.
     fn collect_keys(&self, path: &str, keys: &mut V2Keys) {
         match &self.children {
             None => drop(keys.0.insert(path.to_owned())),
@@ -95,7 +96,8 @@ pub(crate) fn content_of_snap_file(bytes: &[u8]) -> Result<Content, SnapError> {
     Ok(Content { known, roles: replay::roles_of(&metadata.conf_state), v2_keys })
 }
 
-/// Reads the members from a JSON v2 store that reflects the log up to `index`.
+/// Reads the members from `tree`, the JSON form of etcd's v2 key-value store. `index` is the last log entry that the
+/// store includes.
 pub fn of_tree(tree: &[u8], index: u64) -> Result<Known, SnapError> {
     known(&root_of(tree)?, index).ok_or(SnapError::Members)
 }
@@ -108,7 +110,8 @@ fn root_of(tree: &[u8]) -> Result<Node, SnapError> {
     serde_json::from_slice(tree).map(|tree: Tree| tree.root).map_err(|_| SnapError::Members)
 }
 
-/// Encodes the members as a JSON v2 store. etcd up to 3.6 rejects a snapshot without one.
+/// Encodes the members and the cluster version in the JSON form of etcd's v2 key-value store. etcd up to 3.6 rejects a
+/// snapshot that lacks this store.
 pub fn tree(cluster: &Cluster, version: &str) -> Vec<u8> {
     let node = |path: &str, value: &str, children: Option<serde_json::Value>| {
         json!({

@@ -79,7 +79,7 @@ pub struct ConfChange {
     pub context: Option<Vec<u8>>,
 }
 
-/// A `.snap` file.
+/// The outer protobuf message of etcd's `.snap` file: a checksum and the encoded snapshot.
 #[derive(Clone, PartialEq, Message)]
 pub struct SnapFile {
     #[prost(uint32, required, tag = "1")]
@@ -88,7 +88,7 @@ pub struct SnapFile {
     pub data: Option<Vec<u8>>,
 }
 
-/// The content of a `.snap` file.
+/// The Raft snapshot inside etcd's `.snap` file (`raftpb.Snapshot`): its data and its metadata.
 #[derive(Clone, PartialEq, Message)]
 pub struct Snapshot {
     #[prost(bytes = "vec", optional, tag = "1")]
@@ -124,7 +124,8 @@ pub mod kind {
     pub const PRE_VOTE_RESPONSE: i32 = 18;
 }
 
-/// etcd's `raftpb.Message`. Like etcd 3.7, it omits zero-valued fields; earlier versions write them.
+/// etcd's `raftpb.Message`. Encoding omits fields whose value is zero, as etcd 3.7 does; earlier etcd versions write
+/// them.
 #[derive(Clone, PartialEq, Message)]
 pub struct RaftMessage {
     #[prost(int32, tag = "1")]
@@ -185,12 +186,14 @@ pub struct LeaseInternal {
     pub inner: Bytes,
 }
 
-/// A v2 request: how etcd up to 3.5 announces member names and the cluster version. Field 2 of `InternalRaftRequest`.
+/// A request of etcd's old v2 API. etcd up to 3.5 uses these requests to publish member names and the cluster version.
+/// In a log entry it is field 2 of `InternalRaftRequest`.
 #[derive(Clone, PartialEq, Message)]
 pub struct OldRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Declared as bytes, because in an `InternalRaftRequest` this field holds a nested message.
+    /// The request method, such as `PUT`. It is declared as bytes so that an `InternalRaftRequest` also decodes as this
+    /// type: there, field 2 holds a whole nested v2 request instead of a string.
     #[prost(bytes = "vec", tag = "2")]
     pub method: Vec<u8>,
     #[prost(bytes = "vec", tag = "3")]

@@ -19,7 +19,8 @@ pub(crate) fn roles_of(state: &ConfState) -> Roles {
     voters.chain(state.learners.iter().map(|id| (*id, true))).collect()
 }
 
-/// Parses the JSON value of `confState` in the `meta` bucket.
+/// Parses the Raft configuration that etcd stores as JSON in its database (key `confState`, bucket `meta`). Returns for
+/// each member whether it is a learner.
 pub(crate) fn roles_of_json(json: &[u8]) -> Option<Roles> {
     #[derive(serde::Deserialize)]
     struct Stored {
@@ -31,7 +32,7 @@ pub(crate) fn roles_of_json(json: &[u8]) -> Option<Roles> {
     Some(roles_of(&ConfState { voters, learners, auto_leave: false }))
 }
 
-/// Why the members cannot be determined.
+/// Why the member list of an etcd cluster cannot be determined from etcd's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MembersError {
     #[error(
@@ -44,16 +45,17 @@ pub(crate) enum MembersError {
     Disagreement,
 }
 
-/// The members according to Raft's configuration.
+/// The member list of an etcd cluster, corrected to agree with Raft's configuration.
 #[derive(Debug)]
 pub(crate) struct Members {
     pub cluster: Cluster,
-    /// One warning for each member record that differs from the configuration.
+    /// Warnings for the operator: one for each member that etcd's member list describes differently from Raft's
+    /// configuration.
     pub warnings: Vec<String>,
 }
 
-/// Takes the members and their roles from `roles`, and everything else from `records`. `others` supplies missing
-/// records.
+/// Builds a member list that agrees with Raft's configuration. `roles` decides who is a member and who is a learner.
+/// Names and URLs come from etcd's member records in `records`, or from `others` if a member is missing there.
 pub(crate) fn reconcile(
     roles: &Roles,
     records: &Cluster,
@@ -85,13 +87,15 @@ pub(crate) fn reconcile(
     Ok(Members { cluster: Cluster::restore(records.id, members).with_removed(removed), warnings })
 }
 
-/// The database's view of the members, at the entry where the replay ends.
+/// What etcd's bbolt database says about the members, as of the last log entry applied to it.
 pub(crate) struct Database<'a> {
     pub members: &'a Cluster,
-    /// Whether etcd validates changes against these records. Up to 3.5 it uses the v2 store instead.
+    /// Whether etcd validates membership changes against the member records in its database. etcd up to 3.5 validates
+    /// them against its v2 store instead.
     pub is_authority: bool,
-    /// The stored Raft configuration, written with each accepted change since 3.5. After a restore it describes the
-    /// former cluster until the next change.
+    /// The Raft configuration (voters and learners) stored in the database. etcd 3.5 and later write it with each
+    /// accepted membership change. After a restore from a backup, it describes the old cluster until the next
+    /// membership change.
     pub roles: Option<&'a Roles>,
 }
 
@@ -100,16 +104,17 @@ impl Database<'_> {
         self.roles?.get(&id).copied()
     }
 
-    /// Whether the ID was ever accepted as a member.
+    /// Whether the database shows that `id` is a member or once was one.
     fn knows(&self, id: u64) -> bool {
         self.members.member(id).is_some() || self.members.is_removed(id) || self.role(id).is_some()
     }
 }
 
-/// Replays membership changes from a snapshot up to the last entry applied to the database.
+/// Computes the members of an etcd cluster. It starts from a snapshot, and replays the log's membership changes up to
+/// the last entry that etcd applied to its database.
 pub(crate) struct Replay<'a> {
     database: Database<'a>,
-    /// The records of the v2 store.
+    /// The member records that etcd's v2 store would hold after the entries replayed so far.
     records: Cluster,
     roles: Roles,
     removed: BTreeSet<u64>,
@@ -188,8 +193,8 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// Returns the members. Fails if the configuration stored in the database contradicts the replay, because a wrong
-    /// voter list would split the cluster.
+    /// Returns the members after the replayed membership changes. Fails if they differ from the Raft configuration
+    /// stored in etcd's database, because continuing with a wrong voter list would split the cluster.
     pub fn finish(self) -> Result<Members, MembersError> {
         // Without a replayed change, the stored configuration may still be that from before a restore.
         if self.has_changed && self.database.roles.is_some_and(|roles| *roles != self.roles) {

@@ -13,7 +13,8 @@ use crate::raft::EntryKind;
 
 const SECTOR: usize = 512;
 
-/// A log with records of many lengths, some longer than a sector.
+/// Builds an etcd WAL file with records of many lengths, some longer than a disk sector. Returns the file's bytes and
+/// the payload of each record.
 fn written() -> (Vec<u8>, Vec<Vec<u8>>) {
     let (mut file, mut payloads) = (Vec::new(), Vec::new());
     let mut log = Writer::begin(&mut file);
@@ -60,7 +61,7 @@ fn newest_wal_file_is_read_up_to_the_torn_record() {
 }
 
 #[test]
-fn corrupt_wal_file_is_rejected_or_yields_a_prefix() {
+fn corrupt_wal_file_never_yields_a_wrong_record() {
     let (file, payloads) = written();
     let mut refused = 0;
     for at in (0..file.len()).step_by(13) {
@@ -143,9 +144,9 @@ fn membership_changes_round_trip_through_etcd_format() {
     assert!(cluster.members().all(|member| !member.is_learner) && cluster.is_removed(1));
 }
 
-/// The JSON is as etcd 3.7 writes it.
+/// Decodes a membership change that adds a member. The change's JSON context is exactly what etcd 3.7 writes.
 #[test]
-fn member_add_is_decoded_from_etcd_json() {
+fn change_that_adds_a_member_is_decoded_from_etcd_json() {
     let context = br#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true,"isPromote":false}"#;
     let change =
         messages::ConfChange { id: 3, kind: 3, node_id: 7, context: Some(context.to_vec()) };
@@ -158,7 +159,7 @@ fn member_add_is_decoded_from_etcd_json() {
 }
 
 #[test]
-fn v3_requests_are_unchanged_and_v2_requests_are_converted() {
+fn importing_etcd_entries_keeps_v3_requests_and_converts_v2_requests() {
     let mut cluster = Cluster::restore(1, [member(1, false)]);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let request = InternalRaftRequest { put: Some(put), ..Default::default() }.encode_to_vec();
@@ -265,7 +266,7 @@ fn arbitrary_input_never_panics() {
 }
 
 #[test]
-fn client_urls_published_with_v3_requests_are_replayed() {
+fn v3_request_that_publishes_client_urls_updates_the_member_list() {
     use crate::apply::envelope::{self, Kind};
     use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
     let client_urls = vec!["http://a:2379".to_owned()];

@@ -9,10 +9,10 @@ use prost::Message;
 use super::entries;
 use super::messages::Entry;
 
-/// The v2 store directory that holds client keys.
+/// The directory in etcd's v2 key tree under which all keys written by clients are stored.
 pub(super) const ROOT: &str = "/1";
 
-/// The fields of an etcd v2 request that determine whether a key may exist afterwards.
+/// The fields of an etcd v2 request that are needed to tell whether it creates a key or certainly deletes one.
 #[derive(Message)]
 struct Request {
     #[prost(bytes = "vec", tag = "2")]
@@ -31,7 +31,7 @@ struct Request {
 pub(crate) struct V2Keys(pub(super) BTreeSet<String>);
 
 impl V2Keys {
-    /// Updates the key set with one log entry.
+    /// Adds or removes the keys that a log entry writes or deletes through etcd's v2 API. Ignores all other entries.
     pub fn apply(&mut self, entry: &Entry) {
         let Some(request) = entries::v2_request_in::<Request>(entry) else { return };
         let path = String::from_utf8_lossy(&request.path);
@@ -52,7 +52,8 @@ impl V2Keys {
         }
     }
 
-    /// A short description of the keys for a message, or `None` if there are none.
+    /// Describes the v2 keys for a message to the operator, by their count and one example. Returns `None` if there are
+    /// no keys.
     pub fn describe(&self) -> Option<String> {
         let first = self.0.first()?;
         Some(match self.0.len() {
