@@ -10,54 +10,63 @@
 /// A deliberate bug for mutation testing, named after the fault that it injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// Pages reachable from the last durable checkpoint are reallocated.
+    /// Injected bug: the store reuses pages that the last durable checkpoint still references.
     ReuseDurablePages,
-    /// Pages reachable from the checkpoint in progress are reallocated.
+    /// Injected bug: the store reuses pages that the checkpoint being written still references.
     ReuseCheckpointPages,
-    /// The meta page is written before the pages that it references are synced.
+    /// Injected bug: the store writes its meta page (the root of a checkpoint) before it has synced the pages that the
+    /// meta page references.
     MetaBeforePages,
-    /// Pages are written past the end of the file without growing it first.
+    /// Injected bug: the store writes pages past the end of its file without growing the file first.
     WriteWithoutGrowth,
-    /// A page is modified in place, by a write or a page move, while a reader or the checkpoint in progress still uses
-    /// it.
+    /// Injected bug: the store modifies a page in place while a reader, or the checkpoint being written, still uses
+    /// that page. This affects both writes and page moves.
     ChangePinnedPages,
-    /// The applied index is saved one commit later than the data that it covers.
+    /// Injected bug: the applied index is not saved in the same store transaction as the applied data, but in a later
+    /// one.
     IndexInItsOwnCommit,
-    /// The log is truncated up to the applied index in memory, instead of the durable checkpoint.
+    /// Injected bug: the write-ahead log drops entries as soon as they are applied in memory, without waiting until the
+    /// store has made them durable.
     LogCutBehindMemory,
-    /// A failed disk operation is treated as successful. This bug is in the test driver of `node`, because the real
-    /// shell does not run on a simulated disk.
+    /// Injected bug: a failed disk operation is treated as successful. The bug is in the test fixture of `node`,
+    /// because the production I/O code does not run on a simulated disk.
     FailedIsDone,
-    /// A compaction also removes a tombstone at exactly the compaction revision.
+    /// Injected bug: an MVCC compaction also removes a tombstone at exactly the compaction revision.
     CompactionTakesTombstone,
-    /// Raft is told that its entries and hard state are durable before they are written.
+    /// Injected bug: Raft is told that its entries and hard state are durable before they are written.
     DurableBeforeWritten,
-    /// A vote or vote request is sent before the hard state is durable.
+    /// Injected bug: a vote or vote request is sent before the hard state is durable.
     VoteBeforeDurable,
-    /// A new leader serves reads before it knows the commit index of earlier terms.
+    /// Injected bug: a new leader serves reads before it has committed an entry of its own term, so its commit index
+    /// may be stale.
     ReadBeforeOwnCommit,
-    /// A linearizable read is confirmed by responses to heartbeats that were sent before the read arrived.
+    /// Injected bug: a linearizable read is confirmed by responses to heartbeats that were sent before the read
+    /// arrived.
     ReadJoinsOldRound,
-    /// A pre-vote request with an old term gets no response.
+    /// Injected bug: a pre-vote request with an old term gets no response.
     LowerTermPreVoteIgnored,
-    /// A progress notification is sent while some watchers of the stream are still unsynced.
+    /// Injected bug: a watch progress notification is sent while some watchers of the stream are still catching up on
+    /// past events.
     ProgressBeforeEvents,
-    /// A watch that starts at a future revision also receives earlier events.
+    /// Injected bug: a watch that starts at a future revision also receives earlier events.
     FutureWatchGetsAll,
-    /// An election observer keeps the slot of a cancelled watcher, and cancelling that stale slot removes the new
-    /// watcher that has reused it.
+    /// Injected bug: an election `Observe` call keeps the table index of its watcher after cancelling that watcher.
+    /// Cancelling the index again then removes an unrelated watcher that has reused it.
     CancelTakesSuccessor,
-    /// A read is never retried after its ReadIndex request to the leader was lost.
+    /// Injected bug: a read is never retried after its ReadIndex request to the leader was lost.
     ReadNeverEnds,
-    /// A response is sent on the connection's oldest pending call instead of its own.
+    /// Injected bug: a response is sent on the HTTP/2 stream of the connection's oldest pending call, instead of the
+    /// stream of the call that it answers.
     AnswerOnWrongStream,
-    /// A lease keep-alive is dropped if an earlier one on the same stream is still pending.
+    /// Injected bug: a lease keep-alive is dropped if an earlier keep-alive on the same stream is still pending.
     KeepAliveLost,
-    /// A lost proposal is retried after its call was cancelled or has timed out.
+    /// Injected bug: a lost proposal is retried even though the client's call was cancelled or has timed out.
     AbandonedWriteRepeated,
-    /// The cleanup after a cancelled Lock or Campaign deletes the key although a later call has taken it over.
+    /// Injected bug: the cleanup after a cancelled Lock or Campaign call deletes the lock key, although a later call
+    /// now holds the lock with that key.
     CleanupUndoesAcquisition,
-    /// Members whose logs come from different cluster histories accept each other's messages.
+    /// Injected bug: members with the same cluster ID accept each other's messages even though their logs are
+    /// unrelated, as after the cluster was bootstrapped again or restored from a backup.
     HistoriesMix,
 }
 
@@ -116,7 +125,7 @@ mod switch {
         ON.get() == Some(mutant)
     }
 
-    /// Turns one bug on in this thread and all others off, or all off.
+    /// Enables the given injected bug in this thread and disables all others. `None` disables all of them.
     pub fn set(mutant: Option<Mutant>) {
         ON.set(mutant);
     }

@@ -6,8 +6,8 @@
 /// The etcd version reported by `--version`, `/version` and `Status`.
 pub const VERSION: &str = "3.7.5";
 
-/// The reported cluster version, `major.minor.0`. `Status.storage_version` reports it too, although the data format is
-/// ringd's own.
+/// The etcd cluster version that ringd reports, in the form `major.minor.0`. It is also reported as
+/// `Status.storage_version`, although ringd has its own data format.
 pub const CLUSTER_VERSION: &str = "3.7.0";
 
 /// The oldest cluster version that this member claims to support when talking to etcd members. Same value as in etcd.
@@ -16,19 +16,23 @@ pub const MIN_CLUSTER_VERSION: &str = "3.0.0";
 /// ringd's own version.
 pub const RINGD_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// All cluster feature levels, each with the first ringd release that supports it. The level is replicated state and
-/// determines how entries are applied. All members must apply an entry identically, so a release may change an entry's
-/// effect only under a new level. Level 1 is the behaviour of commit 0a01d17.
+/// All cluster feature levels, each with the first ringd release that supports it.
+///
+/// A feature level is the version of the rules for applying log entries, and is part of the replicated state. All
+/// members must apply an entry identically, so a release may change an entry's effect only under a new level. Level 1
+/// is the behaviour of commit 0a01d17.
 pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0")];
 
-/// The highest cluster feature level that this release supports.
+/// The highest cluster feature level (version of the rules for applying log entries) that this release supports.
 pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
 
-/// The first cluster feature level at which lease checkpoints take effect.
+/// The first cluster feature level (version of the rules for applying log entries) at which lease checkpoints take
+/// effect.
 pub const LEASE_CHECKPOINTS: u16 = 2;
 
-/// The first cluster feature level at which values may be stored in chunks. The first release cannot read them, and at
-/// this level no member can be downgraded to it.
+/// The first cluster feature level (version of the rules for applying log entries) at which values may be stored in
+/// chunks. The first ringd release cannot read chunked values, but a cluster at this level can no longer run that
+/// release.
 pub const CHUNKED_RECORDS: u16 = 2;
 
 /// Parses the major and minor number of an etcd version.
@@ -40,23 +44,24 @@ pub fn minor_of(version: &str) -> Option<(u16, u16)> {
 /// The oldest etcd version that can be in the same cluster as ringd.
 pub(crate) const OLDEST_ETCD: (u16, u16) = (3, 5);
 
-/// Whether `cluster_version` is 3.5 or older. Such a cluster has no storage version.
+/// Whether `cluster_version` is 3.5 or older. etcd records a storage version (of its database schema) only from 3.6 on.
 pub(crate) fn is_before_3_6(cluster_version: &str) -> bool {
     minor_of(cluster_version).is_some_and(|version| version < (3, 6))
 }
 
-/// Returns the first ringd release that supports a cluster feature level.
+/// Returns the first ringd release that supports a cluster feature level (version of the rules for applying log
+/// entries), or `None` for an unknown level.
 pub fn release_of(level: u16) -> Option<&'static str> {
     LEVELS.iter().find(|(known, _)| *known == level).map(|(_, release)| *release)
 }
 
-/// The oldest peer protocol version allowed in a cluster at this feature level. A release that knows only older
-/// versions does not support the level either.
+/// The oldest peer protocol version that members may use in a cluster at feature level `level`. This excludes no usable
+/// member: every ringd release that supports the level also supports this protocol version.
 pub fn peer_protocol_min(level: u16) -> u16 {
     if level < 2 { 1 } else { 2 }
 }
 
-/// The error for a cluster whose feature level is too new for this release.
+/// The error for a ringd release that is too old for its cluster: the cluster already uses features of a later release.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the cluster needs ringd {release} or later; this is ringd {RINGD_VERSION}")]
 pub struct TooOld {
