@@ -43,18 +43,21 @@ pub(super) enum Phase {
     /// Waiting for the SETTINGS frame that must follow the preface.
     FirstSettings,
     Running,
-    /// A connection error occurred. Any unsent output is dropped at `linger_until_ms`.
+    /// A connection error has occurred, and no more input is processed. The client has until the time `linger_until_ms`
+    /// to read the remaining output, which is then dropped.
     Dead(Fatal),
 }
 
 #[derive(Debug)]
 pub struct Connection {
     pub(super) limits: Limits,
-    /// Whether streams start with a small receive window; see the `pacing` module.
+    /// Whether each stream starts with a small receive window, and gets the full window only when the application calls
+    /// `open_window`. This lets the application delay large requests.
     pub(super) is_paced: bool,
     pub(super) phase: Phase,
     pub(super) now_ms: u64,
-    /// The first timestamp passed to this connection. Handshake timeouts count from it.
+    /// The time, in milliseconds, that the caller first passed to this connection. The timeouts for the client's
+    /// preface and for its SETTINGS acknowledgement count from this time.
     started_ms: Option<u64>,
     /// The bytes received so far of an incomplete frame.
     pub(super) partial: Vec<u8>,
@@ -73,7 +76,8 @@ pub struct Connection {
     pub(super) receive_window: ReceiveWindow,
     pub(super) peer: PeerSettings,
     pub(super) is_settings_acked: bool,
-    /// Whether the next header block must start with an HPACK table size update, because the client lowered its limit.
+    /// Whether the next header block that the server sends must start with an HPACK table size update, because the
+    /// client has lowered SETTINGS_HEADER_TABLE_SIZE.
     pub(super) owes_table_update: bool,
     pub(super) floods: Floods,
     pub(super) pings: PingPolicy,
@@ -84,8 +88,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection and queues the server's preface. Timers start with the first call that passes a time; until
-    /// then [`Connection::next_timeout`] returns 0.
+    /// Creates a connection and queues the server's preface. The connection's timers start when the caller first passes
+    /// the current time to one of its methods; until then [`Connection::next_timeout`] returns 0.
     pub fn new(limits: Limits) -> Connection {
         let mut output = Output::default();
         output.control(|out| settings::write_preface(&limits, out));
@@ -142,7 +146,8 @@ impl Connection {
         event
     }
 
-    /// Handles expired timers: keepalive, handshake, SETTINGS acknowledgement, and the linger time after an error.
+    /// Handles the timers that have expired: keepalive, handshake and SETTINGS acknowledgement. After a connection
+    /// error, drops the output that the client has not read within `linger_timeout_ms`.
     pub fn timeout(&mut self, now_ms: u64) {
         self.update_clock(now_ms);
         if let Phase::Dead(_) = self.phase {
@@ -176,7 +181,7 @@ impl Connection {
         }
     }
 
-    /// When to call [`Connection::timeout`] next.
+    /// Returns the time, in milliseconds, at which to call [`Connection::timeout`] next. `None` if no timer is running.
     pub fn next_timeout(&self) -> Option<u64> {
         let Some(started_ms) = self.started_ms else { return Some(0) };
         if let Phase::Dead(_) = self.phase {
@@ -213,15 +218,16 @@ impl Connection {
         is_over && self.output.is_empty()
     }
 
-    /// Whether to keep reading from the socket. False only while the client is not reading its responses. DATA that is
-    /// blocked by flow control does not count, because the WINDOW_UPDATE frames that unblock it must be read.
+    /// Whether the caller should keep reading from the socket. False only while too much output is waiting because the
+    /// client does not read it. DATA that is blocked by flow control does not count as waiting output, because the
+    /// WINDOW_UPDATE frames that unblock it must be read.
     pub fn wants_input(&self) -> bool {
         self.output.control_bytes() <= self.limits.control_queue_bytes_pause
             && self.output.len() <= self.limits.output_bytes_pause
     }
 
-    /// Replaces the byte that the application stores with a stream, and returns the old value. It is dropped with the
-    /// stream.
+    /// Stores one byte of application data with `stream`, and returns the byte that was stored before. The connection
+    /// does not interpret the byte, and drops it when the stream closes.
     pub fn swap_memo(&mut self, stream: StreamId, memo: Option<u8>) -> Option<u8> {
         std::mem::replace(&mut self.streams.get_mut(stream)?.memo, memo)
     }

@@ -2,7 +2,8 @@
 
 use super::limits::Rate;
 
-/// Bucket levels are in thousandths of an event, so that a slow leak over a few milliseconds is not rounded to zero.
+/// The amount that one event adds to a leaky bucket. Buckets count in thousandths of an event, so that the little that
+/// leaks out in a few milliseconds is not rounded to zero.
 const SCALE: u64 = 1_000;
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -12,7 +13,7 @@ pub(super) struct Bucket {
 }
 
 impl Bucket {
-    /// Counts one event. Returns false if it exceeds the rate limit.
+    /// Counts one event, such as a stream reset, against `rate`. Returns false if the event exceeds that rate limit.
     pub fn admit(&mut self, rate: Rate, now_ms: u64) -> bool {
         let elapsed_ms = now_ms.saturating_sub(self.at_ms);
         // Events per second equal thousandths of an event per millisecond, so this needs no scaling.

@@ -2,7 +2,7 @@
 
 use super::limits::WINDOW_BYTES_MAX;
 
-/// A window went above 2^31 - 1, or a peer sent more than it was allowed.
+/// A flow-control error: a window grew above 2^31 - 1 bytes, or the peer sent more bytes than its window allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowError;
 
@@ -35,7 +35,7 @@ impl SendWindow {
         Ok(())
     }
 
-    /// Subtracts sent bytes. The caller must not send more than `available`.
+    /// Subtracts `sent` bytes from the window. The caller must not send more bytes than `available` returns.
     #[inline]
     pub fn take(&mut self, sent: usize) {
         self.0 -= sent as i64;

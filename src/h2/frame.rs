@@ -118,7 +118,7 @@ impl FrameHeader {
 /// The parts of a HEADERS payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HeadersParts {
-    /// The field block fragment within the payload.
+    /// The byte range of the HPACK-encoded headers (the RFC's "field block fragment") within the frame's payload.
     pub fragment: Range<usize>,
     /// Whether the deprecated priority fields make the stream depend on itself, which is an error.
     pub depends_on_itself: bool,
@@ -183,7 +183,8 @@ pub(super) fn go_away(header: &FrameHeader, payload: &[u8]) -> Result<(), Violat
     Ok(())
 }
 
-/// Parses the increment of a WINDOW_UPDATE. The caller rejects 0, as a stream or a connection error.
+/// Parses the increment of a WINDOW_UPDATE frame. An increment of 0 is returned too: the caller must treat it as a
+/// stream error or a connection error, depending on the frame's stream ID.
 #[inline]
 pub(super) fn window_update(payload: &[u8]) -> Result<u32, Violation> {
     match payload.try_into() {
@@ -245,7 +246,8 @@ pub fn write_window_update(stream: StreamId, increment: u32, out: &mut Vec<u8>) 
     out.extend_from_slice(&increment.to_be_bytes());
 }
 
-/// Writes `prefix` and `block` as a HEADERS frame, followed by CONTINUATION frames if they do not fit in one frame.
+/// Writes the header block that consists of `prefix` followed by `block`. Uses one HEADERS frame, plus CONTINUATION
+/// frames if the bytes do not fit in one frame.
 pub fn write_headers(
     stream: StreamId,
     prefix: &[u8],

@@ -44,13 +44,15 @@ type Slot = (Option<FieldId>, Field);
 
 #[derive(Debug)]
 struct Pattern {
-    /// The fields in order. A gap (a literal) holds a leftover value from the original block, which is ignored.
+    /// The fields of the cached header block, in order. A field from the HPACK table matches by the ID of its table
+    /// entry. A literal field is a placeholder that matches any regular literal; its stored name and value are ignored.
     slots: Box<[Slot]>,
     common: Arc<CommonHeaders>,
 }
 
 impl HeaderCache {
-    /// Returns the cached headers for `block`, if it was decoded under the same table generation.
+    /// Returns the cached headers for the encoded `block`, if the HPACK dynamic table has not changed since they were
+    /// decoded. `generation` is the table's current change counter.
     #[inline]
     pub fn find(&self, generation: u64, block: &[u8]) -> Option<Arc<RequestHeaders>> {
         self.blocks
@@ -59,7 +61,8 @@ impl HeaderCache {
             .map(|cached| Arc::clone(&cached.head))
     }
 
-    /// Offers decoded headers for caching. Decoding `block` must not have changed the dynamic table.
+    /// Caches `head` as the decoded form of `block`, if the block is short enough and was also offered recently. Call
+    /// this only if decoding `block` did not change the HPACK dynamic table.
     pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHeaders>) {
         if block.len() > CACHED_BLOCK_BYTES_MAX || !self.seen.check_and_insert((generation, block))
         {
@@ -73,7 +76,8 @@ impl HeaderCache {
         }
     }
 
-    /// Starts matching a block against the patterns, field by field, after `find` has missed.
+    /// Returns a collector for the fields of a header block that `find` did not have. The collector compares the fields
+    /// with the cached patterns, which are field sequences that earlier requests have repeated.
     pub fn fields(&mut self) -> BlockFields<'_> {
         BlockFields {
             cache: self,
@@ -83,8 +87,8 @@ impl HeaderCache {
         }
     }
 
-    /// Finds a pattern that shares its first `len` slots with pattern `begins_like`, and whose rest satisfies
-    /// `goes_on`.
+    /// Searches the cached field sequences (patterns) for one that starts with the same `len` fields as the pattern at
+    /// index `begins_like`, and whose remaining fields satisfy `goes_on`. Returns its index.
     fn find_pattern(
         &self,
         begins_like: usize,
@@ -101,20 +105,22 @@ impl HeaderCache {
     }
 }
 
-/// Collects the decoded fields of one block, and matches them against the cached patterns.
+/// Collects the decoded fields of one header block, and compares them with the cached patterns (field sequences that
+/// earlier requests have repeated). A request that matches a pattern shares that pattern's decoded headers.
 #[derive(Debug)]
 pub(super) struct BlockFields<'c> {
     cache: &'c mut HeaderCache,
     progress: Progress,
-    /// The literals that fill the gaps of the matched pattern, in order.
+    /// The literal fields of this header block so far, in order. They vary between requests, so they are kept here and
+    /// not in the shared cache entry.
     own: OwnFields,
 }
 
 #[derive(Debug)]
 enum Progress {
-    /// The fields so far match the first `len` slots of this pattern.
+    /// The fields decoded so far match the first `len` fields of the cached field sequence at index `pattern`.
     Fits { pattern: usize, len: usize },
-    /// No pattern matches, so the fields are collected here.
+    /// The block matches no cached field sequence. Holds all fields decoded so far.
     New(Vec<Slot>),
 }
 
@@ -194,7 +200,8 @@ impl BlockFields<'_> {
         Ok(head)
     }
 
-    /// Stops matching because no pattern fits, and rebuilds the list of the fields seen so far.
+    /// Stops comparing this header block with the cached field sequences, because none matches. Rebuilds the list of
+    /// the fields decoded so far from the part that did match, so that later fields can be appended to it.
     #[cold]
     fn leave_pattern(&mut self) {
         let Progress::Fits { pattern, len } = self.progress else { return };
@@ -212,12 +219,13 @@ impl BlockFields<'_> {
     }
 }
 
-/// Hashes of recently seen items, newest first.
+/// Hashes of recently seen header blocks and field sequences, newest first. The cache uses them to store only what it
+/// sees for the second time.
 #[derive(Debug, Default)]
 struct SeenHashes(VecDeque<u64>);
 
 impl SeenHashes {
-    /// Records `what`, and returns whether it was seen before.
+    /// Records the hash of `what`. Returns true if that hash was already among the recent ones.
     fn check_and_insert(&mut self, what: impl Hash) -> bool {
         // A collision is harmless: it only admits an item to the cache on its first use.
         let hash = FxBuildHasher.hash_one(what);

@@ -25,14 +25,14 @@ pub(super) type OwnFields = SmallVec<[(Bytes, Bytes); 1]>;
 #[derive(Debug)]
 pub struct CommonHeaders {
     pub method: Bytes,
-    /// Empty for CONNECT only.
+    /// The value of `:path`. It is empty only in a CONNECT request.
     pub path: Bytes,
     pub scheme: Bytes,
     /// The value of `:authority`, or of `host` if that is missing. May be empty.
     pub authority: Bytes,
     pub content_length: Option<u64>,
-    /// A cache for the layer above, to reuse its routing result for later requests that share these headers. The value
-    /// must depend only on method and path, because other headers may differ.
+    /// A number that the request router may store here, so that later requests with the same shared headers need no
+    /// second lookup. The number must depend only on method and path, because other headers may differ.
     pub memo: OnceLock<usize>,
     fields: Vec<(Bytes, Bytes)>,
 }
@@ -56,7 +56,8 @@ impl RequestHeaders {
         self.fields().filter(move |field| field.0 == name).map(|field| &field.1)
     }
 
-    /// Iterates over all headers except pseudo-headers; names are lower case. Repeated headers may be out of order.
+    /// Iterates over all headers except pseudo-headers; names are lower case. If a name occurs several times, its
+    /// values may come in another order than the client sent them.
     pub fn fields(&self) -> impl Iterator<Item = &(Bytes, Bytes)> {
         self.common.fields.iter().chain(&self.own)
     }

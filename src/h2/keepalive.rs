@@ -20,7 +20,7 @@ impl PingPolicy {
         self.is_next_ping_free = true;
     }
 
-    /// Counts a client ping. Returns false if the client has exceeded the allowed strikes.
+    /// Counts a ping from the client. Returns false if more than `ping_strikes_max` pings have come too early.
     pub fn admit(&mut self, limits: &Limits, has_streams: bool, now_ms: u64) -> bool {
         if limits.ping_min_interval_ms == 0 {
             return true;
@@ -53,7 +53,7 @@ pub(super) struct Keepalive {
 pub(super) enum Due {
     Nothing,
     Ping,
-    /// The keepalive timeout has passed without any input since the ping.
+    /// The client counts as dead: it has sent nothing within the keepalive timeout after the server's ping.
     Gone,
 }
 
@@ -94,14 +94,14 @@ mod tests {
     }
 
     #[test]
-    fn third_early_ping_is_rejected() {
+    fn third_ping_that_violates_the_minimum_interval_is_rejected() {
         assert_eq!(admitted(true, &[0, 1, 2, 3]), [true, true, true, false]);
         assert_eq!(admitted(true, &[0, 5_000, 10_000, 15_000, 20_000]), [true; 5]);
         assert_eq!(admitted(false, &[0, 5_000, 10_000, 15_000]), [true, true, true, false]);
     }
 
     #[test]
-    fn ping_after_sent_data_resets_early_ping_count() {
+    fn sending_a_response_resets_the_count_of_too_frequent_pings() {
         let mut policy = PingPolicy::default();
         let limits = Limits::default();
         for round in 0..100 {

@@ -1,22 +1,26 @@
 //! The limits of the HTTP/2 layer, each with its origin.
 
-/// The limits of a connection. The defaults are those of etcd's gRPC server where it has one.
+/// The limits of an HTTP/2 connection. If etcd's gRPC server has a corresponding limit, the default is usually the
+/// same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// SETTINGS_MAX_CONCURRENT_STREAMS. etcd allows 2^32 - 1; no client depends on that, and a lower limit bounds
-    /// memory.
+    /// Maximum number of open streams per connection (SETTINGS_MAX_CONCURRENT_STREAMS). etcd allows 2^32 - 1, but no
+    /// client needs that many, and a lower limit bounds memory.
     pub concurrent_streams_max: u32,
-    /// SETTINGS_INITIAL_WINDOW_SIZE: how many unconsumed bytes a client may send on one stream. Paced connections
-    /// announce less, and grant this window once the server has memory for the stream's request.
+    /// The receive window of a stream, in bytes (SETTINGS_INITIAL_WINDOW_SIZE). A connection created with
+    /// `Connection::paced` announces a smaller window, and raises a stream's window to this size once the server has
+    /// memory for the stream's request.
     pub stream_window_bytes: u32,
     /// The receive window of the whole connection.
     pub connection_window_bytes: u32,
-    /// SETTINGS_MAX_HEADER_LIST_SIZE, advertised and enforced. Go's HTTP server, which serves etcd's TLS ports, has the
-    /// same limit. grpc-go, which serves etcd without TLS, accepts 16 MiB, but decoding that much would delay other
-    /// clients. A larger request is reset with FRAME_SIZE_ERROR, as in grpc-go; its connection stays open.
+    /// Maximum decoded size of a request's headers, in bytes; advertised as SETTINGS_MAX_HEADER_LIST_SIZE. A request
+    /// with larger headers is reset with FRAME_SIZE_ERROR, as in grpc-go, and its connection stays open.
+    ///
+    /// The default is the limit of Go's HTTP server, which serves etcd's TLS ports. grpc-go, which serves etcd without
+    /// TLS, accepts 16 MiB, but decoding that much would delay other clients.
     pub header_list_bytes_max: usize,
-    /// Maximum size of an encoded header block; a larger one ends the connection. So does a decoded list of over four
-    /// times `header_list_bytes_max`, as in the h2 crate.
+    /// Maximum size of an encoded header block, in bytes. A larger block ends the connection. As in the h2 crate, the
+    /// connection also ends if a block decodes to more than four times `header_list_bytes_max`.
     pub header_block_bytes_max: usize,
     /// Maximum number of CONTINUATION frames per header block. The h2 crate's formula: block size / frame size * 1.25.
     pub continuation_frames_max: u32,
@@ -31,21 +35,25 @@ pub struct Limits {
     pub settings: Rate,
     /// Rate limit for empty DATA frames that do not end a stream (CVE-2019-9518). The h2 crate allows 100.
     pub empty_data: Rate,
-    /// Maximum bytes of unsent responses to control frames, about 1,000 frames. Go's net/http2 allows 10,000 frames.
+    /// Maximum bytes of control frames, such as PING and SETTINGS acknowledgements, that may wait to be sent; more end
+    /// the connection. The default is about 1,000 frames. Go's net/http2 allows 10,000 frames.
     pub control_queue_bytes_max: usize,
-    /// Reading pauses (`wants_input` is false) above this many bytes of unsent control frames: 100 frames, as in
-    /// grpc-go 1.82.1.
+    /// The server stops reading from the client while more than this many bytes of control frames wait to be sent. The
+    /// default is 100 frames, as in grpc-go 1.82.1.
     pub control_queue_bytes_pause: usize,
     /// Reading pauses (`wants_input` is false) above this many bytes of output that is ready to send. DATA blocked by
     /// flow control does not count, because the frames that unblock it must be read.
     pub output_bytes_pause: usize,
-    /// etcd's `--grpc-keepalive-min-time`. 0: clients may ping as often as they like.
+    /// Minimum interval between client pings; etcd's `--grpc-keepalive-min-time`. With 0, clients may ping as often as
+    /// they like.
     pub ping_min_interval_ms: u64,
-    /// Minimum interval between client pings while no stream is open: two hours, as in grpc-go.
+    /// Minimum interval between client pings while no stream is open. The default is two hours, as in grpc-go.
     pub ping_idle_interval_ms: u64,
-    /// Whether clients may ping at the normal rate while no stream is open. False in etcd.
+    /// Whether `ping_min_interval_ms` also applies while no stream is open, instead of the much longer
+    /// `ping_idle_interval_ms`. False in etcd.
     pub ping_without_stream: bool,
-    /// How many early pings are tolerated; the next ends the connection with `too_many_pings`. As in grpc-go.
+    /// Maximum number of client pings that may come sooner than the minimum ping interval. One more ends the connection
+    /// with `too_many_pings`, as in grpc-go.
     pub ping_strikes_max: u32,
     /// etcd's `--grpc-keepalive-interval`: the client is pinged after this long without any input.
     pub keepalive_interval_ms: u64,
@@ -101,38 +109,45 @@ impl Default for Limits {
 pub(crate) const FRAME_BYTES_MAX: usize = 16_384;
 /// The RFC's initial flow-control window, before any SETTINGS or WINDOW_UPDATE.
 pub(super) const WINDOW_BYTES_DEFAULT: u32 = 65_535;
-/// The initial stream window of a paced connection. It is the RFC's default, which grpc-go's server also starts with.
+/// The receive window that each stream starts with on a connection from `Connection::paced`, until the server grants
+/// the full window. It is the RFC's default, which grpc-go's server also starts with.
 pub(super) const PACED_WINDOW_BYTES: u32 = WINDOW_BYTES_DEFAULT;
-/// The initial stream window of a paced connection while many requests are waiting. Chosen so that ten thousand waiting
-/// requests use 40 MiB.
+/// The reduced receive window that each stream starts with while many large requests are waiting for memory. Chosen so
+/// that ten thousand waiting requests use 40 MiB.
 pub(crate) const PACED_WINDOW_NARROW_BYTES: u32 = 4 << 10;
-/// A connection is paced only if the full window of a stream is at least this many times its initial one.
+/// Streams start with the small window `PACED_WINDOW_BYTES` only if the configured stream window is at least this many
+/// times as large. Otherwise they start with the configured window.
 pub(super) const PACED_WINDOW_SHARE_MIN: u32 = 4;
-/// The largest window (RFC 9113, 6.9.1).
+/// Maximum size of a flow-control window, in bytes (RFC 9113, 6.9.1).
 pub(super) const WINDOW_BYTES_MAX: u32 = (1 << 31) - 1;
 /// DATA up to this size is copied straight into the output buffer. Larger DATA is queued without copying.
 pub(super) const COPY_BYTES_MAX: usize = 4_096;
-/// Queued chunks smaller than this are copied instead of shared: an extra slice in a vectored write costs about as much
-/// as the copy.
+/// Minimum size of a chunk of DATA that is passed to the socket write by reference. Smaller chunks are copied, because
+/// an extra slice in a vectored write costs about as much as the copy.
 pub(super) const SHARED_BYTES_MIN: usize = 2_048;
-/// If less than this is left of a `take_output` budget, queued DATA waits for the next call instead of going out as a
-/// tiny frame.
+/// Minimum space, in bytes, that must remain of the `max` given to `take_output` for it to add another DATA frame. With
+/// less space, queued DATA waits for the next call instead of going out as a tiny frame.
 pub(super) const OUTPUT_SPACE_BYTES_MIN: usize = 1_024;
-/// DATA is copied straight into the output buffer only while that buffer is shorter than this.
+/// Once the output buffer holds this many bytes, further DATA is queued on its stream instead of being copied into the
+/// buffer.
 pub(super) const OUTPUT_BYTES_SOFT_MAX: usize = 64 << 10;
 /// Buffers that have grown beyond this size are freed when they become empty.
 pub(super) const BUFFER_BYTES_KEPT: usize = 64 << 10;
-/// An event queue that has grown beyond this capacity is freed when it becomes empty.
+/// Maximum capacity, in events, that a connection's empty event queue keeps. A larger queue is freed.
 pub(super) const EVENTS_KEPT: usize = 1_024;
-/// How many streams reset by the server are remembered, so that their late frames are ignored. The h2 crate keeps 50.
+/// Maximum number of stream IDs that a connection remembers after the server has reset those streams. Frames that still
+/// arrive on these streams are ignored. The h2 crate remembers 50.
 pub(super) const RESET_STREAMS_REMEMBERED: usize = 64;
-/// How many otherwise closed streams are remembered, so that their late frames get the exact error of the RFC.
+/// Maximum length of two lists that a connection keeps: the streams that recently ended normally, and the streams that
+/// the client recently reset. A frame that still arrives on a listed stream gets the error that the RFC prescribes.
 pub(super) const CLOSED_STREAMS_REMEMBERED: usize = 16;
-/// Number of decoded header blocks cached per connection.
+/// Maximum number of decoded header blocks that a connection caches.
 pub(super) const HEADER_BLOCKS_CACHED: usize = 16;
-/// Number of header patterns cached per connection.
+/// Maximum number of header patterns that a connection caches. A pattern is a sequence of header fields that a client
+/// repeats, in which only the literal fields, such as `grpc-timeout`, vary.
 pub(super) const HEADER_PATTERNS_CACHED: usize = 16;
 /// Header blocks longer than this are not cached.
 pub(super) const CACHED_BLOCK_BYTES_MAX: usize = 1_024;
-/// Header lists larger than this are not cached as a pattern.
+/// If a request's decoded headers are larger than this many bytes, the header cache does not remember their sequence of
+/// fields.
 pub(super) const HEADER_PATTERN_BYTES_MAX: usize = 16 << 10;

@@ -14,7 +14,8 @@ use super::stream::State;
 use super::{StreamId, frame, settings};
 
 impl Connection {
-    /// Creates a paced connection, or an ordinary one if the stream window in `limits` is already small.
+    /// Creates a connection whose streams start with a small receive window, until [`Connection::open_window`] grants
+    /// the full one. If the stream window in `limits` is already small, creates an ordinary connection instead.
     pub(crate) fn paced(limits: Limits) -> Connection {
         // A WINDOW_UPDATE is sent when half of the full window is used. The small window must stay below that.
         if limits.stream_window_bytes < PACED_WINDOW_SHARE_MIN * PACED_WINDOW_BYTES {
@@ -28,7 +29,8 @@ impl Connection {
         connection
     }
 
-    /// Gives a stream its full window. Later calls do nothing.
+    /// Raises the receive window of a stream from the small initial size to `stream_window_bytes`, so that the client
+    /// can send a large request. Further calls for the same stream do nothing.
     pub(crate) fn open_window(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(id).filter(|_| self.is_paced) else { return };
         let may_send_more = matches!(stream.state, State::Open | State::HalfClosedLocal);
@@ -40,7 +42,9 @@ impl Connection {
         }
     }
 
-    /// Shrinks the initial window of all streams further, or restores it (RFC 9113, 6.9.2).
+    /// Sends SETTINGS to change the initial receive window of all streams (RFC 9113, 6.9.2): to 4 KiB if `is_narrow` is
+    /// set, and otherwise back to 65,535 bytes. Does nothing unless the connection starts its streams with small
+    /// windows.
     pub(crate) fn narrow_windows(&mut self, is_narrow: bool) {
         // Nothing may follow the GOAWAY of a connection error.
         if self.is_paced && !matches!(self.phase, Phase::Dead(_)) {

@@ -28,17 +28,17 @@ pub(super) struct OpenBlock {
     pub since_ms: u64,
 }
 
-/// How a stream was closed, which decides how late frames on it are treated.
+/// How a stream was closed. This decides whether a frame that still arrives on the stream is ignored or is an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Closed {
-    /// Reset by the server. The client may not know yet, so its frames are ignored.
+    /// The server has reset the stream. The client may not know that yet, so frames on the stream are ignored.
     ResetHere,
-    /// Reset by the client, which must not send on it any more.
+    /// The client has reset the stream, and must not send on it any more.
     ResetByPeer,
-    /// Both sides have ended it.
+    /// The stream ended normally: both sides have sent END_STREAM.
     Ended,
-    /// Closed too long ago to know how. A client with many concurrent calls can send the end of a request long after
-    /// the response, so frames on such a stream are ignored.
+    /// The stream was closed so long ago that the connection no longer remembers how. Frames on it are ignored, because
+    /// a client with many concurrent calls can send the end of a request long after the response.
     Forgotten,
     /// Never opened: the client has since used a higher stream ID.
     Skipped,
@@ -51,10 +51,11 @@ pub(super) struct ClosedStreams {
     reset_here: Ring<RESET_STREAMS_REMEMBERED>,
     reset_by_peer: Ring<CLOSED_STREAMS_REMEMBERED>,
     ended: Ring<CLOSED_STREAMS_REMEMBERED>,
-    /// The highest stream ID evicted from any of the ring buffers.
+    /// The highest stream ID that has been dropped from the lists of recently closed streams. For an unlisted stream up
+    /// to this ID, it is no longer known how it was closed.
     forgotten: StreamId,
-    /// The number of late END_STREAM flags still expected: one for each stream that the server closed before its
-    /// request had ended.
+    /// The number of END_STREAM flags that the client may still send on closed streams: one for each stream that the
+    /// server closed while the client was still sending its request.
     unfinished: u64,
 }
 
@@ -94,7 +95,8 @@ impl ClosedStreams {
         self.forgotten = self.forgotten.max(self.ended.push(id));
     }
 
-    /// Counts a late END_STREAM on a stream that the server closed. Returns false if no more were expected.
+    /// Counts an END_STREAM that arrived on an already closed stream. The client may send one for each stream that the
+    /// server has reset. Returns false if the client has sent more than that.
     fn finish_late(&mut self) -> bool {
         let is_expected = self.unfinished > 0;
         self.unfinished = self.unfinished.saturating_sub(1);

@@ -73,7 +73,7 @@ impl Payload for Cow<'_, [u8]> {
 pub(super) struct Output {
     buffer: Vec<u8>,
     taken: usize,
-    /// An upper bound on the bytes of control frames in `buffer`.
+    /// An upper bound on the bytes of unsent control frames, such as PING and SETTINGS acknowledgements, in `buffer`.
     control_bytes: usize,
 }
 
@@ -94,12 +94,14 @@ impl Output {
         *self = Output::default();
     }
 
-    /// Returns the buffer, for frames that do not count against the control frame limit.
+    /// Returns the output buffer, to append frames to. Unlike frames appended with `control`, they do not count against
+    /// the limit on unsent control frames.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.buffer
     }
 
-    /// Appends a frame sent in reaction to the client, and counts it against the control frame limit.
+    /// Calls `write` to append a control frame, such as a PING acknowledgement. Its bytes count against the limit on
+    /// unsent control frames, which stops a client that provokes such frames without reading them.
     pub fn control(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         let before = self.buffer.len();
         write(&mut self.buffer);
@@ -142,7 +144,7 @@ impl Connection {
         }
     }
 
-    /// Sends data, or queues it while the windows are closed.
+    /// Sends `data` on `stream`. Data that cannot be sent at once, for example because of flow control, is queued.
     pub fn send_data(&mut self, stream: StreamId, data: impl Payload, end_stream: bool) {
         let has_capacity = self.output.len() < OUTPUT_BYTES_SOFT_MAX;
         let connection_window = self.send_window.available();
@@ -188,7 +190,8 @@ impl Connection {
         }
     }
 
-    /// The fast path of [`Connection::respond`], for a response that can be sent immediately. Returns false otherwise.
+    /// The fast path of [`Connection::respond`]: writes a small response straight into the output buffer. Returns
+    /// false, and writes nothing, if the response must take the general path.
     #[inline]
     fn respond_at_once(
         &mut self,
@@ -241,7 +244,8 @@ impl Connection {
         }
     }
 
-    /// Undoes `hold`, and returns the withheld bytes to the flow-control windows.
+    /// Ends the backpressure that `hold` applied to a stream. The bytes received in the meantime are credited to the
+    /// stream and connection windows, so that the client can send again.
     pub fn release(&mut self, id: StreamId) {
         let Some(stream) = self.streams.get_mut(id) else { return };
         stream.is_held = false;
@@ -379,8 +383,9 @@ impl Connection {
         true
     }
 
-    /// Closes a stream after END_STREAM was sent. If the client is still sending, the stream is reset with NO_ERROR, as
-    /// RFC 9113, 8.1 allows and grpc-go does, so that a stream never outlives its response.
+    /// Closes a stream after the server has sent END_STREAM. If the client is still sending its request, the stream is
+    /// reset with NO_ERROR, as RFC 9113, 8.1 allows and grpc-go does. A stream therefore never stays open after its
+    /// response.
     fn finish(&mut self, id: StreamId, state: State) {
         self.drop_stream(id);
         if state == State::Closed {
@@ -391,7 +396,8 @@ impl Connection {
         }
     }
 
-    /// Removes a stream, drops its queued data, and returns its withheld bytes to the connection window.
+    /// Removes a stream and drops its queued data. If the stream was paused with `hold`, the bytes received during the
+    /// pause are credited to the connection's receive window.
     pub(super) fn drop_stream(&mut self, id: StreamId) -> Option<Stream> {
         let stream = self.streams.remove(id)?;
         self.queued_bytes -= stream.queued_bytes;

@@ -14,7 +14,8 @@ const MAX_HEADER_LIST_SIZE: u16 = 0x6;
 
 const ENTRY_LEN: usize = 6;
 
-/// The client's settings that matter to a server without push or a dynamic HPACK table for encoding.
+/// The client's SETTINGS values that this server needs. It needs only a few, because it never pushes and does not use
+/// the HPACK dynamic table for responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct PeerSettings {
     pub initial_window_bytes: u32,

@@ -51,7 +51,8 @@ pub enum State {
     Closed,
 }
 
-/// The frames that cause transitions in the RFC's state diagram. `Headers` and `Data` with END_STREAM are its "ES".
+/// The kinds of frame that change a stream's state in the diagram of RFC 9113, 5.1. The diagram's "ES" is `Headers` or
+/// `Data` with the END_STREAM flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     Headers,
@@ -89,7 +90,7 @@ impl State {
         self.mirrored().receive(signal, end_stream).map(State::mirrored)
     }
 
-    /// The state as the other end sees it.
+    /// Returns this stream state as the other endpoint sees it, with "local" and "remote" swapped.
     #[inline]
     fn mirrored(self) -> State {
         match self {
@@ -102,10 +103,10 @@ impl State {
     }
 }
 
-/// How a stream will end once its queue is empty.
+/// How the response on a stream ends once all its queued DATA has been sent.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Ending {
-    /// More will be sent.
+    /// The response has not ended: the application may send more.
     Open,
     /// The last DATA frame carries END_STREAM.
     WithData,
@@ -121,21 +122,24 @@ pub(super) struct Stream {
     pub has_replied: bool,
     /// Whether the application has paused this stream with `hold`, which withholds window updates.
     pub is_held: bool,
-    /// On a paced connection, whether the application has granted this stream its full window.
+    /// Whether the application has raised this stream's receive window from the small initial size to the full size,
+    /// with `Connection::open_window`.
     pub has_full_window: bool,
-    /// A byte that the application stores with the stream; see `Connection::swap_memo`.
+    /// One byte of application data, which the connection does not interpret. Set with `Connection::swap_memo`.
     pub memo: Option<u8>,
     pub ending: Ending,
     /// Body bytes still expected according to `content-length`, if that header was sent.
     pub content_left: Option<u64>,
     pub send_window: SendWindow,
     pub receive_window: ReceiveWindow,
-    /// Bytes received while paused, not yet returned to the stream and connection windows.
+    /// Bytes received while the application had paused this stream with `hold`. They have not yet been credited to the
+    /// stream and connection receive windows.
     pub held_bytes: u32,
     /// DATA not yet sent. `queued_bytes` is its total length.
     pub queue: VecDeque<Bytes>,
     pub queued_bytes: usize,
-    /// This stream's neighbours in the ready list, if it is in that list; see `streams`.
+    /// The previous and the next stream in the connection's round-robin queue of streams with DATA to send. `None` if
+    /// this stream is not in that queue.
     pub links: Option<Links>,
 }
 
@@ -185,8 +189,9 @@ mod tests {
         State::Closed,
     ];
 
-    /// The transitions of the RFC's diagram. States are letters, in the order of `STATES`; `!` is END_STREAM, and `-`
-    /// is an invalid transition.
+    /// The expected stream state transitions (RFC 9113, 5.1), with one row per frame and one column per current state.
+    /// Each cell is the next state, or `-` if the transition is invalid. The letters in the first row stand for the
+    /// entries of `STATES`, and `!` marks a frame with END_STREAM.
     const EDGES: &str = "
         signal        i l r o L R c
         recv-headers  o - L o L - -

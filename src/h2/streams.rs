@@ -80,7 +80,7 @@ impl Streams {
         self.slab.iter_mut().map(|(_, stream)| stream)
     }
 
-    /// Returns the first stream in the ready list.
+    /// Returns the first stream in the round-robin queue of streams that have DATA to send.
     pub fn front_ready(&mut self) -> Option<&mut Stream> {
         // `NONE` is never a key of the slab, so an empty list gives `None`.
         self.slab.get_mut(self.first_ready as usize)
@@ -90,7 +90,7 @@ impl Streams {
         self.first_ready != NONE
     }
 
-    /// Appends a stream to the ready list, unless it is already in it.
+    /// Appends a stream to the round-robin queue of streams that have DATA to send, unless it is already queued.
     pub fn make_ready(&mut self, id: StreamId) {
         let Some(key) = self.key(id) else { return };
         let last = self.last_ready;
@@ -106,12 +106,12 @@ impl Streams {
         self.last_ready = key;
     }
 
-    /// Removes the first stream from the ready list.
+    /// Removes the first stream from the round-robin queue of streams that have DATA to send.
     pub fn pop_ready(&mut self) {
         self.unready(self.first_ready);
     }
 
-    /// Moves the first stream of the ready list to its end.
+    /// Moves the first stream to the end of the round-robin queue of streams that have DATA to send.
     pub fn rotate_ready(&mut self) {
         if self.first_ready == self.last_ready {
             return;

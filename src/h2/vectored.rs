@@ -32,7 +32,8 @@ impl Sink for Vec<u8> {
 #[derive(Debug, Default)]
 pub struct IoVectors {
     buffer: Vec<u8>,
-    /// The chunks kept by reference, each with the offset in `buffer` at which it belongs.
+    /// Chunks of output that are referenced instead of copied. Each comes with the offset in `buffer` at which it must
+    /// be inserted when the output is written.
     shared: Vec<(usize, Bytes)>,
     shared_bytes: usize,
 }
@@ -60,12 +61,13 @@ impl IoVectors {
         self.shared_bytes = 0;
     }
 
-    /// Returns the output as one slice, or `None` if it includes shared chunks.
+    /// Returns the output as one slice, or `None` if it is not contiguous because some chunks are held by reference.
     pub fn as_slice(&self) -> Option<&[u8]> {
         self.shared.is_empty().then_some(&self.buffer)
     }
 
-    /// Copies any shared chunks into one contiguous buffer, and returns that buffer for modification.
+    /// Makes the output contiguous by copying in the chunks that are held by reference. Returns the resulting buffer,
+    /// which the caller may modify.
     pub fn flatten(&mut self) -> &mut Vec<u8> {
         if !self.shared.is_empty() {
             self.buffer = self.rest(0);
@@ -110,7 +112,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shared_chunks_keep_their_order_in_the_output() {
+    fn copied_and_referenced_chunks_keep_their_order_in_the_output() {
         let mut gathered = IoVectors::default();
         let mut flat: Vec<u8> = Vec::new();
         for chunk in [&b"a"[..], b"", b"bcd", b"ef"] {

@@ -9,7 +9,8 @@ use super::huffman;
 use super::table::{ENTRY_OVERHEAD, FieldId, Table};
 use crate::h2::field::Field;
 
-/// A scratch buffer larger than this is freed after the block.
+/// Maximum capacity, in bytes, that the buffer for Huffman-decoded strings keeps between header blocks. A larger buffer
+/// is freed.
 const SCRATCH_BYTES_KEPT: usize = 4_096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,10 +19,10 @@ pub enum DecodeError {
     Truncated,
     /// An integer is above 2^32 - 1, or is padded with too many zero bytes.
     IntegerOverflow,
-    /// Index 0, or one beyond the dynamic table.
+    /// The block refers to table index 0, or to an index past the end of the dynamic table.
     InvalidIndex,
     InvalidHuffman,
-    /// A table size update after the first field of the block.
+    /// A dynamic table size update follows a header field. It is allowed only at the start of a block.
     MisplacedSizeUpdate,
     /// A table size update exceeds the allowed maximum.
     SizeUpdateTooLarge,
@@ -32,7 +33,8 @@ pub enum DecodeError {
 /// A decoded field, and whether the block encoded it as an index or a literal.
 #[derive(Debug)]
 pub enum Decoded<'t> {
-    /// An entry of the table.
+    /// The block referred to this field by its index in the static or dynamic table. Holds the entry's ID and the
+    /// field.
     Indexed(FieldId, &'t Field),
     Literal(Field),
 }
@@ -58,7 +60,7 @@ enum Text<'a> {
 }
 
 impl Decoder {
-    /// See [`Table::generation`].
+    /// Returns a counter that increases whenever the dynamic table changes; see [`Table::generation`].
     pub fn generation(&self) -> u64 {
         self.table.generation()
     }

@@ -7,7 +7,7 @@
 //! Decoding looks at nine bits at once, which covers the printable characters in practice; longer
 //! codes are found by comparing with the upper bound of each length.
 
-/// Number of bits of the code of each symbol; 256 is EOS.
+/// The length in bits of the Huffman code of each symbol. Symbols 0 to 255 are the byte values, and 256 is EOS.
 const LENGTHS: [u8; 257] = [
     13, 23, 28, 28, 28, 28, 28, 28, 28, 24, 30, 28, 28, 30, 28, 28, 28, 28, 28, 28, 28, 28, 30, 28,
     28, 28, 28, 28, 28, 28, 28, 28, 6, 10, 10, 12, 13, 6, 8, 11, 10, 10, 8, 11, 8, 6, 6, 6, 5, 5,
@@ -23,22 +23,23 @@ const LENGTHS: [u8; 257] = [
 
 const EOS: u16 = 256;
 const LONGEST: u32 = 30;
-/// Codes up to this length are decoded with one lookup in `Tables::short`.
+/// Huffman codes of up to this many bits are decoded with a single lookup in `Tables::short`.
 const SHORT_BITS: u32 = 9;
 
 struct Tables {
     /// Code of each symbol, aligned to the least significant bit.
     codes: [u32; 257],
-    /// Symbols ordered by (length, symbol).
+    /// All symbols, sorted by the length of their Huffman code and then by symbol value.
     sorted: [u16; 257],
     /// Index in `sorted` of the first symbol of each code length.
     offset: [u16; 31],
-    /// First code of each length, aligned to the least significant bit.
+    /// For each code length in bits, the smallest Huffman code of that length, aligned to the least significant bit.
     first: [u32; 31],
-    /// One above the last code of each length, aligned to 30 bits. Lengths without codes repeat
-    /// the bound of the length before.
+    /// For each code length in bits, the largest Huffman code of that length plus one, shifted left to fill 30 bits. A
+    /// length that has no codes repeats the value of the previous length.
     bound: [u32; 31],
-    /// `symbol << 8 | length`, indexed by the next nine input bits; 0 if the code is longer.
+    /// Lookup table for short Huffman codes, indexed by the next nine input bits. An entry is
+    /// `symbol << 8 | code length`, or 0 if the code has more than nine bits.
     short: [u16; 1 << SHORT_BITS],
 }
 
@@ -87,7 +88,8 @@ const fn build() -> Tables {
 
 static TABLES: Tables = build();
 
-/// The string contains EOS, or its padding is not up to seven 1 bits (RFC 7541, 5.2).
+/// The error for an invalid Huffman-coded string: it contains the EOS symbol, or its padding is longer than seven bits
+/// or contains a 0 bit (RFC 7541, 5.2).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct InvalidHuffman;
 
@@ -138,7 +140,7 @@ fn next_symbol(bits: u64) -> (u16, u32) {
     (TABLES.sorted.get(position as usize).copied().unwrap_or(EOS), length)
 }
 
-/// Length in bytes of the encoded string.
+/// Returns the length in bytes that `source` has after Huffman coding.
 pub fn encoded_len(source: &[u8]) -> usize {
     let bits: usize = source.iter().map(|&byte| usize::from(LENGTHS[usize::from(byte)])).sum();
     bits.div_ceil(8)
@@ -190,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_survives_a_round_trip_at_every_alignment() {
+    fn huffman_coding_round_trips_every_byte_at_every_bit_offset() {
         for before in 0..8usize {
             for byte in 0..=255u8 {
                 let mut plain = vec![b'0'; before];
@@ -206,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn padding_must_be_less_than_a_byte_of_ones() {
+    fn huffman_padding_must_be_at_most_seven_bits_all_set_to_one() {
         let cases: [(&[u8], Option<&[u8]>); 7] = [
             (&[], Some(b"")),
             (&[0x07], Some(b"0")),

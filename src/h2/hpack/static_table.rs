@@ -65,7 +65,8 @@ pub static ENTRIES: [(&[u8], &[u8]); 61] = [
     (b"www-authenticate", b""),
 ];
 
-/// Returns the positions of the first entry with this name, and of the entry with this name and value.
+/// Searches the static table. Returns two positions in `ENTRIES`: the first entry with this name, and the entry with
+/// both this name and this value.
 pub fn find(name: &[u8], value: &[u8]) -> (Option<usize>, Option<usize>) {
     let same_name = ENTRIES.iter().position(|entry| entry.0 == name);
     let same = same_name.and_then(|first| {

@@ -80,7 +80,8 @@ impl Table {
         Some((FieldId(STATIC_LEN as u64 + self.inserted - age as u64), field))
     }
 
-    /// Adds an entry; one larger than the table empties it and is not kept (RFC 7541, 4.4).
+    /// Adds `field` to the dynamic table, evicting the oldest entries to make room. A field that is larger than the
+    /// whole table empties the table and is not added (RFC 7541, 4.4).
     pub fn insert(&mut self, field: Field) {
         // Even an entry that is not kept starts a new generation, because it evicts all others.
         self.generation += 1;
@@ -155,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_keeps_its_id_while_its_index_moves() {
+    fn dynamic_table_entry_keeps_its_id_when_insertions_change_its_index() {
         let mut table = Table::default();
         table.insert(field("a", "1"));
         let (first, _) = table.get(62).unwrap();

@@ -65,7 +65,7 @@ fn rfc_7541_examples_decode_correctly() {
 }
 
 #[test]
-fn malformed_blocks_are_refused_with_their_reason() {
+fn malformed_header_blocks_fail_with_the_matching_decode_error() {
     use DecodeError::*;
     let long_zero = [0xff, 0x80, 0x80, 0x80, 0x80, 0x80, 0x00];
     let above_u32 = [0xff, 0xff, 0xff, 0xff, 0xff, 0x7f];
@@ -96,7 +96,7 @@ fn malformed_blocks_are_refused_with_their_reason() {
 }
 
 #[test]
-fn oversized_header_list_is_truncated_and_huge_one_rejected() {
+fn header_list_is_truncated_above_the_size_limit_and_rejected_above_four_times_the_limit() {
     let mut block = Vec::new();
     for _ in 0..10 {
         encode_field(b"name", b"value", &mut block);
@@ -127,17 +127,19 @@ fn encoder_does_not_use_dynamic_table() {
     assert_eq!(block[0], 0x88);
 }
 
-/// How the model encoder writes a field.
+/// A header field, and the HPACK representation in which the test's encoder must write it.
 #[derive(Debug, Clone)]
 struct Choice {
     pair: Pair,
-    /// 0: an index if the table has the field; else 0x40, 0x00 or 0x10 as a literal.
+    /// Selects the HPACK representation. 0: an index if the table has the field, and otherwise the same as 1. 1: a
+    /// literal with incremental indexing. 2: a literal without indexing. 3: a never-indexed literal.
     form: u8,
     with_name_index: bool,
     with_huffman: bool,
 }
 
-/// The model encoder's dynamic table: its entries, newest first, and its capacity.
+/// A simple HPACK encoder that produces input for the decoder under test. Holds the entries of its dynamic table,
+/// newest first, and the table's capacity.
 struct Model {
     entries: Vec<Pair>,
     capacity_bytes: usize,
@@ -230,7 +232,7 @@ fn any_choice() -> impl Strategy<Value = Choice> {
 }
 
 #[test]
-fn decoder_reads_all_encodings_of_model_encoder() {
+fn decoder_reads_every_hpack_field_representation() {
     let block = (proptest::option::of(0..=CAPACITY_MAX), vec(any_choice(), 0..12));
     let connection = vec(block, 1..8);
     TestRunner::deterministic()
@@ -299,7 +301,7 @@ fn huffman_round_trips_and_random_input_does_not_panic() {
 }
 
 #[test]
-fn random_blocks_never_panic_and_never_outgrow_the_table() {
+fn decoding_random_blocks_never_panics_or_exceeds_the_table_capacity() {
     TestRunner::deterministic()
         .run(&vec(vec(any::<u8>(), 0..200), 1..20), |blocks| {
             let mut decoder = Decoder::default();

@@ -3,7 +3,8 @@
 
 use super::*;
 
-/// Sends rounds of input until the connection fails. Returns the error, the number of rounds and the peak memory use.
+/// Feeds `input(round)` to the connection for up to `rounds` rounds, stopping at a connection error. Returns that error
+/// if any, the number of completed rounds, and the connection's peak memory use in bytes.
 fn flood(
     connection: &mut Connection,
     rounds: u32,
@@ -87,7 +88,7 @@ fn flood_of_stream_errors_ends_the_connection() {
 }
 
 #[test]
-fn excess_streams_are_refused_until_the_connection_is_closed() {
+fn streams_over_the_limit_are_refused_and_too_many_refusals_end_the_connection() {
     let limits = Limits { concurrent_streams_max: 10, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |round| request(2 * round + 1, ES));
@@ -144,10 +145,10 @@ fn oversized_header_list_is_a_stream_error() {
     }
 }
 
-/// Clients built on the h2 crate send END_STREAM in a separate frame. With many concurrent calls it can arrive long
-/// after the response.
+/// Clients built on the h2 crate end a request with a separate END_STREAM frame. With many concurrent calls, that frame
+/// can arrive long after the server has responded and closed the stream.
 #[test]
-fn late_frames_on_streams_closed_by_the_server_are_ignored() {
+fn frames_arriving_after_the_server_closed_their_stream_are_ignored() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[(b":status", b"200")]);
     for round in 0..20 {
@@ -239,7 +240,7 @@ fn padding_only_data_frames_count_as_empty_data_flood() {
 }
 
 #[test]
-fn unread_settings_acks_are_bounded() {
+fn too_many_unread_settings_acks_end_the_connection() {
     let limits = Limits { settings: Rate { burst: u32::MAX, per_second: 0 }, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |_| settings(&[]));
@@ -276,7 +277,7 @@ fn input_pauses_while_client_does_not_read_responses() {
 }
 
 #[test]
-fn zero_window_queues_data_and_keeps_reading_input() {
+fn server_queues_data_and_keeps_reading_while_the_send_window_is_zero() {
     let mut connection = started(Limits::default(), &[(0x4, 0)]);
     let reply = Bytes::from(vec![0; 100_000]);
     for stream in [1, 3, 5] {

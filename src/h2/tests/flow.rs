@@ -4,8 +4,8 @@ use std::collections::{HashMap, VecDeque};
 
 use super::*;
 
-/// A model client that tracks its windows and the responses. New settings take effect when they are acknowledged,
-/// because earlier data may still be in flight.
+/// A simulated client that tracks its flow-control windows and the responses it receives. It applies its own new
+/// SETTINGS only when the server acknowledges them, because data sent under the old ones may still be in flight.
 struct Client {
     pending: VecDeque<i64>,
     initial: i64,
@@ -228,7 +228,8 @@ fn exceeding_connection_window_is_a_connection_error() {
     assert_eq!(fatal.code, ErrorCode::FLOW_CONTROL_ERROR);
 }
 
-/// Fills the window of a paused stream. Returns the frames that the server sent meanwhile.
+/// Opens `stream`, pauses it with `hold`, and sends DATA until its receive window is used up. Returns the frames that
+/// the server sent meanwhile.
 fn fill_held(connection: &mut Connection, stream: u32) -> Vec<Frame> {
     connection.receive(Bytes::from(request(stream, 0)), 0).unwrap();
     connection.hold(StreamId(stream));
@@ -241,7 +242,7 @@ fn fill_held(connection: &mut Connection, stream: u32) -> Vec<Frame> {
 }
 
 #[test]
-fn paused_stream_gets_no_window_update_until_released() {
+fn paused_stream_gets_no_window_update_until_it_is_resumed() {
     let mut connection = started(Limits::default(), &[]);
     assert_eq!(fill_held(&mut connection, 1), []);
     connection.release(StreamId(1));

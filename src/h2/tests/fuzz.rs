@@ -6,8 +6,8 @@ use std::collections::HashMap;
 
 use super::*;
 
-/// Checks the output as a strict client would: whole frames, nothing after the end of a stream, no
-/// stream the client has not opened.
+/// Checks the server's output as a strict client would. Frames must be complete, and no frame may follow the end of its
+/// stream or belong to a stream that the client has not opened.
 #[derive(Default)]
 struct Strict {
     rest: Vec<u8>,
@@ -63,7 +63,7 @@ fn wild_frame(random: &mut Random, newest: u32) -> Vec<u8> {
     }
 }
 
-/// Generates a well-formed frame, except that one in 150 is arbitrary.
+/// Generates a random client frame. It is well formed, except in one of 150 calls, which return an arbitrary frame.
 fn any_frame(random: &mut Random, newest: &mut u32) -> Vec<u8> {
     if random.below(150) == 0 {
         return wild_frame(random, *newest);
@@ -203,14 +203,14 @@ fn run(seed: u64, mut input: impl FnMut(&mut Random, &mut u32) -> Vec<u8>) -> us
 }
 
 #[test]
-fn random_bytes_are_handled_safely() {
+fn random_input_bytes_cause_no_panic_or_invalid_output() {
     for seed in 0..500 {
         run(seed, |random, _| noise(random, 200));
     }
 }
 
 #[test]
-fn random_frames_are_handled_safely() {
+fn random_frames_cause_no_panic_or_invalid_output() {
     for seed in 0..500 {
         run(seed, |random, _| {
             let kind = Kind::Unknown(random.below(11) as u8);
@@ -221,7 +221,7 @@ fn random_frames_are_handled_safely() {
 }
 
 #[test]
-fn mostly_valid_frames_are_handled_safely_on_long_connections() {
+fn long_sequences_of_mostly_valid_frames_cause_no_panic_or_invalid_output() {
     let steps: usize = (0..300).map(|seed| run(seed, any_frame)).sum();
     assert!(steps > 300 * 20, "connections end after {} steps", steps / 300);
 }

@@ -111,7 +111,8 @@ impl ModelEncoder {
         self.encode_with(fields, |choices| random.below(choices))
     }
 
-    /// `choose` picks each field's encoding: 0 indexed if possible, 1 literal with indexing, 2 literal without.
+    /// Encodes `fields` as a header block. `choose` picks each field's representation: 0 for an index if the table has
+    /// the field, 1 for a literal with indexing, and 2 for a literal without indexing.
     fn encode_with(
         &mut self,
         fields: &[(&str, &str)],

@@ -187,7 +187,7 @@ fn payload(words: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn scripted_frame_sequences_produce_expected_traces() {
+fn scripted_client_frames_produce_the_expected_events_and_output() {
     let mut failures = String::new();
     let cases = SCRIPT.split("\n\n").filter(|case| !case.trim_start().starts_with('#'));
     for case in cases {

@@ -75,7 +75,7 @@ fn timeout_call_before_deadline_does_nothing() {
 }
 
 #[test]
-fn unread_goaway_is_dropped_after_linger_timeout() {
+fn goaway_that_the_client_never_reads_is_dropped_after_a_timeout() {
     let mut connection = started(Limits::default(), &[]);
     connection.receive(Bytes::from(request(1, ES)), 50).unwrap();
     connection.send_headers(StreamId(1), &encode_block(&[(b":status", b"200")]), false);
