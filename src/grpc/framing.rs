@@ -15,9 +15,9 @@ use super::status::{Code, Status};
 
 pub const PREFIX_LEN: usize = 5;
 
-/// Encodes the prefix of an uncompressed message.
+/// Encodes the five-byte gRPC prefix (compressed flag and length) of an uncompressed message.
 ///
-/// The length must fit in 32 bits; responses are limited to far less.
+/// `message_len` must fit in 32 bits. The size limit for responses is far below that.
 #[inline]
 pub fn encode_prefix(message_len: usize) -> [u8; PREFIX_LEN] {
     let [a, b, c, d] = (message_len as u32).to_be_bytes();
@@ -39,7 +39,8 @@ pub struct Decoder {
     max_message_bytes: usize,
     /// Input that has not been parsed yet.
     rest: Bytes,
-    /// Capacity of `rest` once it has its own allocation; 0 while it is a slice of the input.
+    /// Capacity in bytes of the buffer for unparsed input (`rest`), if the decoder has allocated that buffer itself. 0
+    /// while `rest` is a slice of the caller's input.
     rest_capacity: usize,
     /// The bytes received so far of an incomplete prefix or message.
     partial: Vec<u8>,
@@ -47,11 +48,12 @@ pub struct Decoder {
     message: Option<Prefix>,
     /// Whether gzip-compressed messages are accepted.
     accepts_gzip: bool,
-    /// The result of the last call to `count_buffered`.
+    /// The number of buffered bytes that the last call to `count_buffered` reported.
     counted: usize,
 }
 
-/// The bytes buffered for incomplete messages, at the previous count and now.
+/// A decoder's buffered bytes at the previous call of `count_buffered` and at the current one. The caller uses the
+/// difference to update a total over many streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counted {
     pub before: usize,
@@ -101,7 +103,8 @@ impl Decoder {
         self.rest = joined.freeze();
     }
 
-    /// Postpones parsing of the pending data. Copies it once, because a slice would keep the whole input buffer alive.
+    /// Prepares the unparsed data for being parsed later. Copies the data, at most once, because a slice of the
+    /// caller's input buffer would keep that whole buffer alive.
     pub fn set_aside(&mut self) {
         // A nonzero capacity means that `rest` already has its own allocation.
         if self.rest_capacity == 0 && !self.rest.is_empty() {
@@ -138,13 +141,13 @@ impl Decoder {
         Ok(Some(message))
     }
 
-    /// Whether a complete prefix has arrived but not its whole message. If a stream ends in this state, grpc-go reports
-    /// "unexpected EOF"; after a partial prefix or no data at all it reports "EOF".
+    /// Whether the length prefix of a message has arrived, but not yet the whole message. This selects the error text
+    /// for a stream that ends now: grpc-go reports "unexpected EOF" if this is true, and "EOF" otherwise.
     pub fn is_within_message(&self) -> bool {
         self.message.is_some()
     }
 
-    /// The length of the incomplete current message, once its prefix has arrived.
+    /// The length that the prefix of the partly received message declares. `None` until a complete prefix has arrived.
     pub(crate) fn announced_bytes(&self) -> Option<usize> {
         self.message.map(|message| message.len)
     }
@@ -234,7 +237,8 @@ impl Decoder {
     }
 }
 
-/// Decompresses a gzip message. Stops one byte past `max_bytes`, which defeats decompression bombs.
+/// Decompresses a gzip message. Fails as soon as the output exceeds `max_bytes`, so that a decompression bomb cannot
+/// exhaust memory.
 #[cold]
 fn decompress(message: &[u8], max_bytes: usize) -> Result<Bytes, Status> {
     let mut plain = Vec::new();
@@ -336,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn data_pushed_without_draining_is_joined() {
+    fn messages_decode_when_all_chunks_are_pushed_before_the_first_read() {
         let wire = framed(&[b"abc", b"def"]);
         let mut decoder = Decoder::new(10);
         for part in wire.chunks(3) {
@@ -386,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn set_aside_releases_input_buffer_and_counts_the_copy() {
+    fn postponing_parsing_copies_the_data_and_releases_the_input_buffer() {
         let input = Bytes::from(vec![0; 1_000]);
         let mut decoder = Decoder::new(1_000);
         decoder.push(input.slice(..5));
@@ -406,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn consumed_prefix_does_not_retain_input_buffer() {
+    fn decoder_releases_the_input_buffer_after_parsing_a_length_prefix() {
         let input = Bytes::from(framed(&[b"hello"]));
         let mut decoder = Decoder::new(10);
         decoder.push(input.slice(..PREFIX_LEN));

@@ -70,7 +70,7 @@ impl Code {
         }
     }
 
-    /// The value of `grpc-status`.
+    /// Returns this code as decimal digits, for the `grpc-status` header.
     pub const fn digits(self) -> &'static str {
         const DIGITS: [&str; 17] = [
             "0", "1", "2", "3", "4", "5", "6", "7", "8", "9", "10", "11", "12", "13", "14", "15",
@@ -103,7 +103,8 @@ impl Status {
         Status { code, message: message.into() }
     }
 
-    /// The status for a request that ends without a message, or in the middle of one if `cut` is set.
+    /// Returns the error status for a request stream that ended before a complete message arrived. `cut` is true if the
+    /// stream ended in the middle of a message.
     pub fn end_of_request(cut: bool) -> Status {
         Status::new(Code::Unknown, if cut { "unexpected EOF" } else { "EOF" })
     }
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_encoding_is_quoted_like_go() {
+    fn error_for_unknown_grpc_encoding_quotes_the_name_as_go_does() {
         let cases: [(&[u8], &str); 3] = [
             (b"gzip", "\"gzip\""),
             (b"a\"b\\c\td\x01", "\"a\\\"b\\\\c\\td\\x01\""),

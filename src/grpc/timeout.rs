@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_have_digits_and_a_unit() {
+    fn grpc_timeout_is_parsed_as_digits_followed_by_a_unit() {
         let cases: [(&str, Duration); 9] = [
             ("1n", Duration::from_nanos(1)),
             ("0S", Duration::ZERO),
