@@ -38,7 +38,8 @@ pub fn fits_address(
     ))
 }
 
-/// Whether `address` matches one of `dns_names`. A failed lookup is an error only if no other lookup matches.
+/// Whether DNS links `address` to one of `dns_names`, by reverse or forward lookup. A failed lookup is returned as an
+/// error only if no other lookup finds a match.
 fn is_one_of(
     dns_names: &[String],
     address: IpAddr,

@@ -12,7 +12,8 @@ use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 use x509_parser::asn1_rs::{Any, FromDer, Tag, ToDer};
 
-/// A test CA. Its certificates are valid until 2100, unless an expired one is requested.
+/// A certificate authority for tests. The certificates that it issues are valid until 2100, unless the test asks for an
+/// expired one.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     issued: u64,
@@ -50,7 +51,8 @@ impl Authority {
         Authority { issuer, issued: 0 }
     }
 
-    /// Creates an intermediate CA signed by this one. Its certificate has `CA:TRUE` only if `may_sign` is set.
+    /// Creates an intermediate CA that is signed by this CA. The new CA's certificate has `CA:TRUE` only if `may_sign`
+    /// is set.
     pub fn subordinate(&self, name: &str, may_sign: bool) -> Authority {
         let mut params = params(name);
         if !may_sign {

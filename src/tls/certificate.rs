@@ -10,7 +10,7 @@ use x509_parser::parse_x509_certificate;
 pub struct Certificate {
     /// The subject's common name; the last one if there are several, as in Go. Empty if there is none.
     pub common_name: String,
-    /// Subject alternative names.
+    /// The DNS names among the certificate's subject alternative names.
     pub dns_names: Vec<String>,
     pub ip_addresses: Vec<IpAddr>,
     /// The serial number, big-endian, without leading zeros.

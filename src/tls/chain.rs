@@ -24,7 +24,8 @@ use super::verify::Rejection;
 
 /// Maximum number of intermediate certificates between a leaf and a trusted root.
 const INTERMEDIATES_MAX: usize = 6;
-/// Maximum number of signature checks for one leaf, however many certificates the peer sent.
+/// Maximum number of signature checks while verifying one certificate chain. It bounds the work, however many
+/// intermediate certificates the peer sends.
 const SIGNATURES_MAX: usize = 10;
 
 /// Whether a certificate authenticates a client or a server.
@@ -42,7 +43,8 @@ fn read<'a>(der: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, Error> {
     }
 }
 
-/// Whether the certificate is version 1 or has `CA:TRUE`, so that this module verifies it instead of webpki.
+/// Whether the certificate is X.509 version 1 or has `CA:TRUE`. webpki rejects both kinds as leaf certificates, so
+/// [`verify`] must check them instead.
 pub fn needs_custom_verification(der: &CertificateDer<'_>) -> bool {
     is_version_1(der) || read(der).is_ok_and(|certificate| is_ca(&certificate))
 }
@@ -171,12 +173,13 @@ struct Search<'a> {
     purpose: Purpose,
     /// Whether the leaf has subject alternative names, to which a CA's name constraints could apply.
     names_hosts: bool,
-    /// Remaining budget of signature checks.
+    /// The number of signature checks that the search for a chain to a trusted root may still make.
     left: usize,
 }
 
 impl Search<'_> {
-    /// Whether `certificate` chains to a trusted root. `below` counts the intermediates already on the path.
+    /// Whether a valid chain leads from `certificate` to a trusted root. `below` is the number of intermediate
+    /// certificates that the chain from the leaf has used so far.
     fn leads_to_root(&mut self, certificate: &X509Certificate<'_>, below: usize) -> bool {
         let issuer = certificate.issuer().as_raw();
         for root in &self.roots.roots {
@@ -206,7 +209,8 @@ impl Search<'_> {
         false
     }
 
-    /// Whether `authority` is a valid CA for a path that has `below` intermediates under it.
+    /// Whether `authority` is a valid CA certificate for this chain. `below` is the number of intermediate certificates
+    /// between it and the leaf, which must not exceed its path length constraint.
     fn may_sign(&self, authority: &X509Certificate<'_>, below: usize) -> bool {
         let constraints = authority.basic_constraints().ok().flatten();
         let is_authority = constraints.is_some_and(|found| {
@@ -277,14 +281,15 @@ impl Key {
     }
 }
 
-/// Content of the outermost DER element.
+/// Returns the content of the DER element at the start of `der`, without its tag and length.
 fn content(der: &[u8]) -> Option<&[u8]> {
     Any::from_der(der).ok().map(|(_, any)| any.data)
 }
 
 /// Re-encodes an `AlgorithmIdentifier` without its outer SEQUENCE header, for comparison with rustls's identifiers.
 fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
-    /// DER encodes lengths from this value up in the long form, which no supported algorithm needs.
+    /// The smallest length that DER encodes in more than one byte. The identifiers of all supported algorithms are
+    /// shorter.
     const SHORT: usize = 0x80;
     let mut out = Vec::new();
     let mut element = |tag: u8, data: &[u8]| {

@@ -127,7 +127,7 @@ fn client_offering_only_p521_can_connect() {
 }
 
 #[test]
-fn byte_order_marks_are_accepted_and_other_pem_flaws_explained() {
+fn pem_files_may_have_byte_order_marks_and_malformed_ones_get_a_helpful_error() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let marked = |text: &str| format!("\u{feff}{text}");

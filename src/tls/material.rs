@@ -30,7 +30,7 @@ pub struct Pair {
     pub key: Content,
 }
 
-/// The TLS files for one kind of connection (client or peer).
+/// The contents of the certificate, key, CA and revocation files for either client traffic or peer traffic.
 #[derive(Clone, Debug, Default)]
 pub struct Contents {
     pub certificate: Option<Pair>,
@@ -42,13 +42,14 @@ pub struct Contents {
     pub system_roots: Vec<CertificateDer<'static>>,
 }
 
-/// Requirements on the remote side of a connection.
+/// The TLS handshake settings that do not come from files: which certificates to accept from the remote side, and which
+/// ALPN protocols to offer.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     pub client_cert_auth: bool,
     pub allowed_cns: Vec<String>,
     pub allowed_hostnames: Vec<String>,
-    /// Members generate their own certificates (auto-TLS), so server certificates cannot be verified.
+    /// Whether members generate their own certificates (auto-TLS). If so, server certificates cannot be verified.
     pub is_self_signed: bool,
     /// ALPN protocols to offer, in order of preference.
     pub protocols: Vec<&'static [u8]>,
@@ -57,10 +58,11 @@ pub struct Rules {
 /// The rustls configurations for new connections.
 #[derive(Clone, Debug)]
 pub struct Material {
-    /// `None` if no certificate is configured.
+    /// The rustls configuration for incoming connections. `None` if no certificate is configured.
     pub server: Option<Arc<ServerConfig>>,
     pub client: Arc<ClientConfig>,
-    /// For each certificate file, the earliest expiry among its certificates, in Unix seconds.
+    /// One entry per certificate file: what the file is used for, and the earliest expiry time among its certificates,
+    /// in Unix seconds.
     pub ends: Vec<(Role, i64)>,
 }
 
@@ -72,7 +74,8 @@ pub enum Role {
 }
 
 impl Material {
-    /// Builds the configurations. The error is a single line that names the faulty file.
+    /// Builds the rustls server and client configurations from the contents of the TLS files. The error is a single
+    /// line that names the faulty file.
     pub fn new(contents: &Contents, rules: &Rules, policy: &Policy) -> Result<Material, String> {
         let provider = policy.provider();
         let mut ends = Vec::new();
@@ -218,8 +221,8 @@ fn read_pair(pair: &Pair) -> Result<Read, String> {
     Ok((chain, key))
 }
 
-/// Checks that the key matches the certificate, and returns the pair for use in handshakes. rustls has the same check,
-/// but its check rejects X.509 version 1.
+/// Checks that the private key matches the certificate, and returns both in the form that rustls uses in handshakes.
+/// rustls's own check is not used, because it rejects X.509 version 1 certificates.
 fn certified_key(
     pair: &Pair,
     (chain, key): &Read,

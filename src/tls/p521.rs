@@ -19,7 +19,7 @@ use rustls::pki_types::{
 use rustls::{Error, NamedGroup, PeerMisbehaved, SignatureScheme};
 use sha2::{Digest, Sha256, Sha384, Sha512};
 
-/// Size of one coordinate of a point.
+/// Size in bytes of one coordinate of a point on the P-521 curve.
 const FIELD_BYTES: usize = 66;
 /// First byte of an uncompressed point, the only form that TLS allows.
 const UNCOMPRESSED: u8 = 4;
@@ -113,7 +113,8 @@ impl SignatureVerificationAlgorithm for Signed {
 /// Returns the signature algorithms in `known`, extended with those for P-521 keys.
 pub fn with_signatures(known: WebPkiSupportedAlgorithms) -> WebPkiSupportedAlgorithms {
     type Algorithms = Vec<&'static dyn SignatureVerificationAlgorithm>;
-    /// rustls needs `'static` lists, so they are built once and leaked.
+    /// The signature algorithms, including those for P-521. rustls needs `'static` lists, so they are built once and
+    /// leaked.
     static ALL: OnceLock<WebPkiSupportedAlgorithms> = OnceLock::new();
     *ALL.get_or_init(|| {
         let own: [&dyn SignatureVerificationAlgorithm; 3] =
@@ -156,7 +157,8 @@ mod tests {
         b9";
     const SHARED: &str = "010cfc5f8cbc5b2778a165a1fcda35e7b1a9753b87e0024a7b8963e1d01c8250b897fdc163d06be5d8ba7ea1\
         8019471f4880aa15025ba62058a593c7a1e2eeb93187";
-    /// The message that was signed with the key `OWN`, using `openssl dgst -sign` with each hash.
+    /// The message of the test signatures in `SIGNED`. They were made with `openssl dgst -sign`, one per hash function,
+    /// using the test key `OWN`.
     const MESSAGE: &[u8] = b"signed by openssl";
     const SIGNED: [(&Signed, &str); 3] = [
         (

@@ -3,7 +3,8 @@
 
 use std::borrow::Cow;
 
-/// Some editors start a file with a byte-order mark. Concatenating files leaves one in the middle.
+/// The UTF-8 byte-order mark, which some editors put at the start of a file. If such files are concatenated, it also
+/// appears in the middle.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
 const BEGIN: &[u8] = b"-----BEGIN ";
 
@@ -26,7 +27,7 @@ pub fn clean(mut text: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(cleaned)
 }
 
-/// Explains why a PEM file is unreadable, if it shows one of the common mistakes.
+/// Returns an explanation of why the PEM file `text` cannot be parsed, or `None` if no known mistake is found in it.
 pub fn diagnose(text: &[u8]) -> Option<&'static str> {
     let has = |part: &[u8]| at(text, part).is_some();
     if text.starts_with(b"\xff\xfe") || text.starts_with(b"\xfe\xff") {
@@ -47,7 +48,8 @@ pub fn diagnose(text: &[u8]) -> Option<&'static str> {
     None
 }
 
-/// Explains why a private key file is unreadable: it is encrypted, or shows one of the common mistakes.
+/// Returns an explanation of why the private key file `text` cannot be parsed: the key is encrypted, or [`diagnose`]
+/// finds a mistake in the PEM format. `None` if neither applies.
 pub fn diagnose_key(text: &[u8]) -> Option<&'static str> {
     let has = |part: &[u8]| at(text, part).is_some();
     if has(b"-----BEGIN ENCRYPTED PRIVATE KEY-----") || has(b"Proc-Type: 4,ENCRYPTED") {

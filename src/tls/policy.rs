@@ -46,7 +46,8 @@ const SUITES: [(&str, CipherSuite); 6] = [
     ),
 ];
 
-/// The TLS 1.3 cipher suites. The flag accepts these names but ignores them: as in Go, they are not configurable.
+/// The names of the TLS 1.3 cipher suites. `--cipher-suites` accepts these names but ignores them: as in Go, TLS 1.3
+/// suites are not configurable.
 const SUITES_13: [&str; 3] =
     ["TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256"];
 
@@ -69,7 +70,7 @@ const SUITES_OLD: [&str; 15] = [
     "TLS_RSA_WITH_AES_256_GCM_SHA384",
 ];
 
-/// One more unsupported cipher suite, treated like [`SUITES_OLD`].
+/// An RC4 cipher suite that Go knows but ringd does not support. It is treated like those in [`SUITES_OLD`].
 const SUITE_OLDEST: &str = "TLS_RSA_WITH_RC4_128_SHA";
 
 /// The TLS versions and cipher suites allowed on all connections, incoming and outgoing.

@@ -3,27 +3,30 @@
 //! The files are polled, and reloaded when two consecutive polls show the same change, so that files still being
 //! written are not read. A set of files that failed to load is not read again until it changes.
 
-/// File metadata that is compared to detect a change. `None` if the file is missing.
+/// The inode number, size in bytes and modification time in nanoseconds of a file, which are compared to detect a
+/// change. `None` if the file is missing.
 pub type Stamp = Option<(u64, u64, i128)>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Wait,
-    /// Read the files now, then call [`Reload::took`] on success or [`Reload::refused`] on failure.
+    /// The TLS files have changed, and the caller must read them now. It must then call [`Reload::took`] if they
+    /// loaded, or [`Reload::refused`] if they did not.
     Read,
 }
 
 #[derive(Debug)]
 pub struct Reload {
-    /// Stamps of the files currently in use.
+    /// The metadata (inode, size, modification time) of the TLS files that are currently in use.
     taken: Vec<Stamp>,
     seen: Vec<Stamp>,
-    /// Stamps of the last set of files that failed to load.
+    /// The metadata of the TLS files when they last failed to load. Files with this metadata are not read again.
     refused: Option<Vec<Stamp>>,
 }
 
 impl Reload {
-    /// `taken` holds the stamps from just before the files in use were read.
+    /// Starts tracking changes of the TLS files. `taken` is the files' metadata from just before they were first
+    /// loaded.
     pub fn new(taken: Vec<Stamp>) -> Reload {
         Reload { seen: taken.clone(), taken, refused: None }
     }
@@ -35,8 +38,8 @@ impl Reload {
         if is_quiet && is_new { Step::Read } else { Step::Wait }
     }
 
-    /// Records a successful reload. `after` holds the stamps from just after reading; if the files changed during the
-    /// read, they will be read again.
+    /// Records that the TLS files were reloaded successfully. `after` is their metadata from just after the read. If it
+    /// shows that the files changed during the read, they will be read again.
     pub fn took(&mut self, after: Vec<Stamp>) {
         // Record the stamps from before the read. If `after` differs, the files then still count as changed.
         self.taken = self.seen.clone();
@@ -58,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_files_reload_once_they_are_stable() {
+    fn tls_files_are_reloaded_once_they_stop_changing() {
         let mut reload = Reload::new(at(1));
         assert_eq!(reload.look(at(1)), Step::Wait);
         assert_eq!(reload.look(at(2)), Step::Wait, "the files may still be changing");

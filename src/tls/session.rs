@@ -38,11 +38,9 @@ impl Session {
         Session { connection, has_ended: false }
     }
 
-    /// Consumes some ciphertext from the front of `bytes`: a record or part of one. Call it until `bytes` is empty, and
-    /// drain [`read`](Session::read) after each call. After an error, still send the bytes from [`take_output`]: they
-    /// hold the alert that tells the remote side why.
-    ///
-    /// [`take_output`]: Session::take_output
+    /// Passes received ciphertext to rustls, and advances `bytes` past the part that rustls took. Call this until
+    /// `bytes` is empty, and fetch all plaintext with [`read`](Session::read) after each call. After an error, still
+    /// send the bytes from [`Session::take_output`]: they hold the TLS alert that tells the remote side the reason.
     pub fn feed(&mut self, bytes: &mut &[u8]) -> Result<(), Error> {
         let taken = self.connection.read_tls(bytes);
         if taken.map_err(|error| Error::General(error.to_string()))? == 0 {
@@ -60,7 +58,8 @@ impl Session {
         self.connection.reader().read(window).unwrap_or(0)
     }
 
-    /// Replaces `plaintext` with the ciphertext to send. Panics if the handshake is not complete.
+    /// Encrypts `plaintext` in place: afterwards the vector holds the TLS records to send. Panics if the handshake is
+    /// not complete.
     pub fn seal(&mut self, plaintext: &mut Vec<u8>) -> Result<(), Error> {
         assert!(
             !self.connection.is_handshaking(),
@@ -84,7 +83,7 @@ impl Session {
         }
     }
 
-    /// Queues the `close_notify` alert. Do not call `seal` afterwards.
+    /// Queues the `close_notify` alert. No more data may be encrypted with `seal` afterwards.
     pub fn close(&mut self) {
         self.connection.send_close_notify();
     }
@@ -98,7 +97,8 @@ impl Session {
         self.has_ended
     }
 
-    /// Returns the remote side's certificate, if it presented one. It is verified once the handshake is complete.
+    /// Returns the remote side's certificate, if it presented one. The certificate can be trusted only once the
+    /// handshake is complete.
     pub fn certificate(&self) -> Option<Certificate> {
         let certificates = self.connection.peer_certificates()?;
         Certificate::read(certificates.first()?).ok()

@@ -169,7 +169,7 @@ fn client_rejects_server_with_wrong_host_name() {
 }
 
 #[test]
-fn revoked_certificates_are_refused_in_both_directions() {
+fn revoked_certificates_are_rejected_by_client_and_server() {
     let mut authority = Authority::new("ca");
     let good = authority.issue(&Order::new("good", &["localhost"]));
     let bad = authority.issue(&Order::new("bad", &["localhost"]));
@@ -252,7 +252,7 @@ fn auto_tls_members_accept_self_signed_certificates() {
 }
 
 #[test]
-fn directly_trusted_certificate_is_checked_for_host_and_key_usage() {
+fn certificate_listed_in_ca_file_is_still_checked_for_host_and_key_usage() {
     let hosts = ["localhost".to_owned()];
     // The validity period must include the present, because rustls checks it against the wall clock.
     let made = self_signed(&hosts, 100, 1_600_000_000).unwrap();

@@ -52,7 +52,8 @@ impl From<Rejection> for Error {
     }
 }
 
-/// Checks on top of chain verification: allowed names and revocation.
+/// The conditions that a certificate must meet besides having a valid chain: it must have an allowed name, and must not
+/// be revoked.
 #[derive(Clone, Debug, Default)]
 pub struct Restrictions {
     pub allowed_cns: Vec<String>,
@@ -112,7 +113,8 @@ fn is_for_host(der: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Er
     verify_server_name(&ParsedCertificate::try_from(der)?, host)
 }
 
-/// The trusted certificates. Each is trusted both as a CA and directly as a leaf.
+/// The certificates that are trusted. Each is accepted both as the root of a chain and as the remote side's own
+/// certificate.
 #[derive(Clone, Debug)]
 pub struct Trusted {
     pub roots: Arc<RootCertStore>,
