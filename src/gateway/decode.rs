@@ -11,7 +11,8 @@ use crate::proto::schema::{ENUMS, Field, Kind, MESSAGES};
 /// Maximum nesting depth of messages; the same limit that prost applies to protobuf input.
 const DEPTH_MAX: usize = 100;
 
-/// Converts a well-formed JSON value to the protobuf encoding of the message type `MESSAGES[of]`.
+/// Converts a well-formed JSON value to an encoded protobuf message. `of` is the index of the message type in the
+/// schema table `MESSAGES`.
 pub fn message(of: usize, json: &[u8]) -> Result<Vec<u8>, String> {
     let mut out = Vec::with_capacity(json.len());
     let mut decoder = Decoder { tokens: Tokens::new(json), depth: 0 };

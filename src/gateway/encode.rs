@@ -18,11 +18,13 @@ pub struct Malformed;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Escape {
     Plain,
-    /// Also escape characters that a browser could take for markup, as Go's `encoding/json` does in streamed responses.
+    /// Escape what JSON requires, and also characters that a browser could take for HTML markup. Go's `encoding/json`
+    /// does this in etcd's streamed responses.
     Html,
 }
 
-/// Converts `bytes`, an encoded message of the type `MESSAGES[of]`, to JSON and appends it to `out`.
+/// Converts the encoded protobuf message `bytes` to JSON, and appends the JSON to `out`. `of` is the index of the
+/// message type in the schema table `MESSAGES`.
 pub fn message(of: usize, bytes: &[u8], escape: Escape, out: &mut String) -> Result<(), Malformed> {
     let message = MESSAGES.get(of).ok_or(Malformed)?;
     // Sort into schema order. The sort is stable, so repeated fields keep their order.

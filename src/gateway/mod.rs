@@ -23,7 +23,8 @@ use scan::Values;
 pub struct Requests {
     method: &'static Method,
     values: Values,
-    /// Set once a single-request method has its message. The rest of the body is then ignored.
+    /// Whether the request message has been returned, for a method that takes only one. The rest of the HTTP body is
+    /// then ignored.
     is_done: bool,
     ended: bool,
 }

@@ -1,8 +1,8 @@
 //! Normalizes request paths like Go's `http.ServeMux`: a non-canonical path is redirected to its canonical form, and
 //! percent escapes are decoded.
 
-/// Returns the redirect target if the path has empty or dot segments, or is `/v3` without a trailing slash. The query
-/// string is kept.
+/// Returns the canonical path to redirect a request to, or `None` if `target` needs no redirect. A path is redirected
+/// if it has empty, `.` or `..` segments, or is `/v3` without a trailing slash. The query string is kept.
 pub fn moved(target: &str) -> Option<String> {
     let (path, query) = target.split_at(target.find('?').unwrap_or(target.len()));
     if !path.starts_with('/') {
@@ -12,7 +12,7 @@ pub fn moved(target: &str) -> Option<String> {
     (clean != path).then(|| clean + query)
 }
 
-/// Like Go's `path.Clean`, but keeps a trailing slash.
+/// Removes empty and `.` segments from a path and resolves `..`, like Go's `path.Clean`, but keeps a trailing slash.
 fn clean(path: &str) -> String {
     let mut segments = Vec::new();
     for segment in path.split('/') {
@@ -33,9 +33,10 @@ fn clean(path: &str) -> String {
     clean
 }
 
-/// Decodes the percent escapes in a path; `None` if one is malformed. The first segment selects the handler, and an
-/// escaped slash does not end a segment. A path with one in its first segment is returned unchanged, so that it matches
-/// no handler.
+/// Decodes the percent escapes in a URL path. Returns `None` if an escape is malformed.
+///
+/// If the first segment contains an escaped slash (`%2F`), the path is returned undecoded, so that it matches no
+/// handler. The first segment selects the handler, and an escaped slash must not end that segment.
 pub fn unescaped(path: &str) -> Option<String> {
     if !path.contains('%') {
         return Some(path.to_owned());

@@ -5,7 +5,7 @@
 
 use bytes::{Bytes, BytesMut};
 
-/// Go's `maxNestingDepth`.
+/// Maximum nesting depth of JSON arrays and objects; the same as `maxNestingDepth` in Go's `encoding/json`.
 const DEPTH_MAX: usize = 10_000;
 
 /// The scanner's state, which determines the bytes that may come next.
@@ -42,13 +42,14 @@ enum Within {
 
 enum Step {
     Continue,
-    /// The value has ended with this byte.
+    /// The byte just scanned is the last byte of the top-level JSON value.
     Ends,
-    /// The value was a number that ended before this byte.
+    /// The byte just scanned is not part of the top-level JSON value: that value was a number, which ended just before.
     Ended,
 }
 
-/// Buffers input and splits it into complete JSON values. Scanning resumes where it stopped.
+/// Buffers a byte stream and splits it into complete top-level JSON values. When more input arrives, scanning continues
+/// at the first byte not yet scanned.
 #[derive(Debug)]
 pub struct Values {
     input: BytesMut,
@@ -85,7 +86,8 @@ impl Values {
         self.input.len()
     }
 
-    /// Returns the next complete value, including its leading whitespace. Errors are permanent.
+    /// Returns the next complete JSON value, including its leading whitespace, or `None` if there is none yet. The
+    /// scanner does not recover from a syntax error.
     pub fn next_value(&mut self) -> Result<Option<Bytes>, String> {
         while let Some(&byte) = self.input.get(self.scanned) {
             match self.step(byte)? {
@@ -300,7 +302,8 @@ fn invalid(c: u8, context: &str) -> String {
 mod tests {
     use super::*;
 
-    /// Returns the values in `text` and the error, if any. Checks that feeding it byte by byte gives the same result.
+    /// Splits `text` into JSON values. Returns the values, and the syntax error if any. Also checks that feeding `text`
+    /// byte by byte gives the same result.
     fn values(text: &str) -> (Vec<String>, Option<String>) {
         let cut = |chunks: &[&[u8]]| {
             let mut values = Values::default();

@@ -25,7 +25,7 @@ fn request(path: &str, json: &str) -> Result<Vec<u8>, String> {
 }
 
 #[test]
-fn requests_accept_all_protojson_spellings() {
+fn json_requests_accept_every_notation_that_protojson_allows() {
     let expected = PutRequest {
         key: "foo".into(),
         value: "\u{3ff}\u{3ff}".into(),
@@ -114,7 +114,7 @@ fn request_stream_yields_one_message_per_json_value() {
 }
 
 #[test]
-fn json_responses_use_schema_names_and_order_and_omit_zeros() {
+fn json_responses_use_proto_field_names_and_order_and_omit_zero_values() {
     let header =
         Some(ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 2, raft_term: 0 });
     let kv = KeyValue {
@@ -162,7 +162,7 @@ fn json_responses_use_schema_names_and_order_and_omit_zeros() {
 }
 
 #[test]
-fn member_json_field_names_keep_their_capitals() {
+fn member_list_json_keeps_the_capitals_in_field_names_such_as_id() {
     let member = crate::proto::etcdserverpb::Member {
         id: 1,
         peer_urls: vec!["http://a:1".into(), "http://b:2".into()],

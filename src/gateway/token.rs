@@ -32,8 +32,8 @@ impl Token<'_> {
     }
 }
 
-/// Tokenizes a value returned by [`Values`](super::scan::Values). Commas and colons are skipped, because the scanner
-/// has already validated the syntax.
+/// Splits one JSON value into tokens. Commas and colons are skipped, because [`Values`](super::scan::Values), which
+/// supplies the value, has already validated the syntax.
 pub struct Tokens<'a> {
     text: &'a [u8],
     at: usize,
@@ -44,8 +44,8 @@ impl<'a> Tokens<'a> {
         Tokens { text, at: 0 }
     }
 
-    /// Formats an error at byte offset `at` like Go's `protojson`. Depending on the build, etcd has a no-break space
-    /// after `proto:`; ringd always uses a plain space.
+    /// Formats an error at byte offset `at` like Go's `protojson`. The text starts with `proto:` and a plain space;
+    /// some builds of etcd have a no-break space there.
     pub fn error(&self, at: usize, what: &str) -> String {
         format!("proto: {}: {what}", self.position(at))
     }
@@ -139,8 +139,8 @@ impl<'a> Tokens<'a> {
     }
 }
 
-/// Resolves the escapes in a string that the scanner has validated. Fails on an unpaired surrogate, with the bad
-/// escape.
+/// Resolves the escape sequences in a JSON string whose syntax is known to be valid. If a `\u` escape is an unpaired
+/// UTF-16 surrogate, returns the offending text as the error.
 fn unescape(mut text: &str) -> Result<String, &str> {
     let mut out = String::with_capacity(text.len());
     while let Some(at) = text.find('\\') {
@@ -182,7 +182,8 @@ fn unescape(mut text: &str) -> Result<String, &str> {
     Ok(out)
 }
 
-/// Returns the length of the JSON number at the start of `text`; 0 if there is none, or if it runs on, as in `1x`.
+/// Returns the length of the JSON number at the start of `text`. Returns 0 if there is no number, or if a letter,
+/// digit, sign, dot or underscore directly follows it, as in `1x`.
 pub fn number_len(text: &[u8]) -> usize {
     let digits = |from: usize| text[from..].iter().take_while(|c| c.is_ascii_digit()).count();
     let mut len = usize::from(text.first() == Some(&b'-'));
