@@ -25,7 +25,7 @@ mod tests {
     }
 
     #[test]
-    fn prefix_without_a_successor_has_no_upper_bound() {
+    fn prefix_range_is_unbounded_if_no_key_sorts_after_the_prefix() {
         for prefix in [&b""[..], b"\xff", b"\xff\xff"] {
             assert_eq!(prefix_end(prefix), &b"\0"[..]);
         }

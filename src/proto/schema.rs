@@ -12,7 +12,8 @@ pub struct Message {
 pub struct Field {
     pub number: u32,
     pub name: &'static str,
-    /// The field's JSON name: lower camel case, except that names capitalized in the schema stay so.
+    /// The field's name in JSON. It is in lower camel case, but a name that is capitalized in the `.proto` file, such
+    /// as `ID`, keeps its capitals.
     pub json_name: &'static str,
     pub kind: Kind,
     pub repeated: bool,
@@ -44,8 +45,9 @@ pub struct Enum {
 pub struct Method {
     /// The gRPC path: `/package.Service/Name`.
     pub path: &'static str,
-    /// The request type as an index into [`MESSAGES`]; likewise `response`.
+    /// The method's request message type, as an index into [`MESSAGES`].
     pub request: usize,
+    /// The method's response message type, as an index into [`MESSAGES`].
     pub response: usize,
     pub client_streams: bool,
     pub server_streams: bool,

@@ -7,7 +7,7 @@ use super::{TXN_DEPTH_MAX, decode_txn, etcdserverpb as pb, mvccpb};
 
 const WIRE: &str = include_str!("wire.txt");
 
-/// The part of `google/protobuf/descriptor.proto` that the comparison needs.
+/// The messages of `google/protobuf/descriptor.proto` that the tests need to compare ringd's schemas with etcd's.
 mod descriptor {
     #[derive(Clone, PartialEq, prost::Message)]
     pub struct File {
@@ -176,7 +176,7 @@ fn reflection_v1_and_v1alpha_have_the_same_schema() {
 }
 
 #[test]
-fn the_health_service_is_the_standard_one() {
+fn health_service_schema_matches_the_grpc_standard() {
     let file = schemas().find(|file| file.package == "grpc.health.v1").unwrap();
     let mut methods = Vec::new();
     file.services.iter().for_each(|s| service_lines(&file.package, s, &mut methods));
@@ -195,7 +195,7 @@ fn the_health_service_is_the_standard_one() {
 }
 
 #[test]
-fn a_put_decodes_from_hand_made_bytes_and_encodes_to_them() {
+fn put_request_encoding_matches_hand_written_bytes() {
     let bytes: &[u8] = b"\x0a\x03foo\x12\x03bar\x18\x87\x01\x20\x01\x30\x01";
     let put = pb::PutRequest::decode(bytes).unwrap();
     let expected = pb::PutRequest {
@@ -307,7 +307,7 @@ fn member_encodes_urls_as_fields_3_and_4() {
 }
 
 #[test]
-fn truncated_and_unknown_input_is_an_error_or_skipped_but_never_a_panic() {
+fn decoding_rejects_malformed_input_and_skips_unknown_fields() {
     assert!(pb::PutRequest::decode(&b"\x0a\x05ab"[..]).is_err());
     assert!(pb::PutRequest::decode(&b"\x0b"[..]).is_err());
     let unknown: &[u8] = b"\xf8\x3f\x01\x0a\x01k";

@@ -24,7 +24,7 @@ impl From<DecodeError> for Malformed {
     }
 }
 
-/// Decodes a `TxnRequest`. Byte strings are slices of `message`.
+/// Decodes a `TxnRequest`. Keys and values in the result share the memory of `message` instead of being copied.
 pub fn decode_txn(message: Bytes) -> Result<TxnRequest, Malformed> {
     let mut txn = TxnRequest::default();
     merge_txn(&mut txn, message, TXN_DEPTH_MAX)?;
@@ -45,8 +45,8 @@ fn merge_txn(txn: &mut TxnRequest, mut rest: Bytes, depth: usize) -> Result<(), 
     Ok(())
 }
 
-/// Decodes a `RequestOp` by protobuf's oneof rules: repeats of one variant are merged, and a different variant replaces
-/// it.
+/// Decodes a `RequestOp`. If the input sets its oneof more than once, protobuf's rules apply: a second value of the
+/// same variant is merged into the first, and a value of another variant replaces the first.
 fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
     let mut request = None;
     while rest.has_remaining() {
@@ -71,7 +71,8 @@ fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
     Ok(RequestOp { request })
 }
 
-/// Reads the next field. Fields numbered up to `known` are nested messages and are returned; others are skipped.
+/// Consumes the next protobuf field of `rest`. A field with a number up to `known` must be a nested message, and its
+/// number and bytes are returned. A field with a higher number is skipped, and gives `None`.
 fn take_field(rest: &mut Bytes, known: u32) -> Result<Option<(u32, Bytes)>, Malformed> {
     let (field, wire_type) = decode_key(rest)?;
     if field > known {
