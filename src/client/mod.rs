@@ -105,7 +105,7 @@ struct Stream {
     is_request_ended: bool,
 }
 
-/// Request data that is blocked by flow control.
+/// Request data that has not been sent yet, because the flow-control window of its stream or connection is used up.
 #[derive(Debug)]
 struct Waiting {
     stream: u32,
@@ -193,7 +193,8 @@ impl Connection {
         self.concurrent_max as usize
     }
 
-    /// Whether no more streams can be opened. The caller should replace the connection once it is idle.
+    /// Whether this connection can open no more streams, because the server has sent GOAWAY or the stream IDs have run
+    /// out. The caller should replace the connection once its open calls have finished.
     pub fn is_ending(&self) -> bool {
         self.is_going_away || self.next_id > STREAM_ID_MAX
     }
@@ -222,14 +223,15 @@ impl Connection {
         }
     }
 
-    /// Starts a call with a single request message. The connection must be ready and not ending.
+    /// Starts a call that sends the single request `message`. `token` identifies the call in events. Call this only if
+    /// `is_ready` is true and `is_ending` is false.
     pub fn open(&mut self, method: Method, message: &[u8], want: Want, token: u32) {
         let key = self.open_stream(method, want, token);
         self.send(key, message, true);
     }
 
-    /// Starts a streaming call, which `token` identifies in events. Returns the key for [`Connection::send`], valid
-    /// until the stream ends.
+    /// Starts a streaming call. `token` is an ID of the caller's choice, which the call's events carry. Returns a
+    /// handle to pass to [`Connection::send`], valid until the stream ends.
     pub fn open_stream(&mut self, method: Method, want: Want, token: u32) -> usize {
         let id = self.next_id;
         // Client streams have odd IDs. Once they run out, `is_ending` tells the caller to reconnect.
@@ -265,7 +267,7 @@ impl Connection {
         self.header_encoder.set_token(token);
     }
 
-    /// Sends `hasleader` with all later requests, so that a member without a leader rejects them.
+    /// Adds etcd's `hasleader` header to all later requests, so that a member without a leader rejects them.
     pub fn require_leader(&mut self) {
         self.header_encoder.require_leader();
     }
@@ -275,7 +277,7 @@ impl Connection {
         self.header_encoder.set_timeout_ms(timeout_ms);
     }
 
-    /// Cancels an open call. Its stream ends without an event.
+    /// Cancels the call whose handle `open_stream` returned as `key`. No `Event::End` is reported for the call.
     pub fn cancel(&mut self, key: usize) {
         let Some(id) = self.streams.get(key).map(|stream| stream.id) else { return };
         frame::write_rst_stream(StreamId(id), ErrorCode::CANCEL, &mut self.output);

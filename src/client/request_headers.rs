@@ -10,10 +10,12 @@ use crate::h2::hpack::{self, CAPACITY_MAX, ENTRY_OVERHEAD};
 
 const METHODS: usize = Method::ALL.len();
 
-/// Indexed fields for static table entries 3 and 6 (RFC 7541, appendix A).
+/// The HPACK encodings of `:method: POST` and `:scheme: http`, as indexes 3 and 6 of the static table (RFC 7541,
+/// appendix A).
 const METHOD_POST: u8 = 0x83;
 const SCHEME_HTTP: u8 = 0x86;
-/// First byte of a "literal with incremental indexing" whose name comes from the static table.
+/// The first byte of an HPACK "literal with incremental indexing" for `:authority`. The byte includes the static table
+/// index of the header's name.
 const LITERAL_AUTHORITY: u8 = 0x41;
 const LITERAL_PATH: u8 = 0x44;
 const LITERAL_CONTENT_TYPE: u8 = 0x5f;
@@ -34,7 +36,8 @@ pub struct RequestHeaderEncoder {
     timeout_ms: Option<u32>,
     /// Number of entries added to the dynamic table so far.
     entries: usize,
-    /// Dynamic table entry of each method's path, once it has been added.
+    /// For each gRPC method, which dynamic table entry holds its `:path`, counted from 0 in order of insertion. `None`
+    /// until the path has been added to the table.
     paths: [Option<usize>; METHODS],
     /// Whether the dynamic table is used. False if the server's table is smaller than the default size.
     indexes: bool,

@@ -8,10 +8,10 @@ use crate::h2::hpack::{DecodeError, Decoder};
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ResponseHeaders {
-    /// `:status`; 0 in trailers.
+    /// The value of `:status`. 0 if the header block has none, as in trailers.
     pub http_status: u16,
     pub grpc_status: Option<u32>,
-    /// `grpc-message`, decoded.
+    /// The value of `grpc-message`, after percent-decoding.
     pub message: String,
 }
 
@@ -24,7 +24,8 @@ pub struct ResponseHeaderDecoder {
 
 #[derive(Debug)]
 struct Cached {
-    /// Generation of the HPACK dynamic table when the block was decoded. The entry is valid until the table changes.
+    /// The change counter of the HPACK dynamic table at the time this header block was decoded. The cached result is
+    /// valid only while the counter keeps this value.
     generation: u64,
     block: Box<[u8]>,
     headers: Arc<ResponseHeaders>,
@@ -82,7 +83,7 @@ mod tests {
     use crate::h2::encode_block;
 
     #[test]
-    fn status_and_message_are_found_with_and_without_the_cache() {
+    fn grpc_status_and_message_are_decoded_on_cache_hit_and_miss() {
         let mut decoder = ResponseHeaderDecoder::default();
         let first = encode_block(&[(b":status", b"200"), (b"content-type", b"application/grpc")]);
         let fine = encode_block(&[(b"grpc-status", b"0"), (b"grpc-message", b"")]);

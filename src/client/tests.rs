@@ -118,7 +118,7 @@ fn frame_of(kind: Kind, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Returns a ready connection with one call open on stream 1.
+/// Returns a client connection that has received the server's SETTINGS and has one call open on stream 1.
 fn started() -> Connection {
     let mut client = Connection::new("localhost");
     receive(&mut client, &frame_of(Kind::Settings, 0, 0, &[])).unwrap();
@@ -144,7 +144,7 @@ fn headers(fields: &[(&[u8], &[u8])], flags: u8) -> Vec<u8> {
 }
 
 #[test]
-fn each_way_of_ending_a_call_gives_the_right_outcome() {
+fn call_outcome_reflects_grpc_status_http_status_reset_or_malformed_response() {
     let ok: &[(&[u8], &[u8])] = &[(b":status", b"200")];
     let status = |code: u32, text: &str| Outcome::Status(code, text.to_owned());
     let only = |fields: &[(&[u8], &[u8])]| headers(fields, flags::END_STREAM);
@@ -193,7 +193,7 @@ fn each_way_of_ending_a_call_gives_the_right_outcome() {
 }
 
 #[test]
-fn oversized_message_ends_and_cancels_a_call_that_the_server_keeps_open() {
+fn oversized_response_message_cancels_the_call_without_waiting_for_trailers() {
     let mut client = started();
     client.set_message_bytes_max(8);
     let data = frame_of(Kind::Data, 0, 1, &[0, 0, 0, 0, 9, 1]);
@@ -203,7 +203,7 @@ fn oversized_message_ends_and_cancels_a_call_that_the_server_keeps_open() {
 }
 
 #[test]
-fn accepted_calls_complete_after_goaway() {
+fn calls_that_the_server_accepted_before_goaway_still_complete() {
     let mut client = started();
     let mut last = vec![0, 0, 0, 1];
     last.extend([0; 4]);
@@ -215,7 +215,7 @@ fn accepted_calls_complete_after_goaway() {
 }
 
 #[test]
-fn pings_and_settings_are_acknowledged_and_acknowledgements_are_not() {
+fn client_acknowledges_ping_and_settings_frames_unless_they_are_acks() {
     let mut client = started();
     receive(&mut client, &frame_of(Kind::Ping, 0, 0, b"12345678")).unwrap();
     assert_eq!(client.output(), frame_of(Kind::Ping, flags::ACK, 0, b"12345678"));
