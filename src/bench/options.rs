@@ -16,7 +16,8 @@ use crate::config::{Address, read_duration};
 
 const DURATION_DEFAULT_NS: u64 = 10_000_000_000;
 const WATCHES: &str = "Watches, leases, kubernetes";
-/// Default rate of the `watch` shape. A closed loop would only measure how many events are queued.
+/// Default number of puts per second in the `watch` workload. Without a fixed rate, the benchmark would only measure
+/// how many events are queued.
 const WATCH_RATE_DEFAULT: f64 = 100.0;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -255,7 +256,8 @@ impl Options {
         self.keys.unwrap_or(if self.prefill > 0 { self.prefill } else { KEYS_DEFAULT })
     }
 
-    /// Puts per transaction. The default is capped by the number of keys: a transaction may write a key only once.
+    /// Returns the number of puts per transaction. The default is capped by the number of keys, because a transaction
+    /// may write a key only once.
     pub fn ops(&self) -> u64 {
         const OPS_DEFAULT: u64 = 4;
         self.ops.unwrap_or(OPS_DEFAULT.min(self.keys()))
@@ -419,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn one_key_is_enough_for_every_shape() {
+    fn workloads_accept_a_key_count_of_one() {
         for shape in ["put", "range", "txn", "mixed", "watch", "lease"] {
             assert_eq!(options(&format!("{shape} --keys 1")).ops(), 1);
         }
@@ -471,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn help_lists_all_shapes_and_option_groups() {
+    fn help_lists_all_workloads_and_option_groups() {
         let Ok(Invocation::Help(help)) = asked("--help") else { panic!() };
         let shapes = ["put", "range", "txn", "mixed", "watch", "lease", "kubernetes"];
         for word in shapes.into_iter().chain(["Server:", "Load:", "Keys:", "Result:"]) {

@@ -16,7 +16,8 @@ impl Random {
         self.0.next_u64()
     }
 
-    /// A number in `0..bound`, or 0 if `bound` is 0. Multiplies, because a division would slow down the load generator.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0. It scales by multiplication instead of taking a
+    /// remainder, because a division would slow down the load generator.
     #[inline]
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.next()) * u128::from(bound)) >> 64) as u64
@@ -28,7 +29,7 @@ mod tests {
     use super::Random;
 
     #[test]
-    fn below_covers_its_whole_range() {
+    fn random_numbers_cover_every_value_below_the_bound() {
         let mut random = Random::new(7);
         let mut seen = [0u32; 5];
         for _ in 0..1_000 {

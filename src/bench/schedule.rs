@@ -7,7 +7,7 @@
 //!
 //! This module handles only counts and times (in nanoseconds), not the requests themselves.
 
-/// The condition that ends the load phase.
+/// The condition on which a benchmark run stops sending requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Until {
     /// Stop this many nanoseconds after the warm-up.
@@ -57,7 +57,7 @@ impl Schedule {
         self.measured_from_ns
     }
 
-    /// Takes the next request if it is due. The caller must have a free slot for it.
+    /// Returns the next request if it is due, and counts it as sent. Call this only if another request can be sent now.
     #[inline]
     pub fn take(&mut self, now_ns: u64) -> Option<Due> {
         let start_ns = self.next_start_ns(now_ns);
@@ -71,12 +71,14 @@ impl Schedule {
         Some(Due { start_ns, is_measured })
     }
 
-    /// Whether all requests have been taken. In the open loop this includes overdue requests.
+    /// Whether `take` has returned the last request of the run. With a fixed rate, this stays false after the end time
+    /// while overdue requests remain.
     pub fn is_over(&self, now_ns: u64) -> bool {
         self.ends_before(self.next_start_ns(now_ns))
     }
 
-    /// Time at which the next request is due. `None` in the closed loop, which sends whenever a slot is free.
+    /// Time at which the next request is due. `None` without a fixed rate: a request is then sent whenever an earlier
+    /// one ends.
     pub fn next_due_ns(&self) -> Option<u64> {
         self.rate_per_second.map(|_| self.next_start_ns(0))
     }
@@ -89,7 +91,7 @@ impl Schedule {
         }
     }
 
-    /// Number of open-loop requests that are overdue and have not been sent.
+    /// Number of requests that are due according to the fixed rate but have not been sent. 0 without a fixed rate.
     pub fn late(&self, now_ns: u64) -> u64 {
         let Some(rate) = self.rate_per_second else { return 0 };
         let until_ns = self.end_ns().map_or(now_ns, |end_ns| end_ns.min(now_ns));
@@ -126,7 +128,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn a_closed_loop_is_always_due_until_its_end() {
+    fn without_a_rate_a_request_is_always_due_until_the_duration_ends() {
         let mut schedule = Schedule::new(None, 100, 50, Until::Duration(200));
         assert_eq!(schedule.take(100), Some(Due { start_ns: 100, is_measured: false }));
         assert_eq!(schedule.take(150), Some(Due { start_ns: 150, is_measured: true }));
@@ -154,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn total_excludes_warm_up_requests() {
+    fn warm_up_requests_do_not_count_towards_the_request_total() {
         let mut schedule = Schedule::new(Some(1_000.0), 0, 2 * MS, Until::Total(3));
         let taken: Vec<_> = std::iter::from_fn(|| schedule.take(60 * MS)).collect();
         assert_eq!(taken.len(), 5);

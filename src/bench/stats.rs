@@ -36,7 +36,7 @@ pub struct ErrorCount {
     pub example: String,
 }
 
-/// Totals of the requests that ended within one second of the run.
+/// Statistics for one second of a benchmark run, covering the requests that ended in that second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Second {
     pub done: u64,
@@ -56,7 +56,8 @@ impl Stats {
         }
     }
 
-    /// Records a success. `operation` is an index into the list passed to [`Stats::new`].
+    /// Records the latency of a successful request. `operation` is an index into the operation names passed to
+    /// [`Stats::new`].
     #[inline]
     pub fn done(&mut self, operation: usize, start_ns: u64, now_ns: u64) {
         let latency_ns = now_ns.saturating_sub(start_ns);
@@ -151,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn latencies_keep_three_digits_from_nanoseconds_to_an_hour() {
+    fn latencies_from_a_nanosecond_to_an_hour_keep_three_significant_digits() {
         let mut stats = Stats::new(&["put"]);
         for latency_ns in [1, 999, 123_456, 78_900_000_000, LATENCY_NS_MAX] {
             stats.done(0, 5, 5 + latency_ns);

@@ -78,7 +78,8 @@ pub fn nested(field: u32, out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
 pub enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
-    /// A fixed 32-bit or 64-bit value. The benchmark's messages have none.
+    /// A protobuf field with a fixed-width 32-bit or 64-bit value. The messages that the benchmark reads have no such
+    /// field.
     Other,
 }
 

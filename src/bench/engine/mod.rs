@@ -32,7 +32,8 @@ pub type LinkId = usize;
 
 /// The gRPC status code NOT_FOUND.
 const NOT_FOUND: u32 = 5;
-/// Stream tokens at or above this value identify long-lived streams. Smaller tokens identify slots.
+/// The first of the call IDs (tokens) that identify long-lived streams, such as watches. A smaller ID belongs to a
+/// unary request, and is that request's index in `slots`.
 const LONG_STREAMS: u32 = 1 << 31;
 
 #[derive(Debug)]
@@ -66,11 +67,12 @@ struct InFlight {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LongStreamState {
     Closed,
-    /// Open, with the stream's key in its `Connection`.
+    /// The stream is open. Holds the handle that `Connection::open_stream` returned for it.
     Open(usize),
 }
 
-/// The engine's state without the connections, so that a borrowed connection can pass events to it.
+/// All state of a benchmark run that response events update. It is separate from the connections, so that it can be
+/// changed while a connection is mutably borrowed.
 struct RunState {
     options: Options,
     work: Box<dyn Workload>,
@@ -78,7 +80,8 @@ struct RunState {
     phase: Phase,
     slots: Vec<Option<InFlight>>,
     in_flight: usize,
-    /// Time of the latest response in the drain phase. Cleared once it has extended the drain deadline.
+    /// Time of the latest response while the run waits for its last requests. Each such response extends the deadline
+    /// of that wait, and this field is then reset to `None`.
     drained_ns: Option<u64>,
     free: VecDeque<usize>,
     long: Vec<LongStreamState>,
@@ -234,7 +237,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Runs timers, sends the requests that are due, and advances to the next phase if the current one is over.
+    /// Advances the benchmark run: runs timers, sends the requests that are due, and starts the next phase (such as
+    /// prefill or load) if the current one is over.
     pub fn turn(&mut self, now_ns: u64) {
         // Repeat until the phase is stable: a new phase may have work at once, and no input would trigger it.
         loop {
@@ -256,7 +260,7 @@ impl Engine {
         self.flush_outbox();
     }
 
-    /// Deadline for the next call of [`Engine::turn`], even if no data arrives.
+    /// Returns the time by which the caller must call [`Engine::turn`] again, even if no data arrives.
     pub fn next_deadline_ns(&self) -> Option<u64> {
         let core = &self.core;
         let is_loading = matches!(core.phase, Phase::Load | Phase::Drain);
@@ -303,7 +307,7 @@ impl Engine {
         }
     }
 
-    /// Ends the load early. Requests in flight are still awaited.
+    /// Stops sending new requests before the planned end of the run. The run still waits for the requests in flight.
     pub fn stop(&mut self) {
         self.is_stopped = true;
         if matches!(self.core.phase, Phase::Connect | Phase::Prepare | Phase::SetUp) {
@@ -311,7 +315,8 @@ impl Engine {
         }
     }
 
-    /// Returns `None` until the run is over. An error means that the run failed before the load phase.
+    /// Returns the result of the benchmark run, or `None` while it is still running. An error means that the run failed
+    /// during its preparation, before any load was sent.
     pub fn outcome(&self) -> Option<Result<(), &str>> {
         match (&self.core.failure, self.core.phase) {
             (Some(failure), _) => Some(Err(failure)),
@@ -400,7 +405,7 @@ impl Engine {
         }
     }
 
-    /// Starts the requests that are due, as long as there are free slots.
+    /// Starts the requests that are due, as long as a connection is below its limit of requests in flight.
     fn fill(&mut self, now_ns: u64) {
         let core = &mut self.core;
         while let Some(&slot) = core.free.front() {
@@ -560,7 +565,8 @@ impl RunState {
         }
     }
 
-    /// Releases the slots and streams of a lost connection, and counts its requests in flight as failed.
+    /// Cleans up after a lost connection: counts its requests in flight as failed, stops assigning requests to it, and
+    /// marks its long-lived streams as closed.
     fn release_link(&mut self, link: LinkId, why: &str, now_ns: u64) {
         let streams = self.options.streams;
         let slots = link * streams..(link + 1) * streams;
@@ -583,7 +589,8 @@ impl RunState {
         }
     }
 
-    /// Counts unanswered requests and undelivered events as errors when the drain phase ends.
+    /// Counts the requests without a response and the undelivered watch events as errors. Called at the end of the run,
+    /// when it stops waiting for them.
     fn give_up(&mut self, now_ns: u64) {
         let waiting = self.slots.iter().flatten().filter(|in_flight| in_flight.is_measured);
         let count = waiting.count() as u64;

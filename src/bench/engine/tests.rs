@@ -132,7 +132,7 @@ fn open_loop_latency_includes_server_stalls() {
 }
 
 #[test]
-fn a_closed_loop_keeps_every_slot_busy_and_counts_after_the_warm_up() {
+fn closed_loop_keeps_maximum_requests_in_flight_and_measures_only_after_warm_up() {
     let mut world = World::new("range -c 3 -s 5 -d 100ms -w 50ms");
     world.turn();
     assert_eq!(world.held(), 15);
@@ -206,7 +206,7 @@ fn lost_connection_fails_its_requests_and_reconnects() {
 }
 
 #[test]
-fn goaway_reconnects_after_pending_responses_arrive() {
+fn after_goaway_the_client_awaits_pending_responses_and_then_reconnects() {
     let mut world = World::new("put -d 400ms -c 1 -s 3");
     world.turn();
     let peer = world.peers[0].as_mut().unwrap();
@@ -223,7 +223,7 @@ fn goaway_reconnects_after_pending_responses_arrive() {
 }
 
 #[test]
-fn unanswered_requests_fail_at_the_drain_timeout() {
+fn requests_without_a_response_fail_after_a_timeout_at_the_end_of_the_run() {
     let mut world = World::new("put -d 10ms -c 1 -s 2");
     world.run(20, false);
     assert_eq!(world.engine.outcome(), None);
@@ -235,7 +235,7 @@ fn unanswered_requests_fail_at_the_drain_timeout() {
 }
 
 #[test]
-fn each_response_extends_the_drain_timeout() {
+fn each_response_extends_the_wait_for_the_last_requests_of_a_run() {
     let mut world = World::new("put -n 3 -c 3 -s 1");
     world.run(2, false);
     for link in 0..3 {
@@ -273,7 +273,7 @@ fn stopped_run_reports_partial_results() {
 }
 
 #[test]
-fn reconnect_option_dials_per_request_and_measures_the_dial() {
+fn reconnect_option_connects_per_request_and_includes_connecting_in_latency() {
     let mut world = World::new("put -c 3 -s 1 -n 30 --reconnect");
     let mut dialled = 0;
     for _ in 0..200 {

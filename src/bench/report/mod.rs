@@ -14,7 +14,8 @@ use super::work::DELIVERY;
 pub use plot::{Curve, plot};
 pub use table::table;
 
-/// Points of the distribution for each halving of the distance to quantile 1. Enough for a smooth curve.
+/// Resolution of the reported latency distribution: this many points from the 0th to the 50th percentile, as many from
+/// the 50th to the 75th, from the 75th to the 87.5th, and so on. Enough for a smooth curve.
 const QUANTILES_PER_HALVING: u32 = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -23,7 +24,7 @@ pub struct Report {
     pub endpoints: Vec<String>,
     pub connections: usize,
     pub streams: usize,
-    /// Target rate in requests per second. `None` in the closed loop.
+    /// Target rate in requests per second (`--rate`). `None` if each request was sent as soon as an earlier one ended.
     pub rate: Option<f64>,
     pub keys: u64,
     pub key_bytes: usize,
@@ -35,7 +36,8 @@ pub struct Report {
     /// Number of successful requests.
     pub requests: u64,
     pub failed: u64,
-    /// Open-loop requests that were never sent because no slot became free in time.
+    /// Number of requests that were due according to `--rate` but were never sent, because the maximum number of
+    /// requests was already in flight.
     pub unsent: u64,
     pub connections_lost: u64,
     pub throughput: f64,
@@ -57,7 +59,7 @@ pub struct Operation {
     pub count: u64,
     pub throughput: f64,
     pub latency: Latency,
-    /// Pairs of a quantile and the latency at that quantile.
+    /// The latency distribution, as pairs of a quantile (0 to 1) and the latency in microseconds at that quantile.
     pub distribution: Vec<(f64, f64)>,
 }
 
@@ -73,7 +75,7 @@ pub struct Latency {
     #[serde(rename = "p99.99")]
     pub p9999: f64,
     pub max: f64,
-    /// Standard deviation.
+    /// Standard deviation of the latencies.
     #[serde(default)]
     pub stddev: f64,
 }

@@ -6,7 +6,8 @@ use plotters::prelude::*;
 use super::table::time;
 
 const SIZE: (u32, u32) = (900, 520);
-/// Right end of the x axis, in nines (99.999 %). Higher quantiles are drawn at this position.
+/// The highest percentile on the x axis, as its number of nines: 5 means 99.999 %. Higher percentiles are drawn at the
+/// same position.
 const NINES_MAX: f64 = 5.0;
 const COLOURS: [RGBColor; 8] = [
     RGBColor(31, 119, 180),
@@ -19,7 +20,7 @@ const COLOURS: [RGBColor; 8] = [
     RGBColor(127, 127, 127),
 ];
 
-/// Quantiles (0 to 1, rising) and their latencies in microseconds.
+/// One line of the latency plot: quantiles (0 to 1, rising) and their latencies in microseconds.
 #[derive(Clone, Debug)]
 pub struct Curve {
     pub name: String,
@@ -101,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_plot_succeeds() {
+    fn plotting_without_data_succeeds() {
         plot("empty", &[]).unwrap();
         plot("one", &[Curve { name: "x".to_owned(), points: vec![(0.0, 0.0)] }]).unwrap();
     }

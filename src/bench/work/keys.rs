@@ -8,11 +8,11 @@ use super::{Request, RequestContext, Via};
 use crate::client::{Method, Want};
 use crate::proto::prefix_end;
 
-/// Bytes by which the value pool exceeds one value. Values are slices of the pool at random offsets, so they are
-/// incompressible but cost only a copy.
+/// The buffer of random bytes from which values are taken is this many bytes longer than one value. Each value is a
+/// slice of that buffer at a random offset, so it is incompressible but costs only a copy.
 const POOL_EXTRA_BYTES: usize = 64 << 10;
 
-/// Keys are a prefix and a number of fixed width.
+/// The keys that a benchmark uses. Each key is a common prefix followed by a decimal number of fixed width.
 #[derive(Clone, Debug)]
 pub struct KeySpace {
     prefix: Vec<u8>,
@@ -102,14 +102,15 @@ impl Values {
     }
 }
 
-/// Encodes a `PutRequest`. Field numbers: key 1, value 2.
+/// Encodes a `PutRequest`. Protobuf field numbers: `key` = 1, `value` = 2.
 #[inline]
 pub fn put(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
     wire::bytes(1, key, out);
     wire::bytes(2, value, out);
 }
 
-/// Fills the key space in key order, with many puts per transaction.
+/// Generates the transactions that create the keys before the measurement starts. They put the keys in order, many per
+/// transaction.
 #[derive(Clone, Debug)]
 pub struct Prefill {
     next: u64,
@@ -124,7 +125,8 @@ impl Prefill {
         Prefill { next: 0, end: count, per_txn: (fit as u64).clamp(1, PREFILL_KEYS_PER_TXN) }
     }
 
-    /// Builds the next transaction, or returns `None` when done. The request's tag is the number of its first key.
+    /// Encodes the next transaction of puts, or returns `None` once all keys are written. The `tag` field of the
+    /// returned request is the number of the first key that it puts.
     pub fn next(
         &mut self,
         draw: RequestContext<'_>,
@@ -151,7 +153,8 @@ impl Prefill {
     }
 }
 
-/// Appends a put to a `TxnRequest`. Field numbers: `TxnRequest.success` 2, `RequestOp.request_put` 2.
+/// Appends a put to the success branch of an encoded `TxnRequest`. Protobuf field numbers: `TxnRequest.success` = 2,
+/// `RequestOp.request_put` = 2.
 pub fn put_op(key: &[u8], value: &[u8], out: &mut Vec<u8>) {
     wire::nested(2, out, |out| wire::nested(2, out, |out| put(key, value, out)));
 }
@@ -164,7 +167,7 @@ mod tests {
     use crate::proto::etcdserverpb as pb;
 
     #[test]
-    fn numbers_have_leading_zeros() {
+    fn key_numbers_are_padded_with_leading_zeros() {
         let shown = |number, digits| {
             let mut out = b"k".to_vec();
             decimal(number, digits, &mut out);

@@ -19,8 +19,8 @@ use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via
 use crate::client::{Method, Want};
 use crate::proto::prefix_end;
 
-/// Request mix in percent. Node lease renewals make up most writes of an idle cluster. Most pod changes are updates, as
-/// in etcd's robustness tests.
+/// The share of each kind of request, in percent. Node lease renewals make up most writes of an idle Kubernetes
+/// cluster. Most pod changes are updates, as in etcd's robustness tests.
 const MIX: [(Kind, u64); 7] = [
     (Kind::LeaseUpdate, 40),
     (Kind::PodUpdate, 25),
@@ -42,11 +42,13 @@ const OPERATIONS: [&str; 8] = [
 ];
 const DELIVERED: usize = 7;
 
-/// Size of a `coordination/v1.Lease` in protobuf, including its metadata.
+/// Size in bytes of a Kubernetes node lease (`coordination/v1.Lease`) in protobuf, including its metadata.
 const LEASE_BYTES: usize = 400;
-/// At most one in this many pods is deleted at any time.
+/// Limits how many pods are absent at once. If more than one in this many pods is currently deleted, the workload
+/// recreates a pod instead of deleting another.
 const PODS_PER_MISSING: usize = 10;
-/// Attempts to pick an existing, idle object before falling back to a read.
+/// Maximum number of random picks to find an object that exists and has no write in flight. If all picks fail, the
+/// workload sends a read instead of a write.
 const TRIES: usize = 8;
 const PROGRESS_INTERVAL_NS: u64 = 100_000_000;
 /// An encoded `WatchRequest` with an empty `progress_request` (field 3).
@@ -71,7 +73,7 @@ struct Object {
     is_busy: bool,
 }
 
-/// All objects of a type, below one prefix.
+/// All Kubernetes objects of one type (pods or node leases), which are stored under one key prefix.
 struct Resource {
     prefix: Vec<u8>,
     objects: Vec<Object>,
@@ -81,7 +83,7 @@ struct Resource {
     changes: u64,
 }
 
-/// Position of the next page in a slot's paginated list.
+/// Where a paginated list of pods continues: the list's revision and the first key of its next page.
 #[derive(Clone, Debug, Default)]
 struct Page {
     revision: i64,
@@ -89,7 +91,7 @@ struct Page {
     from: Vec<u8>,
 }
 
-/// The write that a slot has in flight.
+/// A write in flight: the Kubernetes object that it changes, and its result once the response has arrived.
 #[derive(Clone, Copy, Debug, Default)]
 struct Change {
     resource: usize,
@@ -178,7 +180,10 @@ impl Kubernetes {
         Kind::Get
     }
 
-    /// Picks the kind of change, the resource and the object. Returns `None` if it finds no idle object.
+    /// Picks the object for a write of the given `kind`. Returns the kind of write to send, the index of the object's
+    /// type (leases or pods), and the object's index. A pod deletion becomes a creation if too many pods are absent,
+    /// and a creation becomes an update if none is. Returns `None` if no existing object without a write in flight is
+    /// found.
     fn draw_change(&mut self, kind: Kind, random: &mut Random) -> Option<(Kind, usize, usize)> {
         let pods = self.resources[PODS].objects.len();
         let kind = match kind {
@@ -199,8 +204,13 @@ impl Kubernetes {
         Some((kind, resource, self.resources[resource].draw(random)?))
     }
 
-    /// Encodes a conditional write. Field numbers: `TxnRequest`: compare 1, success 2, failure 3. `Compare`: target 2
-    /// (MOD is 2), key 3, mod_revision 6. `RequestOp`: range 1, put 2, delete_range 3.
+    /// Encodes a transaction that puts or deletes an object if its mod revision is unchanged.
+    ///
+    /// Protobuf field numbers:
+    ///
+    /// - `TxnRequest`: `compare` = 1, `success` = 2, `failure` = 3
+    /// - `Compare`: `target` = 2 (its value MOD is also 2), `key` = 3, `mod_revision` = 6
+    /// - `RequestOp`: `request_range` = 1, `request_put` = 2, `request_delete_range` = 3
     fn change(
         &mut self,
         slot: SlotId,
@@ -234,8 +244,8 @@ impl Kubernetes {
         request(Method::Txn, kind, Want::Message)
     }
 
-    /// Encodes a get, list or count. Field numbers of `RangeRequest`: key 1, range_end 2, limit 3, revision 4,
-    /// count_only 9.
+    /// Encodes a `RangeRequest` that gets one pod, lists a page of pods, or counts the pods. Protobuf field numbers:
+    /// `key` = 1, `range_end` = 2, `limit` = 3, `revision` = 4, `count_only` = 9.
     fn read(&mut self, slot: SlotId, kind: Kind, draw: RequestContext<'_>) -> Request {
         let (pods, out) = (&self.resources[PODS], draw.message);
         match kind {
@@ -265,9 +275,16 @@ impl Kubernetes {
         }
     }
 
-    /// Handles the response to a write. Field numbers: `TxnResponse`: header 1, succeeded 2, responses 3;
-    /// `ResponseHeader`: revision 3; `ResponseOp`: response_range 1; `RangeResponse`: kvs 2; `KeyValue`: mod_revision
-    /// 3.
+    /// Reads the `TxnResponse` to a write, and records whether the write succeeded and the object's current mod
+    /// revision.
+    ///
+    /// Protobuf field numbers:
+    ///
+    /// - `TxnResponse`: `header` = 1, `succeeded` = 2, `responses` = 3
+    /// - `ResponseHeader`: `revision` = 3
+    /// - `ResponseOp`: `response_range` = 1
+    /// - `RangeResponse`: `kvs` = 2
+    /// - `KeyValue`: `mod_revision` = 3
     fn changed(&mut self, slot: SlotId, kind: Kind, message: &[u8]) -> Result<(), Malformed> {
         let revision = Fields(Fields(message).bytes(1)?).number(3)?;
         let change = &mut self.changes[slot];
@@ -282,8 +299,9 @@ impl Kubernetes {
         Ok(())
     }
 
-    /// Handles one page of a list. Another page follows if `count` exceeds the number of keys returned. Field numbers
-    /// of `RangeResponse`: header 1, kvs 2, count 4.
+    /// Reads one page of a pod list, and records where the next page starts. There is a next page if the response's
+    /// `count` exceeds the number of keys returned. Protobuf field numbers of `RangeResponse`: `header` = 1, `kvs` = 2,
+    /// `count` = 4.
     fn listed(&mut self, slot: SlotId, message: &[u8]) -> Result<(), Malformed> {
         let mut fields = Fields(message);
         let (mut revision, mut count, mut received) = (0, 0, 0);
@@ -320,7 +338,8 @@ fn request(method: Method, kind: Kind, want: Want) -> Request {
     Request { via: Via::Unary(method), operation: kind as usize, want, tag: kind as u64 }
 }
 
-/// Tag bit that marks a prefill request. The other bits hold the resource and the number of the first key.
+/// The bit of `Request::tag` that is set in the transactions that create the initial objects. The other bits say
+/// whether the objects are pods or leases, and hold the number of the first object.
 const PREFILL: u64 = 1 << 62;
 const PREFILL_PODS: u64 = 1 << 61;
 

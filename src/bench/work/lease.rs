@@ -8,7 +8,8 @@ use super::super::wire::{self, Fields, Malformed};
 use super::{LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
-/// Long enough not to expire during a run, and short enough to clean up after an interrupted run.
+/// The TTL of the leases that the benchmark grants. Long enough that they do not expire during a run, and short enough
+/// that the leases of an interrupted run soon disappear.
 const TTL_SECONDS: i64 = 300;
 
 const GRANT: usize = 0;
@@ -17,7 +18,7 @@ const REVOKE: usize = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Lease {
-    /// Lease ID, or 0 if the slot has no lease.
+    /// The ID of the granted lease, or 0 if a new lease must be granted first.
     id: i64,
     kept_alive: u64,
 }
@@ -51,7 +52,8 @@ impl Workload for Leases {
         None
     }
 
-    /// Encodes the slot's next request. Field 1 is the TTL in a grant, and the ID in a keep-alive or revoke.
+    /// Encodes the next request in the cycle of grant, keep-alives and revoke for the lease at index `slot`. Protobuf
+    /// field 1 is the TTL in a grant, and the lease ID in a keep-alive or revoke.
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request {
         let lease = &mut self.leases[slot];
         let (via, operation, number) = match lease.id {
@@ -64,7 +66,7 @@ impl Workload for Leases {
         Request { via, operation, want, tag: operation as u64 }
     }
 
-    /// Stores the ID (field 2) of a `LeaseGrantResponse`.
+    /// Stores the lease ID (protobuf field 2) from a `LeaseGrantResponse`.
     fn handle_response(&mut self, slot: SlotId, tag: u64, message: &[u8]) -> Result<(), Malformed> {
         if tag == GRANT as u64 {
             let id = Fields(message).number(2)?;
@@ -89,7 +91,8 @@ impl Workload for Leases {
         &self.streams
     }
 
-    /// Checks a `LeaseKeepAliveResponse` (ID 2, TTL 3). A TTL of 0 means that the lease no longer exists.
+    /// Checks that a `LeaseKeepAliveResponse` has the expected lease ID (protobuf field 2) and a positive TTL (field
+    /// 3). A TTL of 0 means that the lease no longer exists.
     fn stream_message(
         &mut self,
         stream: usize,

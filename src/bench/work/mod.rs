@@ -16,10 +16,12 @@ use super::wire::Malformed;
 use crate::client::{Method, Want};
 pub use watch::STAMP_BYTES;
 
-/// Name of the operation that measures the time from a put until a watcher receives its event. It is not a request.
+/// The name under which the report lists watch latency: the time from a put until a watcher receives its event. Unlike
+/// the other measured operations, a delivery is not a request.
 pub const DELIVERY: &str = "delivery";
 
-/// Index of a slot, which has one request in flight at a time. The index also determines the slot's connection.
+/// Identifies one of the benchmark's concurrent senders (slots), each of which has at most one request in flight. The
+/// index also determines which connection the sender uses.
 pub type SlotId = usize;
 
 /// The inputs and the output buffer for encoding one request.
@@ -34,7 +36,7 @@ pub struct RequestContext<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Request {
     pub via: Via,
-    /// Index into [`Workload::operations`].
+    /// The operation under which this request's latency is recorded, as an index into [`Workload::operations`].
     pub operation: usize,
     pub want: Want,
     /// Opaque value that is passed back to the workload with the response.
@@ -56,15 +58,15 @@ pub struct LongStream {
     pub connection: usize,
 }
 
-/// The engine's action after a message on a long-lived stream.
+/// What the benchmark engine must do after the workload has handled a message from a long-lived stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reaction {
     Nothing,
-    /// Complete this slot's request successfully.
+    /// The stream message is a response that reports success. Holds the index of the sender whose request it completes.
     Completes(SlotId),
-    /// Complete this slot's request as failed.
+    /// The stream message is a response that reports failure. Holds the index of the sender whose request it completes.
     Fails(SlotId),
-    /// Send this message on the same stream.
+    /// The engine must send this encoded message on the stream from which the handled message came.
     Send(Vec<u8>),
 }
 
@@ -72,11 +74,11 @@ pub trait Workload {
     /// Names of the measured operations.
     fn operations(&self) -> &'static [&'static str];
 
-    /// Builds the next prefill request, or returns `None` when the prefill is done. A failed prefill request ends the
-    /// run.
+    /// Builds the next of the requests that create the initial keys before the measurement. Returns `None` when there
+    /// are no more. If one of these requests fails, the run ends.
     fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request>;
 
-    /// Builds the slot's next request.
+    /// Builds the next request of the measured load. `slot` identifies which of the concurrent senders will send it.
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request;
 
     /// Handles a response message, if the request asked for it with `Want::Message`.
@@ -89,15 +91,16 @@ pub trait Workload {
         Ok(())
     }
 
-    /// Called when the slot's request has ended, successfully or not.
+    /// Called when the request of the sender `slot` has ended, successfully or not.
     fn finished(&mut self, _slot: SlotId, _tag: u64, _is_ok: bool) {}
 
-    /// The long-lived streams. The engine opens them after the prefill and reopens them if they are lost.
+    /// Returns the streaming calls that must stay open for the whole run. The engine opens them once the initial keys
+    /// are written, and reopens them if they are lost.
     fn streams(&self) -> &[LongStream] {
         &[]
     }
 
-    /// Writes the first message of a newly opened stream. Returns false if there is none.
+    /// Writes the first message to send on a newly opened long-lived stream. Returns false if there is no such message.
     fn open_stream(&mut self, _stream: usize, _message: &mut Vec<u8>) -> bool {
         false
     }
@@ -112,12 +115,13 @@ pub trait Workload {
         Ok(Reaction::Nothing)
     }
 
-    /// Whether all streams are established, so that the load can begin.
+    /// Whether the workload's long-lived streams are ready (all watches are created), so that the load can begin.
     fn is_set_up(&self) -> bool {
         true
     }
 
-    /// If a periodic message is due, writes it and returns the index of its stream.
+    /// If a periodic message, such as a watch progress request, is due, encodes it and returns the index of the
+    /// long-lived stream to send it on.
     fn timer(&mut self, _now_ns: u64, _message: &mut Vec<u8>) -> Option<usize> {
         None
     }

@@ -6,7 +6,8 @@ use super::keys::{self, KeySpace, Prefill, Values};
 use super::{Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
-/// Keys, values and prefill state that these workloads have in common.
+/// The state that the put, range, txn, mixed and watch workloads all need: generators for keys and values, and the
+/// progress of writing the initial keys.
 pub struct KeyValues {
     pub keys: KeySpace,
     pub values: Values,
@@ -72,7 +73,7 @@ impl Workload for Put {
     }
 }
 
-/// The scope of a range request.
+/// What a range request asks for: one key, a list of keys, or the number of keys.
 #[derive(Clone, Copy)]
 enum Extent {
     Key,
@@ -119,7 +120,8 @@ impl Workload for Range {
         self.space.prepare(draw)
     }
 
-    /// Encodes a `RangeRequest`: key 1, range_end 2, limit 3, serializable 7, keys_only 8, count_only 9.
+    /// Encodes the next `RangeRequest`. Protobuf field numbers: `key` = 1, `range_end` = 2, `limit` = 3,
+    /// `serializable` = 7, `keys_only` = 8, `count_only` = 9.
     fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         match self.extent {
             // Start at the first key, so that the range covers the whole key space.
@@ -163,7 +165,8 @@ impl Workload for Txn {
         self.space.prepare(draw)
     }
 
-    /// Encodes a transaction that puts consecutive keys, because it must not put a key twice.
+    /// Encodes a transaction of several puts. Their keys are consecutive instead of random, because a transaction must
+    /// not put a key twice.
     fn next(&mut self, _: SlotId, mut draw: RequestContext<'_>) -> Request {
         let mut number = self.space.draw_key(&mut draw);
         for _ in 0..self.ops {

@@ -9,7 +9,7 @@ use super::simple::KeyValues;
 use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
 
-/// Size of the timestamp at the start of a value.
+/// Size in bytes of the timestamp at the start of each value, from which a watcher computes the event's latency.
 pub const STAMP_BYTES: usize = 8;
 
 const PUT: usize = 0;
@@ -27,7 +27,8 @@ pub struct Watch {
     delivered: u64,
 }
 
-/// Counts the watchers of one stream, which are created one at a time.
+/// How many watchers one watch stream should have, and how many the server has created so far. They are created one at
+/// a time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     wanted: u64,
@@ -66,7 +67,8 @@ impl Watch {
     }
 }
 
-/// Encodes a `WatchRequest.create_request` (field 1): key 1, range_end 2, progress_notify 4, prev_kv 6.
+/// Encodes a `WatchRequest` with a `create_request` (protobuf field 1). Field numbers within the `create_request`:
+/// `key` = 1, `range_end` = 2, `progress_notify` = 4, `prev_kv` = 6.
 pub fn create_request(
     (key, range_end): (&[u8], &[u8]),
     has_prev_kv: bool,
@@ -81,7 +83,8 @@ pub fn create_request(
     });
 }
 
-/// Fills `value` with `random`, then overwrites its first bytes with the timestamp.
+/// Builds the value of a put: copies `random` into `value`, then overwrites the first eight bytes with the time
+/// `start_ns`, from which a watcher computes the event's latency.
 #[inline]
 pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
     value.clear();
@@ -99,10 +102,14 @@ pub struct WatchSummary {
     pub events: u64,
 }
 
-/// Parses a response, and records the latency of each event whose timestamp lies in the measured period.
+/// Parses a `WatchResponse`, and records the latency of each event whose put was due after the warm-up. The put's time
+/// is read from the start of the event's value.
 ///
-/// Field numbers: `WatchResponse`: created 3, canceled 4, cancel_reason 6, events 11; `Event`: kv 2; `KeyValue`: value
-/// 5.
+/// Protobuf field numbers:
+///
+/// - `WatchResponse`: `created` = 3, `canceled` = 4, `cancel_reason` = 6, `events` = 11
+/// - `Event`: `kv` = 2
+/// - `KeyValue`: `value` = 5
 pub fn read_response(
     message: &[u8],
     operation: usize,
@@ -223,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn warm_up_events_are_counted_but_not_timed() {
+    fn watch_events_from_the_warm_up_are_counted_but_excluded_from_latencies() {
         let mut stats = Stats::new(&["put", DELIVERY]);
         stats.start_ns = 1_000;
         let stamped = |start_ns| {
