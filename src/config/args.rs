@@ -12,10 +12,10 @@ use super::{UsageError, err};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Source {
     Default,
-    /// The command line; holds the flag name as written, without dashes.
+    /// The value came from the command line. Holds the flag's name as written, without the leading dashes.
     Flag(String),
     Env(String),
-    /// A configuration file; holds the key and the file name, formatted for messages.
+    /// The value came from a configuration file. Holds the text "KEY of FILE", for use in messages.
     File(String),
 }
 
@@ -29,14 +29,15 @@ struct Given {
 /// The resolved value of every flag in `FLAGS`.
 pub struct Settings {
     given: Vec<Given>,
-    /// Feature gates set through their old standalone flags, with the source of each value.
+    /// The feature gates that were set through the `--experimental-*` flags of older etcd versions. Maps a gate's name
+    /// to where it was set and whether it is enabled.
     former_gates: BTreeMap<&'static str, (Source, bool)>,
     pub warnings: Vec<String>,
     /// Whether the settings come from a configuration file.
     pub is_file: bool,
 }
 
-/// The action that the command line requests. Flags are read from the environment only for `Run`.
+/// The action that the command line requests. `ETCD_*` variables are applied as flags only if the action is `Run`.
 pub enum Action {
     Run(Settings),
     /// Read all settings from the configuration file at this path.
@@ -299,7 +300,8 @@ impl Settings {
 }
 
 impl Spelling {
-    /// Kind of value that the flag takes in this spelling.
+    /// Returns the type of value that the flag `FLAGS[at]` takes when it is given under this name. An old flag that a
+    /// feature gate has replaced always takes a boolean.
     pub fn kind(self, at: usize) -> Kind {
         match self {
             Spelling::Gate(_) => Kind::Bool,

@@ -23,7 +23,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     ("man", "Print the manual page"),
 ];
 
-/// Iterates over the flags that have an effect, with their group and help text.
+/// Iterates over the flags that ringd implements, each with its section in `--help` and its help text.
 fn supported() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
     FLAGS.iter().filter_map(|flag| match flag.effect {
         Effect::Supported(group, help) => Some((flag, group, help)),

@@ -10,7 +10,8 @@ use super::value::Kind;
 use super::yaml::{self, Node};
 use super::{UsageError, err};
 
-/// Settings in nested maps, as (space-separated path of the map, key in that map, equivalent flag).
+/// The settings that the YAML file has inside nested maps. Each entry holds the keys that lead to the map (separated by
+/// spaces), the setting's key in that map, and the equivalent command-line flag.
 pub const NESTED: &[(&str, &str, &str)] = &[
     ("client-transport-security", "cert-file", "cert-file"),
     ("client-transport-security", "key-file", "key-file"),
@@ -89,7 +90,8 @@ pub fn read(name: &str, text: &str) -> Result<Settings, UsageError> {
     Ok(settings)
 }
 
-/// Applies the entries of the nested map at the space-separated path `map`.
+/// Applies the entries of a nested YAML map to `settings`. `map` holds the keys that lead to that map, separated by
+/// spaces.
 fn nested(
     settings: &mut Settings,
     name: &str,
@@ -117,7 +119,8 @@ fn nested(
     Ok(())
 }
 
-/// Whether the map path `inner` equals `known` or is one of its ancestors.
+/// Whether the key path `inner` equals the key path `known` or is a prefix of it. A key path is the sequence of YAML
+/// keys that leads to a nested map, separated by spaces.
 fn is_map_of(known: &str, inner: &str) -> bool {
     let (start, rest) = known.split_at_checked(inner.len()).unwrap_or_default();
     start.eq_ignore_ascii_case(inner)

@@ -100,7 +100,7 @@ fn keys_are_case_insensitive_and_last_duplicate_wins() {
 }
 
 #[test]
-fn merge_keys_work_and_second_document_is_ignored() {
+fn yaml_merge_keys_are_applied_and_a_second_document_is_ignored() {
     let text = "x-common: &common {enable-pprof: true, name: common}\n<<: *common\nname: m1\n\
                 ---\nname: other\n";
     let c = config(text);

@@ -14,9 +14,10 @@ pub struct Flag {
 
 /// Whether ringd implements a flag or ignores it.
 pub enum Effect {
-    /// The flag is implemented. `--help` lists it in this group, with this text.
+    /// ringd implements the flag. Holds the flag's section in `--help` and its help text.
     Supported(Group, &'static str),
-    /// The flag is accepted but has no effect, for the given reason. A non-default value causes a warning.
+    /// The flag is accepted but has no effect. Holds the reason, which is shown in a warning if the flag is set to a
+    /// non-default value.
     None(&'static str),
     /// An obsolete flag that etcd also accepts and ignores.
     Legacy,
@@ -774,9 +775,10 @@ pub fn find(name: &str) -> Option<(usize, Spelling)> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Spelling {
     Current,
-    /// The current name with the prefix `experimental-`.
+    /// The flag was given under its old name, which is its current name with the prefix `experimental-`.
     Experimental,
-    /// An old standalone flag that this feature gate has replaced.
+    /// The flag comes from an older etcd version, and a feature gate has since replaced it. Holds the name of that
+    /// gate.
     Gate(&'static str),
 }
 

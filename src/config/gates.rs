@@ -18,8 +18,8 @@ pub struct Gates {
     pub initial_corrupt_check: bool,
     /// Use the advertised peer address as the source address of connections to other members.
     pub set_member_local_addr: bool,
-    /// The leader periodically replicates the remaining TTLs of leases. Members always persist them, so the gate
-    /// `LeaseCheckpointPersist` adds nothing.
+    /// Whether the leader periodically replicates the remaining TTLs of leases. Members always write these TTLs to
+    /// disk, so etcd's separate feature gate for that, `LeaseCheckpointPersist`, is not needed.
     pub lease_checkpoint: bool,
 }
 
@@ -43,7 +43,7 @@ const fn gate(name: &'static str, stage: Stage, default: bool, former_flag: &'st
     Gate { name, stage, default, former_flag, field: None }
 }
 
-/// The gates of etcd 3.7.
+/// All feature gates of etcd 3.7.
 const GATES: &[Gate] = &[
     gate("CompactHashCheck", Stage::Alpha, false, "experimental-compact-hash-check-enabled"),
     gate("FastLeaseKeepAlive", Stage::Beta, true, ""),
@@ -77,7 +77,7 @@ const GATES: &[Gate] = &[
 
 const STAGES: [(&str, Stage); 2] = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
 
-/// Returns the feature gate that replaced an old flag.
+/// Returns the name of the feature gate that has replaced `flag`, an `experimental-*` flag of older etcd versions.
 pub fn of_former_flag(flag: &str) -> Option<&'static str> {
     GATES.iter().find(|gate| gate.former_flag == flag && !flag.is_empty()).map(|gate| gate.name)
 }

@@ -45,26 +45,30 @@ const ELECTION_TIMEOUT_MAX_MS: u64 = 50_000;
 const HEARTBEATS_IN_ELECTION_TIMEOUT_MIN: u64 = 5;
 /// The quota used when `--quota-backend-bytes` is 0; etcd's `DefaultQuotaBytes`.
 const QUOTA_DEFAULT_BYTES: i64 = 2 * 1024 * 1024 * 1024;
-/// Shorter progress notification intervals are raised to this; etcd's `minWatchProgressInterval`.
+/// Minimum interval between watch progress notifications. A shorter configured interval is raised to this value, as
+/// with etcd's `minWatchProgressInterval`.
 const WATCH_PROGRESS_NOTIFY_MIN_MS: u64 = 100;
 /// The value used when `--snapshot-count` is 0; etcd's `DefaultSnapshotCount`.
 const SNAPSHOT_COUNT_DEFAULT: u64 = 10_000;
-/// Upper bound of `--max-request-bytes`: half the maximum size of a log record, which leaves space for the request's
-/// envelope. etcd has no such limit.
+/// Upper bound of `--max-request-bytes`. It is half the maximum size of a write-ahead log record, which leaves space
+/// for the metadata that is stored with a request. etcd has no such limit.
 const REQUEST_MAX_BYTES: u64 = 512 * 1024 * 1024;
-/// A larger `--max-request-bytes` causes a warning, as large requests delay all others; etcd's
-/// `recommendedMaxRequestBytes`.
+/// The largest `--max-request-bytes` that causes no warning; etcd's `recommendedMaxRequestBytes`. Larger requests delay
+/// all other requests.
 const REQUEST_RECOMMENDED_BYTES: u64 = 10 * 1024 * 1024;
 
 /// Upper bound of `--ringd-defrag-threshold-percent`. Waiting until more than 90 % of the file is unused is pointless.
 const DEFRAG_THRESHOLD_MAX_PERCENT: u64 = 90;
-/// Upper bound of `--ringd-threads`: far more threads than the one that owns the state can keep busy.
+/// Upper bound of `--ringd-threads`. A single thread owns the member's state, and it cannot produce enough work for
+/// anywhere near this many threads.
 const THREADS_MAX: u64 = 64;
 /// The default lifetime of a JWT, as in etcd.
 const JWT_TTL_DEFAULT: &str = "5m";
-/// The range of costs that bcrypt accepts, and etcd's default cost.
+/// The lowest cost that bcrypt accepts.
 const BCRYPT_COST_MIN: u32 = 4;
+/// The highest cost that bcrypt accepts.
 const BCRYPT_COST_MAX: u32 = 31;
+/// etcd's default for `--bcrypt-cost`.
 const BCRYPT_COST_DEFAULT: u32 = 10;
 
 /// The action that the command line requests.
@@ -106,13 +110,13 @@ pub struct Config {
     /// The URLs to serve clients on. Never empty, and each has an address that can be bound.
     pub listen_client_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// URLs for HTTP only. If there are any, `listen_client_urls` serve only gRPC.
+    /// The URLs that serve clients HTTP but not gRPC. If there are any, `listen_client_urls` serve only gRPC.
     pub listen_client_http_urls: Vec<Url>,
     pub listen_metrics_urls: Vec<Url>,
     pub listen_peer_urls: Vec<Url>,
     pub socket_reuse_port: bool,
     pub initial_advertise_peer_urls: Vec<Url>,
-    /// `name=url,name=url,…`, read by [`Config::bootstrap_members`].
+    /// The unparsed value of `--initial-cluster`: `name=url,name=url,…`. [`Config::bootstrap_members`] parses it.
     pub initial_cluster: String,
     /// The discovery service that supplies the initial members instead of `initial_cluster`, if configured.
     pub discovery: Option<Discovery>,
@@ -145,21 +149,24 @@ pub struct Config {
     pub enable_pprof: bool,
     /// Whether `/metrics` includes histograms of call durations per method.
     pub extensive_metrics: bool,
-    /// Requests that take longer than this are logged; `warning_apply_ms` does the same for applying an entry.
+    /// A request that takes longer than this many milliseconds is logged as slow.
     pub warning_request_ms: u64,
+    /// Applying a log entry is reported as slow if it takes longer than this many milliseconds.
     pub warning_apply_ms: u64,
-    /// The allowed CORS origins; `host_whitelist` has the host names allowed for plain HTTP. An empty list allows all.
+    /// The allowed CORS origins. An empty list allows all origins.
     pub cors: Vec<String>,
+    /// The host names that are allowed in plain HTTP requests. An empty list allows all names.
     pub host_whitelist: Vec<String>,
 
-    /// The quota as `Status` reports it: never 0, and negative for no limit. See [`Config::quota_bytes`].
+    /// The storage quota in bytes, in the form that the `Status` RPC reports: never 0, and negative for no limit. See
+    /// also [`Config::quota_bytes`].
     pub quota_backend_bytes: i64,
     pub max_txn_ops: usize,
-    /// Maximum size of an encoded request. gRPC messages may be 512 KiB larger.
+    /// Maximum size of an encoded request, in bytes. As in etcd, the gRPC layer accepts messages up to 512 KiB larger.
     pub max_request_bytes: usize,
     pub max_concurrent_streams: u32,
     pub auto_compaction: AutoCompaction,
-    /// If the data directory holds an etcd member's data, convert and adopt it at startup.
+    /// Whether a data directory that was written by etcd is converted to ringd's format at startup, and then used.
     pub adopt_etcd_data: bool,
     /// Percentage of unused space in the store's file that triggers a defragmentation; 0 disables that.
     pub defrag_threshold_percent: u32,
@@ -223,7 +230,7 @@ pub struct Discovery {
     pub cert: Option<PathBuf>,
     pub key: Option<PathBuf>,
     pub cacert: Option<PathBuf>,
-    /// The user name at the service; empty if no authentication is used.
+    /// The user name for authenticating to the discovery service; empty if no authentication is used.
     pub user: String,
     pub password: String,
 }
@@ -309,7 +316,8 @@ pub fn completion(shell: &str) -> Result<String, UsageError> {
     completion_with(shell, Vec::new())
 }
 
-/// Like [`completion`], but the script also completes the arguments of the subcommands in `commands`.
+/// Generates the completion script for a shell, like [`completion`]. The script also completes the arguments of the
+/// subcommands in `commands`.
 pub(crate) fn completion_with(
     shell: &str,
     commands: Vec<clap::Command>,
@@ -529,8 +537,9 @@ impl Config {
         Ok(cluster.into_iter().map(|(name, urls)| (name, texts(urls))).collect())
     }
 
-    /// If this member listens on all interfaces, replaces its default advertised URLs with `host`, the machine's
-    /// address, and the port of the first listen URL. Returns whether a URL changed.
+    /// Advertises `host`, the machine's IP address, in place of the default `localhost` client and peer URLs. A URL is
+    /// replaced only if the first corresponding listen URL covers all interfaces, and it gets that listen URL's port.
+    /// Returns whether a URL changed.
     pub fn advertise_host(&mut self, host: IpAddr) -> bool {
         let instead_of = |default: &str, listen: &[Url], advertised: &[Url]| {
             let Address::Tcp { host: listens_on, port } = &listen.first()?.address else {
@@ -659,8 +668,8 @@ fn duration_ms(s: &Settings, flag: &str) -> Result<u64, UsageError> {
     Ok(value::ns_to_ms(ns))
 }
 
-/// Parses the auto-compaction flags. A plain number means hours or revisions, depending on the mode. Any other value is
-/// parsed as a duration in both modes, as in etcd.
+/// Parses the auto-compaction flags. A retention without a unit means hours in periodic mode, and revisions in revision
+/// mode. As in etcd, any other retention is parsed as a duration, even in revision mode.
 fn auto_compaction(s: &Settings, warnings: &mut Vec<String>) -> Result<AutoCompaction, UsageError> {
     const FLAG: &str = "auto-compaction-retention";
     const HOUR_NS: i64 = 3_600_000_000_000;
@@ -693,7 +702,7 @@ fn auto_compaction(s: &Settings, warnings: &mut Vec<String>) -> Result<AutoCompa
     })
 }
 
-/// As in etcd, every word but `extensive` means `basic`.
+/// Whether `--metrics` is `extensive`. As in etcd, any other value means `basic`; an unknown value adds a warning.
 fn extensive_metrics(s: &Settings, warnings: &mut Vec<String>) -> bool {
     let level = s.text("metrics");
     if !matches!(level, "" | "basic" | "extensive") {
@@ -890,8 +899,9 @@ fn discovery(s: &Settings, warnings: &mut Vec<String>) -> Result<Option<Discover
     }))
 }
 
-/// Returns `--initial-cluster`. As in etcd, if only a custom `--name` is set, the default is a cluster of this member
-/// alone. Without a custom name the default is kept, even if the peer URL differs.
+/// Returns the value of `--initial-cluster`, or its default, as in etcd. If the flag is unset and the member has a
+/// custom `--name`, the result lists only this member with its `advertised` peer URLs. If the name is `default`, the
+/// flag's built-in default is returned, even if the member advertises another peer URL.
 fn initial_cluster(s: &Settings, name: &str, advertised: &[Url]) -> String {
     const FLAG: &str = "initial-cluster";
     if s.is_set(FLAG) || name == "default" {

@@ -47,7 +47,7 @@ These settings are in maps of their own:
 |---|---|---|
 ";
 
-/// Generates the complete Markdown page.
+/// Generates the Markdown page that documents all flags, `docs/CONFIGURATION.md`.
 pub fn text() -> String {
     let mut out = HEAD.to_owned();
     for (group, title) in Group::ALL {

@@ -6,10 +6,11 @@ use super::args::Settings;
 use super::{Url, UsageError, err};
 use crate::tls::{Policy, Version, read_suites, read_version};
 
-/// The TLS settings for one kind of connection: client or peer.
+/// The TLS settings for either client traffic or peer traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// Paths of the certificate and key for incoming connections; also for outgoing ones without `client_certificate`.
+    /// Paths of the certificate and its key for incoming connections. Outgoing connections use them too, unless
+    /// `client_certificate` is set.
     pub certificate: Option<(PathBuf, PathBuf)>,
     pub client_certificate: Option<(PathBuf, PathBuf)>,
     pub trusted_ca_file: Option<PathBuf>,
@@ -19,7 +20,8 @@ pub struct Security {
     pub auto: bool,
     pub allowed_cns: Vec<String>,
     pub allowed_hostnames: Vec<String>,
-    /// Accept incoming connections from an address that the remote side's certificate does not name.
+    /// Whether to skip the check that the certificate of an incoming peer connection names the connection's source
+    /// address.
     pub skip_client_san_verification: bool,
 }
 

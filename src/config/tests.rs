@@ -85,7 +85,7 @@ fn thread_count_defaults_to_one_and_is_bounded() {
 }
 
 #[test]
-fn a_flag_may_be_spelled_in_four_ways() {
+fn flags_accept_one_or_two_dashes_and_a_value_after_a_space_or_equals_sign() {
     for args in [
         &["--name", "m1"][..],
         &["--name=m1"],
@@ -218,7 +218,7 @@ fn unknown_etcd_environment_variables_cause_warnings() {
 
 #[cfg(unix)]
 #[test]
-fn text_that_is_not_utf8_is_refused() {
+fn argument_that_is_not_utf8_is_rejected() {
     use std::os::unix::ffi::OsStringExt;
     let bad = OsString::from_vec(b"--name=\xff".to_vec());
     let error = Config::parse([bad], std::iter::empty::<(&str, &str)>()).unwrap_err();
@@ -518,7 +518,7 @@ fn max_request_bytes_warns_above_10_mib_and_fails_above_512_mib() {
 }
 
 #[test]
-fn a_snapshot_count_of_zero_is_the_default() {
+fn snapshot_count_of_zero_selects_the_default_value() {
     assert_eq!(config(&["--snapshot-count=0"]).snapshot_count, 10_000);
     assert_eq!(config(&["--snapshot-count=5"]).snapshot_count, 5);
 }
@@ -576,7 +576,7 @@ fn log_level_format_and_outputs_are_parsed() {
 }
 
 #[test]
-fn discovery_flags_are_parsed_and_exclude_other_bootstrap_flags() {
+fn discovery_flags_are_parsed_and_conflict_with_other_bootstrap_flags() {
     let discovery = ["--discovery-token=t", "--discovery-endpoints=b:1, a:2,b:1"];
     let c = config(&discovery);
     let found = c.discovery.unwrap();
@@ -647,7 +647,7 @@ fn flags_without_effect_are_accepted_with_one_warning_each() {
 }
 
 #[test]
-fn flags_that_etcd_itself_ignores_are_ignored() {
+fn obsolete_etcd_flags_are_ignored_with_a_warning() {
     let c = config(&["--vv", "true", "--snapshot=x", "--name=m"]);
     let warnings =
         ["--snapshot is no longer supported - ignoring", "--vv is no longer supported - ignoring"];
@@ -734,7 +734,7 @@ fn unimplemented_feature_gates_are_accepted_and_unknown_ones_rejected() {
 }
 
 #[test]
-fn name_without_initial_cluster_gives_single_member_cluster() {
+fn name_flag_without_initial_cluster_flag_gives_a_single_member_cluster() {
     let c = config(&["--name=m1", "--initial-advertise-peer-urls=http://b:2,http://a:1"]);
     assert_eq!(c.initial_cluster, "m1=http://a:1,m1=http://b:2");
     let urls = vec!["http://a:1".to_owned(), "http://b:2".to_owned()];
@@ -744,7 +744,7 @@ fn name_without_initial_cluster_gives_single_member_cluster() {
 }
 
 #[test]
-fn wildcard_listener_advertises_the_host_address() {
+fn member_listening_on_all_interfaces_advertises_the_machine_address() {
     let advertised = |args: &[&str], host: &str| {
         let mut c = config(args);
         let has_changed = c.advertise_host(host.parse().unwrap());

@@ -108,8 +108,8 @@ impl Url {
         }
     }
 
-    /// Returns the URL with `localhost` replaced by `127.0.0.1`, so that the two compare equal. No other name is
-    /// resolved.
+    /// Returns the URL with `localhost` replaced by `127.0.0.1`, so that URLs which differ only in this way compare
+    /// equal. No other host name is resolved.
     pub fn resolved(&self) -> Self {
         match &self.address {
             Address::Tcp { host, port } if host == "localhost" => {

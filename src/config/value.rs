@@ -18,7 +18,7 @@ pub enum Kind {
     /// A comma-separated list of URLs, possibly empty.
     Urls,
     OneOf(&'static [&'static str]),
-    /// Any text is accepted, but only the listed words have a meaning.
+    /// A text value with a list of known words. Other text is accepted too, but has no meaning of its own.
     Words(&'static [&'static str]),
 }
 
@@ -28,7 +28,7 @@ pub enum Value {
     Bool(bool),
     Uint(u64),
     Int(i64),
-    /// Nanoseconds; Go's durations are signed.
+    /// A duration in nanoseconds. It is signed, like Go's durations.
     Duration(i64),
     Text(String),
     Urls(Vec<Url>),
@@ -82,8 +82,8 @@ fn sign(text: &str) -> (bool, &str) {
     }
 }
 
-/// Parses an unsigned integer in Go's syntax: decimal, `0x`, `0o`, `0b`, or a leading 0 for octal. Single underscores
-/// may separate the digits, and follow the prefix.
+/// Parses an unsigned integer in Go's syntax: decimal, or with the prefix `0x`, `0o`, `0b` or `0` (octal). A single
+/// underscore is allowed between two digits and after the prefix.
 fn digits(text: &str) -> Option<u128> {
     let lower = text.to_ascii_lowercase();
     let (radix, body) = match lower.get(..2) {

@@ -41,7 +41,8 @@ pub fn read(text: &str) -> Result<Document, String> {
     Ok(Document { root, is_first_of_many: documents.next().is_some() })
 }
 
-/// Decodes a file's bytes as UTF-8, or as UTF-16 if they start with its byte-order mark, as some editors write.
+/// Decodes a file's bytes as UTF-8. If they start with a UTF-16 byte-order mark, decodes them as UTF-16, which some
+/// editors write.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks::<2>();
@@ -102,7 +103,8 @@ impl<'de> Visitor<'de> for NodeVisitor {
         Ok(Node::Number(value.to_string()))
     }
 
-    /// `8e9` becomes `8000000000`, because Rust's `Display` never uses an exponent.
+    /// Stores a floating-point number as decimal text. `8e9` becomes `8000000000`, because Rust's `Display` never uses
+    /// an exponent.
     fn visit_f64<E>(self, value: f64) -> Result<Node, E> {
         Ok(if value.is_finite() {
             Node::Number(value.to_string())
@@ -143,14 +145,15 @@ impl<'de> Visitor<'de> for NodeVisitor {
         Ok(Node::Map(own))
     }
 
-    /// An unknown tag is ignored, and its value is used.
+    /// Handles a value with a YAML tag, such as `!name value`, which serde presents as an enum. Ignores the tag and
+    /// returns the value.
     fn visit_enum<A: EnumAccess<'de>>(self, value: A) -> Result<Node, A::Error> {
         let (_, content) = value.variant::<String>()?;
         content.newtype_variant()
     }
 }
 
-/// Adds an entry, which replaces an earlier one with the same key.
+/// Adds `key` and `value` to the entries of a YAML map, replacing any earlier entry with the same key.
 fn put(entries: &mut Vec<(String, Node)>, key: String, value: Node) {
     entries.retain(|(known, _)| *known != key);
     entries.push((key, value));
@@ -211,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_keys_supply_only_missing_entries() {
+    fn yaml_merge_key_does_not_override_existing_entries() {
         let text = "x: &x {a: x, b: x}\ny: &y {b: y, c: y}\n";
         let merged = |rest: &str| match root(&format!("{text}{rest}")) {
             Node::Map(mut entries) => entries.pop().unwrap().1,
