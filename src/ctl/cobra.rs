@@ -18,14 +18,16 @@ pub enum Read {
     Help(String),
 }
 
-/// Parses `args` as cobra would. `name` is the name under which the program was invoked.
+/// Parses `args` with the syntax of cobra, the Go library that parses etcdctl's command line. `name` is the name under
+/// which the program was invoked.
 pub fn read(name: &str, command: Command, args: Vec<OsString>) -> Result<Read, Failure> {
     let command = adapt(command);
     let args = prepare(&command, args)?;
     matches(name, &command, &args)
 }
 
-/// Parses arguments from [`prepare`] with a command from [`adapt`].
+/// Runs clap on `args`, and converts its errors to etcdctl's messages. `args` must have been rewritten by [`prepare`],
+/// and `command` must have been configured by [`adapt`].
 pub fn matches(name: &str, command: &Command, args: &[OsString]) -> Result<Read, Failure> {
     let all = [OsString::from(name)].into_iter().chain(args.iter().cloned());
     match command.clone().try_get_matches_from(all) {
@@ -34,7 +36,8 @@ pub fn matches(name: &str, command: &Command, args: &[OsString]) -> Result<Read,
     }
 }
 
-/// Configures a command and its subcommands like cobra: options may be repeated, and values may begin with a dash.
+/// Configures a clap command and its subcommands to parse like etcdctl: options may be repeated, and values may begin
+/// with a dash.
 pub fn adapt(command: Command) -> Command {
     let command = command.args_override_self(true).mut_args(|arg| {
         let has_no_default = arg.get_default_values().iter().all(|value| value.is_empty());
@@ -84,7 +87,8 @@ pub fn prepare(command: &Command, args: Vec<OsString>) -> Result<Vec<OsString>, 
     Ok(out)
 }
 
-/// Splits `args` into the subcommands that they name and all other arguments, which keep their order.
+/// Splits `args` into two lists: the nested subcommands of `root` that the arguments select, such as `lease` and
+/// `grant`, and all other arguments in their original order.
 pub(crate) fn split_commands(
     root: &Command,
     args: Vec<OsString>,
@@ -120,7 +124,8 @@ pub(crate) fn split_commands(
     (path.split_off(1), rest)
 }
 
-/// Whether `arg` is an option whose value is the next argument. Unknown options count as such.
+/// Whether `arg` is an option that takes the next argument as its value. An option that no command in `path` defines is
+/// assumed to take a value.
 pub(crate) fn takes_next(path: &[&Command], arg: &OsString) -> bool {
     let is_bare = match arg.as_encoded_bytes() {
         b"--" | b"--help" | b"-h" => false,
@@ -157,7 +162,8 @@ fn has_switch(command: &Command, name: &str) -> bool {
     args.any(|arg| matches!(arg.get_action(), ArgAction::SetTrue))
 }
 
-/// Converts a clap error to the requested help text, or to cobra's error message with exit code 1.
+/// Converts a clap error to the help text that the user requested, or to a failure with etcdctl's error message and
+/// exit code.
 fn explain(name: &str, command: &Command, error: &clap::Error) -> Result<String, Failure> {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => text.clone(),

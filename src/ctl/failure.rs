@@ -2,17 +2,17 @@
 
 use std::fmt;
 
-/// General error.
+/// Exit code for an error that has no more specific code.
 pub const EXIT_ERROR: u8 = 1;
-/// The connection failed, or the server rejected the user's credentials.
+/// Exit code when the connection failed or the server rejected the user's credentials.
 pub const EXIT_CONNECTION: u8 = 2;
-/// Invalid input for `txn`, `watch` or `check`.
+/// Exit code for invalid input to `txn`, `watch` or `check`.
 pub const EXIT_INPUT: u8 = 3;
-/// Unsupported value for an option.
+/// Exit code for an unsupported value of an option.
 pub const EXIT_FEATURE: u8 = 4;
-/// The server ended a watch, or `snapshot save` was interrupted for any reason.
+/// Exit code when the server ended a watch, or when `snapshot save` was interrupted for any reason.
 pub const EXIT_INTERRUPTED: u8 = 5;
-/// Invalid command-line arguments.
+/// Exit code for invalid command-line arguments.
 pub const EXIT_ARGUMENTS: u8 = 128;
 
 /// The error of a failed command. The exit code matches etcdctl's, and so does any text that scripts may parse.

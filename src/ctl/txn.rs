@@ -68,7 +68,8 @@ enum Line {
     Del(Del),
 }
 
-/// Parses an operation line. Returns the request, and any warning to show before the transaction is sent.
+/// Parses one `get`, `put` or `del` line of the input of `txn`. Returns the request, and any warning to show before the
+/// transaction is sent.
 pub fn operation(line: &str) -> Result<(pb::RequestOp, Option<String>), Failure> {
     let invalid = || {
         Failure::input(format!("invalid txn request: {line}"))

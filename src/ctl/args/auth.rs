@@ -178,7 +178,8 @@ fn too_few() -> Failure {
 }
 
 impl Revoke {
-    /// Validates the arguments. Returns the role, the key as typed, and the key and range end to send.
+    /// Validates the arguments of `role revoke-permission`. Returns the role, the key as the user typed it, the key to
+    /// send to the server, and the range end to send.
     pub fn check(&self) -> Result<(String, Bytes, Bytes, Bytes), Failure> {
         let (role, keys) = match &self.args[..] {
             [role, keys @ ..] if !keys.is_empty() => (role, keys),

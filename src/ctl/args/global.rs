@@ -13,10 +13,11 @@ use crate::ctl::failure::Failure;
 /// Default for `--command-timeout`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const ENV_PREFIX: &str = "ETCDCTL_";
-/// Known variables that are not global options, such as the API version of old releases and the keys for `watch`.
+/// `ETCDCTL_*` environment variables that match no global option but cause no warning. Examples are the API version of
+/// old etcdctl releases and the key range for `watch`.
 const ENV_OTHERS: [&str; 4] =
     ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END", ENV_CLUSTER];
-/// Variable for `endpoint --cluster`, which is not a global option.
+/// The environment variable that sets `--cluster`, an option of the `endpoint` commands only.
 pub const ENV_CLUSTER: &str = "ETCDCTL_CLUSTER";
 
 #[derive(Clone, Debug, Args)]
@@ -133,7 +134,7 @@ pub struct Global {
     pub insecure_discovery: bool,
 }
 
-/// How a user authenticates.
+/// The user name to authenticate with, and the password if one was given.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Password {
     Given(String, String),

@@ -289,7 +289,8 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Builds the request. `env` holds the key and range end from the environment variables.
+    /// Builds the request that creates the watch. `env` holds the values of `ETCDCTL_WATCH_KEY` and
+    /// `ETCDCTL_WATCH_RANGE_END`, as far as they are set.
     pub fn request(&self, env: &[OsString]) -> Result<pb::WatchCreateRequest, Failure> {
         let bad = |why: &str| Failure::arguments(format!("bad number of arguments{why}"));
         if self.ends_with_separator {

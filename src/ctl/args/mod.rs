@@ -118,7 +118,7 @@ pub enum Invocation {
 
 const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 
-/// Headings of the overview, and the commands below each.
+/// The sections of the command list in `--help`. Each entry is a heading and the commands listed under it.
 const GROUPS: [(&str, &[&str]); 5] = [
     ("Keys", &["get", "put", "del", "txn", "watch", "compaction", "lease"]),
     ("Cluster", &["member", "endpoint", "alarm", "defrag", "move-leader", "downgrade", "snapshot"]),
@@ -130,7 +130,8 @@ const GROUPS: [(&str, &[&str]); 5] = [
 /// Result of parsing a command line.
 #[derive(Debug)]
 pub enum Parsed {
-    /// Run the command. The strings are warnings about environment variables.
+    /// The command line is valid, and its command must be run. Holds the parsed arguments, and warnings about
+    /// environment variables.
     Run(Box<Arguments>, Vec<String>),
     /// Print this text to standard output.
     Print(String),

@@ -37,7 +37,7 @@ fn every_etcdctl_command_exists() {
 }
 
 #[test]
-fn options_parse_as_in_cobra() {
+fn options_parse_as_in_etcdctl() {
     assert!(get("get a --prefix=true").prefix);
     assert!(!get("get --prefix a --prefix=false").prefix);
     assert_eq!(get("get a --limit -1 --limit=5").limit, 5);
@@ -74,7 +74,7 @@ fn environment_variables_set_global_options() {
 }
 
 #[test]
-fn usage_errors_match_cobra_and_exit_with_1() {
+fn usage_errors_match_etcdctl_and_exit_with_1() {
     let table = [
         ("nonsense", "unknown command \"nonsense\" for \"etcdctl\""),
         ("get --nonsense", "unknown flag: --nonsense"),
@@ -121,7 +121,7 @@ fn get_builds_key_ranges_and_rejects_bad_options() {
 }
 
 #[test]
-fn watch_parses_keys_from_args_or_env_and_an_exec_command() {
+fn watch_takes_its_keys_from_args_or_env_and_accepts_a_command_to_run() {
     let watch = |line: &str| match asked(line).command {
         Invocation::Watch(watch) => watch,
         other => panic!("{other:?}"),
@@ -139,7 +139,7 @@ fn watch_parses_keys_from_args_or_env_and_an_exec_command() {
 }
 
 #[test]
-fn grant_permission_with_prefix_covers_the_range() {
+fn grant_permission_with_prefix_option_covers_all_keys_with_that_prefix() {
     let Invocation::Role(Role::GrantPermission(grant)) =
         asked("role grant-permission r readwrite a --prefix").command
     else {

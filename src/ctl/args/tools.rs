@@ -112,7 +112,8 @@ pub struct Load {
 }
 
 impl Load {
-    /// 0 to 3.
+    /// Returns the size that `--load` selects, as an index: 0 for small, 1 for medium, 2 for large and 3 for extra
+    /// large.
     pub fn step(&self) -> Result<usize, Failure> {
         let names = [["s", "small"], ["m", "medium"], ["l", "large"], ["xl", "xLarge"]];
         let step = names.iter().position(|names| names.contains(&self.load.as_str()));

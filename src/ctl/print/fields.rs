@@ -13,7 +13,8 @@ pub struct Fields<'a> {
 }
 
 impl Fields<'_> {
-    /// Prints the response. Returns false if this format does not support it.
+    /// Prints a command's result in the format of `--write-out=fields`. Returns false if that format does not support
+    /// this kind of result.
     pub fn print_result(&mut self, result: &CommandResult<'_>) -> bool {
         match result {
             CommandResult::Get(response) => self.get(response),

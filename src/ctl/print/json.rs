@@ -11,8 +11,8 @@ use base64::engine::general_purpose::STANDARD;
 use std::fmt::Display;
 use std::io::Write;
 
-/// Prints the response as JSON. With `hex`, member and cluster IDs are hexadecimal strings, but as in etcdctl only in
-/// responses of `member` commands.
+/// Prints a command's result as JSON. If `hex` is set, the results of `member` commands show member and cluster IDs as
+/// hexadecimal strings. As in etcdctl, other results ignore `hex`.
 pub fn print_result(result: &CommandResult<'_>, hex: bool, out: &mut Vec<u8>) {
     match result {
         CommandResult::EndpointHealth(endpoints) => list_or_null(endpoints, out, |json, health| {
@@ -291,7 +291,8 @@ fn escaped(text: &str) -> String {
     out
 }
 
-/// Writer for a JSON object. Its methods omit zero and empty values, except the `always*` methods.
+/// Writes a JSON object field by field. A field with a zero or empty value is omitted, unless it is written with a
+/// method whose name starts with `always`.
 struct Json<'a> {
     out: &'a mut Vec<u8>,
     is_empty: bool,

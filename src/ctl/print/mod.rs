@@ -32,7 +32,8 @@ pub enum Format {
     Protobuf,
 }
 
-/// The result of a command, ready to print. Values next to a response are arguments of the request.
+/// The result of a command, ready to print. A variant holds the server's response, and any arguments of the command
+/// that the output needs, such as a member ID or a role name.
 #[derive(Clone, Copy, Debug)]
 pub enum CommandResult<'a> {
     Get(&'a pb::RangeResponse),
@@ -44,7 +45,7 @@ pub enum CommandResult<'a> {
     LeaseGrant(&'a pb::LeaseGrantResponse),
     LeaseRevoke(i64, &'a pb::LeaseRevokeResponse),
     LeaseKeepAlive(&'a pb::LeaseKeepAliveResponse),
-    /// The flag says whether to print the lease's keys.
+    /// The result of `lease timetolive`. The `bool` says whether to print the keys attached to the lease.
     LeaseTimeToLive(&'a pb::LeaseTimeToLiveResponse, bool),
     LeaseList(&'a pb::LeaseLeasesResponse),
 
@@ -55,10 +56,10 @@ pub enum CommandResult<'a> {
     MemberList(&'a pb::MemberListResponse),
 
     EndpointHealth(&'a [Health]),
-    /// Pairs of an endpoint and its status.
+    /// The result of `endpoint status`: each endpoint's address with its response.
     EndpointStatus(&'a [(String, pb::StatusResponse)]),
     EndpointHashKv(&'a [(String, pb::HashKvResponse)]),
-    /// IDs of the old leader and the new leader.
+    /// The result of `move-leader`: the ID of the old leader, the ID of the new leader, and the response.
     MoveLeader(u64, u64, &'a pb::MoveLeaderResponse),
     Alarm(&'a pb::AlarmResponse),
     DowngradeValidate(&'a pb::DowngradeResponse),
@@ -70,21 +71,21 @@ pub enum CommandResult<'a> {
     RoleDelete(&'a str, &'a pb::AuthRoleDeleteResponse),
     RoleList(&'a pb::AuthRoleListResponse),
     RoleGrantPermission(&'a str, &'a pb::AuthRoleGrantPermissionResponse),
-    /// Role, key and range end.
+    /// The result of `role revoke-permission`: the role name, the key, the range end, and the response.
     RoleRevokePermission(&'a str, &'a [u8], &'a [u8], &'a pb::AuthRoleRevokePermissionResponse),
 
     UserAdd(&'a str, &'a pb::AuthUserAddResponse),
     UserGet(&'a str, &'a pb::AuthUserGetResponse),
     UserList(&'a pb::AuthUserListResponse),
     UserChangePassword(&'a pb::AuthUserChangePasswordResponse),
-    /// User name and role name.
+    /// The result of `user grant-role`: the user name, the role name, and the response.
     UserGrantRole(&'a str, &'a str, &'a pb::AuthUserGrantRoleResponse),
     UserRevokeRole(&'a str, &'a str, &'a pb::AuthUserRevokeRoleResponse),
     UserDelete(&'a str, &'a pb::AuthUserDeleteResponse),
     AuthStatus(&'a pb::AuthStatusResponse),
 }
 
-/// One line of `endpoint health`.
+/// The health of one endpoint, as `endpoint health` prints it.
 #[derive(Clone, Debug)]
 pub struct Health {
     pub endpoint: String,
@@ -114,7 +115,7 @@ pub struct Printer {
 }
 
 impl Printer {
-    /// Returns `None` if `write_out` is not a known format.
+    /// Creates a printer for the format that `write_out` names. Returns `None` if the format is unknown.
     pub fn new(write_out: &str, hex: bool) -> Option<Printer> {
         let format = match write_out {
             "simple" => Format::Simple,

@@ -56,7 +56,8 @@ pub fn print_result(result: &CommandResult<'_>, out: &mut Vec<u8>) -> bool {
     true
 }
 
-/// Clears the fields that etcdctl omits: the watch ID, the cancel reason and the fragment flag.
+/// Returns a copy of a watch response without the fields that etcdctl omits: the watch ID, the cancel reason and the
+/// fragment flag.
 fn watch(response: &pb::WatchResponse) -> pb::WatchResponse {
     pb::WatchResponse {
         watch_id: 0,

@@ -5,7 +5,7 @@ use unicode_width::UnicodeWidthStr;
 
 pub use crate::ctl::compat::table::*;
 
-/// Prints the response as a table. Returns false if this format does not support it.
+/// Prints a command's result as a table. Returns false if this kind of result has no table format.
 pub fn print_result(result: &CommandResult<'_>, out: &mut Vec<u8>) -> bool {
     let text = match result {
         CommandResult::MemberList(response) => table(rows::MEMBER, &response.members, rows::member),
