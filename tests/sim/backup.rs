@@ -11,7 +11,7 @@ use crate::random::Digest;
 pub struct Backup {
     /// Log index of the last entry that the backup contains.
     pub index: u64,
-    /// The backup's content, as (bucket, key, value).
+    /// The rows of the backup, each as (name of the bbolt bucket, key, value).
     entries: Vec<(&'static str, Vec<u8>, Vec<u8>)>,
     digest: Digest,
 }
@@ -35,7 +35,7 @@ impl Backup {
         Backup { index: applier.applied_index(), entries, digest }
     }
 
-    /// Replaces the data of a stopped member, as `ringd snapshot restore` does.
+    /// Replaces the data of the stopped `member` with this backup, as `ringd snapshot restore` does.
     pub fn restore(&self, member: &mut Member) {
         member.wipe();
         let (map, len) = member.store_disk.map();

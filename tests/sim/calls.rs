@@ -21,10 +21,13 @@ use crate::session::{Ask, Reply, Session};
 use crate::trace::What;
 use crate::world::{Event, World};
 
-/// Every call must end within this time, unless its member was paused or its client reads slowly.
+/// Maximum time from sending a call to its end: the server's request timeout plus two seconds. The time counts anew
+/// after a pause of the member's process. Clients that read slowly on purpose are exempt.
 pub const RESPONSE_TIMEOUT_US: u64 = REQUEST_TIMEOUT_MS * 1_000 + 2_000_000;
-/// A socket buffers up to `UNREAD_MAX` writes of up to `WRITE_BYTES` each until the client reads one.
+/// Maximum number of writes by the server that a simulated socket holds unread. The socket is then full until the
+/// client reads one.
 const UNREAD_MAX: usize = 2;
+/// Maximum number of bytes in one write by the server to a client's socket.
 const WRITE_BYTES: usize = 256 << 10;
 
 /// Identifies a connection from a client to a member.
@@ -34,7 +37,7 @@ pub type Conn = u64;
 pub enum Sent {
     Connect,
     Bytes(Bytes, Option<Signal>),
-    /// The client has read one write, which frees space in the socket's buffer.
+    /// The client has read the bytes of one of the server's socket writes, so the server may write again.
     Read,
     Close,
 }
@@ -44,7 +47,8 @@ pub struct ClientConn {
     member: u64,
     session: Session,
     open: BTreeMap<OpId, InFlight>,
-    /// Arrival times of the last bytes sent to the server and to the client. They keep each direction in order.
+    /// Arrival times of the bytes most recently sent to the server (index 0) and to the client (index 1). Later bytes
+    /// never arrive before these times, which keeps each direction in order.
     arrival_us: [u64; 2],
 }
 
@@ -52,7 +56,7 @@ pub struct ClientConn {
 pub struct ServerConn {
     id: ConnId,
     unread: usize,
-    /// The socket was full, and the server may have more to send.
+    /// Whether the server may have more output for this connection, which waits because the socket's buffer was full.
     is_stalled: bool,
 }
 
@@ -101,7 +105,10 @@ impl World {
         }
     }
 
-    /// Feeds input to the server, or to an I/O worker, which then forwards the signal with its next batch of events.
+    /// Passes client input to the thread that serves the connection: I/O worker number `thread`, or the main server if
+    /// `thread` is `None`. `signal` tells the test's checker that the input completes a write request, cancels a call
+    /// or closes the connection. With an I/O worker, `signal` travels with the worker's next batch of events to the
+    /// server.
     fn feed_endpoint(
         &mut self,
         id: u64,
@@ -122,7 +129,8 @@ impl World {
         }
     }
 
-    /// Sends the output of dirty connections, and of connections whose sockets were full.
+    /// Sends member `id`'s pending output to its clients, on the connections that have new output and on those whose
+    /// socket buffer was full earlier.
     pub fn send_client_output(&mut self, id: u64) {
         let process = self.process(id);
         let (mut dirty, mut outputs) = (Vec::new(), Vec::new());
@@ -230,7 +238,8 @@ impl World {
         }
     }
 
-    /// Moves the client to another connection. Usually the old one stays open until its calls have ended.
+    /// Makes client `number` give up its current connection, so that its next request opens a new one. Usually the old
+    /// connection stays open until its calls have ended.
     pub fn move_on(&mut self, number: u64) {
         let client = self.client(number);
         let cancels = client.random.one_in(4);
@@ -255,7 +264,8 @@ impl World {
         }
     }
 
-    /// Schedules the client's next request, replacing any that is already scheduled.
+    /// Schedules the next request of client `number` after a random pause of at least `least_us`. Replaces any request
+    /// time that is already scheduled.
     pub fn think(&mut self, number: u64, least_us: u64) {
         let now_us = self.now_us;
         let client = self.client(number);
@@ -310,7 +320,8 @@ impl World {
         self.flush(conn);
     }
 
-    /// Sends the request that the client has just built, if it is connected. The client does not wait for the response.
+    /// Sends `ask`, the request that client `number` has just built, and lets the client go on without waiting for the
+    /// response. Drops the request if the client has no connection.
     pub fn send_without_waiting(&mut self, number: u64, ask: Ask) {
         let client = self.client(number);
         let (Some(call), Some(conn)) = (client.in_flight.take(), client.conn) else { return };
@@ -345,7 +356,8 @@ impl World {
         self.move_on(number);
     }
 
-    /// Fails if a call has been open for too long. With `is_quiescent`, any open call is a failure.
+    /// Returns an error if a client call has been waiting too long for its response. `is_quiescent` means that the
+    /// clients have stopped and the cluster is idle; then any unanswered call is an error.
     pub fn find_open_call(&self, is_quiescent: bool) -> Check {
         for line in self.lines.values() {
             let mut open = line.open.values();

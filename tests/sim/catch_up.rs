@@ -10,8 +10,8 @@ use crate::member::Input;
 use crate::world::{Event, STALL_LOOK_US, World};
 
 impl World {
-    /// Reads log entries that a lagging member needs and that are no longer in memory. The read takes no simulated
-    /// time.
+    /// Performs the pending disk read of member `id`, if it has one. A leader reads its log files to get entries that a
+    /// lagging follower needs and that are no longer in memory. The read takes no simulated time.
     pub fn read_log(&mut self, id: u64) {
         let now = self.io_time(id);
         let Some(member) = self.members.get_mut(&id) else { return };
@@ -58,7 +58,8 @@ impl World {
         self.input(id, Input::Snapshot(op, full));
     }
 
-    /// Tells the node that an operation on the incoming snapshot's file has completed.
+    /// Tells member `id` that disk operation `op` on the file of a snapshot that it is receiving has completed. `full`
+    /// means that the operation failed because the disk was full.
     pub fn snapshot_answer(&mut self, id: u64, op: SnapshotOp, full: bool) {
         let now = self.io_time(id);
         let Some(member) = self.members.get_mut(&id) else { return };

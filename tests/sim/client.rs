@@ -34,18 +34,19 @@ use crate::watches::{Watch, WatchSpec};
 pub struct InFlight {
     pub op: OpId,
     pub sent_us: u64,
-    /// For a lease grant, the lease ID and the TTL in seconds.
+    /// If the request is a LeaseGrant, the requested lease ID and TTL in seconds.
     pub grants: Option<(i64, i64)>,
     pub renews: Option<i64>,
     /// The proposal ID that the server assigned to a write.
     pub proposal: Option<u64>,
     pub step: Option<Step>,
-    /// Whether this is a large write, which may wait for capacity at the server before its request timeout starts.
+    /// Whether this is a write with a large request. The server may hold such a request back as backpressure, and
+    /// starts the request timeout only when it lets the request through.
     pub is_large: bool,
 }
 
 impl InFlight {
-    /// Whether the call waits for a lock or an election, which has no time limit.
+    /// Whether this is a Lock or Campaign call. These calls may block for any length of time.
     pub fn waits_for_lock(&self) -> bool {
         matches!(self.step, Some(Step::Acquire(_)))
     }
@@ -57,7 +58,8 @@ pub enum Role {
     /// Sends only puts, at a high rate, to detect when the cluster accepts writes again.
     Probe,
     Contender(Contender),
-    /// Observes the election. Holds the last leader that it has seen.
+    /// The client observes an election of etcd's Election service. The field is the key and value of the last election
+    /// leader that the client has seen.
     Observer(Option<KeyValue>),
 }
 
@@ -65,7 +67,7 @@ pub enum Role {
 pub struct Watching {
     pub id: i64,
     pub watch: Watch,
-    /// The start revision requested on this connection.
+    /// The `start_revision` in the request that created this watch on the client's current connection.
     pub start: i64,
     pub is_created: bool,
     pub is_wanted: bool,
@@ -100,19 +102,22 @@ pub struct Client {
     pub number: u64,
     pub random: Random,
     pub conn: Option<Conn>,
-    /// The request that `next` has just built.
+    /// The record of the request that the client has just generated. It is kept here until the request is sent.
     pub in_flight: Option<InFlight>,
     pub awaited: Option<OpId>,
     pub wakes_us: u64,
-    /// The member that the next connection should avoid.
+    /// ID of the member whose connection the client has just given up. The next connection goes to another member, if
+    /// there is one.
     pub failed_at: Option<u64>,
-    /// The last write, while it has no definite outcome. The client may retry it.
+    /// The client's last write (request ID, gRPC method, encoded request), for as long as the client does not know
+    /// whether it took effect. The client may send it again.
     unanswered: Option<(OpId, Method, Vec<u8>)>,
     pub watches: Vec<Watching>,
     next_watch: i64,
     leases: Vec<i64>,
     ops: u64,
-    /// Pending requests with large responses. The client starts sending them at `Params::large_from_us`.
+    /// Requests still to be sent to test responses above 1 MiB: puts of large values, reads of them, and a delete. The
+    /// client starts sending them at the simulated time `Params::large_from_us`.
     large: VecDeque<Request>,
     pub is_slow: bool,
     pub role: Role,
@@ -120,12 +125,17 @@ pub struct Client {
     pub client_timeout_us: u64,
 }
 
-/// Think time and timeout of the probe client. Both are well below an election timeout.
+/// Mean pause between two puts of the client that detects when the cluster accepts writes again. It is well below an
+/// election timeout.
 const PROBE_THINK_US: u64 = 50_000;
+/// Request timeout of the client that detects when the cluster accepts writes again. It is well below an election
+/// timeout.
 const PROBE_TIMEOUT_US: u64 = 500_000;
 
-/// Mean times to choose from: for holding a lock and pausing, and for waiting to acquire it.
+/// Possible values for the mean pause between two calls of a Lock or Election client. The pause is also how long the
+/// client holds its lock. Each such client picks one value at random.
 const CONTENDER_THINK_US: [u64; 2] = [100_000, 400_000];
+/// Possible values for the mean time that a client waits in a Lock or Campaign call before it gives up.
 const LOCK_TIMEOUT_US: [u64; 3] = [50_000, 500_000, 3_000_000];
 
 /// The bits of a lease ID from this position up hold the number of the client that chose the ID.
@@ -174,7 +184,7 @@ impl Client {
         client
     }
 
-    /// Creates a probe client, which only sends puts, one after another.
+    /// Creates a client that sends only puts, one after another, to detect when the cluster accepts writes again.
     pub fn probe(number: u64, random: Random, params: &Params) -> Client {
         Client {
             role: Role::Probe,
@@ -185,7 +195,8 @@ impl Client {
         }
     }
 
-    /// Drops all client state that refers to the cluster's data, after that data was replaced.
+    /// Makes the client forget its watches, its lock and the election leader that it has seen. Called after a restore
+    /// from backup or a loss of disks has replaced the cluster's data.
     pub fn restart(&mut self) {
         self.watches.clear();
         match &mut self.role {
@@ -197,7 +208,8 @@ impl Client {
         }
     }
 
-    /// Delay before this client reads a response. It is non-zero only for slow watchers.
+    /// Returns a random delay before this client reads a response. The delay is zero unless the client simulates a slow
+    /// reader and has an open watch.
     pub fn reading_us(&mut self) -> u64 {
         if self.is_slow && !self.watches.is_empty() { self.random.around(300_000) } else { 0 }
     }
@@ -217,7 +229,7 @@ impl Client {
         asks
     }
 
-    /// Checks a response on the watch stream.
+    /// Checks a response on the client's watch stream against the reference model, and updates the client's watches.
     pub fn watched(&mut self, response: &WatchResponse, model: &Model) -> Check {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         if response.watch_id == -1 && !response.created {
@@ -242,7 +254,8 @@ impl Client {
         Ok(())
     }
 
-    /// Returns the client's timeout for its next call, and the `grpc-timeout` to send with it, if any.
+    /// Returns two timeouts for the client's next call: the microseconds after which the client gives up, and the
+    /// milliseconds to send as `grpc-timeout`, if any. `is_healed` means that fault injection has ended.
     pub fn limits(&mut self, params: &Params, is_healed: bool) -> (u64, Option<u32>) {
         if is_healed {
             return (self.client_timeout_us, None);

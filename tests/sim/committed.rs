@@ -34,7 +34,8 @@ pub struct Logged {
 }
 
 impl Logged {
-    /// Whether this kind of entry is unknown to the first release.
+    /// Whether this entry has a request type that ringd 0.1.0 does not know: a raise of the cluster feature level, or a
+    /// lease checkpoint.
     pub fn is_newer(&self) -> bool {
         let request = |entry| envelope::unwrap(entry).map(|unwrapped| unwrapped.request);
         let is_newer = |request| matches!(request, Request::Level(_) | Request::LeaseCheckpoint(_));
@@ -42,7 +43,7 @@ impl Logged {
     }
 }
 
-/// The model's response to an entry.
+/// The response that the reference model computes for a committed log entry. The real server must send the same.
 #[derive(Clone, Debug, PartialEq)]
 pub enum ModelResponse {
     Put(PutResponse),
@@ -75,18 +76,23 @@ pub struct CommittedHistory {
     pub model: Model,
     founded: Summary,
     entries: FxHashMap<(u64, u64), Logged>,
-    /// Results of the entries from index 2 on. Index 1 is the cluster's bootstrap.
+    /// The reference model's result for each committed entry, in log order. The first element is for log index 2,
+    /// because index 1 stands for the cluster's bootstrap.
     applied: Vec<Applied>,
     by_id: FxHashMap<u64, u64>,
-    /// Index and term of entries that are committed, but that no member has been seen to write yet.
+    /// Maps log index to term for entries that are known to be committed but that the reference model cannot apply yet.
+    /// The model first has to see the entry, and all earlier ones, in some member's log write.
     waiting: BTreeMap<u64, u64>,
-    /// Grants and revocations that the lease checker has not processed yet, oldest first.
+    /// Committed lease grants and revocations, oldest first, that the check for early lease expiry has not processed
+    /// yet.
     pub lease_changes: VecDeque<LeaseChange>,
-    /// Index of the entry that gives the history its ID.
+    /// Log index of the entry that gives this cluster a unique ID, which tells it apart from other clusters
+    /// bootstrapped with the same flags. `None` until that entry is committed.
     pub history_id_index: Option<u64>,
 }
 
-/// Index of the implicit bootstrap entry, which is in no log.
+/// The log index that stands for the cluster's bootstrap. No log contains an entry with this index; real entries start
+/// at the next one.
 pub const FOUNDING: u64 = 1;
 
 impl CommittedHistory {
@@ -112,8 +118,9 @@ impl CommittedHistory {
         }
     }
 
-    /// Builds the history that starts from a backup of this one at `index`. `empty` is this history just after
-    /// bootstrap.
+    /// Returns the expected state of a new cluster that is restored from a backup of this cluster. The backup contains
+    /// the entries up to log index `index`. They are replayed into `empty`, which must be the state of this cluster
+    /// just after its bootstrap.
     pub fn restored(&self, index: u64, mut empty: CommittedHistory) -> CommittedHistory {
         for index in FOUNDING + 1..=index {
             let term = self.term_of(index).expect("it is committed");
@@ -124,7 +131,7 @@ impl CommittedHistory {
         CommittedHistory::founded_with(empty.model)
     }
 
-    /// The last index whose entry the model has applied.
+    /// Returns the highest committed log index that the reference model has applied.
     pub fn committed(&self) -> u64 {
         FOUNDING + self.applied.len() as u64
     }
@@ -148,12 +155,13 @@ impl CommittedHistory {
         }
     }
 
-    /// The current revision and compaction revision after a committed index.
+    /// Returns the current revision and the compaction revision of the store after the committed entry at `index` is
+    /// applied.
     pub fn at(&self, index: u64) -> At {
         self.applied(index).map_or(self.founded.at, |applied| applied.summary.at)
     }
 
-    /// The first index after which the revision is at least `revision`.
+    /// Returns the log index of the first entry that brings the store's revision to `revision` or higher.
     pub fn first_with(&self, revision: i64) -> u64 {
         let before = self.applied.partition_point(|it| it.summary.at.current < revision);
         FOUNDING + u64::from(self.founded.at.current < revision) + before as u64
@@ -194,8 +202,9 @@ impl CommittedHistory {
         }
     }
 
-    /// Marks an entry and all its predecessors as committed. A member that has become the sole voter compacts its log
-    /// in the same iteration in which it commits, and so reports only its last entry.
+    /// Records as committed the entry with this index and term, and all entries before it. Members do not always report
+    /// the earlier ones: a member that has become the sole voter compacts its log in the same event-loop iteration in
+    /// which it commits, and so reports only its last entry.
     fn wait_for(&mut self, mut index: u64, mut term: u64) {
         while index > self.committed() && self.waiting.insert(index, term).is_none() {
             let Some(logged) = self.entries.get(&(index, term)) else { break };
@@ -354,7 +363,8 @@ impl CommittedHistory {
         Ok(())
     }
 
-    /// A digest of the whole history, for comparing two runs.
+    /// Returns a hash of all committed key changes and of the number of log entries, to check that two runs are
+    /// identical.
     pub fn digest(&self) -> Digest {
         let revision = self.model.current;
         self.model.digest_at(revision).word(self.committed()).word(self.entries.len() as u64)
@@ -426,7 +436,7 @@ pub mod tests {
     }
 
     #[test]
-    fn checker_detects_a_commit_with_the_wrong_previous_term() {
+    fn checker_detects_a_committed_entry_whose_predecessor_has_the_wrong_term() {
         let mut committed_history = CommittedHistory::new(1, 2);
         committed_history.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
         committed_history.commit(2, 3).unwrap();
@@ -444,7 +454,7 @@ pub mod tests {
     }
 
     #[test]
-    fn entries_reported_out_of_order_are_applied_in_log_order() {
+    fn model_applies_entries_in_log_order_even_if_commits_are_reported_out_of_order() {
         let mut committed_history = CommittedHistory::new(1, 2);
         committed_history.commit(3, 1).unwrap();
         committed_history.logged(3, 1, normal(put(2, "k", "b"), 1)).unwrap();

@@ -12,44 +12,46 @@ use ringd::proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use crate::random::Random;
 
-/// Names of the lock and the election. Their keys sort before all keys of other clients, which therefore never delete
-/// them.
+/// Name of the lock that the simulated clients compete for. Its keys sort before the keys that key-value clients use,
+/// so their range deletes never remove a lock key.
 pub const LOCK: &str = "a";
+/// Name of the election in which the simulated clients campaign. Its keys sort before the keys that key-value clients
+/// use, so their range deletes never remove an election key.
 pub const ELECTION: &str = "e";
 
-/// A contender renews its lease at this interval.
+/// Interval at which a client that competes for a lock or an election renews its lease.
 pub const KEEP_ALIVE_US: u64 = 1_000_000;
 
-/// The kind of call that a contender or an observer has in flight.
+/// The kind of call that a client of etcd's Lock or Election service has in flight.
 #[derive(Clone, Debug)]
 pub enum Step {
     Grant(i64),
     Revoke,
-    /// Lock or Campaign. The key's create revision is not known yet.
+    /// A Lock or Campaign call. The field is the key that the call will own; its create revision is not known yet.
     Acquire(LeaderKey),
     Proclaim(LeaderKey, Bytes),
-    /// Unlock or Resign.
+    /// An Unlock or Resign call. The field is the key to release.
     Release(LeaderKey),
     Leader,
 }
 
-/// How contenders behave in a phase of the run.
+/// How the clients that compete for a lock or an election behave in the current phase of the simulation.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Conduct {
-    /// Contenders sometimes abandon or revoke their leases.
+    /// The clients that compete for a lock or an election sometimes revoke their leases, or stop renewing them.
     Careless,
     Careful,
-    /// The election's leader neither resigns nor changes its value.
+    /// The client that has won the election (of etcd's Election service) neither resigns nor proclaims a new value.
     Staying,
 }
 
 pub struct Contender {
     name: &'static str,
     pub lease: Option<i64>,
-    /// The acquired key, kept until its release is confirmed.
+    /// The lock or election key that this client owns. It is kept until the server confirms the Unlock or Resign.
     key: Option<LeaderKey>,
     is_releasing: bool,
-    /// Time at which the contender last acquired the lock.
+    /// Simulated time at which this client last acquired the lock or won the election.
     pub acquired_us: u64,
 }
 
@@ -58,7 +60,8 @@ impl Contender {
         Contender { name, lease: None, key: None, is_releasing: false, acquired_us: 0 }
     }
 
-    /// Generates the next call. `unique` must be different for every call.
+    /// Generates the next call of this Lock or Election client. `unique` serves as a new lease ID or as a proclaimed
+    /// value, and must be different for every call.
     pub fn next(&mut self, conduct: Conduct, unique: i64, random: &mut Random) -> Call {
         if conduct == Conduct::Careless
             && let Some(id) = self.lease.filter(|_| random.one_in(30))

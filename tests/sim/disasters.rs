@@ -1,10 +1,10 @@
 //! Disasters: lost disks and restores from backup. Afterwards, members with the same IDs may belong to two different
 //! histories.
 //!
-//! At most one history has a quorum. It is `World::committed_history`, and clients use only its members. The other members form the
-//! *minority* and are checked against their own history. The usual checks therefore prove that no member applies an
-//! entry or a snapshot from the other history, or follows its leader. At the end, minority members must still be
-//! running with their data, and two members must reject each other exactly if their histories differ.
+//! At most one history has a quorum. It is `World::committed_history`, and clients use only its members. The other
+//! members form the *minority* and are checked against their own history. The usual checks therefore prove that no
+//! member applies an entry or a snapshot from the other history, or follows its leader. At the end, minority members
+//! must still be running with their data, and two members must reject each other exactly if their histories differ.
 
 use crate::backup::Backup;
 use crate::committed::{Check, CommittedHistory, FOUNDING};
@@ -14,9 +14,10 @@ use crate::world::{Event, World};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disaster {
-    /// A founding member starts late, when the others may already be serving.
+    /// One of the cluster's initial members starts late, when the others may already be serving.
     LateFounder,
-    /// A majority loses its disks while the other members are down, and bootstraps the cluster again.
+    /// A majority of the members lose their disks and bootstrap a new, empty cluster. The other members keep their data
+    /// and are down meanwhile.
     LostDisks,
     /// All members stop. Some are restored from a backup, and the others start empty.
     PartialRestore,
@@ -34,7 +35,7 @@ impl Disaster {
         Disaster::RollingRestore,
     ];
 
-    /// Name of this disaster's counter in the report.
+    /// Returns the name under which the simulator's report counts this kind of disaster.
     pub fn name(self) -> &'static str {
         match self {
             Disaster::LateFounder => "founders that started late",
@@ -46,13 +47,15 @@ impl Disaster {
     }
 }
 
-/// The steps of a disaster. A step that is not possible yet is retried.
+/// The steps in which the simulator plays out a disaster, such as a loss of disks or a restore from backup. A step that
+/// is not possible yet is retried later.
 #[derive(Clone, Copy)]
 pub enum Stage {
     LoseDisks,
-    /// Waits until the new history has its ID. Until then, empty members could join the old history.
+    /// Waits until the members that lost their disks have formed a new cluster and committed its unique ID. If the
+    /// members with the old data came back earlier, the empty members could join their old cluster.
     AwaitHistory,
-    /// Starts the members that were kept down.
+    /// Starts the members that the simulator has kept stopped during the disaster.
     Return,
     Backup,
     Restore,
@@ -61,7 +64,8 @@ pub enum Stage {
 
 const RETRY_US: u64 = 20_000;
 
-/// The checker state of the history that has no quorum.
+/// A loss of disks or a restore can split the members into two clusters with unrelated logs. This struct holds the
+/// committed entries and the Raft invariant checker of the cluster that has no quorum.
 pub struct Minority {
     pub committed_history: CommittedHistory,
     pub invariants: RaftInvariants,
@@ -73,7 +77,7 @@ impl Minority {
     }
 }
 
-/// A restore in progress.
+/// A restore from backup that is in progress: the backup, and the IDs of the members restored so far.
 pub struct Restore {
     backup: Backup,
     restored: Vec<u64>,
@@ -157,8 +161,10 @@ impl World {
         CommittedHistory::new(self.params.members, LEASE_TTL_MIN_S)
     }
 
-    /// Wipes the disks of a majority. Returns false and wipes nothing if the history has no ID yet, or if it is unclear
-    /// whether the survivors are bound to that history.
+    /// Wipes the disks of a majority of the members, which then bootstrap a new cluster. Returns whether it did so.
+    ///
+    /// Nothing is wiped until the old cluster has committed the entry with its unique ID. Each member that keeps its
+    /// disks must also know of that commit, except for a single such member that knows of no commit at all.
     fn lose_disks(&mut self) -> bool {
         let Some(id_index) = self.committed_history.history_id_index else { return false };
         let ids = self.shuffled_members();
@@ -209,13 +215,14 @@ impl World {
         self.restore.is_some()
     }
 
-    /// The history that begins with the backup.
+    /// Returns the expected state of a new cluster that has just been restored from the backup.
     fn restored_history(&self) -> CommittedHistory {
         let Restore { backup, .. } = self.restore.as_ref().expect("a backup was made");
         self.committed_history.restored(backup.index, self.empty_history())
     }
 
-    /// Restores a member. Returns whether a majority is restored now.
+    /// Restores member `id` from the backup and schedules its start. Returns whether a majority of the members is now
+    /// restored.
     fn restore_member(&mut self, id: u64) -> bool {
         self.stop(id);
         let Restore { backup, restored } = self.restore.as_mut().expect("a backup was made");
@@ -260,7 +267,8 @@ impl World {
         self.count(Disaster::RollingRestore.name());
     }
 
-    /// Restores the next member. Returns whether the operator continues with another.
+    /// Restores one more member from the backup while the others keep running. Returns whether the simulated operator
+    /// will go on to restore another member.
     fn restore_next(&mut self) -> bool {
         let mut ids = self.shuffled_members();
         let restored = &self.restore.as_ref().expect("a backup was made").restored;
@@ -272,7 +280,9 @@ impl World {
         ids.len() > 1 && !self.disasters.one_in(4)
     }
 
-    /// Switches to the other history, which now has the quorum. Clients start over, as after any data loss.
+    /// A disaster has split the members into two clusters with unrelated logs, and the quorum has just passed from one
+    /// to the other. Points all checks at the cluster that now has the quorum. Clients reconnect and drop their watches
+    /// and locks, as after any data loss.
     fn swap_histories(&mut self) {
         let claims = self.check_claims();
         self.require(claims);
@@ -287,7 +297,8 @@ impl World {
         self.check_leases();
     }
 
-    /// Returns a member together with the checker state of its history.
+    /// Returns member `id`, together with the committed entries and the Raft invariant checker of its cluster. After a
+    /// loss of disks or a restore, the members can be split into two clusters with unrelated logs.
     pub fn history_of(
         &mut self,
         id: u64,
@@ -301,8 +312,9 @@ impl World {
         })
     }
 
-    /// Checks that members of the same history never reject each other. In a quiescent cluster, also checks that
-    /// members of different histories do.
+    /// Checks which peers each member refuses, after a disaster may have split the members into two clusters with
+    /// unrelated logs. A member must never refuse a peer of its own cluster. With `is_quiescent` (faults and client
+    /// requests have ended), it must also refuse every peer of the other cluster.
     pub fn check_refusals(&self, is_quiescent: bool) -> Check {
         // A member learns that a peer was restored only from their next connection.
         let may_be_outdated =
@@ -323,7 +335,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that, in a quiescent cluster, minority members have kept their data and have no leader.
+    /// Checks the members that a disaster has left in a separate cluster without a quorum: they must have kept their
+    /// data, and must have no leader. Called after faults and client requests have ended.
     pub fn check_minority(&mut self) -> Check {
         for id in self.member_ids() {
             let Some((member, committed_history, _)) =

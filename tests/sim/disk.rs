@@ -27,7 +27,7 @@ pub enum Done {
 #[derive(Default)]
 pub struct LogDisk {
     files: BTreeMap<SegmentId, Vec<u8>>,
-    /// Files of removed segments, kept for reuse.
+    /// Contents of the files of removed log segments. A new segment reuses one of these files, with its old bytes.
     spares: Vec<Vec<u8>>,
     in_flight: Vec<(wal::OpId, wal::Op)>,
     /// Whether the disk is full, so that creating a file fails.
@@ -57,12 +57,13 @@ impl LogDisk {
         Done::Done
     }
 
-    /// Silently drops an operation in flight.
+    /// Discards the in-flight operation `id`, so that it never takes effect on the disk.
     pub fn lose(&mut self, id: wal::OpId) {
         self.in_flight.retain(|(other, _)| *other != id);
     }
 
-    /// Reads part of a segment while the log is in use.
+    /// Reads a byte range of a log segment for a running member. Returns `None` if the segment or the offset does not
+    /// exist.
     pub fn read_part(&self, read: LogRead) -> Option<Bytes> {
         let part = self.files.get(&read.segment)?.get(read.offset as usize..)?;
         Some(Bytes::copy_from_slice(&part[..read.bytes.min(part.len())]))
@@ -83,7 +84,9 @@ impl LogDisk {
         }
     }
 
-    /// Applies an operation. `happens` decides for each sector of a write, or once for any other operation.
+    /// Applies `op` to the log's files, possibly in part. For a write, `happens` is called with each sector's number
+    /// and returns whether that sector reaches the disk. For any other operation, one call decides whether it takes
+    /// effect.
     fn apply(&mut self, op: wal::Op, mut happens: impl FnMut(u64) -> bool) {
         match op {
             wal::Op::Create { segment, bytes } if happens(0) => {
@@ -130,10 +133,12 @@ impl SegmentSource for LogDisk {
     }
 }
 
-/// Address space reserved for the store to grow into. Only touched pages use memory.
+/// Size of the address range reserved for the simulated store file's memory mapping, so that the file can grow. Only
+/// touched pages use memory.
 const RESERVE_BYTES: u64 = 256 << 20;
 
-/// Bytes after a truncation point that are overwritten with garbage, so that a read of them is detected.
+/// When the store file is truncated, up to this many bytes after its new end are overwritten with garbage, so that a
+/// wrong read of them is noticed.
 const SCRIBBLED_BYTES: u64 = 64 << 10;
 
 pub struct StoreDisk {
@@ -142,7 +147,7 @@ pub struct StoreDisk {
     len: u64,
     /// The content that is sure to survive a crash.
     durable: Vec<u8>,
-    /// Writes that are completed but not synced.
+    /// Writes that have completed but are not yet synced, each as (file offset, data).
     unsynced: Vec<(u64, Vec<u8>)>,
     /// New length from a truncation that is completed but not synced.
     cut: Option<u64>,
@@ -165,7 +170,8 @@ impl StoreDisk {
         }
     }
 
-    /// Maps the file's durable content, as after a crash. Returns the map and the file's length.
+    /// Creates a memory mapping of the store file that shows only its durable content, as after a crash. Returns the
+    /// mapping and the file's length.
     pub fn map(&mut self) -> (Map, u64) {
         let (map, memory) = Map::memory(RESERVE_BYTES);
         memory.write(0, &self.durable);
@@ -182,7 +188,8 @@ impl StoreDisk {
         self.memory.set_cached(bytes.start..bytes.end.min(self.len), is_cached);
     }
 
-    /// Starts an operation. Parts of a write may show in the map from now on.
+    /// Starts an operation on the store file. If it is a write, some of its sectors may be visible in the file's memory
+    /// mapping before it completes.
     pub fn start(&mut self, id: store::OpId, op: store::Op, random: &mut Random) {
         match &op {
             store::Op::Write { offset, data } => {
@@ -242,7 +249,7 @@ impl StoreDisk {
         Done::Done
     }
 
-    /// Silently drops an operation in flight.
+    /// Discards the in-flight operation `id`, so that it never completes and never becomes durable.
     pub fn lose(&mut self, id: store::OpId) {
         self.in_flight.retain(|(other, _)| *other != id);
     }

@@ -27,7 +27,7 @@ impl World {
         ids[self.nemesis.index(ids.len())]
     }
 
-    /// Picks the member for a fault. Half of the time this is the leader, whose failure matters most.
+    /// Picks the member that the next fault will hit. Half of the time this is the leader, whose failure matters most.
     fn victim(&mut self) -> u64 {
         match self.invariants.last_leader() {
             Some((_, leader)) if self.nemesis.one_in(2) => leader,
@@ -204,7 +204,8 @@ impl World {
         done
     }
 
-    /// Sends a member a vote request without a pre-vote, as a member of another version might.
+    /// Sends member `id` a vote request for a higher term from a candidate outside the cluster. No pre-vote precedes
+    /// it, as can happen with a member that runs another version.
     pub fn ask_as_outsider(&mut self, id: u64) {
         let process = self.members.get(&id).and_then(|member| member.process.as_ref());
         let Some(process) = process.filter(|_| !self.is_healed) else { return };
@@ -290,15 +291,16 @@ impl World {
     }
 }
 
-/// Mean time for which a restarting proxy refuses connections.
+/// Mean time for which a simulated proxy between the members refuses connections while it restarts.
 pub const PROXY_DOWN_US: u64 = 150_000;
 
-/// Mean delay between a membership change and the leader crash that may follow it.
+/// Mean delay from proposing a membership change to the leader crash that the simulator sometimes injects after it.
 const LEADER_CRASH_US: u64 = 40_000;
 
-/// ID of a candidate that is not a member, and the delay between isolating a member and that candidate's vote request.
+/// Node ID of a made-up candidate that is not a cluster member and sends disruptive vote requests.
 const OUTSIDER: NodeId = NodeId(u64::MAX);
+/// Delay from partitioning a member off to sending it a vote request from a candidate outside the cluster.
 const OUTSIDER_US: u64 = 2 * ELECTION_MS * 1_000;
 
-/// Limit on the number of members that exist at the same time.
+/// The simulator adds no further member while more than this many members exist.
 const MEMBERS_MAX: usize = 8;

@@ -3,8 +3,9 @@
 use crate::random::Concern;
 use crate::runs::quiet;
 
-/// Counts the elections in one simulated hour. Every few seconds, links of one member fail. With `has_firewalls` a
-/// firewall refuses its connections to one peer; otherwise its packets are lost.
+/// Returns the number of elections in one simulated hour in which links of a random member fail every few seconds. With
+/// `has_firewalls`, a firewall refuses the member's connections to one peer; otherwise its packets are lost. With
+/// `detects_ends`, members take a refused connection as a sign that the peer has died.
 fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     let mut world = quiet(2, 1_000);
     world.params.detects_ends = detects_ends;

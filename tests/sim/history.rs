@@ -30,21 +30,23 @@ pub enum Read {
 /// The result that a client received for a request.
 #[derive(Clone, Debug)]
 pub enum Completion {
-    /// The outcome of proposal `id`.
+    /// The response to a write that was proposed with ID `id`: the revision and the encoded response, or the error.
     Applied { id: u64, result: Result<(i64, Vec<u8>), Refused> },
     /// The result of a read: the revision and the encoded response.
     Read(Result<(i64, Vec<u8>), Refused>),
 }
 
 struct Pending {
-    /// The highest log index that any client had seen when this request was sent.
+    /// The highest log index whose effect any client had seen when this request was sent. A linearizable response must
+    /// not reflect an older state.
     floor: u64,
     read: Option<(Read, bool)>,
 }
 
 #[derive(Default)]
 pub struct History {
-    /// The highest log index that any response has reflected so far.
+    /// The highest log index whose effect any client has seen in a response so far. Linearizable requests sent from now
+    /// on must not see an older state.
     floor: u64,
     pending: FxHashMap<OpId, Pending>,
     pub writes: u64,
@@ -54,7 +56,8 @@ pub struct History {
 }
 
 impl History {
-    /// Resets the checker after a disaster has replaced the cluster's history.
+    /// Forgets which log index the clients have seen. Called after a restore from backup or a loss of disks has
+    /// replaced the cluster's log.
     pub fn restart(&mut self) {
         self.floor = 0;
     }
@@ -72,17 +75,20 @@ impl History {
         self.unknown += u64::from(self.pending.remove(&op).is_some());
     }
 
-    /// Records that the server rejected the request, so it must never take effect.
+    /// Records that the server refused request `op`, which therefore must never take effect.
     pub fn refused(&mut self, op: OpId) {
         self.pending.remove(&op);
     }
 
-    /// Ends a call whose response is checked elsewhere. Returns the highest index that had been seen when it was sent.
+    /// Stops tracking call `op`, whose response the caller checks itself. Returns the highest log index whose effect
+    /// any client had seen when the call was sent.
     pub fn finish(&mut self, op: OpId) -> u64 {
         self.pending.remove(&op).expect("a call ends once").floor
     }
 
-    /// Like `finish`, for a call that made proposal `id`. Returns the index of its entry.
+    /// Stops tracking the write call `op`, which was proposed with ID `id`, and returns the log index of its entry.
+    /// Returns an error if the entry is not committed, or is not newer than all that clients had seen when the call was
+    /// sent.
     pub fn finish_write(
         &mut self,
         op: OpId,
@@ -201,7 +207,8 @@ fn show(got: &Result<(i64, Vec<u8>), Refused>, wanted: &Result<ModelResponse, Re
     }
 }
 
-/// Finds the first index at or after `floor` at which the model gives this response to the read.
+/// Returns the first log index, at or after `floor`, at which the reference model answers `read` with `got`, the
+/// response that the client received. Returns an error if there is none: the read was not linearizable.
 fn linearize_read(
     floor: u64,
     read: &Read,
@@ -260,7 +267,8 @@ mod tests {
     use crate::committed::tests::{normal, put};
     use ringd::proto::mvccpb::KeyValue;
 
-    /// A history in which `k` is `a` at index 2 (revision 2) and `b` at index 3 (revision 3).
+    /// Returns a committed log with two puts: key `k` gets value `a` at index 2 (revision 2), and value `b` at index 3
+    /// (revision 3).
     fn committed_history() -> CommittedHistory {
         let mut committed_history = CommittedHistory::new(1, 2);
         for (index, id, value) in [(2, 1, "a"), (3, 2, "b")] {

@@ -10,14 +10,16 @@ use crate::shadow::Shadow;
 
 #[derive(Default)]
 pub struct RaftInvariants {
-    /// The leader of each term, for Election Safety.
+    /// Maps each term to the ID of its leader, to check Raft's Election Safety property.
     leaders: FxHashMap<u64, u64>,
     votes: FxHashMap<(u64, u64), u64>,
-    /// For Leader Append-Only: each leader's term, and the index and term of its last entry at the previous check.
+    /// Maps each leader's ID to (its term, index of its last entry, term of its last entry), as of the previous check.
+    /// Used to check Raft's Leader Append-Only property.
     leader_ends: FxHashMap<u64, (u64, u64, u64)>,
     /// Each running member's commit index at the previous check.
     commits: FxHashMap<u64, u64>,
-    /// The term in which each index was committed. The committing leader is the first member to report it.
+    /// Maps each committed log index to the term of the leader that committed it. That term is taken from the first
+    /// member that reports the commit, which is always the committing leader.
     committed_in: FxHashMap<u64, u64>,
     pub elections: u64,
 }
@@ -33,7 +35,8 @@ impl RaftInvariants {
         self.leaders.iter().max().map(|(term, leader)| (*term, *leader))
     }
 
-    /// Checks the invariants after `member` has taken a step.
+    /// Checks Raft's safety properties after `member` has processed an input, such as a message or a completed log
+    /// write.
     pub fn after_step(
         &mut self,
         member: u64,
@@ -119,7 +122,8 @@ impl RaftInvariants {
         }
     }
 
-    /// Checks that an outgoing vote or acknowledgement is already durable in `log`, the sender's log.
+    /// Checks a Raft message that a member is about to send. A vote, or an acknowledgement of entries, may be sent only
+    /// after the vote or the entries are durable in `log`, the sender's log.
     pub fn sent(&mut self, message: &PeerMessage, log: &Shadow, raft: &Raft) -> Check {
         let PeerMessage::Raft(message) = message else { return Ok(()) };
         let Message { from, to, term, body } = message;

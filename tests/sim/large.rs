@@ -12,11 +12,12 @@ use ringd::proto::etcdserverpb::{
 
 use crate::random::Random;
 
-/// Responses above this size count as large.
+/// Responses with more bytes than this are counted as large in the simulator's report.
 pub const LARGE_BYTES: usize = 1 << 20;
 
 pub const VALUE_BYTES: usize = 250_000;
-/// Numbers of values to choose from. Deleting 18 values exceeds the 4 MiB above which a watch response is streamed.
+/// Possible numbers of 250 kB values that a client writes to provoke large responses; each run picks one. Deleting 18
+/// such values can produce a watch response above 4 MiB, the size from which the server streams it in chunks.
 const VALUES: [usize; 3] = [5, 6, 18];
 const READS: usize = 6;
 

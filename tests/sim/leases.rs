@@ -7,7 +7,8 @@ use rustc_hash::FxHashMap;
 
 use crate::committed::{Check, LeaseChange};
 
-/// Tolerance for the millisecond resolution of the members' clocks.
+/// Amount by which a lease may expire early without failing the check, because the members' clocks count only whole
+/// milliseconds.
 const CLOCK_STEP_US: u64 = 1_100;
 
 struct Lease {
@@ -19,7 +20,8 @@ struct Lease {
     end: Option<End>,
 }
 
-/// A committed revocation.
+/// The committed revocation that ended a lease: when it was committed, and whether a client requested it. If no client
+/// did, the lease expired.
 #[derive(Clone, Copy)]
 struct End {
     at_us: u64,
@@ -45,7 +47,8 @@ impl Lease {
 }
 
 pub struct Leases {
-    /// All leases that have had each ID, oldest first.
+    /// Maps each lease ID to all leases that were granted with it, oldest first. An ID can be granted again after its
+    /// lease has ended.
     leases: FxHashMap<i64, Vec<Lease>>,
     /// How much too fast a member's clock may run, in parts per million.
     skew_ppm: u64,
@@ -59,7 +62,7 @@ impl Leases {
         Leases { leases: FxHashMap::default(), skew_ppm, expired: 0, renewed: 0, granted_again: 0 }
     }
 
-    /// Resets the checker after a disaster has replaced the cluster's history.
+    /// Forgets all leases. Called after a restore from backup or a loss of disks has replaced the cluster's data.
     pub fn restart(&mut self) {
         self.leases.clear();
     }
@@ -120,7 +123,8 @@ mod tests {
 
     const S: u64 = 1_000_000;
 
-    /// Grants lease 1. The time of the request also serves as the ID of the proposal.
+    /// Records in the checker that lease 1 was requested, committed and confirmed at time `sent_us`. That time also
+    /// serves as the proposal ID.
     fn grant(leases: &mut Leases, ttl_s: i64, sent_us: u64) {
         let change = LeaseChange { id: 1, proposal: sent_us, granted_s: Some(ttl_s) };
         leases.committed(change, true, sent_us).unwrap();
@@ -145,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_expiry_despite_a_successful_renewal() {
+    fn checker_detects_lease_expiry_despite_a_successful_renewal() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 0);
         end(&mut leases, false, 6 * S).unwrap();
@@ -171,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_a_renewal_with_the_wrong_ttl() {
+    fn checker_detects_a_lease_renewal_with_the_wrong_ttl() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 0);
         assert!(leases.renewed(1, 4, 0).is_err());
@@ -190,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn late_grant_response_is_checked_against_its_own_lease() {
+    fn checker_detects_early_expiry_even_if_the_lease_id_was_granted_again() {
         let mut leases = Leases::new(0);
         let first = LeaseChange { id: 1, proposal: 7, granted_s: Some(5) };
         leases.committed(first, true, S).unwrap();

@@ -17,19 +17,21 @@ use crate::contender::{Conduct, Contender, ELECTION, KEEP_ALIVE_US, LOCK, Step};
 use crate::model::{Model, Refused};
 use crate::world::{Event, World};
 
-/// Time limit for all contenders to get their locks. It allows for one call timeout, the expiry of abandoned leases,
-/// and a few rounds of the queue.
+/// Maximum time, once writes succeed again after the faults, until every Lock and Election client has acquired its lock
+/// or won its election. It allows for one call timeout, for the expiry of abandoned leases, and for each waiting client
+/// to hold the lock a few times.
 const ALL_ACQUIRE_US: u64 = 40_000_000;
-/// Time limit for all observers to learn the final leader, which may first have to wait for a lease to expire.
+/// Maximum time until every client of an Observe stream has seen the final winner of the election. That winner may
+/// first have to wait for its predecessor's lease to expire.
 const ALL_OBSERVE_US: u64 = 20_000_000;
 
-/// The key that a successful call acquired, and the revision of its response.
+/// The key that a successful Lock or Campaign call acquired, and the revision in the header of the call's response.
 pub struct Claim {
     key: Bytes,
     revision: i64,
 }
 
-/// A response as its revision and its encoded fields after the header, or an error.
+/// The result of a call: the revision from the response header and the encoded rest of the response, or an error.
 type Answer = Result<(i64, Vec<u8>), Refused>;
 
 /// Returns the holder of a lock or election at `revision`: the oldest key under `name`.
@@ -46,13 +48,14 @@ fn decode<M: Message + Default>(body: &[u8]) -> Result<M, String> {
     M::decode(body).map_err(|error| error.to_string())
 }
 
-/// Returns `own`'s key at `revision`, unless it has been deleted or recreated.
+/// Returns the lock or election key that `own` names, as stored at `revision`. Returns `None` if that key had been
+/// deleted by then, even if it was created again.
 fn own_key<'m>(model: &'m Model, own: &LeaderKey, revision: i64) -> Option<&'m KeyValue> {
     model.key_at(&own.key, revision).filter(|kv| kv.create_revision == own.rev)
 }
 
-/// Checks a successful Lock or Campaign. `proposed` is the revision after its first proposal. Returns the key with its
-/// create revision.
+/// Checks the response to a successful Lock or Campaign call for the key `own`. `proposed` is the store's revision just
+/// after the call's first log entry was applied. Returns `own` with its create revision filled in.
 fn check_acquired(
     model: &Model,
     own: &LeaderKey,
@@ -78,7 +81,8 @@ fn check_acquired(
     }
 }
 
-/// Checks a response to Leader. `floor` is the highest index that had been seen when the call was sent.
+/// Checks a response to the Election service's Leader call. The response must not reflect a state older than log index
+/// `floor`, the highest index whose effect any client had seen when the call was sent.
 fn check_leader(committed_history: &CommittedHistory, floor: u64, answer: &Answer) -> Check {
     let model = &committed_history.model;
     let mut possible = committed_history.at(floor).current..=model.current;
@@ -112,8 +116,8 @@ impl World {
         }
     }
 
-    /// Checks the response to a contender's or observer's call. `is_awaited` is false if the client no longer waits for
-    /// it.
+    /// Checks the response to a call by client `number`, which uses the Lock or Election service. `is_awaited` is false
+    /// if the client has already stopped waiting for this response.
     pub fn check_step_response(
         &mut self,
         number: u64,
@@ -189,7 +193,8 @@ impl World {
         self.check_claims()
     }
 
-    /// Checks that acquired keys were deleted only by a client request or by the end of their lease.
+    /// Checks that each key acquired by a Lock or Campaign call was deleted only by a client request or by the end of
+    /// its lease, never by a member on its own.
     pub fn check_claims(&mut self) -> Check {
         let committed_history = &self.committed_history;
         let deletion =
@@ -209,7 +214,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks a message on an Observe stream.
+    /// Checks a response that client `number` received on the Election service's Observe stream. It must name a key
+    /// that really was the election's leader, and not an older one than the previous response did.
     pub fn observed(&mut self, number: u64, response: LeaderResponse) -> Check {
         self.count("leaders of elections observed");
         let model = &self.committed_history.model;
@@ -231,8 +237,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that every contender gets its lock and every observer sees the leader. Contenders no longer time out at
-    /// this point, so a lost wake-up is detected.
+    /// Runs the simulation until every Lock or Election client has acquired its lock after `healed_us`, when the faults
+    /// ended, and every Observe stream has reported the election's leader. Fails if this takes too long. Clients no
+    /// longer time out and retry at this point, so the check detects a waiter that the server never wakes.
     pub fn expect_locks(&mut self, healed_us: u64) {
         self.run_until_passed(ALL_ACQUIRE_US, |world| {
             world.clients.iter().try_for_each(|client| match &client.role {

@@ -26,8 +26,9 @@ use crate::workers::{Mail, Thread};
 
 pub const HEARTBEAT_MS: u64 = 100;
 pub const ELECTION_MS: u64 = 1_000;
-/// etcd's request timeout and minimum lease TTL for the heartbeat and election settings above.
+/// The request timeout that etcd uses with a heartbeat interval of 100 ms and an election timeout of one second.
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
+/// The minimum lease TTL that etcd uses with a heartbeat interval of 100 ms and an election timeout of one second.
 pub const LEASE_TTL_MIN_S: i64 = 2;
 const CLUSTER: u64 = 0xc1;
 
@@ -39,7 +40,8 @@ pub enum Input {
     Client(Conn, Sent),
     Mail(Mail),
     Io(ringd::node::io::Done),
-    /// A completed operation on the incoming snapshot's file. The flag is true if the disk was full.
+    /// A disk operation on the file of a Raft snapshot being received has completed. The `bool` is true if the
+    /// operation failed because the disk was full.
     Snapshot(SnapshotOp, bool),
 }
 
@@ -49,17 +51,17 @@ pub struct Process {
     pub transport: Transport,
     pub sockets: BTreeMap<End, SocketId>,
     pub served: BTreeMap<Conn, ServerConn>,
-    /// Whether the server has become ready. Clients cannot connect before that.
+    /// Whether the server has become ready and accepts client connections.
     pub is_open: bool,
-    /// Whether a snapshot has been installed since the last comparison with the model.
+    /// Whether the member has installed a Raft snapshot since its state was last compared with the reference model.
     pub is_state_replaced: bool,
     pub inbox: VecDeque<Input>,
-    /// A log write that is queued behind the one in flight.
+    /// The next write to the Raft log, which starts as soon as the write in flight completes.
     pub write_ahead: Option<(wal::OpId, wal::Op)>,
     /// Time of the next scheduled event-loop iteration.
     pub turn_at_us: Option<u64>,
     pub paused_until_us: u64,
-    /// Applied index at the last comparison with the model.
+    /// The member's applied index when its state was last compared with the reference model.
     checked: u64,
     revision: i64,
     digest: Digest,
@@ -89,12 +91,12 @@ pub struct Member {
     pub incarnation: u64,
     pub log_disk: LogDisk,
     pub store_disk: StoreDisk,
-    /// The store file of an incoming snapshot.
+    /// The new store file into which the member writes a Raft snapshot while it receives one.
     pub incoming: Option<StoreDisk>,
     pub shadow: Shadow,
     pub process: Option<Process>,
-    /// Metrics of the previous process, kept for reuse. No check reads them, and creating them costs more than the rest
-    /// of a start.
+    /// The Prometheus metrics of the member's previous process, which the next process reuses. No check reads them, and
+    /// creating new ones would take longer than all the rest of a simulated start.
     metrics: Option<Metrics>,
     pub clock: Clock,
     pub stalled_until_us: u64,
@@ -102,20 +104,24 @@ pub struct Member {
     pub fails_next: bool,
     /// If set, the member crashes during the next sync of its store.
     pub crashes_in_sync: bool,
-    /// If set, the member is not restarted.
+    /// If set, the simulator does not start this member's process, so the member stays down.
     pub is_kept_down: bool,
-    /// Whether the member belongs to the history without a quorum.
+    /// Whether a loss of disks or a restore has left this member in a separate cluster that has no quorum.
     pub is_in_minority: bool,
-    /// Whether the member's log has uncommitted entries from another history, which may prevent it from joining.
+    /// Whether the member is excused from catching up. Its log may hold uncommitted entries from before the other
+    /// members lost their disks and bootstrapped a new cluster, and these entries can prevent it from joining that
+    /// cluster.
     pub may_stay_behind: bool,
     /// The highest commit index that the member has recovered from its disks.
     pub kept_index: u64,
     pub random: Random,
-    /// The highest cluster level that the member's release supports.
+    /// The highest cluster feature level (the version of the rules for applying entries) that the member's ringd
+    /// release supports.
     pub level_max: u16,
     releases: Random,
     params: Params,
-    /// Whether the member joins an existing cluster. If so, the list of founders is only a hint.
+    /// Whether the member was added to a running cluster. If so, the list of initial members that it starts with is
+    /// only a hint, and the real membership comes from the leader.
     joins: bool,
 }
 
@@ -154,7 +160,8 @@ impl Member {
         }
     }
 
-    /// Starts a process: recovers from the disks and compares the recovered state with the model.
+    /// Starts the member's process. It recovers its state from the simulated disks, and that state is compared with the
+    /// reference model.
     pub fn start(&mut self, now_us: u64, committed_history: &CommittedHistory) -> Check {
         let wrong = |what: &dyn std::fmt::Display| Err(format!("member {}: {what}", self.id));
         self.incarnation += 1;
@@ -265,7 +272,8 @@ impl Member {
         Cluster::restore(CLUSTER, (1..=self.params.members).map(member))
     }
 
-    /// Whether the member must have the majority's state once the cluster is quiescent.
+    /// Whether this member must have applied all committed entries at the end of the run. A member that a disaster has
+    /// left outside the cluster with the quorum is exempt.
     pub fn must_catch_up(&self) -> bool {
         let reports_conflict = |it: &Process| it.server.node().other_histories().next().is_some();
         let has_excuse =
@@ -315,7 +323,7 @@ fn serve(node: Node, metrics: Option<Metrics>, now_ms: u64) -> Server {
 }
 
 impl Process {
-    /// Compares the changes applied since the last call with the model.
+    /// Checks that the changes that the member has applied since the previous call match the reference model.
     pub fn compare(&mut self, committed_history: &CommittedHistory) -> Check {
         let index = self.server.node().applier.applied_index();
         // A compaction may have removed changes in the same iteration that applied them.
@@ -371,7 +379,7 @@ impl Process {
         Summary::new(at, leases, alarms, members, applier.level)
     }
 
-    /// Compares all keys with the model, at the newest and at the oldest readable revision.
+    /// Checks that all keys of the member match the reference model, at the newest and at the oldest readable revision.
     pub fn compare_all(&mut self, committed_history: &CommittedHistory) -> Check {
         let index = self.server.node().applier.applied_index();
         if index == 0 {

@@ -18,17 +18,17 @@ use ringd::version;
 
 use crate::random::Digest;
 
-/// One change of one key.
+/// A put or a deletion of one key, with its revision.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Change {
     pub main: i64,
     pub sub: u32,
     pub delete: bool,
-    /// For a deletion, only the key is set.
+    /// The key-value pair after the change. For a deletion, only its `key` field is set.
     pub kv: KeyValue,
 }
 
-/// An error response to a request that changed nothing.
+/// An etcd error with which a request fails. A request that fails in this way has changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refused {
     Compacted,
@@ -78,7 +78,7 @@ pub struct At {
 struct Version {
     main: i64,
     sub: u32,
-    /// `None` for a deletion.
+    /// The key-value pair in this version of the key, or `None` if this version is a deletion.
     kv: Option<KeyValue>,
 }
 
@@ -95,11 +95,12 @@ pub struct Model {
     pub removed: BTreeSet<u64>,
     /// Active alarms, as pairs of member ID and alarm type.
     pub alarms: BTreeSet<(u64, i32)>,
-    /// The cluster level, which determines how entries are applied.
+    /// The cluster feature level: the version of the rules by which members apply log entries.
     pub level: u16,
-    /// Digest of all changes up to each revision, indexed by revision.
+    /// For each revision (the vector's index), a hash of all key changes up to that revision.
     digests: Vec<Digest>,
-    /// Number and total size of all changes up to each revision.
+    /// For each revision (the vector's index), the number of key changes up to that revision and their total size in
+    /// bytes.
     sizes: Vec<(usize, usize)>,
 }
 
@@ -115,7 +116,8 @@ pub fn in_interval(key: &[u8], start: &[u8], range_end: &[u8]) -> bool {
     }
 }
 
-/// Adds one change to a running digest. `kv` is the encoded `mvccpb.KeyValue`, or the key for a deletion.
+/// Returns the running hash `before`, extended by one key change at revision (`main`, `sub`). For a put, `kv` is the
+/// encoded `mvccpb.KeyValue`. For a deletion, it is the key.
 pub fn digest_change(before: Digest, main: i64, sub: u32, delete: bool, kv: &[u8]) -> Digest {
     before.word(main as u64).word(u64::from(sub) << 1 | u64::from(delete)).bytes(kv)
 }
@@ -197,7 +199,8 @@ impl Model {
         }
     }
 
-    /// Evaluates a range request against the current or an earlier state.
+    /// Returns the expected response to a range request, as of the state with the revisions in `at`. That state may be
+    /// an earlier one.
     pub fn range(&self, request: &RangeRequest, at: At) -> Result<RangeResponse, Refused> {
         let main = self.resolve(request.revision, at)?;
         let all = self.keys_at(&request.key, &request.range_end, main);
@@ -230,7 +233,8 @@ impl Model {
         Ok((response, txn.end()))
     }
 
-    /// Evaluates a read-only transaction against the current or an earlier state.
+    /// Returns the expected response to a read-only transaction, as of the state with the revisions in `at`. That state
+    /// may be an earlier one.
     pub fn read_txn(&self, request: &TxnRequest, at: At) -> Result<TxnResponse, Refused> {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare, at));
         let ops = if succeeded { &request.success } else { &request.failure };
@@ -321,7 +325,8 @@ impl Model {
         Ok(())
     }
 
-    /// Evaluates the comparisons of a transaction and its nested ones, and appends the chosen branches to `path`.
+    /// Evaluates the comparisons of a transaction and of the nested transactions that will run. For each of these
+    /// transactions, appends to `path` whether it takes its success branch.
     fn decide(&self, request: &TxnRequest, at: At, path: &mut Vec<bool>) {
         let succeeded = request.compare.iter().all(|compare| self.holds(compare, at));
         path.push(succeeded);
@@ -581,8 +586,8 @@ impl<'m> Txn<'m> {
     }
 }
 
-/// The state apart from the keys that must match on members with the same applied index: revisions, leases, alarms,
-/// membership and level.
+/// A summary of a member's state, without the keys: revisions, leases, alarms, membership and cluster feature level.
+/// Members with the same applied index must have equal summaries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Summary {
     pub at: At,
@@ -593,7 +598,8 @@ pub struct Summary {
 }
 
 impl Summary {
-    /// `leases`, `alarms` and `members` must be in ascending order.
+    /// Builds a summary of a member's state. `leases`, `alarms` and `members` are hashed in the order given, so each
+    /// must be sorted in ascending order.
     pub fn new(
         at: At,
         leases: impl IntoIterator<Item = i64>,

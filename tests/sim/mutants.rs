@@ -11,10 +11,11 @@ use ringd::mutants::{Mutant, set};
 
 use crate::runs::run_quietly;
 
-/// Time limit for detecting one mutant, on one core.
+/// Maximum real time that the simulator gets, on one core, to detect one mutant (a deliberately enabled bug).
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Runs seeds until one fails or the time is up. Returns the number of seeds, the elapsed time and the failure.
+/// Enables the deliberate bug `mutant`, and simulates one seed after another until a run fails or the time is up.
+/// Returns the number of seeds run, the elapsed time, and the panic message if a run failed.
 fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
     let started = Instant::now();
     let mut seeds = 0;

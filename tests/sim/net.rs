@@ -38,13 +38,16 @@ struct Socket {
     host: u64,
     remote: u64,
     is_open: bool,
-    /// The transport's handle for this socket, once the transport knows about it.
+    /// The handle by which the member's peer transport refers to this socket. For an incoming connection, it is `None`
+    /// until the transport has accepted the connection.
     end: Option<End>,
-    /// The pending dial, until the other side accepts or refuses it.
+    /// The outgoing connection attempt on this socket, for as long as the other side has neither accepted nor refused
+    /// it.
     dial: Option<Dial>,
-    /// Whether either process runs the first release.
+    /// Whether the member at either end of the connection runs ringd 0.1.0.
     is_older: bool,
-    /// Packets in transit to this socket, with their arrival times. Only the first has a scheduled event.
+    /// Packets in transit to this socket, each with its arrival time. The simulator's event queue holds an arrival
+    /// event only for the first of them.
     coming: VecDeque<(u64, Packet)>,
     resend_us: u64,
 }
@@ -57,11 +60,13 @@ pub struct Net {
     pub cut: BTreeSet<(u64, u64)>,
     /// Directed links on which a firewall refuses new connections.
     pub firewalled: BTreeSet<(u64, u64)>,
-    /// All new connections are refused until this time.
+    /// All new connections between members are refused until this time, because a simulated proxy between them is
+    /// restarting.
     proxy_down_until_us: u64,
     /// Hosts that are down and do not respond to any packet.
     pub silent: BTreeSet<u64>,
-    /// Send time and delay of the last packet on each directed link. Packets sent at the same time get the same delay.
+    /// Maps each directed link (from, to) to the send time and the delay of its latest packet, so that packets sent at
+    /// the same time get the same delay.
     delays: FxHashMap<(u64, u64), (u64, u64)>,
 }
 
@@ -168,12 +173,14 @@ impl World {
         self.sockets_where(|socket| socket.host == host).into_iter().for_each(|id| self.close(id));
     }
 
-    /// Resets all connections between two members and drops their packets in transit. Returns whether there were any.
+    /// Resets all connections between two members and drops their packets in transit. Returns whether any connection
+    /// was open.
     pub fn reset(&mut self, one: u64, other: u64) -> bool {
         self.reset_where(|it| [(one, other), (other, one)].contains(&(it.host, it.remote)))
     }
 
-    /// Resets all peer connections, and refuses new ones for `down_us`.
+    /// Simulates a restart of a proxy between the members: resets all peer connections, and refuses new ones for
+    /// `down_us`. Returns whether any connection was open.
     pub fn restart_proxy(&mut self, down_us: u64) -> bool {
         self.net.proxy_down_until_us = self.now_us + down_us;
         self.reset_where(|_| true)
@@ -218,8 +225,9 @@ impl World {
         self.carry_out_effects(id, is_older);
     }
 
-    /// Executes the transport's pending effects. `is_older` means that the messages arrived over the first release's
-    /// protocol.
+    /// Carries out what member `id`'s peer transport has asked for: opens and closes connections, and delivers received
+    /// messages. `is_older` means that the messages came over a connection with ringd 0.1.0 at one end. That release
+    /// has no message to announce supported feature levels, so such messages are dropped.
     fn carry_out_effects(&mut self, id: u64, is_older: bool) {
         while let Some(effect) = self.process(id).transport.next_effect() {
             match effect {
@@ -312,7 +320,7 @@ impl World {
         invariants.sent(message, &member.shadow, process.server.node().raft())
     }
 
-    /// Randomly splits some writes into two chunks, which arrive in separate reads.
+    /// Returns the bytes of one socket write as one chunk or, at random, as two. Each chunk arrives in a separate read.
     pub fn split_into_chunks(&mut self, bytes: Vec<u8>) -> impl Iterator<Item = Bytes> + use<> {
         let mut first = Bytes::from(bytes);
         let is_split = first.len() > 1 && self.network.permille(self.params.splits);

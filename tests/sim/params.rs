@@ -12,7 +12,8 @@ pub enum Fault {
     CrashAll,
     /// The process is suspended while time goes on.
     Pause,
-    /// A minority is suspended and partitioned off. When it resumes, it still believes in its old leader.
+    /// A minority of the members is suspended and partitioned off. When these members resume, they still believe that
+    /// their old leader leads.
     Freeze,
     /// The network is partitioned into two groups.
     Split,
@@ -22,7 +23,7 @@ pub enum Fault {
     Link,
     /// The connections between two members are reset.
     Reset,
-    /// Like `Reset`, and then a firewall refuses new connections for a while.
+    /// The connections between two members are reset, and a firewall then refuses new ones between them for a while.
     Firewall,
     /// One member is partitioned from all others.
     Isolate,
@@ -87,7 +88,7 @@ pub struct Params {
     pub splits: u64,
     pub delay_us: (u64, u64),
     pub late: u64,
-    /// Whether members detect a dead peer from a refused connection, which the first release cannot do.
+    /// Whether members conclude from a refused connection that the peer has died. ringd 0.1.0 cannot do this.
     pub detects_ends: bool,
 
     // Disks.
@@ -105,8 +106,9 @@ pub struct Params {
 
     // Processes.
     pub turn_us: u64,
-    /// The value of `--ringd-threads`. `mail_us` is the maximum delay of a batch between two threads.
+    /// Number of threads of each member, as set by `--ringd-threads`.
     pub threads: usize,
+    /// Maximum delay of a batch of messages between two threads of a member.
     pub mail_us: u64,
     pub skew_ppm: u64,
 
@@ -124,38 +126,50 @@ pub struct Params {
     pub client_timeout_us: u64,
     pub keys: u64,
     pub long_values: u64,
-    /// Weight of each kind of request, in the order of the `match` in `Client::next_general`.
+    /// Relative probability of each kind of client request (put, delete, transaction and so on), in the order of the
+    /// `match` in `Client::next_general`.
     pub requests: [u64; 10],
     pub slow_watchers: u64,
-    /// Share of requests, in thousandths, that the client does not wait for before it sends the next.
+    /// Share of requests, in thousandths, after which the client sends its next request without waiting for the
+    /// response.
     pub overlaps: u64,
-    /// Shares of requests, in thousandths: `hasty` ones time out after about a normal response time, and `deadlines`
-    /// ones carry a `grpc-timeout`.
+    /// Share of requests, in thousandths, for which the client uses a very short timeout: about the normal response
+    /// time.
     pub hasty: u64,
+    /// Share of requests, in thousandths, that carry a `grpc-timeout` header.
     pub deadlines: u64,
     /// Share of writes with an unknown outcome that the client retries, in thousandths.
     pub retries: u64,
-    /// Numbers of additional clients that contend for the lock, campaign in the election, and observe the election.
+    /// Number of additional clients that compete for one lock of etcd's Lock service.
     pub lockers: u64,
+    /// Number of additional clients that campaign in one election of etcd's Election service.
     pub candidates: u64,
+    /// Number of additional clients that follow an election with the Election service's Observe call.
     pub observers: u64,
-    /// Time at which the first client starts its requests with large responses, if it has any.
+    /// Simulated time at which client 1 starts a series of requests whose responses exceed 1 MiB. `None` if this run
+    /// has no such requests.
     pub large_from_us: Option<u64>,
 
-    /// Dirty bytes that log replay may leave unwritten. The values are large enough that replay on a slow disk ends
-    /// within the time allowed for the first write after healing.
+    /// Bytes of modified store pages at which log replay at startup begins to write them to disk. The simulator picks
+    /// values large enough that replay on a slow disk ends before the deadline for the first successful write after the
+    /// faults.
     pub replay_dirty_bytes: u64,
-    /// Dirty bytes at which an incoming snapshot is flushed. The values are large enough that chunks need not wait for
-    /// each write, because a chunk that is not accepted is resent only two heartbeats later.
+    /// Bytes of modified store pages at which a member that is receiving a snapshot writes them to disk. The simulator
+    /// picks values large enough that snapshot chunks need not wait for each disk write. Such waits are slow, because
+    /// the leader resends a chunk that was not accepted only two heartbeats later.
     pub snapshot_dirty_bytes: u64,
-    /// Whether the commit delay is on: a log write waits for new requests from clients that just got a response.
+    /// Whether members briefly delay a log write, so that it can include the next requests of clients that have just
+    /// got a response.
     pub holds_writes: bool,
-    /// Whether the next log write is queued while one is in flight, as it is for the log's thread in production.
+    /// Whether a member queues its next log write while the previous one is still in flight, as it does in production
+    /// when a separate thread writes the log.
     pub writes_ahead: bool,
 
-    /// Share of founding members, in thousandths, that start with the first release. Each restart may upgrade them.
+    /// Share of the cluster's initial members, in thousandths, that start as ringd 0.1.0. Each restart may upgrade such
+    /// a member to the current release.
     pub older: u64,
-    /// Interval at which the leader records the remaining time of leases. `None` if it never does.
+    /// Interval at which the leader writes the remaining TTLs of leases to the log. `None` turns these lease
+    /// checkpoints off.
     pub lease_checkpoint_ms: Option<u64>,
     /// Whether a member's clock jumps forwards or backwards at each start.
     pub clocks_jump: bool,
@@ -167,7 +181,7 @@ fn maybe(random: &mut Random, most: u64) -> u64 {
     if random.one_in(3) { 0 } else { random.below(most + 1) }
 }
 
-/// Only runs whose fault phase is at most this long may have many clients.
+/// A run may have many clients (12) only if it injects faults for at most this much simulated time.
 const MANY_CLIENTS_US: u64 = 15_000_000;
 
 impl Params {
@@ -283,7 +297,7 @@ impl Params {
     }
 }
 
-/// Cluster sizes to choose from. Repeated sizes are more likely.
+/// The cluster sizes from which each run picks one at random. A size that is listed several times is more likely.
 const SIZES: [u64; 11] = [1, 1, 2, 3, 3, 3, 3, 3, 4, 5, 7];
 
 impl Fault {

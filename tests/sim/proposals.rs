@@ -19,7 +19,8 @@ use crate::committed::Check;
 use crate::history::OpId;
 use crate::world::World;
 
-/// Tells the checker what a chunk of client input means for the connection's calls.
+/// A note that the simulator attaches to input from a client, for the test's own checks. It says that the input
+/// completes a write request, cancels a call or closes the connection.
 #[derive(Clone, Copy, Debug)]
 pub enum Signal {
     /// The last byte of a write request has arrived.
@@ -37,7 +38,8 @@ impl Fingerprint {
         Fingerprint(request.len(), crc32c::crc32c(request))
     }
 
-    /// Whether `entry` holds this request. The request forms the last bytes of an entry.
+    /// Whether the log entry `entry` contains the request that has this length and checksum. A request forms the last
+    /// bytes of its entry.
     fn is_in(self, entry: &[u8]) -> bool {
         entry
             .len()
@@ -46,7 +48,8 @@ impl Fingerprint {
     }
 }
 
-/// Requests below this size never wait for capacity.
+/// The server never delays a request with fewer bytes than this as backpressure. So the checker expects a smaller write
+/// to be proposed as soon as its last byte arrives, or not at all.
 const WAITING_BYTES_MIN: usize = 1_000;
 
 /// A large write that has arrived but has not been proposed yet.
@@ -79,10 +82,11 @@ impl Proposal {
 #[derive(Default)]
 pub struct Proposals {
     by_id: FxHashMap<u64, Proposal>,
-    /// Proposal IDs of the calls that are still open on their members.
+    /// Maps each write call (connection, request ID) to its proposal ID, until the member has processed the end of the
+    /// call.
     open: BTreeMap<(Conn, OpId), u64>,
     waiting: Vec<Waiting>,
-    /// Term and index of the last entry seen in each leader's log.
+    /// Maps each leader's member ID to the (term, index) of its last log entry at the previous check.
     appended: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -97,7 +101,8 @@ impl Proposals {
         assert_eq!(self.open.insert((conn, op), id), None, "a call is proposed twice");
     }
 
-    /// Records that the member had processed the end of the call by `at_us`.
+    /// Records that call `op` had ended on its member by time `at_us`, through a response, a cancellation, a deadline
+    /// or a disconnect. Returns an error if the member forwarded or appended the call's proposal after that time.
     pub fn ended(&mut self, conn: Conn, op: OpId, at_us: u64) -> Check {
         for write in self.waiting.iter_mut().filter(|it| (it.conn, it.op) == (conn, op)) {
             write.ended_us.get_or_insert(at_us);
@@ -115,14 +120,16 @@ impl Proposals {
         ops.into_iter().try_for_each(|op| self.ended(conn, op, now_us))
     }
 
-    /// Records that the proposing member forwarded the proposal to a leader or appended it.
+    /// Records that the member that made proposal `id` has forwarded it to a leader, or appended it to its own log as
+    /// the leader. Returns an error if the client call behind the proposal had already ended.
     pub fn attempted(&mut self, id: u64, now_us: u64) -> Check {
         let Some(proposal) = self.by_id.get_mut(&id) else { return Ok(()) };
         proposal.last_attempt_us = now_us;
         proposal.check(id)
     }
 
-    /// Records an attempt for each of its own proposals that a leader has appended since its last iteration.
+    /// Called after each event-loop iteration of `member`. If it is the leader, finds the proposals of its own clients
+    /// that it has newly appended to its log. Returns an error if the client call behind one of them had already ended.
     pub fn after_turn(&mut self, member: u64, raft: &Raft, now_us: u64) -> Check {
         if !raft.is_leader() {
             return Ok(());
@@ -146,11 +153,13 @@ impl Proposals {
     }
 }
 
-/// The top 16 bits of a proposal ID come from the member's ID.
+/// Position of the lowest bit of the member's part in a proposal ID. The top 16 bits of a proposal ID come from the ID
+/// of the proposing member.
 const MEMBER_SHIFT: u32 = 48;
 
 impl World {
-    /// Matches a new proposal to the call of a large write that had to wait.
+    /// Finds the client call behind the new proposal `id`, if it is a large write that the server held back before
+    /// proposing it. The call is identified by comparing its request with the bytes of the log entry `entry`.
     pub fn recognise_proposal(&mut self, member: u64, id: u64, entry: &[u8]) {
         let proposals = &mut self.proposals;
         if entry.len() < WAITING_BYTES_MIN || proposals.is_of_client(id) {
@@ -171,7 +180,8 @@ impl World {
         self.note_proposal(conn, op, id);
     }
 
-    /// Runs `recognise_proposal` on the member's own unapplied entries.
+    /// Searches the unapplied log entries that `member` proposed for large writes that the server had held back, and
+    /// links each to its client call.
     pub fn recognise_appended(&mut self, member: u64) {
         if self.proposals.waiting.is_empty() {
             return;
@@ -186,8 +196,9 @@ impl World {
         }
     }
 
-    /// Feeds the server input that carries at most one signal, and records the ID of any resulting proposal. Clients
-    /// never see that ID, but the checks need it to find the entry.
+    /// Passes client input to member `id`'s server by calling `input`. `signal` says whether the input completes a
+    /// write request, cancels a call or closes the connection. For a write, records the proposal ID that the server
+    /// assigns. Clients never see that ID, but the checks need it to find the log entry.
     pub fn feed_server(
         &mut self,
         id: u64,
@@ -248,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_a_late_retry_once_the_response_arrives() {
+    fn checker_detects_a_proposal_retried_after_its_response_was_sent() {
         let mut proposals = two_calls();
         proposals.attempted(7, 101).unwrap();
         assert!(proposals.ended(1, OpId(1), 100).unwrap_err().contains("repeats"));

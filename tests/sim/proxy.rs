@@ -6,7 +6,7 @@ use crate::random::Concern;
 use crate::runs::quiet_params;
 use crate::world::World;
 
-/// Time limit from the crash of a leader to the election of the next one.
+/// Maximum simulated time that these tests allow from the crash of a leader to the election of the next one.
 const FAILOVER_US: u64 = 100_000;
 
 /// Starts a cluster on a fast network, with clients that write and read continuously.
@@ -58,7 +58,7 @@ fn a_proxy_restart_causes_no_election_and_no_client_error() {
 }
 
 #[test]
-fn a_crashed_leader_is_replaced_fast_between_proxy_restarts() {
+fn a_crashed_leader_is_replaced_fast_even_after_a_peer_proxy_has_restarted() {
     for members in [3, 5] {
         let mut world = busy(2, members);
         for crash in 0..10 {

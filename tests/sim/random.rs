@@ -3,7 +3,8 @@
 
 pub use seeded::Random;
 
-/// The purpose of a random sequence.
+/// A part of the simulation that has its own random number generator, so that a change in one part does not alter the
+/// random numbers of the others.
 #[derive(Clone, Copy)]
 pub enum Concern {
     Params,
@@ -20,7 +21,8 @@ pub enum Concern {
 }
 
 impl Concern {
-    /// This concern's sequence for `seed`. `number` distinguishes several of one kind, such as members.
+    /// Returns the random number generator of this part of the simulation for `seed`. `number` selects one of several
+    /// independent generators, for example one per member.
     pub fn random(self, seed: u64, number: u64) -> Random {
         let mut start = Random::new(seed ^ (self as u64 + 1) << 56 ^ number << 40);
         Random::new(start.next_u64())

@@ -8,18 +8,18 @@ use crate::disasters::Disaster;
 use crate::params::Fault;
 use crate::world::World;
 
-/// Raft coverage marks that correct ringd members never reach. The etcd API cannot request a joint configuration, and a
-/// leader sends a snapshot only to members of the snapshot's configuration. Raft's own simulator and data-driven tests
-/// cover both.
+/// The instrumented branches of the Raft code that a cluster of correct ringd members never reaches, so the simulator
+/// does not require them. The etcd API cannot request a joint configuration, and a leader sends a snapshot only to
+/// members of the snapshot's configuration. The Raft module's own simulator and scripted tests cover both branches.
 const OUT_OF_REACH: [Mark; 2] = [Mark::JointLeft, Mark::SnapshotWithoutUs];
 
-/// Marks that are too rare to require in a short run:
+/// The instrumented branches of the Raft code that are reached too rarely to be required in a short simulator run:
 /// - a vote that becomes outdated before it is durable;
 /// - a snapshot that arrives on a stalled disk while there is no leader;
 /// - a new voter whose vote is needed before it learns of its promotion;
 /// - snapshot transfers that fail or come too late, since most lagging members need no snapshot.
 ///
-/// Raft's own tests reach the last three marks in every run.
+/// The Raft module's own tests reach the three branches for snapshot transfers in every run.
 const RARE: [Mark; 6] = [
     Mark::HeldMessageDropped,
     Mark::CampaignWithUnappliedChange,
@@ -67,7 +67,8 @@ impl Report {
         }
     }
 
-    /// Asserts that the runs covered every kind of event, fault and Raft branch. `is_long` also requires the rare ones.
+    /// Asserts that the simulator runs together covered every kind of event, every kind of fault and every instrumented
+    /// branch of the Raft code. Rarely reached Raft branches are required only if `is_long` is set.
     pub fn expect_coverage(&self, is_long: bool) {
         let per_seed = [("writes answered", 20), ("reads answered", 10), ("events watched", 10)];
         for (what, least) in per_seed {

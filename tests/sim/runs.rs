@@ -7,20 +7,23 @@ use crate::params::Params;
 use crate::report::Report;
 use crate::world::World;
 
-/// Number of seeds in a normal test run, and the number from which coverage is required.
+/// Number of seeds that a normal test run simulates.
 const SEEDS: u64 = 200;
+/// A test run with at least this many seeds must cover every kind of event and fault.
 const SEEDS_FOR_ALL: u64 = 200;
-/// Number of seeds from which a long run must also cover the rare marks. The rarest occurred once in 10,876 seeds.
+/// A long test run with at least this many seeds must also reach the rarest instrumented branches of the Raft code. The
+/// rarest one was reached once in 10,876 seeds.
 const SEEDS_FOR_LONG: u64 = 50_000;
 
-/// First seed of the long runs.
+/// The seed at which long test runs start by default. This seed and all higher ones inject faults for 60 simulated
+/// seconds, not 15.
 const LONG: u64 = 1_000_000;
-/// Distance between the first seeds of parallel processes in a long run.
+/// Size of the range of seeds that each process gets when several processes share a long test run.
 const SEEDS_PER_PART: u64 = 100_000_000;
 
 const DAY_US: f64 = 86_400e6;
 
-/// Duration of a seed's fault phase.
+/// Returns for how much simulated time the run with this seed injects faults.
 fn faulty_us(seed: u64) -> u64 {
     if seed < LONG { 15_000_000 } else { 60_000_000 }
 }
@@ -45,7 +48,8 @@ impl Drop for Replay<'_> {
     }
 }
 
-/// Owns a world, and prints its replay information if the run panics.
+/// Owns a running simulation. If the run panics, dropping this guard prints the last events and the command to replay
+/// the seed.
 struct Running(World);
 
 impl Drop for Running {
@@ -95,15 +99,15 @@ fn all_invariants_hold_under_random_faults() {
     }
 }
 
-/// Regression test. With this seed, the log on a full disk removed thousands of old segments before it created a new
-/// one.
+/// Regression test. With this seed, a member whose disk was full removed thousands of old log segments before it
+/// created a new segment.
 #[test]
 fn writes_continue_while_many_log_segments_are_removed() {
     run(301_006_872);
 }
 
-/// Returns a fault-free cluster of three whose clients send a request every few seconds. The load is low because the
-/// in-memory log is checked after every step.
+/// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
+/// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
     World::new(seed, quiet_params(snapshot_count))
 }

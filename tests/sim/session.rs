@@ -17,16 +17,17 @@ use crate::history::{OpId, Read};
 use crate::model::Refused;
 use crate::proposals::{Fingerprint, Signal};
 
-/// Tokens of the streaming calls. They are even, and the token of a unary call is its stream ID, which is odd.
+/// The token by which the HTTP/2 client identifies the Watch stream in its events. Streaming calls have even tokens.
+/// They cannot collide with a unary call, whose token is its odd stream ID.
 const WATCHES: u32 = 0;
 const RENEWALS: u32 = 2;
 const OBSERVE: u32 = 4;
 
 #[derive(Clone, Debug)]
 pub enum Ask {
-    /// A write, or any call of the Lock and Election services.
+    /// A write, or a unary call of the Lock and Election services: request ID, gRPC method and encoded request.
     Write(OpId, Method, Vec<u8>),
-    /// A read. The flag is true if it is serializable.
+    /// A range request or a read-only transaction. The `bool` is true if the read is serializable.
     Read(OpId, Read, bool),
     Renew(OpId, i64),
     Watch(RequestUnion),
@@ -35,9 +36,10 @@ pub enum Ask {
 
 #[derive(Debug)]
 pub enum Reply {
-    /// A response (its revision and the fields after the header), or an error that the model can predict.
+    /// The call has a definite result: the revision from the response header and the encoded rest of the response, or
+    /// an etcd error that the reference model can predict.
     Completion(OpId, Result<(i64, Vec<u8>), Refused>),
-    /// The server rejected the request, which will never take effect.
+    /// The server refused the request, which will never take effect.
     Refused(OpId),
     /// The call failed, but the request may have taken effect.
     Unknown(OpId),
@@ -52,7 +54,7 @@ pub enum Reply {
 /// An open unary call.
 struct Call {
     op: OpId,
-    /// Key of the call's stream in the `Connection`.
+    /// The handle by which the HTTP/2 client connection identifies this call's stream.
     key: usize,
     /// The response message, kept until the trailers arrive.
     answer: Option<Vec<u8>>,
@@ -60,14 +62,17 @@ struct Call {
 
 pub struct Session {
     h2: Connection,
-    /// Requests that wait for the server's SETTINGS, each with its timeout.
+    /// Requests that are not yet sent, each with its `grpc-timeout` in milliseconds. No request is sent before the
+    /// server's SETTINGS frame has arrived.
     unsent: VecDeque<(Ask, Option<u32>)>,
     calls: BTreeMap<u32, Call>,
     next_stream_id: u32,
-    /// `Connection` keys of the open streaming calls, by token.
+    /// Maps the token of each open Watch or LeaseKeepAlive stream (`WATCHES` or `RENEWALS`) to the HTTP/2 client's
+    /// handle for that stream.
     streams: BTreeMap<u32, usize>,
     renewals: VecDeque<OpId>,
-    /// By stream ID, the signal to attach to the frame that ends or resets the stream.
+    /// Maps an HTTP/2 stream ID to a note for the test's checker: that a write request is complete, or that the call is
+    /// cancelled. The note is delivered together with the frame that ends or resets the stream.
     signals: BTreeMap<u32, Signal>,
 }
 
@@ -89,7 +94,8 @@ impl Session {
         self.unsent.push_back((ask, timeout_ms));
     }
 
-    /// Takes the next bytes for the server, up to and including the first frame that has a signal.
+    /// Takes the next bytes to send to the server. They stop after the first frame that completes a write request or
+    /// cancels a call, and the returned `Signal` then says which of the two happened.
     pub fn next_output(&mut self) -> Option<(Vec<u8>, Option<Signal>)> {
         if self.h2.is_ready()
             && let Some((ask, timeout_ms)) = self.unsent.pop_front()
@@ -229,8 +235,9 @@ fn text_of(outcome: &Outcome) -> &str {
     }
 }
 
-/// Whether the server aborted a streamed response, as it does when it receives a snapshot. Reads then get a code that
-/// clients retry.
+/// Whether the server reset the call's stream in the middle of a response that it was sending in chunks. It does so
+/// when it receives a Raft snapshot. For a read it uses REFUSED_STREAM, which clients retry, and otherwise
+/// INTERNAL_ERROR.
 fn is_aborted(outcome: &Outcome) -> bool {
     matches!(*outcome, Outcome::Reset(ErrorCode::INTERNAL_ERROR | ErrorCode::REFUSED_STREAM))
 }

@@ -11,17 +11,20 @@ use crate::member::ELECTION_MS;
 use crate::random::Concern;
 use crate::world::{Event, World};
 
-/// Time limit for the first successful write after healing: ten election timeouts.
+/// Maximum time from the end of all faults to the first successful write: ten election timeouts.
 const RECOVERY_US: u64 = 10 * ELECTION_MS * 1_000;
 
-/// How long a watcher that is behind may go without receiving data. Far longer than a slow reader needs for a batch.
+/// At the end of a run, the simulator stops waiting for slow clients once they receive almost no data for this long. It
+/// is far longer than a slow client needs to read one batch of watch events.
 const READS_US: u64 = 10_000_000;
 
-/// Time for all leases to expire: the longest TTL that clients request, doubled because a new leader restarts it.
+/// Time that the simulator waits for all leases to expire. It is twice the longest TTL that clients request, because a
+/// new leader restarts each lease's TTL.
 const LEASES_END_US: u64 = 2 * 6_000_000;
 
 impl World {
-    /// Runs the whole simulation: faults, healing and the final checks. Returns the simulated time.
+    /// Runs the whole simulation: injects faults, repairs them, and checks that the cluster recovers. Returns the
+    /// elapsed simulated time in microseconds.
     pub fn run(&mut self) -> u64 {
         self.run_until(self.params.faulty_us);
         self.heal();
@@ -50,8 +53,8 @@ impl World {
         self.now_us
     }
 
-    /// Stops removed members, which may have no peer left to tell them of their removal. Other non-members keep
-    /// running, because they may still join.
+    /// Stops the processes of members that were removed from the cluster, because no peer may be left to tell them of
+    /// their removal. Processes that have not been added yet keep running, because they may still join.
     fn retire_removed(&mut self) {
         for id in self.member_ids() {
             if self.committed_history.model.removed.contains(&id) {
@@ -116,7 +119,8 @@ impl World {
         );
     }
 
-    /// Stops all processes that were removed or never joined. By now no join is in progress.
+    /// Stops every process that is not in the cluster's membership, because it was removed or never joined. Called at
+    /// the end of a run, when no join can still be in progress.
     fn retire_non_members(&mut self) {
         for id in self.member_ids() {
             if !self.committed_history.model.members.contains_key(&id) {
@@ -125,7 +129,8 @@ impl World {
         }
     }
 
-    /// Waits for slow clients for as long as they keep receiving data. Their slowness is not a member's fault.
+    /// Keeps the simulation running while clients still lack watch events or responses and are still receiving data. A
+    /// client that reads slowly must not make the final checks fail.
     fn wait_for_readers(&mut self) {
         let mut before = 0;
         // A few bytes do not count: they may be only progress notifications.
@@ -137,8 +142,9 @@ impl World {
         }
     }
 
-    /// Waits for lagging followers as long as they make progress in each election timeout. With the smallest log
-    /// segments and one append in flight, a follower gets only two old entries per round trip.
+    /// Keeps the simulation running while followers lag behind, provided that their lag shrinks in every election
+    /// timeout. Catching up can be slow: with the smallest log segments and one append in flight, a follower gets only
+    /// two old entries per round trip.
     fn wait_for_followers(&mut self) {
         let lag = |world: &World| -> u64 {
             let members = world.members.values().filter(|member| member.must_catch_up());
@@ -165,8 +171,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks the quiescent cluster: members agree with the model, leases have expired, and no watcher or call is
-    /// waiting.
+    /// Checks the cluster after faults and client requests have ended: all members match the reference model, all
+    /// leases have expired, and no watcher or call is still waiting.
     fn expect_converged(&mut self) {
         self.wait_for_followers();
         self.wait_for_readers();

@@ -8,7 +8,8 @@ use ringd::node::{ENTRY, HARD_STATE, SNAPSHOT};
 
 use crate::committed::Logged;
 
-/// A log record that the checks need.
+/// A record of a member's write-ahead log, decoded for the simulator's checks: a Raft hard state, a snapshot position
+/// or an entry.
 #[derive(Clone, Debug)]
 pub enum Record {
     HardState {
@@ -29,7 +30,8 @@ pub enum Record {
 }
 
 impl Record {
-    /// Decodes a record with the layouts in `docs/FORMAT.md`. Returns `None` for other kinds.
+    /// Decodes a write-ahead log record, using the layouts in `docs/FORMAT.md`. Returns `None` unless the record is a
+    /// hard state, a snapshot position or an entry.
     pub fn decode(kind: u8, index: u64, data: Bytes) -> Option<Record> {
         let word = |at: usize| {
             data.get(at..at + 8).map(|word| u64::from_le_bytes(word.try_into().expect("eight")))
@@ -47,7 +49,8 @@ impl Record {
         }
     }
 
-    /// Decodes the records of one log write. A write that only clears a torn tail has none.
+    /// Decodes the records in the bytes of one write to the write-ahead log. Returns no records for a write that only
+    /// erases the partly written end of the log after a crash.
     pub fn of_write(segment: wal::SegmentId, offset: u64, data: &[u8]) -> Vec<Record> {
         let at = wal::Position { segment, offset };
         match wal::read_batch(at, wal::BatchSeq::NONE, data) {
@@ -62,17 +65,18 @@ impl Record {
     }
 }
 
-/// The log's content, either as written or as durable.
+/// The Raft hard state and the entry terms in a member's log. The simulator keeps one `View` of all that was written,
+/// and one of the part that would survive a crash.
 #[derive(Clone, Default)]
 pub struct View {
-    /// Term and vote.
+    /// The member's current term, and the ID of the member that it voted for.
     pub hard_state: (u64, u64),
     /// The term of each entry, by index.
     pub terms: BTreeMap<u64, u64>,
 }
 
-/// Number of most recent entries to remember. It exceeds the length of any run, because a store without a checkpoint
-/// needs all entries.
+/// Minimum number of recent log entries whose terms the simulator remembers per member. No run writes this many, so
+/// none is forgotten: a member whose store was never flushed to disk needs all its entries after a restart.
 const KEPT: u64 = 1 << 17;
 
 impl View {
@@ -101,7 +105,8 @@ pub struct Shadow {
 }
 
 impl Shadow {
-    /// Resets the shadow to the records and the applied position that a starting member has recovered.
+    /// Resets this copy of a member's log to what the member recovered at startup: the log `records`, and `applied`,
+    /// the (index, term) of the last entry applied to its store.
     pub fn restart(&mut self, records: &[Record], applied: (u64, u64)) {
         self.writes.clear();
         self.durable = View::default();
@@ -120,7 +125,8 @@ impl Shadow {
         self.written = self.durable.clone();
     }
 
-    /// Records the start of a write. Returns its entries with their index and term, for `CommittedHistory::logged`.
+    /// Records that the member has started to write `records` to its log. Returns the Raft entries among them, each as
+    /// (index, term, entry).
     pub fn write(&mut self, op: wal::OpId, records: Vec<Record>) -> Vec<(u64, u64, Logged)> {
         let mut logged = Vec::new();
         for record in &records {
@@ -144,7 +150,8 @@ impl Shadow {
         }
     }
 
-    /// Whether the entry with this index and term would survive a crash. Entries older than the remembered ones do.
+    /// Whether the log entry with this index and term would survive a crash. An index below the oldest one that is
+    /// tracked counts as surviving.
     pub fn holds(&self, index: u64, term: u64) -> bool {
         match self.durable.terms.first_key_value() {
             Some((first, _)) if index < *first => true,

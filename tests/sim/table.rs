@@ -31,7 +31,7 @@ impl<T> Table<T> {
         self.values().count()
     }
 
-    /// Iterates in key order, like all iterators of the table.
+    /// Iterates over the keys and values in ascending key order.
     pub fn iter(&self) -> impl Iterator<Item = (&u64, &T)> {
         self.slots.iter().flatten().map(|(key, value)| (key, value))
     }

@@ -9,8 +9,10 @@ use ringd::raft::Body;
 use crate::params::Fault;
 use crate::random::Digest;
 
-/// Number of recent events to keep: of all kinds, and of landmarks (client traffic, faults, starts and stops).
+/// Number of most recent simulator events, of any kind, that are kept to be printed when a run fails.
 const KEPT: usize = 200;
+/// Number of most recent client requests, responses, faults, starts and stops that are kept in a separate list, to be
+/// printed when a run fails.
 const LANDMARKS: usize = 60;
 
 #[derive(Clone, Copy, Debug)]
@@ -50,7 +52,7 @@ impl Trace {
         Trace { hash: Digest::EMPTY, events: 0, kept: VecDeque::new(), landmarks: VecDeque::new() }
     }
 
-    /// Records an event on a member.
+    /// Adds an event that happened on `member` to the run's hash and to the list of recent events.
     pub fn note(&mut self, now_us: u64, member: u64, what: What) {
         self.events += 1;
         let hash = self.hash.word(now_us).word(member);

@@ -14,12 +14,15 @@ use ringd::proto::mvccpb::{Event, KeyValue, event::EventType};
 use crate::committed::Check;
 use crate::model::{Change, Model, in_interval};
 
-/// If a watcher is at least this many revisions behind, another thread runs its catch-up scan while new revisions
-/// arrive.
+/// If a watcher is at least this many revisions behind, the server reads its missed events on another thread while new
+/// revisions arrive. The checker then allows the events to come in several responses.
 const FAR_REVISIONS: i64 = 32;
-/// One step of a catch-up scan covers any history below these limits. Its 2 MiB must hold each value up to three times:
-/// in events with and without `prev_kv`, and as the `prev_kv` of the next change.
+/// While the store has had fewer key changes than this, and they total less than `SCAN_BYTES`, the server can send a
+/// lagging watcher all its missed events in one response.
 const SCAN_CHANGES: usize = 1_000;
+/// While all key changes total fewer bytes than this, they fit into the 2 MiB of events that the server builds at a
+/// time for lagging watchers. The 2 MiB must hold each value up to three times: in events with and without `prev_kv`,
+/// and as the `prev_kv` of the next change.
 const SCAN_BYTES: usize = 512 << 10;
 
 /// The key range and options of a watch.
@@ -43,7 +46,8 @@ impl WatchSpec {
 #[derive(Clone, Debug)]
 pub struct Watch {
     pub wanted: WatchSpec,
-    /// The first revision that has not been delivered. For a watch without a start revision, 0 until it is created.
+    /// The next revision whose events the client expects. For a watch without a start revision, it is 0 until the
+    /// server confirms that the watch was created.
     pub next: i64,
     pub events: u64,
 }
@@ -91,8 +95,9 @@ impl Watch {
         }
     }
 
-    /// Whether the server may need several responses to reach `header_revision`. As in etcd, each has that revision in
-    /// its header. Other watchers in the same catch-up scan can also use up a response's size limit.
+    /// Whether the server may need several responses to send this watch all its events up to `header_revision`. As in
+    /// etcd, each of these responses has `header_revision` in its header. The changes of all keys count, because
+    /// lagging watchers are served together and share one size limit.
     fn may_get_partial_response(&self, header_revision: i64, model: &Model) -> bool {
         let (changes, bytes) = model.size_at(header_revision);
         header_revision - self.next >= FAR_REVISIONS
@@ -151,7 +156,8 @@ impl Watch {
         Ok(())
     }
 
-    /// Checks a cancellation due to compaction: the watch's next revision must really be compacted.
+    /// Checks a response that cancels the watch because of a compaction at revision `compact`. The next revision that
+    /// the watch needs must really have been compacted.
     pub fn compacted(&mut self, compact: i64, model: &Model) -> Check {
         if self.next >= compact {
             return Err(format!(
@@ -253,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_progress_ahead_of_undelivered_events() {
+    fn checker_detects_a_progress_notification_that_skips_undelivered_events() {
         let model = model();
         let mut watch = Watch::new(all(false), 2);
         assert!(watch.progress(2, &model).unwrap_err().contains("Bookmarkable"));
@@ -264,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn header_revision_may_be_ahead_of_a_lagging_watcher() {
+    fn header_revision_may_exceed_the_last_event_sent_to_a_lagging_watcher() {
         let mut model = model();
         (0..FAR_REVISIONS).for_each(|_| _ = model.put(&put_op("c", "2")));
         let mut watch = Watch::new(all(false), 2);
@@ -305,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn compacted_prev_kv_may_be_missing() {
+    fn watch_event_may_lack_prev_kv_if_the_previous_revision_is_compacted() {
         let mut model = model();
         model.compact(4).unwrap();
         let mut watch = Watch::new(all(true), 4);
@@ -322,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_a_spurious_compaction_cancel() {
+    fn checker_detects_a_watch_wrongly_cancelled_as_compacted() {
         let mut model = model();
         assert!(Watch::new(all(false), 2).compacted(4, &model).is_err());
         model.compact(4).unwrap();

@@ -10,7 +10,8 @@ use crate::world::{Event, World};
 
 pub struct Thread {
     pub worker: IoWorker,
-    /// Arrival times of the last batch sent to the server and of the last one sent to this I/O worker.
+    /// Arrival times of the latest batch of messages from this I/O thread to the main thread (index 0), and of the
+    /// latest batch in the other direction (index 1). Later batches never arrive before these times.
     arrival_us: [u64; 2],
 }
 
@@ -21,14 +22,17 @@ impl Thread {
 }
 
 pub enum Mail {
-    /// Events from an I/O worker, with the signal that they carry for a connection's calls.
+    /// A batch of events from an I/O thread to the main thread: the I/O thread's number, the events, and an optional
+    /// note for the test's checker. The note says that the batch completes a write request, cancels a call or closes a
+    /// connection.
     WorkerEvents(usize, WorkerEvents, Option<(Conn, Signal)>),
     WorkerCommands(usize, WorkerCommands),
     Job(Box<dyn FnOnce() + Send>),
 }
 
 impl Process {
-    /// The I/O worker that serves a connection. `None` if the member has no I/O workers.
+    /// Returns the number of the I/O thread that serves a client connection. Returns `None` if the member has no I/O
+    /// threads, so that its main thread serves all connections.
     pub fn thread_of(&self, conn: Conn) -> Option<usize> {
         (conn as usize).checked_rem(self.threads.len())
     }
@@ -83,8 +87,9 @@ impl World {
         }
     }
 
-    /// Exchanges batches with the I/O workers and dispatches read jobs. Call it after the sockets have taken their
-    /// output.
+    /// Runs one step of member `id`'s additional threads: exchanges batches of messages between the main thread and the
+    /// I/O threads, and starts the store reads that are delegated to other threads. Call it after the pending output
+    /// has been written to the client sockets.
     pub fn turn_threads(&mut self, id: u64) {
         let now_ms = self.own_ms(id);
         for thread in 0..self.process(id).threads.len() {

@@ -45,22 +45,24 @@ pub enum Event {
     Mail(u64, Mail),
     Arrive(SocketId),
     Sent(Conn, Sent),
-    /// Bytes from a server reach a client (`None` closes the connection). Includes the time at which they were sent.
+    /// Bytes from a server reach a client. The fields are the connection, the bytes (`None` closes the connection), and
+    /// the time at which the server sent them.
     Said(Conn, Option<Vec<u8>>, u64),
-    /// Runs the periodic checks, such as for calls that should have ended.
+    /// Runs the checks that repeat every simulated second, such as the check that no call has waited too long for its
+    /// response.
     Audit,
     Start,
-    /// A client's think time is over, and it sends its next request.
+    /// A client's pause between two requests is over, and it sends its next request.
     Wake,
     ClientTimeout(OpId),
-    /// A contender renews its lease.
+    /// A client that competes for a lock or an election renews its lease.
     KeepAlive,
     Fault,
     /// The current leader crashes.
     CrashLeader,
     /// A learner is promoted to a voter.
     Promote,
-    /// An unknown candidate asks the member for its vote.
+    /// A candidate from outside the cluster sends a member a vote request for a higher term.
     Outsider,
     Heal(Vec<(u64, u64)>),
     DiskHasSpace,
@@ -71,7 +73,7 @@ struct Planned {
     at_us: u64,
     number: u64,
     whose: u64,
-    /// Boxed, so that the heap moves only small entries.
+    /// The scheduled event. It is boxed so that the entries of the priority queue stay small and are cheap to move.
     event: Box<Event>,
 }
 
@@ -107,7 +109,7 @@ pub struct World {
     pub last_conn: Conn,
     pub received_bytes: usize,
     pub net: Net,
-    /// A member to which no client connects.
+    /// ID of a member that clients must not choose for new connections, if there is one.
     pub avoided_by_clients: Option<u64>,
     pub committed_history: CommittedHistory,
     pub history: History,
@@ -121,14 +123,15 @@ pub struct World {
     pub trace: Trace,
     pub counts: FxHashMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
-    /// How often Raft reached each of its coverage marks.
+    /// How often each instrumented branch of the Raft code was reached, summed over all members. Indexed by
+    /// `raft::Mark`.
     pub marks: Vec<u64>,
     pub network: Random,
     pub nemesis: Random,
     pub crashes: Random,
     pub turns: Random,
     pub disasters: Random,
-    /// Whether the fault phase has ended.
+    /// Whether the simulator has stopped injecting faults and has repaired the existing ones.
     pub is_healed: bool,
     pub clients_stop: bool,
     /// Successful writes that were sent at or after this time are counted in `new_writes`.
@@ -336,7 +339,8 @@ impl World {
         }
     }
 
-    /// Schedules an event-loop iteration for a member whose state was changed from outside, without an input.
+    /// Schedules an event-loop iteration for member `id` now. Needed after the simulator has called the member's server
+    /// directly, because only input queued in its inbox wakes it automatically.
     pub fn wake_member(&mut self, id: u64) {
         self.plan_turn(id, self.now_us);
     }
@@ -381,7 +385,7 @@ impl World {
         self.turn(id);
     }
 
-    /// Runs one event-loop iteration of a member, with the same steps as the production shell.
+    /// Runs one event-loop iteration of member `id`, with the same steps as the production event loop.
     fn turn(&mut self, id: u64) {
         let (now_us, now_ms) = (self.now_us, self.own_ms(id));
         let now = self.io_time(id);
@@ -436,8 +440,9 @@ impl World {
         self.end_if_asked(id);
     }
 
-    /// Applies the commit delay: after responses are sent, the next log write may wait for those clients' next
-    /// requests.
+    /// Tells member `id` that its responses have been sent. The member may then delay its next log write briefly, to
+    /// include those clients' next requests. If it does, this schedules an event-loop iteration for the end of the
+    /// delay.
     fn hold_write(&mut self, id: u64) {
         if !self.params.holds_writes {
             return;
@@ -451,7 +456,8 @@ impl World {
         }
     }
 
-    /// Retires a member that stops because it was removed. Any other reason to stop fails the run.
+    /// Takes member `id` out of the simulation if its server wants to stop because it was removed from the cluster. If
+    /// the server wants to stop for any other reason, the run fails.
     fn end_if_asked(&mut self, id: u64) {
         let Some(process) = self.members.get(&id).and_then(|m| m.process.as_ref()) else { return };
         match process.server.stop_reason() {
@@ -474,7 +480,7 @@ impl World {
         self.members.remove(&id);
     }
 
-    /// Asserts that no rejected proposal was committed.
+    /// Asserts that no write was committed after its client was told that the server had refused it.
     pub fn expect_rejected_not_committed(&self) {
         for id in &self.refused_proposals {
             let found = self.committed_history.index_of(*id);
@@ -510,7 +516,7 @@ impl World {
         self.require(check);
     }
 
-    /// Checks the lease grants and revocations that were committed since the last call.
+    /// Passes the newly committed lease grants and revocations to the checker that detects early lease expiry.
     pub fn check_leases(&mut self) {
         while let Some(change) = self.committed_history.lease_changes.pop_front() {
             let by_client = self.proposals.is_of_client(change.proposal);
@@ -529,7 +535,7 @@ impl World {
 
     // Disks.
 
-    /// The time as member `id` sees it in its I/O calls.
+    /// Returns the current time in the form that member `id`'s server takes when it starts or completes disk I/O.
     pub fn io_time(&mut self, id: u64) -> Now {
         let us = if self.params.holds_writes { self.now_us } else { u64::MAX };
         Now { ms: self.own_ms(id), us }
@@ -593,7 +599,8 @@ impl World {
         self.check_leases();
     }
 
-    /// The write that was handed out ahead begins without a turn of its member.
+    /// Starts member `id`'s queued log write if the previous log write has completed. This happens without waiting for
+    /// the member's next event-loop iteration.
     fn write_on(&mut self, id: u64) {
         let Some(member) = self.members.get_mut(&id).filter(|it| !it.log_disk.is_writing()) else {
             return;
