@@ -50,7 +50,8 @@ fn raft_scenarios_match_their_recorded_traces() {
     assert!(never.is_empty(), "coverage marks that no scenario reaches: {never:?}");
 }
 
-/// Shows the first line that differs, with the lines before it as context.
+/// Formats the first line in which the script output `found` differs from `expected`, with up to five preceding lines
+/// as context.
 fn difference(name: &str, expected: &str, found: &str) -> String {
     let mut expected = expected.lines();
     let mut before = Vec::new();

@@ -54,7 +54,8 @@ impl Member {
         Ok(())
     }
 
-    /// Crashes the member, losing its pending writes. Returns the coverage marks that it hit.
+    /// Crashes the member, which loses its pending disk writes. Returns the instrumented branches of the Raft code that
+    /// it had reached.
     fn crash(&mut self) -> Vec<Mark> {
         self.pending.clear();
         let raft = self.raft.take();
@@ -62,7 +63,8 @@ impl Member {
         marks.map(|(mark, _)| mark).collect()
     }
 
-    /// Completes the oldest write.
+    /// Completes the member's oldest pending disk write and reports that to Raft. Returns a line for the test's trace,
+    /// or `None` if no write is pending.
     fn complete(&mut self) -> Option<String> {
         let persist = self.pending.pop_front()?;
         if let Some(snapshot) = &persist.snapshot {
@@ -85,7 +87,8 @@ impl Member {
         Some(format!("{} has #{} on disk", self.config.id, persist.token))
     }
 
-    /// Makes the state durable and drops the log up to `index`.
+    /// Saves the member's applied index and configuration to its disk, and discards its log entries up to `index`.
+    /// Returns a line for the test's trace.
     pub fn compact(&mut self, index: LogIndex) -> Option<String> {
         let raft = self.raft.as_mut()?;
         self.disk.applied = raft.applied_index();
@@ -102,7 +105,8 @@ impl Member {
 pub struct Cluster {
     pub members: BTreeMap<NodeId, Member>,
     pub network: Vec<Message>,
-    /// The coverage marks hit by members that have since crashed.
+    /// The instrumented branches of the Raft code that members had reached before they crashed. Kept here because a
+    /// crash discards the member's own counters.
     marks: HashSet<Mark>,
 }
 
@@ -141,7 +145,7 @@ impl Cluster {
         self.network.clear();
     }
 
-    /// The coverage marks hit by any member.
+    /// Returns the instrumented branches of the Raft code that any member has reached, for the coverage check.
     pub fn into_marks(mut self) -> HashSet<Mark> {
         self.clear();
         self.marks
@@ -204,7 +208,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Completes up to `count` writes.
+    /// Completes up to `count` pending disk writes of member `id`, oldest first. Returns the lines for the test's
+    /// trace, or an error if no write is pending.
     pub fn persist(&mut self, id: NodeId, count: usize) -> Result<Vec<String>, String> {
         let member = self.member(id)?;
         let done: Vec<String> = (0..count).map_while(|_| member.complete()).collect();
@@ -230,8 +235,8 @@ impl Cluster {
         }
     }
 
-    /// Runs the members in `among`, with instant disks, until they exchange no more messages. Messages to other members
-    /// stay on the network.
+    /// Runs the members in `among` until they exchange no more messages, completing their disk writes at once. Messages
+    /// to other members stay undelivered. Returns the lines for the test's trace.
     pub fn settle(&mut self, among: &[NodeId]) -> Vec<String> {
         let mut lines = Vec::new();
         loop {

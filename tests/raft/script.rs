@@ -34,7 +34,8 @@ use ringd::raft::{
 use super::cluster::{Cluster, Member};
 use super::show;
 
-/// Runs a script. Returns its text with the actual trace after each command, and the coverage marks that were hit.
+/// Runs a Raft test script. Returns the script's text with the actual output after each command, and the instrumented
+/// branches of the Raft code that were reached.
 pub fn run(name: &str, text: &str) -> (String, HashSet<Mark>) {
     let mut cluster = Cluster::default();
     let mut out = String::new();
@@ -260,7 +261,8 @@ fn parse_change(words: Words) -> Result<ConfChange, String> {
     Ok(change)
 }
 
-/// Members begin at index 1 of term 1, as if a snapshot had brought them the configuration.
+/// Replaces the cluster with a new one, built from the script command's options in `words`. The initial members begin
+/// at index 1 of term 1, as if a snapshot had brought them the configuration.
 fn make_cluster(cluster: &mut Cluster, words: Words) -> Outcome {
     cluster.clear();
     let mut configuration = Configuration::default();
