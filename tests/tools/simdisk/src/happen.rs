@@ -13,21 +13,23 @@ pub enum Loss {
     Whole,
     /// Each sector of each write is kept or lost independently.
     Sectors,
-    /// Like `Sectors`, but some sectors are only partly written. This is worse than the disk model assumes.
+    /// Each sector of each unsynced write is kept, lost or only partly written. Partly written sectors are worse than
+    /// what ringd assumes of a real disk.
     Torn,
-    /// Like `Sectors`, but the first sector of each write is always lost.
+    /// The first sector of each unsynced write is lost. Each of its other sectors is kept or lost at random.
     Head,
     /// Exactly one sector of each write is lost.
     OneSector,
-    /// Sector n of each write is kept if bit n is set.
+    /// Sector n of each unsynced write is kept if bit n of this mask is set, and lost otherwise.
     Exactly(u64),
 }
 
 impl Loss {
-    /// The kinds of loss that tests use by default.
+    /// The kinds of data loss at a power failure that crash tests try by default.
     pub const USUAL: [Loss; 5] = [Loss::All, Loss::None, Loss::Whole, Loss::Sectors, Loss::Torn];
 
-    /// Decides whether an operation other than a write survives.
+    /// Decides whether an unfinished or unsynced operation other than a write, such as a truncation, survives the power
+    /// loss. `below(n)` returns a random number less than `n`.
     fn happens(self, below: &mut dyn FnMut(u64) -> u64) -> bool {
         match self {
             Loss::All => false,
@@ -36,7 +38,8 @@ impl Loss {
         }
     }
 
-    /// Copies the surviving sectors of `data` to `place`.
+    /// Simulates a write of `data` that a power loss interrupts: copies only the surviving sectors to `place`, the
+    /// write's range in the file. `below(n)` returns a random number less than `n`.
     fn write(self, place: &mut [u8], data: &[u8], below: &mut dyn FnMut(u64) -> u64) {
         let one = below(data.len().div_ceil(SECTOR) as u64) as usize;
         let whole = self == Loss::None || (self == Loss::Whole && below(2) == 0);
@@ -184,8 +187,9 @@ impl Disk {
         }
     }
 
-    /// Simulates a process restart without a power loss. Outstanding operations may or may not take effect. The new
-    /// process syncs the completed ones and bypasses the page cache, so data lost by a failed sync disappears.
+    /// Simulates a process restart without a power loss. Operations in flight may or may not take effect, and completed
+    /// ones become durable because the new process syncs them. Data that a failed sync left only in the page cache
+    /// disappears, because the new process bypasses that cache.
     pub fn restart(&mut self, below: &mut dyn FnMut(u64) -> u64) {
         for outstanding in std::mem::take(&mut self.outstanding) {
             self.happen_in_part(&outstanding.op, below);

@@ -75,16 +75,18 @@ pub enum Outcome {
     Failed,
 }
 
-/// Which operations a fault hits.
+/// Selects the disk operations that an injected error hits: either a single operation, or all from that one on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// Number of the first operation to hit. Operations are numbered from 1 in the order in which they start.
+    /// Sequence number of the first disk operation that may fail. Operations are numbered from 1 in the order in which
+    /// they start.
     pub at: u64,
     pub for_ever: bool,
 }
 
 impl Fault {
-    /// Whether the fault hits operation `nth`. `already` says whether it has hit an earlier one.
+    /// Whether the disk operation with sequence number `nth` must fail. `already` says whether this fault has made an
+    /// earlier operation fail.
     fn hits(&self, nth: u64, already: bool) -> bool {
         nth >= self.at && (self.for_ever || !already)
     }
@@ -99,7 +101,7 @@ struct File {
     seen: Vec<u8>,
     /// The content that is sure to survive a crash.
     durable: Vec<u8>,
-    /// Writes that are completed but not synced, oldest first.
+    /// Writes that have completed but are not yet synced, oldest first, each as (file offset, data).
     unsynced: Vec<(u64, Vec<u8>)>,
     /// New length from a truncation that is completed but not synced.
     cut: Option<u64>,
@@ -142,7 +144,8 @@ impl Clone for Outstanding {
     }
 }
 
-/// A simulated disk. A clone shares the original's mirrors, which then see the changes of both disks.
+/// A simulated disk. A clone shares the callbacks registered with [`Disk::mirror`], so these callbacks then see the
+/// file changes of both disks.
 #[derive(Clone, Default)]
 pub struct Disk {
     files: BTreeMap<FileId, File>,
@@ -151,7 +154,7 @@ pub struct Disk {
     completed: u64,
     /// Capacity in bytes for all files together. `None` means unlimited.
     pub space: Option<u64>,
-    /// Number of removed files that are kept, with their content, for `Create` to recycle.
+    /// Maximum number of removed files that are kept, with their old content, for `Create` to reuse.
     pub spares_max: usize,
     spares: Vec<Vec<u8>>,
     recycled: u64,
@@ -172,7 +175,8 @@ impl Disk {
         self.files.remove(&file).map(|file| file.durable)
     }
 
-    /// Passes the file's readable content to `mirror`, and from then on every change to it.
+    /// Registers the callback `mirror` for a file. It is called at once with the file's whole readable content, and
+    /// later with every change to that content.
     pub fn mirror(&mut self, file: FileId, mirror: Mirror) {
         let file = self.files.get_mut(&file).expect("the file is there");
         mirror(0, &file.seen);
@@ -226,7 +230,8 @@ impl Disk {
         self.started
     }
 
-    /// Number of operation starts plus completions. Each one is a distinct crash point.
+    /// Returns how many operations have started plus how many have completed. Each start and each completion is a point
+    /// at which a test can simulate a crash.
     pub fn events(&self) -> u64 {
         self.started + self.completed
     }
@@ -241,7 +246,8 @@ impl Disk {
         (self.shortage, self.shortages) = (fault, 0);
     }
 
-    /// Numbers of I/O errors since [`Disk::fail`] and of full-disk errors since [`Disk::fill`].
+    /// Returns how many operations have failed: with an I/O error since the last call of [`Disk::fail`], and with a
+    /// full disk since the last call of [`Disk::fill`].
     pub fn faults(&self) -> (u64, u64) {
         (self.failures, self.shortages)
     }
@@ -255,7 +261,8 @@ impl Disk {
         self.outstanding.is_empty()
     }
 
-    /// Begins an operation.
+    /// Starts `op`, which stays in flight until the test completes it. Part of a write may become readable at once.
+    /// `below(n)` returns a random number less than `n`.
     pub fn start(&mut self, token: Token, op: Op, below: &mut dyn FnMut(u64) -> u64) {
         self.started += 1;
         let beside = self.outstanding.iter().filter(|other| other.op.file() == op.file());
@@ -289,7 +296,8 @@ impl Disk {
         self.outstanding.push(Outstanding { token, nth: self.started, op });
     }
 
-    /// Completes the outstanding operation at index `nth`.
+    /// Completes the operation at position `nth` among those in flight, where 0 is the oldest. Returns its token, the
+    /// operation, and whether it succeeded.
     pub fn complete(
         &mut self,
         nth: usize,

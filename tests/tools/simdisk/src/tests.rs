@@ -49,7 +49,7 @@ fn write(sector: u64, content: &[u8], durable: bool) -> Op {
 }
 
 #[test]
-fn crash_keeps_synced_data_and_applies_the_loss_to_the_rest() {
+fn crash_keeps_synced_data_and_may_lose_unsynced_data() {
     for (loss, expected) in [
         (Loss::All, [1, 0, 0, 0]),
         (Loss::None, [1, 2, 3, 4]),
@@ -66,7 +66,7 @@ fn crash_keeps_synced_data_and_applies_the_loss_to_the_rest() {
 }
 
 #[test]
-fn crashes_produce_every_sector_subset_and_write_order() {
+fn crash_can_keep_any_subset_of_unsynced_sectors_and_reorder_writes() {
     let mut seen = std::collections::BTreeSet::new();
     for seed in 0..200 {
         let mut fixture = Fixture::new();
@@ -91,7 +91,7 @@ fn dsync_write_becomes_durable_only_on_completion() {
 }
 
 #[test]
-fn file_operations_respect_capacity_and_crash_rules() {
+fn file_operations_respect_disk_capacity_and_survive_a_crash_once_durable() {
     let mut fixture = Fixture::new();
     fixture.disk.space = Some(10 * SECTOR as u64);
     let grow = |sectors: u64| Op::Grow { file: A, bytes: sectors * SECTOR as u64 };
@@ -123,7 +123,7 @@ fn recycled_file_keeps_its_old_content() {
 }
 
 #[test]
-fn the_nth_operation_fails_once_or_for_ever() {
+fn injected_io_error_hits_only_the_chosen_operation_or_all_from_it_on() {
     for for_ever in [false, true] {
         let mut fixture = Fixture::new();
         fixture.disk.fail(Some(Fault { at: 2, for_ever }));
@@ -140,7 +140,8 @@ fn the_nth_operation_fails_once_or_for_ever() {
     }
 }
 
-/// fsyncgate: the page cache shows data that is not on disk, and a second sync reports success.
+/// Reproduces Linux's behaviour after a failed fsync ("fsyncgate"): the page cache still shows data that never reached
+/// the disk, and a second sync reports success.
 #[test]
 fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
     let mut lost = 0;
@@ -160,7 +161,7 @@ fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
 }
 
 #[test]
-fn mirror_tracks_the_readable_file_content() {
+fn mirror_callback_receives_every_change_to_the_readable_file_content() {
     let mirror = Rc::new(std::cell::RefCell::new(vec![0xff; 8 * SECTOR]));
     let mut fixture = Fixture::new();
     let target = mirror.clone();
