@@ -41,7 +41,7 @@ fn count(report: &Report, operation: &str) -> u64 {
 }
 
 #[test]
-fn every_bench_shape_runs_without_errors() {
+fn each_bench_workload_runs_without_errors() {
     for kind in kinds() {
         let server = Server::start(kind, &[]);
         let report = loaded(&server, "put", &["--total", "500", "--value-size", "20000"]);
@@ -114,7 +114,7 @@ fn bench_with_reconnect_completes_all_requests_over_tls() {
 }
 
 #[test]
-fn same_seed_sends_the_same_request_mix() {
+fn bench_sends_the_same_mix_of_requests_for_the_same_seed() {
     let server = Server::start(Kind::Ringd, &[]);
     let run = || {
         let report = loaded(&server, "mixed", &["-n", "400", "--seed", "9"]);

@@ -12,7 +12,8 @@ fn ringd(args: &[&str], env: &[(&str, &str)]) -> Output {
     command.args(args).envs(env.iter().copied()).output().expect("the program starts")
 }
 
-/// Arguments, environment variables and the expected error line.
+/// One test case: the command-line arguments, the environment variables as (name, value), and the error line that ringd
+/// must print.
 type Case<'a> = (&'a [&'a str], &'a [(&'a str, &'a str)], &'a str);
 
 #[test]

@@ -39,12 +39,13 @@ const FORMAT_FILES: &[&str] = &[
     "src/peer/codec.rs",
 ];
 
-/// Files to search for constants that appear in the definitions of other constants.
+/// Source files in which the test looks up a constant that another constant's definition refers to, if it is not
+/// defined in the same file.
 const LIMITS_FILES: &[&str] = &["wal/src/limits.rs", "src/store/limits.rs", "src/store/page.rs"];
 
-/// Size limit for pages that are meant to be read from start to end.
+/// Maximum size of a documentation page that is meant to be read from start to end.
 const PAGE_BYTES_MAX: usize = 20_000;
-/// Reference pages, which are exempt from the size limit.
+/// Documentation pages for looking things up. They may be larger than `PAGE_BYTES_MAX`.
 const REFERENCES: &[&str] = &["docs/CONFIGURATION.md", "docs/FORMAT.md"];
 
 /// Pages in which each guarantee must name the tests that check it.
@@ -149,7 +150,7 @@ fn is_test_name(text: &str) -> bool {
     text.contains('_') && text.chars().all(is_part)
 }
 
-/// The names of all functions in the Rust files of a folder.
+/// Adds to `functions` the names of all functions in the Rust files in `folder` and its subfolders.
 fn functions_below(folder: &Path, functions: &mut BTreeSet<String>) {
     for entry in fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();
@@ -187,7 +188,8 @@ fn clients_page_matches_the_tested_examples() {
     }
 }
 
-/// Path and content of each file that a page quotes in a code block after `<!-- file: PATH -->`.
+/// Finds the code blocks in a Markdown page that follow a `<!-- file: PATH -->` comment. Returns the path and the
+/// block's text for each.
 fn shown_files(document: &str) -> Vec<(String, String)> {
     let parts = document.split("<!-- file: ").skip(1);
     let shown = parts.map(|part| {
@@ -275,7 +277,7 @@ fn drawings(source: &str) -> Vec<String> {
         .collect()
 }
 
-/// Source file and text of each diagram in the document.
+/// Returns each diagram that the Markdown document has copied from a source file, as (path of that file, diagram text).
 fn shown_drawings(document: &str) -> Vec<(String, String)> {
     let parts = document.split("<!-- drawing: ").skip(1);
     parts
@@ -381,7 +383,9 @@ fn words(text: &str) -> Vec<String> {
     out
 }
 
-/// Parses sums and shifts. Shifts bind weaker than sums in Rust, but no constant mixes them without parentheses.
+/// Consumes tokens from the end of `words` and evaluates them as an expression of `+`, `-` and `<<` over products. The
+/// three operators are handled together although `<<` has a lower precedence in Rust, because no checked constant mixes
+/// them without parentheses.
 fn sum(words: &mut Vec<String>, lookup: &dyn Fn(&str) -> Option<Value>) -> Option<i128> {
     let mut value = product(words, lookup)?;
     loop {
@@ -458,7 +462,7 @@ fn links(document: &str) -> Vec<(String, String)> {
     out
 }
 
-/// Tests of the helper functions above, on small inputs with known results.
+/// Tests of this file's Markdown parsers and constant evaluator, on small inputs with known results.
 mod helper_tests {
     use super::*;
 
@@ -484,7 +488,7 @@ mod helper_tests {
     }
 
     #[test]
-    fn changed_or_missing_constant_is_detected() {
+    fn documented_constant_that_is_changed_or_missing_in_the_code_is_detected() {
         let files: BTreeMap<&str, &str> = BTreeMap::from([
             ("a.rs", "/// Doc.\npub const A: usize = 2 * B;\nconst C: [u8; 2] = *b\"xy\";"),
             ("wal/src/limits.rs", "pub(crate) const B: u64 = 1 << 4;"),

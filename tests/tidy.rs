@@ -114,8 +114,8 @@ const EDGES: Edges = &[
     ("main", &["shell", "config", "version"]),
 ];
 
-/// Each part of the shell and the other parts that it may import. A part is a folder or file in `src/shell/`.
-/// `mod.rs` may import all parts, and no part may import from it.
+/// Each module directly in `src/shell/` (the layer that does the I/O), with the sibling modules that it may import.
+/// `src/shell/mod.rs` may import all of them, and none of them may import from it.
 const SHELL_EDGES: Edges = &[
     ("limits", &[]),
     ("progress_bar", &[]),
@@ -137,8 +137,8 @@ const SHELL_EDGES: Edges = &[
     ("commands", &["startup", "client", "disk", "runtime", "compat", "limits", "progress_bar"]),
 ];
 
-/// I/O and clock APIs that only the shell may use. All other layers are pure state machines that receive their inputs
-/// and the time as arguments.
+/// Paths of the I/O and clock APIs that only code in `src/shell/` may use. All other code consists of pure state
+/// machines that receive their inputs and the time as arguments.
 const WORLD: &[&[&str]] = &[
     &["glommio"],
     &["std", "fs"],
@@ -152,10 +152,10 @@ const WORLD: &[&[&str]] = &[
     &["SystemTime", "now"],
 ];
 
-/// The only folder that may use glommio. The rest of the shell goes through its interface.
+/// The only folder that may use the `glommio` async runtime. All other code goes through this folder's interface.
 const RUNTIME: &str = "src/shell/runtime/";
 
-/// Files outside the shell that may use one of the [`WORLD`] APIs.
+/// Files outside `src/shell/` that may use an I/O or clock API as an exception, each with the path of that API.
 const WORLD_EXCEPTIONS: &[(&str, &[&str])] = &[
     // The store's memory map needs the file that it maps.
     ("src/store/map.rs", &["std", "fs"]),
@@ -163,7 +163,7 @@ const WORLD_EXCEPTIONS: &[(&str, &[&str])] = &[
     ("src/peer/golden.rs", &["std", "fs"]),
 ];
 
-/// Maximum length of a file. A longer file is probably doing two things.
+/// Maximum number of lines in a source file. A longer file is probably doing two things.
 const LINES_MAX: usize = 1000;
 
 /// Forbidden macros that mark unfinished code.
@@ -207,7 +207,7 @@ fn all_source_files_follow_the_style_rules() {
 }
 
 #[test]
-fn every_layer_has_a_row_in_the_import_table() {
+fn every_top_level_module_is_listed_in_the_table_of_allowed_imports() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for entry in fs::read_dir(src).unwrap() {
         let name = entry.unwrap().file_name().to_string_lossy().into_owned();
@@ -217,7 +217,7 @@ fn every_layer_has_a_row_in_the_import_table() {
 }
 
 #[test]
-fn every_part_of_the_shell_has_a_row_in_its_import_table() {
+fn every_module_of_the_io_layer_is_listed_in_the_table_of_allowed_imports() {
     let shell = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/shell");
     for entry in fs::read_dir(shell).unwrap() {
         let name = entry.unwrap().file_name().to_string_lossy().into_owned();
@@ -235,7 +235,7 @@ fn import_tables_have_no_cycle() {
     assert_eq!(find_cycle(SHELL_EDGES), None);
 }
 
-/// Returns the name of a row that can be reached from itself, if there is one.
+/// Looks for a cycle in a table of allowed imports. Returns the name of a module on the cycle, if there is one.
 fn find_cycle(edges: Edges) -> Option<&'static str> {
     for (from, targets) in edges {
         let mut seen = BTreeSet::new();
@@ -273,7 +273,8 @@ fn row(edges: Edges, name: &str) -> Option<&'static [&'static str]> {
     edges.iter().find(|(from, _)| *from == name).map(|(_, to)| *to)
 }
 
-/// The layer of a file, and the depth of its module below the crate root.
+/// Returns the top-level module that a source file belongs to (or `wal` for that crate), and how many modules deep the
+/// file is below the crate root. Returns `None` for `src/lib.rs` and for files outside the two crates' sources.
 fn layer(file: &str) -> Option<(&str, usize)> {
     if let Some(path) = file.strip_prefix("wal/src/") {
         return Some(("wal", module_depth(path)));
@@ -486,8 +487,8 @@ fn string(chars: &[char]) -> usize {
     chars.len()
 }
 
-/// The length of the raw, byte or C string at the start of `chars`, if there is one. `word` is the length of its
-/// prefix.
+/// Returns the length in characters of the raw, byte or C string literal at the start of `chars`, if there is one.
+/// `word` is the number of letters before the quote or `#`, such as 2 for `br"..."`.
 fn prefixed_string(chars: &[char], word: usize) -> Option<usize> {
     let prefix: String = chars[..word].iter().collect();
     let raw = match prefix.as_str() {
@@ -524,15 +525,17 @@ fn character_or_lifetime(chars: &[char]) -> usize {
     }
 }
 
-/// A path used in the code. `super` is resolved by [`resolve`], and `*` stands for a glob import.
+/// A Rust path such as `crate::store::Map` that was found in a source file, with its line number. A last segment of `*`
+/// stands for a glob import. A leading `super` stays until [`resolve`] rewrites it.
 #[derive(Debug, PartialEq, Eq)]
 struct Named {
     line: usize,
     path: Vec<String>,
 }
 
-/// Finds all paths with at least two segments, and all imports of a bare crate name. `depth` is the depth of the file's
-/// module.
+/// Finds in a file's tokens all Rust paths with at least two segments, and all imports of a bare crate name. To resolve
+/// `super`, it needs `layer`, the file's top-level module, and `depth`, how many modules deep the file is below the
+/// crate root.
 fn paths(tokens: &[Token], layer: &str, depth: usize) -> Vec<Named> {
     let mut out = Vec::new();
     // For each open brace, whether it opened a module.
@@ -579,7 +582,8 @@ fn follows_a_part(tokens: &[Token], at: usize) -> bool {
     is_part || matches!(before.text.as_str(), ">" | "]" | ")")
 }
 
-/// Parses one `use` tree starting at token `at`, and returns the index after it.
+/// Parses one `use` tree, such as `a::{b, c::*}`, that starts at token `at`. Appends each of its paths to `out`,
+/// prefixed with `before`. Returns the index of the first token after the tree.
 fn tree(tokens: &[Token], mut at: usize, before: &[String], out: &mut Vec<Named>) -> usize {
     let mut path = before.to_vec();
     let line = tokens.get(at).map_or(0, |t| t.line);
@@ -620,8 +624,9 @@ fn tree(tokens: &[Token], mut at: usize, before: &[String], out: &mut Vec<Named>
     at
 }
 
-/// Rewrites `super::super::x` to `crate::x` if it climbs to the crate root, and to `crate::<layer>::x` if it climbs to
-/// the root of its layer.
+/// Makes a path that starts with `super` absolute. `depth` is how many modules deep the path's use is below the crate
+/// root. `super::super::x` becomes `crate::x` if it climbs to the crate root, and `crate::<layer>::x` if it climbs to
+/// the top-level module `layer`. Other paths are returned unchanged.
 fn resolve(named: Named, layer: &str, depth: usize) -> Named {
     let climbs = named.path.iter().take_while(|part| *part == "super").count();
     if climbs == 0 || climbs + 1 < depth {
@@ -631,7 +636,7 @@ fn resolve(named: Named, layer: &str, depth: usize) -> Named {
     Named { line: named.line, path: root.chain(named.path.into_iter().skip(climbs)).collect() }
 }
 
-/// Tests of the checker itself, on snippets with planted violations.
+/// Tests of this file's style checks, on code snippets that break the rules on purpose.
 mod planted {
     use super::*;
 
@@ -681,7 +686,7 @@ mod planted {
     }
 
     #[test]
-    fn allowed_imports_comments_and_strings_pass() {
+    fn import_check_accepts_allowed_imports_and_ignores_comments_and_strings() {
         for code in [
             "use crate::store::Store; use crate::{proto, store::{Tree, View}};",
             "use crate::mvcc::Revision; use super::*; use super::rpc::x;",
@@ -701,7 +706,7 @@ mod planted {
     }
 
     #[test]
-    fn forbidden_import_within_the_shell_is_detected() {
+    fn forbidden_import_between_modules_of_the_io_layer_is_detected() {
         let wrong = "shell/disk may not name shell/commands";
         for code in [
             "use crate::shell::commands::out;",
@@ -728,7 +733,7 @@ mod planted {
     }
 
     #[test]
-    fn only_the_shell_may_use_io_and_clocks() {
+    fn only_the_io_layer_may_use_files_sockets_and_clocks() {
         for code in [
             "use glommio::net::TcpStream;",
             "use glommio;",
