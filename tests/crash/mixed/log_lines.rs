@@ -83,7 +83,7 @@ fn log_events(program: Option<&Path>) {
 }
 
 #[test]
-fn etcd_logs_the_expected_messages() {
+fn etcd_itself_logs_the_messages_expected_from_ringd() {
     etcd(NEWEST).inspect(|etcd| log_events(Some(etcd)));
 }
 
@@ -137,7 +137,7 @@ fn rejected_connection_logs_remote_address_even_after_tcp_reset() {
 }
 
 #[test]
-fn dial_to_replaced_member_is_not_logged_as_ignored_streaming_request() {
+fn peer_connection_meant_for_replaced_member_is_not_logged_as_ignored() {
     let Some(_) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::start_direct(3, &[NO_WAITING]);
     cluster.kill(2);

@@ -118,7 +118,7 @@ fn restarted_etcd_member_follows_ringd_leader_added_while_it_was_down() {
 
 /// etcd 3.7 sends each batch of appends in reverse order. `RINGD_MIXED_PUTS` sets the number of puts per writer.
 #[test]
-fn a_follower_rejects_few_appends_of_a_busy_etcd_leader() {
+fn follower_rarely_rejects_appends_from_busy_etcd_leader() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let cluster = Cluster::mixed(&etcd, &[]);
     let mut lags = Vec::new();

@@ -230,7 +230,7 @@ fn hashkv_matches_etcd_after_restore_with_bumped_revision() {
 }
 
 #[test]
-fn missing_bump_revision_record_raises_no_corrupt_alarm() {
+fn no_corrupt_alarm_if_older_ringd_imported_etcd_data_with_bumped_revision() {
     let earlier = crate::upgrade::binary_or_skip("a dropped record of a bump", "822dbac");
     let (Some(etcd), Some(earlier)) = (etcd(NEWEST), earlier) else { return };
     let mut cluster = bumped(&etcd, &[]);

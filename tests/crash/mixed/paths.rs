@@ -156,7 +156,7 @@ fn adopt_drops_v2_keys_only_with_explicit_flag() {
 }
 
 #[test]
-fn default_wal_dir_may_be_explicit_or_implicit() {
+fn wal_dir_flag_is_optional_for_converting_etcd_log_in_default_location() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for is_named_to_adopt in [true, false] {
         let (mut cluster, flag) = with_log_in(&etcd, "member/wal");
