@@ -47,7 +47,7 @@ pub struct ImportParams {
     pub position: (u64, u64),
     /// The encoded Raft configuration at the last entry in the snapshot.
     pub configuration: Bytes,
-    /// The members to use if the snapshot lists none.
+    /// The cluster's member list. The import uses it only if the etcd snapshot contains no member list.
     pub cluster: Cluster,
 }
 
@@ -330,8 +330,8 @@ impl Node {
         }
     }
 
-    /// Passes a complete snapshot to Raft as if the current leader had sent it. That is safe whoever sent it, because
-    /// committed entries are the same for every leader.
+    /// Passes a completely received snapshot to Raft, as a message from the current leader. This is safe even if an
+    /// earlier leader sent the snapshot, because a snapshot contains only committed entries.
     fn pass_snapshot_to_raft(&mut self) {
         let Some(incoming) = self.incoming.as_mut().filter(|i| i.stage == Stage::Durable) else {
             return;
@@ -492,8 +492,9 @@ fn open_member(
     Ok(applier)
 }
 
-/// Whether the store of an incoming snapshot has few enough dirty pages to accept more chunks: at most twice
-/// `dirty_bytes`. Also begins a checkpoint when more than `dirty_bytes` are dirty.
+/// Whether the receiver of a snapshot can accept more chunks. It can while the new store has at most twice
+/// `dirty_bytes` bytes of dirty pages. As a side effect, begins a checkpoint of that store when more than `dirty_bytes`
+/// bytes are dirty.
 fn has_capacity(store: &mut Store, dirty_bytes: u64) -> bool {
     if store.dirty_bytes() > dirty_bytes && !store.checkpoint_running() {
         // Mark 0 says that the store is incomplete. Only the final commit carries the snapshot's index.

@@ -251,7 +251,8 @@ impl Node {
         *(if arrived { &mut counts.sent } else { &mut counts.send_failed }) += 1;
     }
 
-    /// Starts a transfer of the current applied state, which may be newer than the one Raft asked for.
+    /// Starts sending a snapshot of this member's current state to member `to`. The snapshot may be at a later index
+    /// than the one that Raft asked for.
     fn begin_snapshot(&mut self, to: NodeId) {
         let index = LogIndex(self.applier.applied_index());
         let position = LogPosition { index, term: crate::raft::Term(self.applier.applied_term()) };

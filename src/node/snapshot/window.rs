@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshot_flow_control_saturates_a_high_latency_link_without_long_queues() {
+    fn snapshot_transfer_saturates_a_high_latency_link_without_long_queues() {
         // 100 MB/s over 50 ms.
         let line = 100 << 10;
         assert!(rate(false, 50, line).0 < line / 4, "1 MiB a round trip");
