@@ -116,7 +116,7 @@ fn wal_segments_kept_for_lagging_members_are_deleted_on_a_full_disk() {
 }
 
 #[test]
-fn lagging_member_gets_another_snapshot_if_the_leader_cannot_read_its_wal_segment() {
+fn leader_falls_back_to_a_snapshot_if_its_wal_is_unreadable() {
     let mut net = loaded();
     let leader = net.leader();
     net.add_learner(9);

@@ -5,8 +5,9 @@ use super::*;
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 
-/// Makes one member's data differ by writing a (key, value) directly to each store, bypassing Raft. Member `odd` gets
-/// `wrong`, and the others get `right`. All members end up at the same revision.
+/// Corrupts member `odd` by giving it different data than the other members. Writes the (key, value) pair `wrong`
+/// directly to its store, and the pair `right` to the other stores, bypassing Raft. All members end up at the same
+/// revision.
 pub(super) fn plant(net: &mut Net, odd: u64, right: (&str, &str), wrong: (&str, &str)) {
     for fixture in &mut net.members {
         let (key, value) = if fixture.id == odd { wrong } else { right };
@@ -25,7 +26,8 @@ fn corrupt_members(net: &mut Net, at: u64) -> Vec<u64> {
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
-/// A transaction that puts `a` if `k` has the value `right`, and otherwise `b`.
+/// Returns a transaction whose effect depends on the stored data. It puts key "a" if key "k" has the value "right", and
+/// otherwise key "b".
 fn branching() -> TxnRequest {
     let put = |key: &'static str| {
         let put = PutRequest { key: key.into(), ..Default::default() };
@@ -41,7 +43,7 @@ fn branching() -> TxnRequest {
 }
 
 #[test]
-fn entry_with_different_effects_on_two_members_raises_corrupt_within_five_seconds() {
+fn corrupt_alarm_is_raised_soon_after_members_apply_an_entry_differently() {
     let delete = DeleteRangeRequest { key: "k".into(), ..Default::default() };
     let put = PutRequest { key: "k".into(), ..Default::default() };
     let cases = [
@@ -62,7 +64,7 @@ fn entry_with_different_effects_on_two_members_raises_corrupt_within_five_second
 }
 
 #[test]
-fn checksum_mismatch_between_two_members_raises_corrupt_even_if_the_third_is_down() {
+fn checksum_mismatch_raises_the_corrupt_alarm_with_one_member_down() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     net.stop(6 - leader - follower);
@@ -91,7 +93,7 @@ fn follower_that_restarts_with_a_different_revision_raises_corrupt() {
 }
 
 #[test]
-fn members_that_diverged_before_a_cluster_restart_raise_corrupt_after_it() {
+fn diverged_members_are_detected_after_a_cluster_restart() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     // Keep the leader from requesting checksums before the restart.

@@ -286,7 +286,7 @@ fn put_without_a_leader_waits_for_the_election() {
 }
 
 #[test]
-fn former_leader_does_not_reject_a_duplicate_of_an_accepted_proposal() {
+fn former_leader_does_not_reject_a_resent_proposal_it_already_appended() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -309,7 +309,7 @@ fn former_leader_does_not_reject_a_duplicate_of_an_accepted_proposal() {
 }
 
 #[test]
-fn proposal_lost_with_its_leader_does_not_stay_pending() {
+fn proposal_sent_to_a_failed_leader_does_not_stay_pending() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -620,10 +620,13 @@ fn removed_leader_hands_over_leadership_and_stops() {
     net.put_now(next, "k", "v");
 }
 
-/// Tests the removal of one member of a two-member cluster: the leader if `is_leader`, otherwise the follower. After
-/// `steps` simulation steps, the remaining member's disk stalls. Then the remaining member crashes if `crashes[0]`, and
-/// the removed member if `crashes[1]`. Crashed members restart, except a removed member that has already exited by
-/// itself.
+/// Removes one member of a two-member cluster while crashes occur, and checks that the remaining member can still
+/// write.
+///
+/// - `is_leader`: whether the removed member is the leader.
+/// - `steps`: the number of simulation steps after which the remaining member's disk stalls.
+/// - `crashes`: whether [the remaining member, the removed member] then crashes. A crashed member restarts, unless it
+///   had already exited because of its removal.
 fn one_of_two_is_removed(is_leader: bool, steps: usize, crashes: [bool; 2]) {
     let mut net = Net::of(2);
     let leader = net.leader();
@@ -922,7 +925,7 @@ fn acknowledged_writes_survive_random_crashes_and_network_faults() {
 /// The simulated disk writes store pages at 6 MB per second. The puts in this test arrive faster, so the leader has to
 /// throttle them.
 #[test]
-fn forwarded_writes_wait_for_a_slow_leader_store_instead_of_failing() {
+fn forwarded_writes_wait_and_succeed_when_the_leaders_disk_is_slow() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let (value, mut ids, mut late) = ("v".repeat(500_000), Vec::new(), 0);
     while late < 5 {

@@ -11,7 +11,7 @@ use crate::store::Tree;
 
 const KEYS: usize = 50;
 
-/// A transaction that overwrites all keys.
+/// Returns an encoded transaction that sets each of the test's `KEYS` keys to the value `number`.
 fn rewrite(number: usize) -> Vec<u8> {
     let puts = (0..KEYS).map(|key| {
         let value = format!("{number}").into();

@@ -98,7 +98,7 @@ fn local_log_reader_gets_only_applied_entries() {
 }
 
 #[test]
-fn wal_segments_are_kept_until_a_lagging_local_log_reader_has_finished_with_them() {
+fn wal_segments_are_kept_while_a_log_reader_needs_them() {
     for on_leader in [true, false] {
         let mut net = cluster(3);
         let at = if on_leader { net.leader() } else { net.follower() };
@@ -117,7 +117,7 @@ fn wal_segments_are_kept_until_a_lagging_local_log_reader_has_finished_with_them
 }
 
 #[test]
-fn wal_segments_are_deleted_after_their_local_log_reader_is_unregistered() {
+fn unregistering_a_log_reader_frees_its_wal_segments() {
     let mut net = cluster(1);
     let (consumer, _) = follow(&mut net, 1);
     write(&mut net, 400, 20_000);
@@ -127,7 +127,7 @@ fn wal_segments_are_deleted_after_their_local_log_reader_is_unregistered() {
 }
 
 #[test]
-fn lagging_local_log_reader_gets_a_compacted_error_after_the_disk_was_full() {
+fn full_disk_drops_entries_that_a_slow_log_reader_needs() {
     let mut net = cluster(1);
     let (consumer, after) = follow(&mut net, 1);
     write(&mut net, 400, 20_000);
@@ -144,7 +144,7 @@ fn lagging_local_log_reader_gets_a_compacted_error_after_the_disk_was_full() {
 }
 
 #[test]
-fn local_log_reader_gets_a_compacted_error_after_a_snapshot_is_installed() {
+fn log_reader_gets_an_error_when_a_snapshot_replaces_the_log() {
     let mut net = Net::of(3);
     let follower = net.follower();
     net.fixture(follower).reads_log = true;

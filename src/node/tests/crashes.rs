@@ -39,9 +39,10 @@ struct Run {
     /// The proposed requests that may have been applied, with their proposal IDs, in log order.
     requests: Vec<(u64, Request)>,
     proposed: usize,
-    /// The highest revision in any response.
+    /// The highest MVCC revision that the member has returned in a response. Recovery must reach at least this
+    /// revision.
     highest_revision: i64,
-    /// Acknowledged writes, as (key, value, revision).
+    /// The writes that the member has acknowledged, as (key, value, revision). The value is `None` for a delete.
     acknowledged: Vec<(String, Option<String>, i64)>,
     compacted: i64,
     /// Whether the member may refuse puts, because the test fills the disk and so causes NOSPACE. If so, the test
@@ -154,8 +155,8 @@ impl Run {
         }
     }
 
-    /// Checks that the store is consistent, contains all acknowledged writes, and equals the result of a prefix of the
-    /// requests.
+    /// Checks the member's store after a fault. The store must be structurally valid, and contain all acknowledged
+    /// writes. Its keys must equal the result of applying the proposed requests in order, up to some point.
     fn check(&mut self) {
         let applier = &self.fixture.node().applier;
         applier.store.check().unwrap();
@@ -383,8 +384,9 @@ fn before_replay(seed: u64) -> Run {
     run
 }
 
-/// Replays the log after a crash without injecting faults, to find the points at which a fault can be injected. Returns
-/// the ranges of the numbers of the disk events (starts and completions) and disk operations during the replay.
+/// Finds the points during log replay at which a test can inject a fault, by running one replay without faults. The
+/// simulated disk numbers its operations, and separately its events (each start or completion of an operation). Returns
+/// (event numbers, operation numbers) of the replay.
 fn length_of_replay(seed: u64) -> (RangeInclusive<u64>, RangeInclusive<u64>) {
     let mut run = before_replay(seed);
     let (events, operations) = (run.fixture.disk.events(), run.fixture.disk.started());
@@ -495,7 +497,7 @@ fn replay_respects_the_dirty_page_limit() {
 /// If the disk loses the last WAL write after it was acknowledged, the log looks as if that write had never happened.
 /// Recovery can detect the loss only if a store checkpoint contains the lost entries.
 #[test]
-fn loss_of_the_last_wal_entries_is_detected_if_a_store_checkpoint_contains_them() {
+fn startup_fails_if_the_wal_ends_before_the_stores_applied_index() {
     let mut fixture = Fixture::new();
     fixture.settle();
     for round in 0..5 {
@@ -524,9 +526,9 @@ fn loss_of_the_last_wal_entries_is_detected_if_a_store_checkpoint_contains_them(
     panic!("four lost batches are not noticed");
 }
 
-/// Once a store checkpoint covers all entries, all WAL segments with entries could be removed. If the disk is then
-/// full, the new segment gets only the hard state. Recovery would mistake such a log for one whose end was lost, so the
-/// segment with the newest entry must stay.
+/// Recovery needs the WAL segment with the newest entry, even if a store checkpoint covers all entries. On a full disk,
+/// the next segment may hold only Raft's hard state. A WAL with only that segment would look as if it had lost its last
+/// entries.
 #[test]
 fn segment_with_the_newest_entry_is_never_removed() {
     let mut alone = 0;

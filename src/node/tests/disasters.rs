@@ -99,7 +99,7 @@ fn the_commit_index_is_durable_soon_after_the_last_write() {
 }
 
 #[test]
-fn file_of_an_aborted_snapshot_is_not_removed_while_it_is_still_being_created() {
+fn aborted_snapshot_waits_for_file_creation_before_deleting_the_file() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let follower = net.follower();
@@ -161,7 +161,7 @@ fn corrupt_snapshot_does_not_replace_the_store() {
 }
 
 #[test]
-fn expiry_does_not_revoke_a_new_lease_with_the_same_id() {
+fn expiry_of_an_old_lease_spares_a_new_lease_with_the_same_id() {
     let mut net = Net::of(3);
     let leader = net.leader();
     let grant = |net: &mut Net, ttl| {

@@ -145,7 +145,7 @@ fn write_resent_after_a_reconnect_applies_exactly_once() {
 }
 
 #[test]
-fn large_write_whose_client_has_gone_does_not_block_other_large_writes() {
+fn abandoned_large_write_does_not_block_other_large_writes() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     net.isolate(follower);
     let id = net.put(follower, "k", &"v".repeat(1_000_000));
@@ -158,7 +158,7 @@ fn large_write_whose_client_has_gone_does_not_block_other_large_writes() {
 }
 
 #[test]
-fn follower_still_forwards_proposals_of_etcd_members_after_cancelling_its_own() {
+fn cancelling_a_local_proposal_does_not_drop_proposals_relayed_for_etcd() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let etcd = (1..=3).find(|id| ![leader, follower].contains(id)).unwrap();
     let own = net.put(follower, "k", "abandoned");

@@ -113,7 +113,7 @@ fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
 }
 
 #[test]
-fn member_rejects_a_leader_whose_log_lacks_the_committed_cluster_identity() {
+fn member_rejects_a_leader_that_lacks_the_random_cluster_id() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let History::Bound { origin, id } = common_history(&mut net) else { unreachable!() };
     let append = append_from(leader, follower, LogPosition::default());
@@ -124,7 +124,7 @@ fn member_rejects_a_leader_whose_log_lacks_the_committed_cluster_identity() {
 }
 
 #[test]
-fn leader_of_an_unrelated_cluster_may_overwrite_but_not_extend_an_uncommitted_log() {
+fn new_member_rejects_appends_that_would_mix_logs_of_two_clusters() {
     let mut net = Net::of(3);
     let has_candidate = |net: &mut Net, id| {
         matches!(net.node(id).history(), History::Founding { candidate: 1.., .. })

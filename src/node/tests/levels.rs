@@ -72,11 +72,11 @@ fn exported_values(applier: &mut Applier) -> Vec<Vec<u8>> {
     values
 }
 
-/// A lease checkpoint (a lease's recorded remaining TTL) can be imported from etcd. Until the cluster feature level
-/// supports lease checkpoints, keep-alives do not reset it. So it is out of date when the level rises, and must be
-/// cleared.
+/// Data imported from etcd can contain lease checkpoints (saved remaining TTLs). At a low cluster feature level,
+/// keep-alives do not reset these TTLs, so they become outdated. They must therefore be cleared when the cluster
+/// reaches the level that uses them.
 #[test]
-fn lease_checkpoints_imported_from_etcd_are_cleared_when_the_feature_level_rises() {
+fn raising_the_cluster_feature_level_clears_imported_lease_checkpoints() {
     let mut net = Net::of(3);
     let lease = Lease { id: 7, ttl: 600, remaining_ttl: 5 };
     for member in 1..=3 {
@@ -110,7 +110,7 @@ fn lease_checkpoints_imported_from_etcd_are_cleared_when_the_feature_level_rises
 }
 
 #[test]
-fn member_stops_before_appending_an_entry_that_sets_an_unsupported_feature_level() {
+fn member_stops_if_the_cluster_moves_to_an_unsupported_feature_level() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     let now_ms = net.fixture(follower).now_ms;
     let node = net.node(follower);

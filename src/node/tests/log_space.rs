@@ -7,7 +7,8 @@ use super::fixture::Fixture;
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest};
 
-/// Writes an entry that fills a twelfth of a segment and adds nothing to the store.
+/// Uses up a twelfth of a WAL segment without growing the store, by proposing a large delete request that matches no
+/// key.
 fn write(fixture: &mut Fixture) {
     let range_end = vec![b'z'; 16_000].into();
     let request = DeleteRangeRequest { key: "z".into(), range_end, prev_kv: false };
@@ -41,7 +42,7 @@ fn has_alarm(fixture: &mut Fixture) -> bool {
 }
 
 #[test]
-fn store_checkpoint_frees_a_wal_segment_when_the_disk_is_too_full_for_a_new_one() {
+fn checkpoint_frees_wal_space_when_segment_creation_hits_a_full_disk() {
     let mut fixture = on_full_disk();
     for _ in 0..60 {
         write(&mut fixture);
@@ -53,7 +54,7 @@ fn store_checkpoint_frees_a_wal_segment_when_the_disk_is_too_full_for_a_new_one(
 }
 
 #[test]
-fn nospace_is_raised_if_a_store_checkpoint_does_not_free_a_wal_segment_in_time() {
+fn full_disk_raises_nospace_if_freeing_wal_space_takes_too_long() {
     let mut fixture = on_full_disk();
     while !fixture.node().log.is_short_of_space() {
         write(&mut fixture);
@@ -66,7 +67,7 @@ fn nospace_is_raised_if_a_store_checkpoint_does_not_free_a_wal_segment_in_time()
 }
 
 #[test]
-fn nospace_is_raised_before_the_log_fills_if_no_checkpoint_can_start() {
+fn full_disk_raises_nospace_while_the_wal_still_has_room() {
     let mut fixture = on_full_disk();
     let never_ms = fixture.now_ms + 100 * LOG_CHECKPOINT_WAIT_MS;
     fixture.node().background.checkpoint.postponed(never_ms);
@@ -77,7 +78,7 @@ fn nospace_is_raised_before_the_log_fills_if_no_checkpoint_can_start() {
 }
 
 #[test]
-fn store_checkpoint_frees_a_wal_segment_when_a_wal_write_hits_a_full_disk() {
+fn checkpoint_frees_wal_space_when_a_write_hits_a_full_disk() {
     let mut fixture = on_full_disk();
     write(&mut fixture);
     fixture.put("k", "v");

@@ -15,7 +15,7 @@ const LOOPS: &[(&str, fn())] = &[
 ];
 
 #[test]
-fn crash_tests_catch_all_mutants_that_inject_bugs_into_wal_and_store() {
+fn crash_tests_catch_all_wal_and_store_mutants() {
     for mutant in [Mutant::IndexInItsOwnCommit, Mutant::LogCutBehindMemory, Mutant::FailedIsDone] {
         set(Some(mutant));
         let found = LOOPS.iter().find(|(_, run)| catch_unwind(run).is_err());

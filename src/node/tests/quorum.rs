@@ -54,7 +54,7 @@ fn member_add_and_remove_follow_etcds_quorum_rules() {
 }
 
 #[test]
-fn new_leader_accepts_a_membership_change_without_waiting() {
+fn leader_accepts_a_membership_change_right_after_its_election() {
     for (down, expected) in [(0, Ok(())), (1, Err("Unhealthy".to_owned()))] {
         let mut net = Net::of(3);
         let leader = net.leader();

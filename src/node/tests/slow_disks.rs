@@ -2,8 +2,8 @@
 
 use super::cluster::Net;
 
-/// Maximum duration of a WAL write on a simulated slow disk. An entry that waits for the write in flight and then for
-/// its own write can take longer than an election timeout.
+/// Maximum duration of a WAL write on a simulated slow disk. It is so long that two writes in a row can exceed the
+/// election timeout. An entry may have to wait for two: the write in flight, and its own.
 const SLOW_MS: u64 = 900;
 
 /// Puts keys through all members for 30 seconds, and checks that each put succeeds. Returns the sequence of leaders.

@@ -90,7 +90,7 @@ fn initial_corrupt_check_stops_a_diverged_member() {
 }
 
 #[test]
-fn first_keep_alive_in_a_term_clears_the_checkpointed_lease_ttl_on_etcd_members() {
+fn mixed_etcd_cluster_logs_only_the_first_lease_renewal_per_term() {
     let mut net = Net::of(3);
     // The isolated member keeps the cluster level down, as an etcd member does.
     net.isolate(3);
