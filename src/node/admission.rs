@@ -13,7 +13,8 @@ use super::limits::{
 };
 use crate::raft::NodeId;
 
-/// This member's pending large proposals, with the size and start time of each.
+/// This member's pending proposals of more than `LARGE_REQUEST_BYTES` bytes, with the size and start time of each. They
+/// are tracked so that their total size can be limited.
 #[derive(Default)]
 pub(super) struct LargeProposals {
     open: BTreeMap<u64, (usize, u64)>,
@@ -30,7 +31,8 @@ impl LargeProposals {
         self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
     }
 
-    /// Whether the oldest pending large proposal has waited so long that newer proposals could time out behind it.
+    /// Whether the oldest pending large proposal has waited for at least `LARGE_OPEN_SLOW_MS`. If so, fewer large
+    /// proposals are admitted, because they could time out while queued behind the oldest one.
     fn is_slow(&self, now_ms: u64) -> bool {
         // IDs increase, so the first proposal is the oldest.
         let oldest = self.open.first_key_value();
@@ -95,7 +97,8 @@ impl Node {
         backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max
     }
 
-    /// How many more bytes of store pages large proposals may make dirty. A reserve for small proposals is left out.
+    /// Returns how many more bytes of store pages may get dirty before large proposals are slowed down. That is the
+    /// room left below the limit on dirty pages, minus a reserve for small proposals.
     fn dirty_budget_bytes(&self) -> usize {
         let room = self.background.checkpoint.dirty_headroom_bytes(&self.applier.store);
         usize::try_from(room).unwrap_or(usize::MAX).saturating_sub(DIRTY_RESERVE_BYTES)

@@ -21,17 +21,19 @@ use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::store::{Corruption, PageId};
 
-/// The node counts as idle when it has applied nothing for this long.
+/// Time without any applied log entry after which the node counts as idle. Background work, such as compaction, runs at
+/// full speed on an idle node.
 const IDLE_AFTER_MS: u64 = 50;
-/// Bounds on how many key versions an MVCC compaction processes per event-loop iteration to keep up with writes. Within
-/// these bounds, the compaction processes as many versions as were just written, on top of its regular background
-/// steps. An iteration rarely writes more than the upper bound, which takes a few milliseconds.
+/// Lower and upper bound on the extra work that a running MVCC compaction does per event-loop iteration to keep up with
+/// writes, in key versions. Between the bounds, the compaction processes as many versions as clients have just written.
+/// Clients rarely write more than the upper bound in one iteration, and compacting that many takes a few milliseconds.
 const COMPACTION_PACE: Range<u64> = 2_048..8_192;
-/// Maximum number of key versions by which an MVCC compaction may fall behind concurrent writes. Beyond that, the
-/// server stops reading from clients. The count is capped at twice this value, however many keys one entry writes.
+/// Maximum backlog of a running MVCC compaction, in key versions, before the server stops reading from clients. Writes
+/// during the compaction add to the backlog. The backlog is counted only up to twice this value, even if one entry
+/// writes more keys.
 const COMPACTION_BEHIND_MAX: u64 = 32_768;
-/// A store checkpoint is requested when this many bytes of outdated pages stay on the heap only because readers of
-/// older store versions still need them.
+/// Threshold, in bytes, for the heap memory taken by outdated store pages that readers of older store versions still
+/// need. Reaching the threshold triggers a store checkpoint.
 const KEPT_BYTES_MAX: u64 = 96 << 20;
 /// Retry interval for proposing the CORRUPT alarm.
 const ALARM_RETRY_MS: u64 = 1_000;
@@ -42,8 +44,8 @@ pub(super) struct Background {
     pub checkpoint: CheckpointPolicy,
     pub defrag: Defrag,
     scrub: Scrub,
-    /// The byte range of the store file whose page checksums are verified next. `poll_scrub` takes it, to have it read
-    /// from disk first.
+    /// The next byte range of the store file for the background verification of page checksums. `poll_scrub` hands the
+    /// range to the event loop, which reads it from disk before the checksums are verified.
     scrub_window: Option<Range<u64>>,
     last_slice_ms: u64,
     last_load_ms: u64,
@@ -153,8 +155,9 @@ impl Node {
         Ok(())
     }
 
-    /// Advances a running MVCC compaction in proportion to the key versions that were just written. The compaction thus
-    /// dirties pages in proportion to the writes, and a slow disk throttles both together.
+    /// Does extra work on a running MVCC compaction, so that the compaction keeps up with client writes. The work is
+    /// proportional to the number of key versions just written. So a slow disk, by throttling the writes, also
+    /// throttles the compaction.
     fn keep_pace(&mut self) -> Result<(), Corruption> {
         let mvcc = &self.applier.mvcc;
         let is_damaged = self.background.is_damaged();
@@ -227,8 +230,8 @@ impl Node {
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }
 
-    /// Whether so many store pages are dirty that this leader makes other members retry their forwarded proposals
-    /// later.
+    /// Whether the store has so many dirty pages that this leader must reject the proposals that followers forward. The
+    /// followers retry them later.
     pub(super) fn is_overrun(&self) -> bool {
         self.background.checkpoint.is_overrun(&self.applier.store)
     }

@@ -16,14 +16,15 @@
 
 use crate::store::Store;
 
-/// The dirty pages count as "mostly new" if at most 1/`REWRITTEN_SHARE` of them are modified copies of pages that are
-/// already on disk. Checkpoints begin earlier for mostly new pages.
+/// Threshold for telling a workload that adds keys from one that overwrites them; checkpoints begin earlier when keys
+/// are added. A workload counts as adding keys if at most 1/`REWRITTEN_SHARE` of the dirty pages are modified copies of
+/// pages on disk.
 const REWRITTEN_SHARE: u64 = 16;
 const NEW: Bounds = Bounds { begin: 40 << 20, at_once: 32 << 20, total: 72 << 20 };
 const CHANGED: Bounds = Bounds { begin: 104 << 20, at_once: 40 << 20, total: 144 << 20 };
-/// Store size above which more pages may be dirty. The dirty-page thresholds rise by a quarter of the bytes beyond this
-/// size, up to `EXTRA_BYTES_MAX`. In a large tree, each random write dirties a page of its own, unless so many pages
-/// may stay dirty that several writes hit the same page.
+/// Size in bytes above which a store counts as large, and may keep more dirty pages in memory. Random writes to a large
+/// B-tree rarely hit the same page, unless many pages stay dirty. The limits on dirty pages rise by a quarter of the
+/// store's bytes beyond this size, but by at most `EXTRA_BYTES_MAX`.
 const LARGE_BYTES: u64 = 1 << 30;
 const EXTRA_BYTES_MAX: u64 = 768 << 20;
 /// How many more bytes of pages may get dirty after the server has stopped reading from clients. This margin is for
@@ -39,7 +40,7 @@ const SPREAD_MS: u64 = 8_000;
 const SPREAD_IDLE_MS: u64 = 500;
 /// A checkpoint of at most this many bytes is written at full speed, because it is too small to delay WAL writes.
 const SMALL_BYTES: u64 = 1 << 20;
-/// How often a rate-limited checkpoint checks whether it may issue its next disk write.
+/// Interval at which a rate-limited checkpoint checks whether it may issue its next disk write.
 const PACE_MS: u64 = 2;
 /// Maximum bytes of store pages on the heap before writers have to wait. It counts dirty pages, and outdated pages that
 /// readers still need.
@@ -48,14 +49,15 @@ const HEAP_BYTES_MAX: u64 = 384 << 20;
 /// that they do not slow down clients.
 const BACKGROUND_DIRTY_BYTES: u64 = 64 << 20;
 
-/// Thresholds, in bytes of dirty pages, that start a checkpoint, speed it up and throttle clients. They are just large
-/// enough for the next checkpoint to begin when one ends; larger thresholds would waste memory.
+/// Three thresholds on the bytes of dirty store pages: one starts a checkpoint, one makes the checkpoint write at full
+/// speed, and one throttles clients. The thresholds are just large enough for checkpoints to run back to back; larger
+/// ones would waste memory.
 #[derive(Clone, Copy)]
 struct Bounds {
     /// A checkpoint begins at this many dirty bytes.
     begin: u64,
-    /// A running checkpoint speeds up as further pages get dirty. When this many further bytes are dirty, it may issue
-    /// all its remaining writes at once.
+    /// A running checkpoint writes at full speed once this many bytes of pages have become dirty since it began. Below
+    /// this threshold, its speed rises in proportion to those bytes.
     at_once: u64,
     /// Clients have to wait for the disk while more than this many bytes are dirty. Pages that the running checkpoint
     /// has not written yet count as dirty.
@@ -66,10 +68,11 @@ pub struct CheckpointPolicy {
     not_before_ms: u64,
     due_ms: u64,
     demanded: bool,
-    /// The number of the last `request_run` call that the running checkpoint satisfies. If none is running, this refers
-    /// to the previous checkpoint.
+    /// The highest ticket number whose checkpoint has begun. Each checkpoint request (`request_run`) gets the next
+    /// ticket number.
     begun: u64,
-    /// The number of the last `request_run` call that is fulfilled: its checkpoint is durable, or had nothing to write.
+    /// The highest ticket number whose checkpoint has ended: the checkpoint is durable, or had nothing to write. Each
+    /// checkpoint request (`request_run`) gets the next ticket number.
     ended: u64,
     wanted: u64,
     started_ms: u64,
@@ -78,19 +81,22 @@ pub struct CheckpointPolicy {
     hurry: bool,
     /// Until the store is durable up to this applied index, checkpoints begin immediately and write at full speed.
     hurry_mark: u64,
-    /// The applied index that the running checkpoint makes durable. If none is running, this refers to the previous
-    /// checkpoint.
+    /// The applied index that the most recently started checkpoint makes durable.
     begun_mark: u64,
     /// Whether the running checkpoint writes mostly newly allocated pages, rather than modified copies of pages on
     /// disk.
     writes_new_pages: bool,
-    /// Set only during log replay at startup. A checkpoint then begins at the latest when this many bytes are dirty.
+    /// During log replay at startup: the bytes of dirty pages at which a checkpoint begins, unless the normal threshold
+    /// is lower. `None` outside of replay.
     replay_bytes: Option<u64>,
-    /// Maximum bytes that are added to the dirty-page thresholds when the store is large.
+    /// A large store may keep extra dirty pages in memory, beyond the normal limits. This is the maximum of that
+    /// allowance, in bytes.
     extra_max: u64,
-    /// Bytes that were added to the dirty-page thresholds when the last checkpoint began.
+    /// A large store may keep extra dirty pages in memory, beyond the normal limits. This is the size of that allowance
+    /// when the last checkpoint began, in bytes. The allowance does not fall below it during that checkpoint.
     extra_at_begin: u64,
-    /// Store size above which more pages may be dirty. It is [`LARGE_BYTES`], except in tests.
+    /// Size in bytes above which a store counts as large, and may keep more dirty pages in memory. Only tests use a
+    /// value other than [`LARGE_BYTES`].
     large_bytes: u64,
 }
 
@@ -121,8 +127,9 @@ impl CheckpointPolicy {
         self.extra_max = (bytes / 8).min(EXTRA_BYTES_MAX);
     }
 
-    /// How many bytes to add to the dirty-page thresholds because the store is large. Higher thresholds help only when
-    /// existing pages are modified, so the result is at most four times the bytes of such pages.
+    /// Returns how many bytes of dirty pages a large store may keep in memory beyond the normal limits. The allowance
+    /// helps only when writes modify pages that are already on disk, so it is at most four times the bytes of those
+    /// modified pages.
     fn extra(&self, store: &Store) -> u64 {
         let by_size = store.extent_bytes().saturating_sub(self.large_bytes) / 4;
         let now = by_size.min(self.extra_max).min(4 * store.rewritten_bytes());
@@ -131,7 +138,8 @@ impl CheckpointPolicy {
         if store.checkpoint_running() { now.max(self.extra_at_begin) } else { now }
     }
 
-    /// Whether background work may dirty more pages.
+    /// Whether compaction and defragmentation may run now. They have to pause while too many store pages are dirty, or
+    /// while a checkpoint must first free space on a full disk.
     pub fn allows_background_work(&self, store: &Store) -> bool {
         let is_low_on_space = store.is_short_of_space()
             && store.extent_bytes() + SLICE_RESERVE_BYTES > store.file_len();
@@ -143,8 +151,8 @@ impl CheckpointPolicy {
         new_dirty_bytes(store) < bound + self.extra(store) / 2
     }
 
-    /// Tells the policy that log replay at startup has begun. Until `replayed` is called, a checkpoint begins at the
-    /// latest when `dirty_bytes` bytes of pages are dirty.
+    /// Switches to the checkpoint rules for log replay at startup, until `replayed` is called. Checkpoints then write
+    /// at full speed, and one begins at the latest when `dirty_bytes` bytes of pages are dirty.
     pub fn replay(&mut self, dirty_bytes: u64) {
         self.replay_bytes = Some(dirty_bytes);
     }
@@ -153,9 +161,9 @@ impl CheckpointPolicy {
         self.replay_bytes = None;
     }
 
-    /// Whether log replay has to pause until a checkpoint has written some of the dirty pages. Replay never pauses on a
-    /// full disk: the replayed entries fitted before the restart, and a paused member could never serve the deletions
-    /// that free space.
+    /// Whether log replay at startup has to pause until a checkpoint has written some of the dirty pages. Replay never
+    /// pauses on a full disk, because the member must finish it to serve the deletions that free space. The replayed
+    /// entries already fitted into the store before the restart.
     pub fn holds_replay(&self, store: &Store) -> bool {
         let is_ahead =
             self.replay_bytes.is_some_and(|bytes| store.dirty_bytes() >= bytes + bytes / 2);
@@ -173,7 +181,7 @@ impl CheckpointPolicy {
         self.is_beyond(store, OVERRUN_BYTES)
     }
 
-    /// Bytes of pages that may get dirty before writers have to wait.
+    /// Returns how many more bytes of store pages may get dirty before client writes have to wait for the disk.
     pub fn dirty_headroom_bytes(&self, store: &Store) -> u64 {
         self.total(store).saturating_sub(store.dirty_bytes())
     }
@@ -184,7 +192,7 @@ impl CheckpointPolicy {
             || dirty + store.kept_bytes() > HEAP_BYTES_MAX + self.extra(store) + more
     }
 
-    /// Bytes of dirty pages beyond which writers wait for the disk.
+    /// Returns the current limit on dirty store pages, in bytes. Above it, client writes have to wait for the disk.
     fn total(&self, store: &Store) -> u64 {
         // If no checkpoint is running, one is about to begin or the disk is full.
         let Some(progress) = store.checkpoint_progress() else {
@@ -203,8 +211,9 @@ impl CheckpointPolicy {
         total + share as u64
     }
 
-    /// Returns the dirty-page thresholds that apply now. They are low if the dirty pages, including those of a running
-    /// checkpoint, are mostly newly allocated. They are higher if many are modified copies of pages on disk.
+    /// Returns the amounts of dirty pages at which a checkpoint starts, speeds up and throttles clients, for the
+    /// current workload. The amounts are low if most dirty pages are newly allocated. They are higher if many are
+    /// modified copies of pages on disk. The pages of a running checkpoint count too.
     fn bounds(&self, store: &Store) -> Bounds {
         let writes_changed_pages = store.checkpoint_running() && !self.writes_new_pages;
         if !writes_changed_pages && is_mostly_new(store) {
@@ -232,8 +241,8 @@ impl CheckpointPolicy {
         self.request_run();
     }
 
-    /// Makes checkpoints run at full disk speed until the store is durable up to the applied index `mark`. The store
-    /// must already have committed the entries up to `mark`.
+    /// Makes checkpoints run at full disk speed until the store is durable up to the log index `mark`. The entries up
+    /// to `mark` must already be applied, and their store transaction committed.
     pub fn hurry_to(&mut self, mark: u64) {
         self.hurry_mark = self.hurry_mark.max(mark);
     }
@@ -335,8 +344,8 @@ impl CheckpointPolicy {
         self.due_ms = now_ms + INTERVAL_MS;
     }
 
-    /// Records that the running checkpoint was aborted on a full disk. It is retried after `RETRY_MS`, and the
-    /// `request_run` calls that it would have fulfilled stay pending until then.
+    /// Records that a full disk has aborted the running checkpoint, and schedules a retry after `RETRY_MS`. Callers
+    /// that have requested a checkpoint keep waiting.
     pub fn postponed(&mut self, now_ms: u64) {
         self.begun = self.ended;
         self.not_before_ms = now_ms + RETRY_MS;
@@ -377,7 +386,8 @@ fn is_mostly_new(store: &Store) -> bool {
     store.rewritten_bytes() <= new_dirty_bytes(store) / REWRITTEN_SHARE
 }
 
-/// Bytes by which one step of compaction or defragmentation may need to extend the store file.
+/// Bytes of growth that the store file must allow for one step of compaction or defragmentation. With less room on a
+/// full disk, that work waits until the running checkpoint has freed pages.
 const SLICE_RESERVE_BYTES: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -412,8 +422,8 @@ mod tests {
             self.store.commit(self.mark);
         }
 
-        /// Puts the keys that fill the range `mib` of the tree's leaf pages. For example, `0..10` dirties the first 10
-        /// MiB.
+        /// Writes enough keys to fill one MiB of leaf pages for each number in `mib`. The same number always gives the
+        /// same keys, so repeating `put(0..10)` overwrites the same 10 MiB.
         fn put(&mut self, mib: Range<u64>) {
             const PER_MIB: u64 = 128 * 4;
             for key in mib.start * PER_MIB..mib.end * PER_MIB {
@@ -427,7 +437,8 @@ mod tests {
             self.policy.is_choked(&self.store)
         }
 
-        /// Executes the store operations that the policy permits. Returns the MiB written.
+        /// Lets the checkpoint policy start or advance a checkpoint, and executes the disk operations that its rate
+        /// limit allows. Returns the MiB written. `idle` means that no client is writing.
         fn run(&mut self, idle: bool) -> usize {
             self.policy.run(&mut self.store, self.now_ms, idle);
             let mut bytes = 0;
@@ -480,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn checkpoint_starts_earlier_for_newly_allocated_pages_than_for_modified_pages() {
+    fn checkpoint_starts_earlier_for_inserts_than_for_overwrites() {
         let mut fixture = Fixture::new();
         let mib = |fixture: &Fixture| fixture.store.dirty_bytes() / MIB as u64;
         fixture.put(0..20);
@@ -522,7 +533,7 @@ mod tests {
     }
 
     #[test]
-    fn large_checkpoint_does_not_throttle_writers_slower_than_the_disk() {
+    fn large_checkpoint_does_not_throttle_clients_while_the_disk_keeps_up() {
         let mut fixture = Fixture::new();
         fixture.write(128);
         fixture.policy.run(&mut fixture.store, 0, false);
@@ -551,10 +562,10 @@ mod tests {
         }
     }
 
-    /// Compaction and defragmentation change the store without advancing the applied index. They pause when too many
-    /// pages are dirty, so their changes must trigger a checkpoint, too.
+    /// Compaction and defragmentation change the store without advancing the applied index. Their changes must still
+    /// trigger a checkpoint. Otherwise they would pause forever once they have dirtied too many pages.
     #[test]
-    fn store_changes_by_background_work_are_checkpointed_without_new_log_entries() {
+    fn background_changes_are_checkpointed_even_without_client_writes() {
         for (mib, after_ms) in [(1, INTERVAL_MS), (130, 0)] {
             let mut fixture = Fixture::new();
             fixture.write(1);
@@ -628,8 +639,8 @@ mod tests {
         assert!(writes > 3_000, "{writes}");
     }
 
-    /// Puts 1 MiB at a time, faster than the disk writes, and returns the peak size of the dirty pages in MiB. `place`
-    /// maps the number of a put to its offset in the key space, in MiB.
+    /// Writes 400 batches of 1 MiB to the store, faster than the disk can follow, and returns the peak size of the
+    /// dirty pages in MiB. `place(n)` chooses which MiB of the key space batch `n` writes.
     fn most_dirty(fixture: &mut Fixture, mut place: impl FnMut(u64) -> u64) -> u64 {
         let (mut puts, mut most, mut idle) = (0, 0, 0);
         while puts < 400 {
@@ -681,7 +692,7 @@ mod tests {
     }
 
     #[test]
-    fn backpressure_on_clients_starts_before_proposals_are_rejected() {
+    fn clients_are_throttled_before_proposals_are_rejected() {
         let mut fixture = Fixture::new();
         let is_overrun = |fixture: &Fixture| fixture.policy.is_overrun(&fixture.store);
         fixture.put(0..60);

@@ -19,24 +19,26 @@ use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::{NodeId, Term};
 
-/// A checksum of the effects of the entries that a member has applied up to index `to`.
+/// A checksum of the changes that a member has made to its state by applying the log entries up to index `to`. The
+/// leader compares these checksums to detect members whose data has diverged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Checksum {
     pub from: u64,
     pub to: u64,
-    /// Checksum of the effects of the entries after index `from`, up to index `to`.
+    /// Checksum of the state changes made by the log entries after index `from`, up to index `to`.
     pub sum: u32,
     /// The low 32 bits of the MVCC revision after the entry at index `to`.
     pub revision: u32,
     pub base: u64,
-    /// Checksum of the effects of the entries after index `base`, where the member last reset its checksum, up to index
-    /// `to`. Meaningless if `base` is greater than `to`.
+    /// Checksum of the state changes made by the log entries after index `base`, up to index `to`. `base` is the index
+    /// at which the member last reset its running checksum. Meaningless if `base` is greater than `to`.
     pub total: u32,
 }
 
 impl Checksum {
-    /// Whether two members' checksums show no difference. The revisions are always compared, and each sum only if it
-    /// starts at the same index in both. Both checksums must end at the same index.
+    /// Whether two members' checksums, taken at the same log index, are consistent. Their MVCC revisions must be equal.
+    /// The checksum fields `sum` and `total` must each be equal too, if both members computed that field over the same
+    /// entries.
     fn agrees_with(&self, other: &Checksum) -> bool {
         self.revision == other.revision
             && (self.from != other.from || self.sum == other.sum)
@@ -44,11 +46,12 @@ impl Checksum {
     }
 }
 
-/// Remembers, for each recently applied entry, the cumulative checksum and the MVCC revision after that entry. Unlike
-/// the applier's checksum, this sum is not reset by an entry that sets the cluster's random ID.
+/// The cumulative checksum of state changes and the MVCC revision after each recently applied entry. They let two
+/// members compare their state at a common, slightly older log index. This checksum is never reset, unlike the one in
+/// `Applier`.
 struct Window {
     last_index: u64,
-    /// The applier's running checksum of all entry effects, as it was after the entry at `last_index`.
+    /// The `Applier`'s running checksum of the state changes made by log entries, as of the entry at `last_index`.
     running: Running,
     after: VecDeque<(u32, u32)>,
 }
@@ -79,7 +82,7 @@ struct Compared {
     /// The checksums of the follower and the leader are equal up to this log index.
     equal_to: u64,
     history: History,
-    /// The log index at which the follower last reset its running checksum.
+    /// The log index at which the follower last reset its running checksum of applied entries.
     base: u64,
     /// Set if the follower's checksum differs from the leader's: (log index of the comparison, time of discovery in
     /// ms).
@@ -90,10 +93,13 @@ struct Compared {
 
 pub(super) struct Checksums {
     window: Window,
-    /// The leader's term in which `compared` and `marked_to` were collected. Both are reset in a new term.
+    /// The Raft term in which this leader collected its results of comparing checksums with followers. A new term
+    /// resets the results (`compared` and `marked_to`).
     term: Term,
     compared: BTreeMap<NodeId, Compared>,
-    /// No entry after this log index sets the cluster's random ID. Such an entry resets the members' checksums.
+    /// Upper bound on the index of the last log entry that assigns the cluster its random ID. Applying that entry
+    /// resets a member's checksum, so the leader relies only on comparisons at or after this index before it appends
+    /// another one.
     marked_to: u64,
     next_ms: u64,
 }
@@ -129,8 +135,8 @@ impl Checksums {
 }
 
 impl Node {
-    /// On the leader: raises CORRUPT if the followers' last checksums of their applied entries show a mismatch, and
-    /// then requests new checksums.
+    /// Runs the leader's periodic check for diverged members. Raises the CORRUPT alarm if the checksums of applied
+    /// entries that followers have sent differ from the leader's. Then asks the followers for new checksums.
     pub(super) fn compare_checksums(&mut self) {
         if self.now_ms < self.checksums.next_ms || !self.raft.is_accepting() {
             return;

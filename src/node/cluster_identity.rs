@@ -57,11 +57,12 @@ impl History {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub history: History,
-    /// The sender knows that the receiver has served clients in the sender's cluster. So the receiver must once have
-    /// stored the entry with that cluster's random ID; if the entry is missing now, the receiver has lost its data.
+    /// Whether the member that announces this cluster identity knows that the receiving peer has served clients before.
+    /// A receiver that has served clients must have the log entry with the cluster's random ID. If it lacks that entry,
+    /// it has lost its data.
     pub knows_receiver: bool,
-    /// The sender has found out that it has lost its data: the receiver knows it as a member that has served clients,
-    /// but the sender's log lacks the entry with the cluster's random ID.
+    /// Whether the sender has detected that its own data was lost. It detects this when the receiver says that the
+    /// sender has served clients before, although the sender lacks the log entry with the cluster's random ID.
     pub has_lost_data: bool,
 }
 
@@ -82,9 +83,10 @@ pub enum Conflict {
     PeerDataLost,
 }
 
-/// Returns why this member's log is unrelated to a peer's log, or `None` if nothing shows that. `own` identifies this
-/// member's cluster, and `theirs` is what the peer has reported about its cluster. That report may be seconds old, so
-/// only facts that cannot change are compared.
+/// Checks whether a peer's log is unrelated to this member's, for example because the cluster was bootstrapped twice.
+/// Returns the reason, or `None` if there is no evidence. `own` is this member's cluster identity, and `theirs` is the
+/// identity that the peer has announced. The announcement may be seconds old, so only facts that cannot change are
+/// compared.
 fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
     match (own, theirs.history) {
         (History::Unknown, _) | (_, History::Unknown) => None,
@@ -101,13 +103,15 @@ fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
 }
 
 pub(super) struct Histories {
-    /// The members whose messages are refused because their logs are unrelated to this member's log. Each has the
-    /// reason, and the time in ms at which to log the error again.
+    /// The peers whose messages this member refuses, because they belong to another bootstrap or restore of the cluster
+    /// or one side has lost its data. Each value is (reason, time in ms at which to log the error again).
     refused: BTreeMap<NodeId, (Conflict, u64)>,
-    /// A peer that seems to belong to another bootstrap of this cluster, with this member's `History` at the time of
-    /// discovery. The peer's log matched this member's by index and term, but the peer's committed random cluster ID
-    /// differed from this member's uncommitted one. This is reported to operators but proves nothing, because the peer
-    /// may have announced its ID after it created the message.
+    /// A peer that is suspected of belonging to another bootstrap of this cluster, as (peer ID, this member's cluster
+    /// identity when the suspicion arose). It is only reported to operators.
+    ///
+    /// The suspicion arises when the two logs match by index and term, but the peer announces a different random
+    /// cluster ID than the one in this member's uncommitted log. That is no proof, because the announcement may be
+    /// newer than the message that showed the match.
     contradicted: Option<(NodeId, History)>,
     /// Whether this member, once it leads, may still have to append the entry that gives the cluster its random ID.
     /// Cleared when `mark_new_history` finds that no such entry is needed.
@@ -150,7 +154,8 @@ impl Node {
         }
     }
 
-    /// The first log entry that has data and is not applied yet.
+    /// Returns the first unapplied log entry that is not empty. In a new cluster, that is the entry that assigns the
+    /// cluster its random ID.
     fn first_request(&self) -> Option<&Entry> {
         self.raft.unapplied().find(|entry| !entry.data.is_empty())
     }
@@ -215,9 +220,10 @@ impl Node {
         }
     }
 
-    /// Whether `message` would make Raft treat the sender as having this member's uncommitted entry with the cluster's
-    /// random ID. That is so if the message names an (index, term) that this member's log has, at or after that entry.
-    /// A sender that announces a different ID then has an unrelated log.
+    /// Whether `message` implies that the sender's log has the same random cluster ID as this member's. The ID is in an
+    /// entry that this member has not committed yet. By Raft's log matching, the sender has that entry too if `message`
+    /// names an (index, term) from this member's log at or after it. If the sender nevertheless announces a different
+    /// ID, the two logs are unrelated.
     fn confirms_candidate(&self, message: &PeerMessage) -> bool {
         let Some(mark) = self.first_request() else { return false };
         let is_shared = |at: LogPosition| {
@@ -283,12 +289,14 @@ impl Node {
         }
     }
 
-    /// Appends an entry with the cluster's random ID, if some members have no such ID because their data comes from an
-    /// earlier release or from etcd. Returns whether the entry was appended.
+    /// Gives a random cluster ID to members that have none because their data comes from etcd or an earlier release.
+    /// The leader does so by appending a log entry with the ID. Returns whether the entry was appended.
     ///
-    /// `others` has the cluster identities that followers have reported. It includes only followers whose data equals
-    /// the leader's, and that had applied all earlier entries of this kind. `is_wanted` appends the entry even if all
-    /// members have the ID, because the entry restarts all members' checksums at the same index.
+    /// `others` has the cluster identities that followers have reported. Pass only followers whose data equals the
+    /// leader's, and that have applied all earlier entries with an ID.
+    ///
+    /// If `is_wanted` is true, the entry is appended even if all members have the ID. This is useful because the entry
+    /// also resets every member's checksum of applied entries at the same index.
     pub(super) fn mark_old_history(&mut self, others: &[History], is_wanted: bool) -> bool {
         let own = self.history();
         let mut all = others.iter().chain([&own]);
@@ -322,9 +330,9 @@ impl Node {
         parts.into_iter().fold(self.options.seed, checksum::mix).max(1)
     }
 
-    /// Whether the entry with the cluster's random ID is durable on this member, so that a crash cannot make the member
-    /// look new. The member may publish its client URLs only then, because peers take published URLs as proof that it
-    /// has stored that entry.
+    /// Whether the log entry that assigns the cluster its random ID is durable on this member. The member must not
+    /// publish its client URLs before that. Peers take published URLs as proof that it has the entry, and would
+    /// conclude after a crash that it has lost its data.
     pub(super) fn has_durable_history(&self) -> bool {
         self.applier.history().is_none_or(|record| {
             // Without an ID, `index` is the last empty entry, and the first request follows it.
@@ -355,7 +363,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn peer_from_another_bootstrap_or_restore_or_with_lost_data_is_detected() {
+    fn peer_with_an_unrelated_or_lost_log_is_detected() {
         let founding = |origin, candidate| History::Founding { origin, candidate };
         let bound = |origin, id| History::Bound { origin, id };
         let cases = [

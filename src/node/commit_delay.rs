@@ -16,19 +16,20 @@
 /// Minimum number of pending requests at which the next WAL write is delayed to batch more of them. With fewer
 /// requests, one write per request is just as fast.
 const OPEN_MIN: usize = 8;
-/// A delayed WAL write begins once the number of pending requests is back at `ENOUGH_OF_16`/16 of what it was when the
-/// previous write completed.
+/// Threshold, in sixteenths, for ending the wait for more requests before a WAL write. With 14, the wait ends when
+/// 14/16 as many requests are pending as at the end of the previous write. Most clients have then sent their next
+/// request.
 const ENOUGH_OF_16: usize = 14;
 /// Maximum time that the next WAL write waits for new requests after the previous responses were sent. A client on a
 /// busy machine needs about this long to send its next request.
 const WAIT_MAX_US: u64 = 1_000;
-/// Maximum time that a commit delay may leave the disk idle between two WAL writes, in quarters of the average duration
-/// of a write.
+/// Maximum time that the disk may stay idle while the next WAL write waits for more requests. The unit is a quarter of
+/// the average duration of a write.
 const PAUSE_MAX_QUARTERS: u64 = 3;
 /// The latest WAL write has a weight of 1/2^`AVERAGE_SHIFT` in the moving average of write durations.
 const AVERAGE_SHIFT: u32 = 3;
-/// Caps the exponential backoff of the commit delay. After delays that timed out before enough requests arrived, at
-/// most 2^`SKIP_SHIFT_MAX` WAL writes in a row begin without a delay.
+/// Maximum exponent of the backoff from commit delays (waits for more requests before a WAL write). Each consecutive
+/// delay that times out doubles the number of following writes that begin without a delay, up to 2^`SKIP_SHIFT_MAX`.
 const SKIP_SHIFT_MAX: u32 = 6;
 
 #[derive(Debug, Default)]

@@ -6,7 +6,8 @@ use std::collections::VecDeque;
 
 use super::log_lines::log_auto_compaction;
 
-/// `--auto-compaction-mode` with its `--auto-compaction-retention`.
+/// The auto-compaction setting: how much MVCC history to keep. It combines `--auto-compaction-mode` and
+/// `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retention {
     Off,
@@ -22,8 +23,8 @@ pub enum Retention {
 
 /// Interval of auto-compaction with `--auto-compaction-mode=revision`. Same as in etcd.
 const REVISION_INTERVAL_MS: u64 = 5 * 60 * 1000;
-/// How often periodic auto-compaction records the current revision per retention period. A period longer than an hour
-/// counts as one hour. Same as in etcd.
+/// Number of times per retention period that periodic auto-compaction records the current revision, so that it later
+/// knows which revision to compact. For a period longer than an hour, this is the number per hour. Same as in etcd.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 const INTERVAL_MAX_MS: u64 = 60 * 60 * 1000;
 

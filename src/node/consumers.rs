@@ -20,20 +20,19 @@ use crate::raft::{Entry, LogIndex};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct ConsumerId(u64);
 
-/// Error for a component that follows the applied entries: the log has already dropped the next entry that the
-/// component needs.
+/// Error for a local reader of the Raft log, such as a backup: the next entry that it needs has already been deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Compacted;
 
-/// The log positions of one component of this member that reads the applied entries in order, such as a backup.
-/// Invariant: `released <= delivered`.
+/// The progress of one local reader of the Raft log. A local reader is a component of this member, such as a backup,
+/// that fetches the applied entries in order. Invariant: `released <= delivered`.
 struct Consumer {
     /// Index of the last entry that `poll_entries` has returned to this reader of the log.
     delivered: LogIndex,
     /// This reader of the log has finished with all entries up to this index. The log must keep the later ones.
     released: LogIndex,
-    /// Whether this reader's next entries must be read from the WAL files: its last `poll_entries` found them neither
-    /// in memory nor in a finished disk read.
+    /// Whether this local reader of the Raft log, such as a backup, waits for its next entries to be read from the WAL
+    /// files. Set when `poll_entries` finds them neither in memory nor in a finished disk read.
     waits_for_disk: bool,
 }
 
@@ -123,9 +122,9 @@ impl Node {
         consumers.filter(is_served).map(|consumer| consumer.released.0).min().unwrap_or(u64::MAX)
     }
 
-    /// The index up to which the readers registered with `add_consumer` allow entries to be dropped from memory. While
-    /// the in-memory log is small, entries that a reader has not fetched stay, so that a reader that keeps up needs no
-    /// disk reads.
+    /// Returns the highest index up to which the in-memory Raft log may be compacted without dropping entries that a
+    /// local reader, such as a backup, has yet to fetch. This saves disk reads for readers that keep up. Returns
+    /// `u64::MAX` (no limit) if there is no such reader, or if the in-memory log has grown too large.
     pub(super) fn read_by_consumers(&self) -> u64 {
         if self.consumers.by_id.is_empty() || self.raft.log_bytes() > LOG_UNREAD_BYTES_MAX {
             return u64::MAX;

@@ -25,16 +25,17 @@ const CHECKPOINTS_TO_SHRINK: u32 = 2;
 /// Maximum time that a defragmentation waits for readers of older store versions to release their pages. It then gives
 /// up.
 const PINNED_MAX_MS: u64 = 10_000;
-/// Minimum bytes of unused space in the store file for which an automatic defragmentation starts.
+/// Minimum unused space in the store file, in bytes. With less, no automatic defragmentation starts.
 const UNUSED_BYTES_MIN: u64 = 4 << 20;
 /// Interval for checking whether an automatic defragmentation is due. The check needs no timer of its own, because
 /// Raft's ticks wake the event loop.
 const CHECK_INTERVAL_MS: u64 = 500;
-/// Time after which an automatic defragmentation may run again, even if the unused space has not grown since the last
-/// one.
+/// Minimum time between two automatic defragmentations. It does not apply if the unused space in the store file has
+/// grown clearly since the last one.
 const RETRY_MS: u64 = 60_000;
-/// While clients are writing, the B-tree leaves must be this many times further below their usual fill before an
-/// automatic defragmentation repacks them. Under load, full leaves would soon split again.
+/// Factor by which the threshold for automatically repacking sparse B-tree leaves rises while clients are writing. With
+/// a threshold of 10 %, an idle store is repacked when its leaves are 10 % emptier than usual, and a busy store at 30
+/// %. Under load, full leaves would soon split again.
 const PACK_UNDER_LOAD: u64 = 3;
 
 enum Stage {
@@ -57,7 +58,7 @@ pub struct DefragCounts {
     pub returned_bytes: u64,
     /// Number of defragmentations that ended because nothing was left to do.
     pub done: u64,
-    /// Number of defragmentations that ended because they reached the limit on checkpoints.
+    /// Number of defragmentations that stopped early, because they had used all `ROUNDS_MAX` rounds of moving pages.
     pub exhausted: u64,
     /// Number of defragmentations that gave up because readers of older store versions kept pages in use.
     pub pinned: u64,
@@ -84,10 +85,12 @@ pub struct Defrag {
     stage: Stage,
     rounds: u32,
     wanted: u64,
-    /// The number of the last `request_run` call whose defragmentation has finished.
+    /// The highest ticket number whose defragmentation has finished. Each defragmentation request (`request_run`) gets
+    /// the next ticket number.
     met: u64,
     running_for: u64,
-    /// Checkpoints completed since the last page was moved.
+    /// Number of store checkpoints that have completed since the defragmentation moved its last page. The
+    /// defragmentation ends when this reaches `CHECKPOINTS_TO_SHRINK`.
     settled: u32,
     file_before: u64,
     /// The time since which the defragmentation has been blocked only by readers that keep old pages in use.

@@ -39,27 +39,29 @@ const EARLY_TIMEOUT_HEARTBEATS: u64 = 2;
 /// The (major, minor) version of an etcd release.
 type Release = (u16, u16);
 
-/// etcd's default of `--max-learners`.
+/// Default maximum number of learners in a cluster with etcd members. Same as etcd's default of `--max-learners`.
 const LEARNERS_MAX: usize = 1;
 
 pub(super) struct EtcdInterop {
     pub(super) learners_max: usize,
     releases: BTreeMap<NodeId, Release>,
-    /// For each member that runs an older etcd release: the request validations that ringd performs but that release
-    /// skips.
+    /// For each member that runs an older etcd release: the permission and quota checks that the member skips when it
+    /// applies a request. ringd must skip them too, or the members' states would diverge.
     omitted: BTreeMap<NodeId, Omitted>,
     /// Members whose last KV hash differed from this member's.
     hash_mismatches: BTreeSet<NodeId>,
-    /// The etcd members whose messages this leader ignores, because they were started as initial members of a cluster
-    /// that ringd bootstrapped or restored. The set ensures that the error is logged once; see `Node::refuses_founder`.
+    /// The etcd members that this leader ignores, and has already logged an error about. An etcd member is ignored if
+    /// it was started as an initial member of a cluster that ringd bootstrapped or restored; see
+    /// `Node::refuses_founder`.
     ignored_founders: BTreeSet<NodeId>,
     /// Learner promotions that this member has proposed: proposal ID to (learner ID, client's auth token).
     promotions: BTreeMap<u64, (u64, String)>,
-    /// Proposals from etcd members that this follower passes on to the leader in this event-loop iteration. They are
-    /// not in `Node::messages`, because `abandon_proposals` removes from that list all proposals that no local client
-    /// waits for.
+    /// Outgoing messages that relay proposals from etcd members to the leader, as (leader ID, message). They are kept
+    /// apart from this member's other outgoing messages, where a proposal may be dropped if no local client waits for
+    /// it.
     pub(super) relayed: Vec<(NodeId, PeerMessage)>,
-    /// Out-of-order appends from the leader, keyed by the index before their first entry.
+    /// Raft append messages that arrived from an etcd leader ahead of earlier ones, and wait for those. The key is the
+    /// log index just before a message's first entry.
     early: BTreeMap<LogIndex, Message>,
     early_bytes: usize,
     /// The time at which the buffered out-of-order appends expire. If the appends before them have not arrived by then,
@@ -185,13 +187,15 @@ impl Node {
         }
     }
 
-    /// The request validations that at least one etcd member of this cluster skips, because it runs an older release.
+    /// Returns the permission and quota checks that at least one member is known to skip when it applies a request,
+    /// because it runs an older etcd release.
     pub(crate) fn omitted_by_etcd(&self) -> Omitted {
         Omitted(self.interop.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
-    /// The request validations that an etcd member of this cluster may skip because it runs an older release. A member
-    /// that has not been heard from since startup is assumed to skip all that the cluster version allows.
+    /// Returns the permission and quota checks that some member may skip when it applies a request, because it runs an
+    /// older etcd release. If a member's release is not known yet, the result assumes the worst case for the current
+    /// cluster version.
     pub(crate) fn possibly_omitted(&self) -> Omitted {
         let known = self.omitted_by_etcd();
         let version = &self.applier.cluster_version;
@@ -347,8 +351,9 @@ impl Node {
         Ok(PeerMessage::Propose { id, attempt, term, kind, entry })
     }
 
-    /// The proposal ID under which to report the outcome of an applied membership change. An etcd leader proposes a
-    /// learner's promotion under an ID of its own, which is mapped back to the ID of this member's pending request.
+    /// Returns the proposal ID under which to report the outcome of the membership change `applied`. That is usually
+    /// the ID in the entry. But an etcd leader promotes a learner under an ID of its own; the result is then the ID of
+    /// this member's pending request for that promotion.
     pub(super) fn proposal_id_for(&self, applied: &ProposedChange) -> u64 {
         if self.etcd_members() == 0 || self.proposals.is_open(applied.proposal) {
             return applied.proposal;
@@ -359,8 +364,9 @@ impl Node {
         asked.map_or(applied.proposal, |(id, _)| *id)
     }
 
-    /// Converts a proposal from an etcd member to ringd's form. Returns `None` if it was forwarded to the leader
-    /// instead, or dropped as etcd would drop it.
+    /// Converts a proposal that an etcd member has forwarded into the form that a ringd leader appends. Proposals from
+    /// ringd members are returned unchanged. Returns `None` if the caller has nothing to append: this member is a
+    /// follower and has relayed the proposal to the leader, or the proposal was dropped.
     pub(super) fn convert_etcd_proposal(
         &mut self,
         from: NodeId,

@@ -9,8 +9,8 @@
 use super::Node;
 use crate::raft::{NodeId, Term};
 
-/// After the leader's process has exited, the voters campaign one after another, 1/`STEPS_PER_HEARTBEAT` of a heartbeat
-/// interval apart. That is 20 ms by default, enough for two round trips and two log writes.
+/// Sets the spacing of election attempts after the leader's process has exited: the voters campaign one after another,
+/// this many per heartbeat interval. By default they are 20 ms apart, enough for two round trips and two log writes.
 const STEPS_PER_HEARTBEAT: u64 = 5;
 
 pub(super) struct Failover {

@@ -42,9 +42,11 @@ struct Work {
 /// One round of comparing this member's hashes with those of its peers.
 struct Round {
     context: u64,
-    /// This member's KV hash, without the empty record that etcd writes when it restores with `--bump-revision`.
+    /// This member's KV hash, for comparison with ringd members. It leaves out the empty key-value record that etcd
+    /// writes when it restores a backup with `--bump-revision`.
     own: HashKvValue,
-    /// This member's KV hash as etcd would compute it, which includes the record written by `--bump-revision`.
+    /// This member's KV hash, for comparison with etcd members. It includes the empty key-value record that etcd writes
+    /// when it restores a backup with `--bump-revision`.
     own_as_etcd: u32,
     own_users: UsersValue,
     /// The time at which to resend the hash request to members that have not responded. Set only for the corruption
@@ -62,7 +64,8 @@ pub(super) struct HashCheck {
     /// The time at which an extra hash comparison is due, if one is scheduled. Extra comparisons verify data that an
     /// earlier ringd release or etcd has written.
     early_ms: Option<u64>,
-    /// The earliest time for another extra hash comparison, which limits how often they run.
+    /// The earliest time for the next KV hash comparison outside the periodic schedule. This rate-limits such
+    /// comparisons.
     next_early_ms: u64,
     last_context: u64,
     work: VecDeque<Work>,

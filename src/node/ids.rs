@@ -12,24 +12,24 @@
 use crate::membership::Cluster;
 
 const COUNT_BITS: u32 = 48;
-/// The lowest counter value for proposal IDs that are not derived from the wall clock. IDs that are derived from the
-/// clock stay below this value until the end of 2030.
+/// The lowest value at which the 48-bit counter in proposal IDs starts, when the start is not derived from the wall
+/// clock. Values derived from the clock stay below this one until the end of 2030, so the two kinds do not collide.
 const COUNT_FIRST: u64 = 3 << (COUNT_BITS - 2);
-/// If the counter in the proposal IDs has reached this value, the next process start wraps it around to `COUNT_FIRST`.
-/// The IDs that are then reused are so old that no member remembers them.
+/// Threshold at which the 48-bit counter in proposal IDs wraps around: the next process start resets the counter to
+/// about `COUNT_FIRST`. The IDs that are then reused are so old that no member remembers them.
 const COUNT_LAST: u64 = 15 << (COUNT_BITS - 4);
 
-/// How far a proposal ID that is derived from the wall clock advances per millisecond. ringd 0.1.0 takes 40 bits of the
-/// Unix time in milliseconds, shifted left by 8 bits. So the clock stays ahead of the IDs of a member that makes fewer
-/// than 256,000 proposals per second.
+/// Number of proposal IDs per millisecond, when a process derives its first proposal ID from the wall clock. The value
+/// comes from ringd 0.1.0, which shifts the low 40 bits of the Unix time in milliseconds left by 8 bits. A restart thus
+/// gets unused IDs if the member made fewer than 256,000 proposals per second.
 const IDS_PER_MS: u64 = 1 << 8;
-/// Minimum distance between the highest proposal ID found on disk and the first ID that a restart derives from the
-/// clock. It exceeds the number of proposals that may have been pending, and so may be missing on disk
-/// (`Options::pending_max` is 10,000).
+/// Minimum number of proposal IDs that a restart skips after the highest ID found on disk, when it derives its first ID
+/// from the wall clock. Proposals that were pending at the exit may have used IDs that never reached the disk. The gap
+/// exceeds their maximum number (`Options::pending_max`, 10,000).
 const CLOCK_GAP: u64 = 1 << 15;
-/// Maximum time that startup waits until a proposal ID derived from the wall clock exceeds all IDs used before. The IDs
-/// that the store reserves ahead, plus `CLOCK_GAP`, correspond to 384 ms. So a member waits only if it was started
-/// twice within 384 ms, or if its clock was set back.
+/// Maximum time that startup waits for the wall clock to advance, so that a proposal ID derived from the clock is
+/// higher than all IDs used before. A restart skips as many IDs as the clock yields in 384 ms. So a member waits only
+/// if it is started twice within 384 ms, or if its clock was set back.
 const CLOCK_WAIT_MS_MAX: u64 = 1_000;
 
 /// The first proposal ID of a process, derived from the wall clock as in ringd 0.1.0.
@@ -40,17 +40,18 @@ pub struct ClockId {
     pub wait_ms: u64,
 }
 
-/// Whether a member should derive its proposal IDs from the wall clock, as ringd 0.1.0 does. That is so at cluster
-/// feature level 1, where members may still run 0.1.0. The exception is when two member IDs have the same low 16 bits,
-/// because both members would then use the same proposal IDs.
+/// Whether a member should derive its first proposal ID from the wall clock, for compatibility with ringd 0.1.0. True
+/// only at cluster feature level 1, where members may still run 0.1.0. False if another member's ID has the same low 16
+/// bits, because the two members would then generate the same proposal IDs.
 pub(super) fn needs_clock(member_id: u64, cluster: &Cluster, level: u16) -> bool {
     // The shift keeps the 16 bits of a member ID that go into a proposal ID.
     let is_twin = |id: u64| id != member_id && id << COUNT_BITS == member_id << COUNT_BITS;
     level == 1 && !cluster.members().any(|member| is_twin(member.id))
 }
 
-/// Derives the first proposal ID of this process from the wall clock, as ringd 0.1.0 does. `known` has the IDs that
-/// were used before. Returns `None` if the clock is too far behind this member's IDs among them.
+/// Derives the first proposal ID of this process from the wall clock, as ringd 0.1.0 does. `known` has the proposal IDs
+/// that were used before. Returns `None` if the clock would need more than `CLOCK_WAIT_MS_MAX` to pass this member's
+/// highest used ID, or if the ID's counter is about to overflow.
 pub(super) fn by_clock(
     member_id: u64,
     known: impl Iterator<Item = u64>,
@@ -64,12 +65,11 @@ pub(super) fn by_clock(
     (wait_ms <= CLOCK_WAIT_MS_MAX && count < COUNT_LAST).then_some(ClockId { id, wait_ms })
 }
 
-/// Chooses the first proposal ID of this process without the clock. The result is above this member's IDs in `known`,
-/// the IDs found on disk.
+/// Chooses the first proposal ID of this process without using the wall clock. The result is higher than all of this
+/// member's IDs in `known`, the IDs found on disk.
 ///
-/// `known` may lack proposals that were in flight to the leader when the last process exited. So the result skips more
-/// IDs than can be pending. It skips a random number of them, because a process may exit before any of its IDs reach
-/// the disk.
+/// The result leaves a large gap after those IDs, because proposals that were in flight at the last exit may be missing
+/// on disk. The gap is random, so that two starts differ even if the first one wrote no ID to disk.
 pub(super) fn first_id(member_id: u64, known: impl Iterator<Item = u64>, random: u64) -> u64 {
     let count = match last_count(member_id, known) {
         Some(last) if (COUNT_FIRST..COUNT_LAST).contains(&last) => {
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn startup_waits_until_a_clock_derived_proposal_id_exceeds_all_used_ids() {
+    fn startup_waits_for_the_clock_to_avoid_reusing_proposal_ids() {
         let last = of_first_release(NOW_MS);
         let ClockId { id, wait_ms } = at(NOW_MS - 500, &[last]).unwrap();
         assert!(id > last + 10_000);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn proposal_ids_follow_the_clock_only_at_feature_level_1_and_if_members_cannot_collide() {
+    fn clock_based_proposal_ids_require_feature_level_1_and_distinct_id_prefixes() {
         let cluster = |other| {
             Cluster::restore(1, [MEMBER, other].map(|id| Member { id, ..Default::default() }))
         };

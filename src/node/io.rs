@@ -26,7 +26,8 @@ pub struct Now {
 }
 
 impl Now {
-    /// Returns the time `ms` in a form that makes WAL writes begin at once, without waiting for more entries.
+    /// Creates a `Now` for the time `ms` that disables the commit delay: WAL writes begin at once, without waiting for
+    /// more entries.
     pub fn without_commit_delay(ms: u64) -> Now {
         Now { ms, us: u64::MAX }
     }
@@ -41,8 +42,9 @@ impl Now {
 pub enum Queue {
     /// Operations on log segments. At most one write is in flight.
     Log,
-    /// Operations on WAL segments, as in `Log`, plus one more write that waits behind the write in flight. Entries that
-    /// arrive later cannot join that waiting write, so poll this queue only before a long event-loop iteration.
+    /// Like `Log`, this queue has the operations on WAL segments. But it also yields a second write while one is in
+    /// flight, so that the disk can start it without waiting for the event loop. Later entries cannot join that second
+    /// write, so poll this queue only before a long event-loop iteration.
     LogAhead,
     LogRead,
     PageLoad,
@@ -97,7 +99,8 @@ pub enum Work {
     Job(Box<dyn FnOnce() + Send>),
 }
 
-/// The result of an I/O operation. Each variant answers the [`Work`] variant whose name it starts with.
+/// The result of an I/O operation ([`Work`]) that the event loop has performed. Variants are named after the operation:
+/// for example, `Done::Store` and `Done::StoreNoSpace` are the results of `Work::Store`.
 #[non_exhaustive]
 pub enum Done {
     Log(wal::OpId),

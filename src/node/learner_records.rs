@@ -11,22 +11,22 @@ use super::{Node, members};
 use crate::membership::{Change, ProposedChange};
 use crate::raft::EntryKind;
 
-/// The proposal ID of a membership update that only corrects a learner that etcd up to 3.6 has wrongly recorded as a
-/// voter. No client waits for such an update.
+/// The reserved proposal ID for a membership update that repairs a learner's role on etcd members. etcd up to 3.6
+/// wrongly records a learner as a voter when its peer URL changes. No client waits for the repair.
 const REPAIR: u64 = 0;
 
 #[derive(Default)]
 pub(super) struct LearnerRecords {
-    /// By learner ID: whether etcd members are known to have the learner's role right. etcd up to 3.6 records a learner
-    /// as a voter when its peer URL is updated, until ringd proposes a correction. For a learner without an entry the
-    /// answer is unknown, because its URL may have been updated before startup.
+    /// For each learner ID: true if the etcd members are known to record it as a learner, false if ringd has to propose
+    /// a repair. etcd up to 3.6 wrongly records a learner as a voter when its peer URL changes. A learner missing from
+    /// the map may be affected too, because its URL may have changed before startup.
     is_repaired: BTreeMap<u64, bool>,
     next_attempt_ms: u64,
 }
 
 impl Node {
-    /// Notes, after a membership change was applied, whether etcd members may now have a learner's role wrong. etcd up
-    /// to 3.6 records a learner as a voter when its peer URL is updated, until ringd proposes a correction.
+    /// Tracks which learners need their role repaired on etcd members, after the membership change `applied`. etcd up
+    /// to 3.6 wrongly records a learner as a voter when its peer URL changes, until ringd proposes a repair.
     pub(super) fn note_learner_record(&mut self, applied: &ProposedChange) {
         let (cluster, records) = (&self.applier.cluster, &mut self.upkeep.learner_records);
         if let Change::UpdatePeerUrls { id, .. } = applied.change {
@@ -35,8 +35,8 @@ impl Node {
         records.is_repaired.retain(|id, _| cluster.member(*id).is_some_and(|it| it.is_learner));
     }
 
-    /// Whether this leader may append the promotion of a learner. It may not while a member with etcd 3.6 or older may
-    /// have wrongly recorded the learner as a voter. A correction of that record is then scheduled.
+    /// Whether this leader may promote `learner` now. etcd up to 3.6 can wrongly record a learner as a voter, and then
+    /// rejects its promotion. If a member may have that wrong record, this returns false and schedules a repair.
     pub(super) fn may_promote(&mut self, learner: u64) -> bool {
         !self.has_older_etcd()
             // A learner without an entry may have been updated before startup. Inserting `false` schedules its repair.

@@ -72,25 +72,26 @@ pub(super) struct LeaseRequests {
     last_number: u64,
     /// This member's pending requests by ID, which is also their order of arrival.
     pending: BTreeMap<u64, Pending>,
-    /// On the leader: the lease requests that arrived in this event-loop iteration, and have no read index request yet.
+    /// On the leader: the keep-alive and TimeToLive requests that arrived in this event-loop iteration. Before it
+    /// serves them, the leader still has to start a read index request to confirm its leadership.
     new: Vec<LeaseRequest>,
-    /// On the leader: the lease requests that wait for a read index to confirm its leadership, grouped by the read's
-    /// ID.
+    /// On the leader: the keep-alive and TimeToLive requests that wait until a read index request confirms that this
+    /// member still leads. Each element is (ID of the read index request, waiting lease requests).
     confirming: VecDeque<(u64, Vec<LeaseRequest>)>,
     /// On the leader: keep-alive requests for leases that have already expired. They get their response when the lease
     /// has been revoked.
     expiring: BTreeMap<LeaseId, Vec<LeaseRequest>>,
-    /// On the leader: keep-alive requests that wait until the lease's checkpoint (its remaining TTL, as recorded
-    /// through the log) is cleared. Each lease has the ID of the proposal that clears it, and the waiting requests.
+    /// On the leader: keep-alive requests that wait for a log entry to clear their lease's checkpoint (a remaining TTL
+    /// that was saved in the log). Each value is (proposal ID of that entry, waiting requests).
     renewing: BTreeMap<LeaseId, (u64, Vec<LeaseRequest>)>,
-    /// The leases whose checkpointed remaining TTL this leader has already cleared on the etcd members, and the term in
-    /// which it cleared them.
+    /// The leases whose checkpoint (a remaining TTL that was saved in the log) this leader has already cleared on the
+    /// etcd members, as (term, lease IDs). Further keep-alives for these leases in that term need no log entry.
     ended_for_etcd: (Term, BTreeSet<LeaseId>),
     /// Interval at which the leader records the remaining TTLs of leases in the log. `None` if lease checkpoints are
     /// disabled.
     checkpoint_ms: Option<u64>,
-    /// The last term in which this member, as a new leader, set the leases' remaining TTLs to the values that earlier
-    /// leaders had recorded in the log (lease checkpoints).
+    /// The last term in which this member, as a new leader, restored the leases' remaining TTLs from lease checkpoints
+    /// (TTLs that earlier leaders saved in the log).
     resumed_term: Term,
     next_scan_ms: u64,
     responses: Vec<(u64, LeaseResponse)>,
@@ -262,8 +263,9 @@ impl Node {
         }
     }
 
-    /// Serves the lease requests that waited for the read index request `read`, or drops them if leadership was not
-    /// confirmed. Returns false if no lease requests waited for `read`.
+    /// Handles the result of the read index request with ID `read`, which checked that this member still leads. Serves
+    /// the lease requests that waited for it if `is_confirmed`, and otherwise drops them. Returns false if no lease
+    /// request waited for it.
     pub(super) fn lease_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
         let confirming = &mut self.lease_requests.confirming;
         let Some(index) = confirming.iter().position(|(id, _)| *id == read) else {
@@ -321,8 +323,8 @@ impl Node {
             && !(*term == self.raft.term() && ended.contains(&lease))
     }
 
-    /// Proposes an entry that clears the checkpointed remaining TTL of the lease that `request` renews. The renewal
-    /// gets its response when that entry is applied.
+    /// Proposes a log entry that clears the lease's checkpoint (a remaining TTL that was saved in the log), because the
+    /// keep-alive `request` makes that TTL outdated. The keep-alive gets its response when the entry is applied.
     fn clear_lease_checkpoint(&mut self, request: LeaseRequest) {
         let lease = request.lease;
         // One entry serves all renewals of this lease that arrive until it is applied.
@@ -342,8 +344,8 @@ impl Node {
         }
     }
 
-    /// Serves the keep-alive requests that were waiting for their lease's checkpointed remaining TTL to be cleared, if
-    /// it is cleared now.
+    /// Resumes the keep-alive requests whose lease checkpoint has now been cleared. A lease checkpoint is a remaining
+    /// TTL that was saved in the log; a keep-alive has to wait until a log entry clears it.
     fn renew_after_checkpoints(&mut self) {
         if self.lease_requests.renewing.is_empty() {
             return;
@@ -394,8 +396,9 @@ impl Node {
         }
     }
 
-    /// Moves all responses to this member's lease requests into `output`. Before that, it responds to the keep-alive
-    /// requests whose wait is over, because their lease's checkpoint was cleared or their lease was revoked.
+    /// Moves the responses to this member's keep-alive and TimeToLive requests into `output`. First responds to the
+    /// keep-alives that were waiting for a log entry that is now applied. That entry has either revoked their lease, or
+    /// cleared the remaining TTL saved for it.
     pub(super) fn collect_lease_responses(&mut self, output: &mut Output) {
         self.renew_after_checkpoints();
         if !self.raft.is_leader() {

@@ -7,9 +7,10 @@ pub const LEASE_REVOKES_PER_TURN: usize = 500;
 /// less than a millisecond.
 pub const COMPACTION_SLICE: usize = 32;
 
-/// One batch applies 1/`APPLY_SHARE` of the pending entries, but at least `APPLY_ENTRIES_MIN` and at most
-/// `APPLY_ENTRIES_MAX`. With thirds, the clients, the disk and the event loop can each work on one third at the same
-/// time. Smaller batches cost more than they gain.
+/// Divisor that sets how many committed entries are applied in one batch: a third of the pending ones, clamped to
+/// `APPLY_ENTRIES_MIN..=APPLY_ENTRIES_MAX`. This forms a pipeline: while the event loop applies one third, the disk
+/// writes another, and the clients of the last third send their next requests. Smaller batches cost more than they
+/// gain.
 pub const APPLY_SHARE: usize = 3;
 pub const APPLY_ENTRIES_MIN: usize = 128;
 pub const APPLY_ENTRIES_MAX: usize = 4_096;
@@ -17,43 +18,46 @@ pub const APPLY_ENTRIES_MAX: usize = 4_096;
 /// number of entries is not enough, because the time for large transactions depends on their size.
 pub const APPLY_BYTES_MAX: usize = 256 << 10;
 
-/// Log replay at startup begins a store checkpoint when this many bytes of pages are dirty, and waits for the disk at
-/// 1.5 times this value. A running server uses the same threshold for newly allocated pages. It is not higher for
-/// replay, because the entries that are not replayed yet may need as much memory again, or more.
+/// Bytes of dirty pages at which log replay at startup begins a store checkpoint. At 1.5 times this value, replay waits
+/// for the disk. The value equals a running server's lowest checkpoint threshold. It is kept that low because the
+/// entries that wait for replay may take as much memory again, or more.
 pub const REPLAY_DIRTY_BYTES: u64 = 40 << 20;
 
 /// Maximum bytes of pending proposals that a follower keeps. It equals the leader's limit on uncommitted bytes
 /// (`raft::limits::UNCOMMITTED_BYTES_MAX`).
 pub const FORWARDED_BYTES_MAX: usize = 64 << 20;
 
-/// A request of more than this many bytes counts as large, and is proposed only when there is capacity for it. The
-/// value is so low that the maximum number of small requests, plus the admitted large ones, fits into
-/// [`FORWARDED_BYTES_MAX`].
+/// Size in bytes above which a request counts as large. A large request waits until the member has capacity for it,
+/// whereas a small one is proposed at once. The value is low enough that all pending requests, small and large, fit
+/// into a follower's limit on pending bytes ([`FORWARDED_BYTES_MAX`]).
 pub const LARGE_REQUEST_BYTES: usize = 4_000;
 
 /// Maximum total bytes of a member's pending large proposals. It equals the bytes that Raft may have in flight to one
-/// follower. The limit drops to `LARGE_OPEN_BYTES_MIN` while store checkpoints lag behind the writes, or while a
-/// proposal has been pending for `LARGE_OPEN_SLOW_MS`, which is far below the request timeout.
+/// follower.
+///
+/// The limit drops as low as `LARGE_OPEN_BYTES_MIN` under overload: while store checkpoints lag behind the writes, or
+/// while a large proposal has been pending for `LARGE_OPEN_SLOW_MS` (far less than the request timeout).
 pub const LARGE_OPEN_BYTES_MAX: usize = 16 << 20;
 pub const LARGE_OPEN_BYTES_MIN: usize = 1 << 20;
 pub const LARGE_OPEN_SLOW_MS: u64 = 1_000;
 
-/// Large proposals wait while this many bytes of entries are uncommitted or not yet on disk. The value is 1.25 times
-/// what two members may have pending in large proposals. For proposals that other members forward, the limit drops to
-/// `BACKLOG_BYTES_MIN` while store checkpoints lag behind the writes.
+/// Maximum bytes of log entries that may be uncommitted or not yet on disk when a large proposal is admitted. Beyond
+/// that, large proposals wait. The value is 2.5 times one member's limit on pending large proposals. For proposals that
+/// other members forward, the limit drops as low as `BACKLOG_BYTES_MIN` while store checkpoints lag behind the writes.
 pub const BACKLOG_BYTES_MAX: usize = 40 << 20;
 pub const BACKLOG_BYTES_MIN: usize = 8 << 20;
 
-/// Number of attempts after which the leader admits a large forwarded proposal under the higher limit
-/// `BACKLOG_RETRIED_BYTES_MAX`, so that newer proposals cannot starve it. The number is low because each attempt sends
-/// the whole entry.
+/// Number of attempts for which a large proposal from a follower is subject to the leader's normal limit on uncommitted
+/// bytes. Later attempts get the higher limit `BACKLOG_RETRIED_BYTES_MAX`, so that newer proposals cannot starve the
+/// proposal. The number is low because each attempt sends the whole entry.
 pub const FORWARDED_ATTEMPTS_YIELDING: u64 = 2;
-/// Maximum bytes of uncommitted or unwritten entries up to which the leader admits a large forwarded proposal that it
-/// has rejected repeatedly. It leaves a quarter of Raft's limit on uncommitted bytes to small writes.
+/// A raised limit on the bytes of log entries that are uncommitted or not yet on disk. The leader uses it instead of
+/// `BACKLOG_BYTES_MAX` to admit a follower's large proposal that it has rejected repeatedly. The value leaves a quarter
+/// of Raft's limit on uncommitted bytes to small writes.
 pub const BACKLOG_RETRIED_BYTES_MAX: usize = 48 << 20;
 
-/// The part of the limit on dirty store pages, in bytes, that large proposals must leave to small ones. It is enough
-/// for a few hundred puts.
+/// Bytes of the limit on dirty store pages that are reserved for small proposals; large proposals cannot use them. The
+/// reserve is enough for a few hundred puts.
 pub const DIRTY_RESERVE_BYTES: usize = 4 << 20;
 
 /// Maximum bytes of the entry for a membership change. A valid change has only a few URLs, and decoding its JSON can
@@ -69,8 +73,8 @@ pub const LOG_PENDING_BYTES_MAX: usize = 128 << 20;
 /// may still need them. The value is above the limit on uncommitted bytes, and far below the memory of a small machine.
 pub const LOG_KEPT_BYTES_MAX: usize = 128 << 20;
 
-/// WAL segments that are kept for lagging members may use as much disk space as the store, but at least this many
-/// bytes. That is about ten seconds of writes on a fast disk.
+/// Disk space in bytes that the WAL segments kept for lagging members may always use. If the store is larger than this,
+/// the segments may use as much space as the store. The value is about ten seconds of writes on a fast disk.
 pub const LOG_HELD_BYTES_MIN: u64 = 1 << 30;
 
 /// Bytes that are read at once from a WAL segment to find entries for a lagging member. That holds one full WAL batch
@@ -89,7 +93,7 @@ pub const SNAPSHOTS_SENT_MAX: usize = 2;
 pub const SNAPSHOT_CHUNK_BYTES: usize = 128 << 10;
 
 /// Initial and minimum flow-control window of a snapshot transfer, in unacknowledged bytes. It is enough for 1 Gbit/s
-/// at a round trip of 8 ms. Members with version 1 of the peer protocol accept no larger window.
+/// at a round trip of 8 ms. For a receiver that speaks version 1 of ringd's peer protocol, it is also the maximum.
 pub const SNAPSHOT_WINDOW_BYTES: usize = 1 << 20;
 
 /// Maximum flow-control window of a snapshot transfer, in unacknowledged bytes, if the receiver allows it. It is enough
@@ -131,8 +135,8 @@ pub const VERSION_CHECK_MS: u64 = 4_000;
 pub const HASH_SLICE: usize = 512;
 
 /// Maximum number of KV hash requests from peers that a member works on at once; further ones get no response. A leader
-/// sends only one at a time. The hashes that a member computes for its own checks have a separate limit of the same
-/// size.
+/// sends only one request at a time. The same maximum applies, separately, to the hashes that a member computes for its
+/// own corruption checks.
 pub const HASH_REQUESTS_MAX: usize = 4;
 
 /// Retry interval for hash requests in the corruption check at startup.
@@ -142,17 +146,17 @@ pub const HASH_RETRY_MS: u64 = 1_000;
 /// while it compacts, and most compactions have finished by then.
 pub const HASH_RECHECK_MS: u64 = 60_000;
 
-/// Delay before an extra comparison of KV hashes, which verifies data that an earlier ringd release or etcd has
-/// written. The delay starts when a member with such data connects, or is given the cluster's random ID. Extra
-/// comparisons run at most once per `HASH_RECHECK_MS`.
+/// Delay before an unscheduled comparison of the members' KV hashes. Such a comparison verifies data that etcd or an
+/// earlier ringd release has written. It is triggered when a member with such data connects, or is assigned the
+/// cluster's random ID. At most one runs per `HASH_RECHECK_MS`.
 pub const HASH_EXTRA_CHECK_DELAY_MS: u64 = 3_000;
 
 /// Interval at which the leader compares the checksum of its applied entries with those of its followers.
 pub const CHECKSUM_INTERVAL_MS: u64 = 500;
 
-/// After a checksum mismatch with a follower, the leader waits at most this long for a majority that shows which of the
-/// two is wrong. Including one `CHECKSUM_INTERVAL_MS` before and one after the wait, the CORRUPT alarm is proposed
-/// within 2.5 s.
+/// Maximum time that the leader waits for other members' checksums after a follower's checksum of applied entries has
+/// differed from its own. A majority then shows which of the two is corrupt. Checksums are compared every
+/// `CHECKSUM_INTERVAL_MS`, so the CORRUPT alarm is proposed within 2.5 s of the divergence.
 pub const CHECKSUM_VERDICT_MS: u64 = 1_500;
 
 /// Maximum number of recent entries whose checksums a member keeps for comparison with the leader, at 8 bytes each.
@@ -179,15 +183,17 @@ pub const LOG_RETRY_MS: u64 = 1_000;
 /// segment. The wait is shorter than a client's write timeout.
 pub const LOG_CHECKPOINT_WAIT_MS: u64 = 5_000;
 
-/// On a full disk, the last 1/`LOG_RESERVE_SHARE` of a WAL segment is reserved for the entries that raise NOSPACE and
-/// delete data. The creation of the next segment is attempted earlier, when half of the current one is left.
+/// Divisor that sets the WAL's emergency reserve: a quarter of a segment. On a full disk, NOSPACE is raised when only
+/// that much room is left, so that the entries for the alarm and for deleting data still fit. A full disk is noticed
+/// before that, because the next segment is created when the current one is half full.
 pub const LOG_RESERVE_SHARE: u64 = 4;
 
-/// While the store seems to be fully in memory, only one request per this interval is checked for pages that would have
-/// to be read from disk. These checks take far less than 1 % of the time.
+/// Sampling interval for detecting that store pages are no longer in memory. While no request has needed the disk
+/// recently, only one request per interval is checked for missing pages. These checks take far less than 1 % of the
+/// time.
 pub const COLD_SAMPLE_MS: u64 = 2;
-/// After a request needed a store page that was not in memory, every request is checked for missing pages for this
-/// long.
+/// How long every request, instead of only a sample, is checked for store pages that must be prefetched from disk. The
+/// period starts whenever a request needs a page that is not in memory.
 pub const COLD_MS: u64 = 1_000;
 /// Maximum time that a request waits for its store pages to be prefetched. The wait is limited because the pages may be
 /// evicted as fast as they are loaded.
@@ -202,10 +208,11 @@ pub const COLD_LOADS_MAX: usize = 2;
 /// limits how many requests wait for the batch.
 pub const COLD_PARTS_MAX: usize = 4_096;
 
-/// Maximum number of readers that follow the applied entries (`Node::add_consumer`). Each is a component of the member
-/// itself, such as a backup, so there are only a few.
+/// Maximum number of local readers of the Raft log (`Node::add_consumer`). Each is a component of the member itself,
+/// such as a backup, so there are only a few.
 pub const CONSUMERS_MAX: usize = 8;
 
-/// While the in-memory log has at most this many bytes, it keeps the applied entries that a registered reader, such as
-/// a backup, has not fetched yet. Several requests of the maximum size fit.
+/// Maximum size of the in-memory Raft log, in bytes, up to which it keeps applied entries for local readers, such as a
+/// backup, that have not fetched them yet. Beyond that, such readers have to use the WAL files. Several requests of the
+/// maximum size fit.
 pub const LOG_UNREAD_BYTES_MAX: usize = 4 << 20;

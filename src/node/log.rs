@@ -108,9 +108,12 @@ impl Node {
         self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
     }
 
-    /// The number of proposals that will still be pending after this event-loop iteration. On a sole voter, the
-    /// committed entries are about to get their responses, and are subtracted. With several voters they are not
-    /// subtracted, because they belong to an earlier WAL write than the one that just completed.
+    /// Returns how many of this member's proposals will still lack a response after this event-loop iteration. The
+    /// count decides whether the next WAL write waits for more requests.
+    ///
+    /// On a sole voter, committed entries are left out of the count, because they are about to get their responses.
+    /// With several voters they are counted, because they belong to an earlier WAL write than the one that just
+    /// completed.
     fn unanswered(&self) -> usize {
         let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
         let answered = if is_alone { self.committed.len() } else { 0 };

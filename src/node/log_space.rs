@@ -49,9 +49,9 @@ impl Node {
         }
     }
 
-    /// Handles a write to an existing WAL segment that is waiting for disk space, by trying to free old segments. Such
-    /// a write needs space if the file shares its blocks with a copy, or on a copy-on-write file system. NOSPACE is not
-    /// raised, because the alarm's entry could not be written either.
+    /// Tries to free old WAL segments, because a full disk blocks a write to the current segment. Even a preallocated
+    /// segment can need new space: on a copy-on-write file system, or if it shares its blocks with a copy of the file.
+    /// NOSPACE is not raised, because the alarm's log entry could not be written either.
     pub(super) fn handle_log_write_blocked(&mut self) {
         if !self.release_held_log() {
             self.checkpoint_oldest_segment();

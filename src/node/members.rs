@@ -94,7 +94,7 @@ pub(super) fn proposed(entry: &Bytes) -> Option<ProposedChange> {
     ProposedChange::decode(&ConfChange::decode(entry).ok()?.context)
 }
 
-/// Whether a proposed change adds a member.
+/// Whether `entry`, the data of a Raft `ConfChange` entry, adds a member.
 pub(super) fn adds(entry: &Bytes) -> bool {
     proposed(entry).is_some_and(|proposed| matches!(proposed.change, Change::Add(_)))
 }
@@ -223,9 +223,9 @@ impl Node {
         if is_ready { Ok(()) } else { Err(Refusal::LearnerNotReady) }
     }
 
-    /// The number of voters, including this member, that have been in contact for the last `HEALTH_MS` without a break.
-    /// A new leader requires contact only from one election timeout after its election on, because it did not hear from
-    /// the other followers before.
+    /// Returns how many voters, including this member, have been connected without a break for the last `HEALTH_MS`.
+    /// Shortly after a leader change the required period is shorter: it starts one election timeout after the change.
+    /// The reason is that a new leader did not hear from the other followers before its election.
     fn voters_connected(&self) -> usize {
         // Followers do not talk to each other, so a new leader has not heard from the others before its election.
         let listens_ms = self.leadership.since_ms + self.options.election_ms;
@@ -303,8 +303,9 @@ impl Node {
         Ok(Outcome { id: self.proposal_id_for(&proposed), ..outcome })
     }
 
-    /// Fails if `change` adds a learner beyond `--max-learners`, and the entry's `context` asks for that limit. etcd
-    /// members make the same check when they apply a change, so the flag must have the same value on all members.
+    /// Enforces `--max-learners` while a membership change is applied: fails if `change` would add one learner too
+    /// many. The check runs only if the `ConfChange` entry's `context` requests it. etcd members make the same check,
+    /// so `--max-learners` must have the same value on all members.
     fn check_learners(&self, context: &[u8], change: &Change) -> Result<(), ChangeError> {
         let is_learner = matches!(change, Change::Add(member) if member.is_learner);
         let learners = self.applier.cluster.members().filter(|member| member.is_learner).count();
@@ -372,17 +373,19 @@ impl Node {
         }
     }
 
-    /// The log index of the last member removal, or `None` until the commit index on this member's disk has reached it.
-    /// While this is `None`, the removed member must not be told that it was removed, because it would exit. After a
-    /// crash of this member, the removed one may be the only member that knows of the commit, and its vote may be
-    /// needed to commit the removal again.
+    /// Returns the log index of the last applied member removal, once it is safe to tell the removed member, which then
+    /// exits. Returns `None` until the commit index in this member's WAL durably covers the removal.
+    ///
+    /// Before that, a crash could make this member forget that the removal was committed. It might then need the
+    /// removed member's vote to commit the removal again.
     pub fn settled_removal(&self) -> Option<LogIndex> {
         (self.durable_commit >= self.last_removal).then_some(self.last_removal)
     }
 
-    /// If this member has applied its own removal, asks the peers to confirm the removal by sending them vote requests,
-    /// which carry its commit index. The member keeps running until a peer confirms, because the peers may need to
-    /// learn from it that the removal is committed.
+    /// Asks the peers whether they know that this member was removed. Does nothing unless this member has applied its
+    /// own removal and no longer leads. The question is sent as a PreVote request, which also tells the peers that the
+    /// removal is committed. This member keeps running until a peer confirms, because the peers may have no other way
+    /// to learn of that commit.
     pub(super) fn ask_whether_removed(&mut self) {
         let id = self.options.metadata.member_id;
         if self.applier.cluster.is_removed(id) && !self.raft.is_leader() {

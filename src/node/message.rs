@@ -10,9 +10,9 @@ use crate::raft::{self, EntryKind, SnapshotMeta};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerMessage {
     Raft(raft::Message),
-    /// A proposal that a follower forwards for the leader to append. The sender learns the outcome, by `id`, when it
-    /// applies `entry` itself. Only the leader of `term` may accept the proposal, and only once. So a late or duplicate
-    /// message has no effect after the sender has retried with another leader.
+    /// A proposal that a follower forwards to the leader. There is no response on success: the follower learns the
+    /// outcome when it applies the entry with this `id`. Only the leader of `term` may accept the proposal, and only
+    /// once. So a delayed or duplicated message is harmless, even after the follower has retried with another leader.
     Propose {
         id: u64,
         attempt: u64,
@@ -20,7 +20,8 @@ pub enum PeerMessage {
         kind: EntryKind,
         entry: Bytes,
     },
-    /// Response to `Propose`: this attempt of proposal `id` was not appended to the log, and never will be.
+    /// Response to `Propose`: the forwarded proposal `id` was refused, and is not appended to the log. The refusal is
+    /// final for the try numbered `attempt`, but the follower may try again.
     Refused {
         id: u64,
         attempt: u64,
@@ -87,8 +88,9 @@ pub enum PeerMessage {
         /// The (major, minor) version of the sender's etcd release.
         release: (u16, u16),
     },
-    /// Lists the request validations that the sender's older etcd release skips, as the bits of `Omitted`. Log entries
-    /// carry the same bits in protobuf field 2003. This message follows `IsEtcd` if the release skips any.
+    /// Tells which permission and quota checks the sender skips when it applies a request, because it runs an older
+    /// etcd release. The value is a bit set (`Omitted`); log entries carry the same bits in protobuf field 2003. If the
+    /// sender skips any checks, this message follows `IsEtcd`.
     EtcdOmits(u8),
     /// Announces which incarnation (bootstrap or restore) of the cluster the sender's data belongs to. It applies to
     /// all later messages on the connection. The peer transport sends and stores it; the node ignores it.
@@ -175,7 +177,8 @@ pub enum SnapshotMessage {
         meta: SnapshotMeta,
         cluster: Cluster,
     },
-    /// From the receiver: how many unacknowledged bytes may be in flight. The default is `SNAPSHOT_WINDOW_BYTES`.
+    /// Sent by the receiver of a snapshot to set the flow-control window: how many unacknowledged bytes may be in
+    /// flight. Without this message, the window is `SNAPSHOT_WINDOW_BYTES`.
     Window {
         transfer: u64,
         bytes: u64,

@@ -154,8 +154,9 @@ pub struct Options {
 }
 
 impl Options {
-    /// How many applied entries recovery should keep in memory for lagging followers, as the limits (entries, bytes)
-    /// for `Recovered::new`. A cluster of one member has no followers, and keeps one entry.
+    /// Returns how much of the applied log to keep in memory for lagging followers at startup, as (maximum entries,
+    /// maximum bytes). `members` is the size of the cluster. A cluster of one member has no followers, and keeps one
+    /// entry.
     pub fn kept_log(&self, members: usize) -> (usize, usize) {
         let entries = if members == 1 { 1 } else { self.catch_up_entries };
         (usize::try_from(entries).unwrap_or(usize::MAX), LOG_KEPT_BYTES_MAX / 2)
@@ -230,7 +231,8 @@ pub struct Node {
     next_handover_ms: u64,
     /// Committed entries that were not applied yet.
     committed: VecDeque<Entry>,
-    /// Index of the last entry that was in the log at startup. `None` once replay has applied it.
+    /// The log index at which replay at startup ends: the last entry that was in the log then. `None` once that entry
+    /// is applied.
     replays_to: Option<u64>,
     /// Linearizable reads that wait until their read index is applied, as (read ID, read index).
     reads: VecDeque<(u64, LogIndex)>,
@@ -503,9 +505,13 @@ impl Node {
         self.last_read
     }
 
-    /// Whether this member can serve requests. That requires a known leader and that all committed entries are applied;
-    /// if this member is the leader, it must also have committed an entry in its term. Otherwise a serializable read
-    /// right after a restart could return older data than a read before the restart.
+    /// Whether this member can serve client requests. All of the following must hold:
+    ///
+    /// - A leader is known, and this member has applied all committed entries. Otherwise a serializable read right
+    ///   after a restart could return older data than a read before the restart.
+    /// - If this member is the leader, it has committed an entry in its term.
+    /// - The member list has this member's name and client URLs.
+    /// - The corruption check at startup is finished or disabled.
     pub fn is_ready(&self) -> bool {
         self.is_caught_up() && self.is_published() && self.permits_serving()
     }
@@ -701,9 +707,9 @@ impl Node {
         }
     }
 
-    /// Whether this member may revoke expired leases. It must be the leader, must have extended all leases after its
-    /// election, and must still accept proposals. Otherwise its revocation could reach the next leader, which might
-    /// append it after having renewed the lease.
+    /// Whether this member may revoke expired leases. It must be a leader that accepts proposals, and must already have
+    /// extended all leases after its election. Otherwise a revocation could be forwarded to the next leader, and revoke
+    /// a lease that the next leader has just renewed.
     fn may_expire_leases(&self) -> bool {
         self.raft.is_accepting() && self.leadership.led_term == self.raft.term()
     }

@@ -14,8 +14,8 @@ pub(super) struct PeriodicChecks {
     pub versions: VersionCheck,
     pub levels: Levels,
     pub learner_records: LearnerRecords,
-    /// How many requests that can grow the store had been applied (`Counts::growing`) when the storage quota was last
-    /// checked.
+    /// The number of applied requests that can grow the store, such as puts, at the time of the last storage quota
+    /// check. The quota is checked again only after that number has changed.
     grown: u64,
     /// The time of the next check for pending MemberAdd requests that must fail because there is no quorum.
     additions_ms: u64,
@@ -37,9 +37,10 @@ impl Node {
         self.announce_bump();
     }
 
-    /// If this store was restored with `--bump-revision`, proposes an entry that tells all members the bumped revision
-    /// (`src/apply/bump.rs`). Releases before 0.3.0 dropped that record on import. The entry is proposed once per term,
-    /// and again when a member connects. Its outcome is ignored.
+    /// If this store was restored with `--bump-revision`, proposes an entry that tells all members the bumped revision.
+    /// Members that imported their data with a release before 0.3.0 lack that information, so their KV hashes differ
+    /// from etcd's (`src/apply/bump.rs`). The entry is proposed once per term, and again when a member connects. Its
+    /// outcome is ignored.
     fn announce_bump(&mut self) {
         let (term, kind) = (self.raft.term(), EntryKind::Normal);
         if self.upkeep.bump_announced_term == term || !self.hears_leader() || !self.is_caught_up() {
@@ -64,8 +65,8 @@ impl Node {
         }
     }
 
-    /// Raises NOSPACE if this member's store has reached its quota. The member that receives a client's write checks
-    /// only its own quota (`admit`), but another member may have a larger store or a smaller quota. The check runs only
+    /// Raises NOSPACE if this member's store has reached its quota. This catches writes that came through other
+    /// members: they check only their own quota, and may have a smaller store or a larger quota. The check runs only
     /// after new writes, so that a disarmed alarm is not raised again immediately.
     fn check_quota(&mut self) {
         let Some(quota) = self.options.quota_bytes else { return };

@@ -43,8 +43,8 @@ pub(super) struct Cold {
     /// The sequence number of the next prefetch batch.
     next: u64,
     in_flight: BTreeMap<u64, Vec<Range<u64>>>,
-    /// Whether the event loop polls for pages to prefetch. Offline commands never do, so nothing may wait for a
-    /// prefetch there.
+    /// Whether an event loop performs the prefetches of store pages that this node requests. False in offline commands,
+    /// where a request that waited for a prefetch would wait forever.
     has_loader: bool,
     /// Log entries that must not be applied until the store pages that they change have been prefetched.
     entries: BTreeMap<LogIndex, Waiting>,
@@ -56,8 +56,8 @@ struct Waiting {
     since_ms: u64,
 }
 
-/// The prefetch of store pages that a long-running job, such as a compaction, is waiting for: (number of the prefetch
-/// batch, start of the wait in ms). `None` if the job is not waiting.
+/// Records which prefetch of store pages a long-running job, such as a compaction, is waiting for. The tuple is
+/// (sequence number of the prefetch batch, time in ms at which the wait began). `None` if the job is not waiting.
 #[derive(Clone, Copy, Default)]
 pub struct PageWait(Option<(u64, u64)>);
 
@@ -81,9 +81,9 @@ impl Node {
         })
     }
 
-    /// Whether the next step of a long-running job, such as a compaction, has to wait until store pages are prefetched.
-    /// The closure `slice` does a dry run of that step's reads, to find the missing pages. The job can ask again in the
-    /// event-loop iteration that follows each completed prefetch.
+    /// Whether a long-running job, such as a compaction, must postpone its next step until store pages are prefetched
+    /// from disk. The closure `slice` must do a dry run of that step's reads, which reveals the missing pages. `wait`
+    /// keeps the job's state between calls. Call again after each completed prefetch.
     pub fn waits_for_pages(&mut self, wait: &mut PageWait, slice: impl FnOnce(&Applier)) -> bool {
         // Without a driver that loads pages, the job would wait forever.
         if self.cold.has_loader && !self.is_loading(*wait) {

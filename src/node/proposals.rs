@@ -39,27 +39,29 @@ pub enum ProposeError {
 struct Pending {
     id: u64,
     since_ms: u64,
-    /// Whether the proposal is complete. A complete proposal stays in the queue until all older proposals are complete
-    /// too.
+    /// Whether the proposal is no longer pending, because it was applied, was refused or timed out. It stays in the
+    /// queue until all older proposals are closed too, so that the queue is never shifted.
     is_closed: bool,
     /// Whether the proposal is waiting to be sent to a leader again.
     is_waiting: bool,
-    /// How many times this proposal has been submitted so far. A rejection names the attempt that it answers, and is
-    /// ignored unless that number equals this one.
+    /// The number of the current attempt to get this proposal into the log; each retry increments it. A leader's
+    /// rejection carries an attempt number, so that a late rejection of an earlier attempt can be ignored.
     attempt: u64,
-    /// The only term in which the current attempt of this proposal can become a log entry. If an entry of a later term
-    /// is applied first, the attempt is lost and can be retried. `None` if the term is unknown, or if this member might
-    /// not see the entry being applied.
+    /// The Raft term in which this proposal was last sent to a leader. It is used to detect a lost proposal: once an
+    /// entry of a later term is applied, this one can no longer commit, and is safe to retry.
+    ///
+    /// `None` disables that retry, for example after a snapshot was installed that may already contain the proposal.
     term: Option<Term>,
     /// The log entry to propose, kept for as long as it may have to be sent to a leader again.
     entry: Option<(EntryKind, Bytes)>,
-    /// The time from which the proposal is no longer sent to a leader again, because the client has given up.
+    /// The time at which the client gives up on this proposal. After it, the proposal is not retried.
     deadline_ms: u64,
-    /// The sequence number of the current attempt among all that this member has sent (`Proposals::attempts_sent`). 0
-    /// if the attempt was not sent to a ringd leader.
+    /// The value of the counter of forwarded proposals (`Proposals::attempts_sent`) when this proposal was last
+    /// forwarded. After a reconnect, it tells whether the proposal is recent enough for the leader to recognize a
+    /// second copy as a duplicate. 0 if the proposal was not forwarded to a ringd leader.
     sent_as: u64,
-    /// Whether the current attempt was sent a second time, after a reconnect. A "not leader" rejection then does not
-    /// prove that the attempt failed, because the first copy may already be in a log.
+    /// Whether this proposal was sent to the same leader a second time, after a reconnect. A "not leader" rejection
+    /// then does not prove that the proposal failed, because the first copy may already be in a log.
     is_duplicated: bool,
     /// If true, the proposal is retried only after a leader has explicitly rejected it, and never because it seems
     /// lost.
@@ -76,8 +78,8 @@ pub(super) struct Proposals {
     waiting: Vec<u64>,
     /// The earliest time at which the proposals in `waiting` are sent to the leader again.
     retry_ms: u64,
-    /// The applied term at the last search for lost proposals. Proposals that were sent in earlier terms are already
-    /// scheduled for a retry.
+    /// The term of the last applied entry when this member last looked for proposals that were lost in a leader change.
+    /// The search is repeated only when an entry of a later term is applied.
     checked_term: Term,
     /// Total number of times that this member has forwarded a proposal to a leader, including retries.
     attempts_sent: u64,
@@ -213,18 +215,21 @@ pub(super) struct Deduplicator {
 #[derive(Default)]
 struct Seen {
     by_id: BTreeMap<u64, Known>,
-    /// The accepted proposals of one sender in order of arrival, as (proposal ID, sequence number). A proposal of which
-    /// two attempts were accepted appears twice.
+    /// The proposals that this leader has accepted from one follower, oldest first, so that the oldest can be forgotten
+    /// first. Each is (proposal ID, arrival number). A proposal that was accepted again on a retry appears twice.
     order: VecDeque<(u64, u64)>,
     last_number: u64,
-    /// Set when the sender is removed from the cluster: all its proposal IDs up to this one count as duplicates.
+    /// Forwarded proposals from this sender with an ID up to this value are treated as duplicates. It is set when the
+    /// sender is removed from the cluster, and replaces the list of its individual proposal IDs.
     floor: u64,
 }
 
 struct Known {
-    /// The number of the latest attempt of this forwarded proposal that this member has accepted as leader.
+    /// The highest attempt number with which this leader has accepted the forwarded proposal. The follower increments
+    /// the number at each retry, so a message with the same or a lower number is a duplicate.
     attempt: u64,
-    /// The sequence number under which the latest accepted attempt is listed in `Seen::order`.
+    /// The arrival number of this proposal's latest accepted attempt, counted per sender. It identifies that attempt in
+    /// the eviction queue (`Seen::order`), so that evicting an earlier attempt does not forget the proposal.
     number: u64,
 }
 
@@ -262,8 +267,8 @@ impl Deduplicator {
         true
     }
 
-    /// Frees the remembered proposal IDs of removed members, except for each member's highest ID. All IDs up to that
-    /// one then count as duplicates.
+    /// Frees the proposal IDs that were remembered to detect duplicates from members that are now removed. Only the
+    /// highest ID of each such member is kept, and all IDs up to it then count as duplicates.
     pub(super) fn forget_removed_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         for (_, seen) in self.by.iter_mut().filter(|(id, _)| !is_member(**id)) {
             if let Some((last, _)) = seen.by_id.pop_last() {
@@ -657,7 +662,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_of_a_retried_proposal_is_detected_after_the_first_attempt_is_forgotten() {
+    fn deduplication_remembers_a_retry_longer_than_the_original_proposal() {
         let mut dedup = Deduplicator::default();
         let from = NodeId(1);
         assert!(dedup.take(from, 7, 1));

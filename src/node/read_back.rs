@@ -28,11 +28,10 @@ pub struct LogRead {
     pub bytes: usize,
 }
 
-/// Passes requests to read WAL segments from the node to the event loop, and the data back. At most one read is in
-/// flight.
+/// A mailbox between the node and the event loop for reading old entries from WAL segments. The node puts in a read
+/// request, and the event loop puts in the data. At most one read is in flight.
 ///
-/// If the event loop never calls `next`, the node assumes that WAL segments cannot be read, and sends snapshots to
-/// lagging members instead.
+/// If the event loop never takes a request (with `next`), the node sends snapshots to lagging members instead.
 #[derive(Default)]
 pub struct LogReads {
     is_served: Cell<bool>,
@@ -69,8 +68,8 @@ enum Reader {
 pub(super) struct ReadBack {
     pub reads: LogReads,
     scans: Vec<Scan>,
-    /// The member or local component for which the WAL read in flight was made. If none is in flight, this refers to
-    /// the previous read.
+    /// Who the most recent read of a WAL segment was started for: a lagging member, or a local component such as a
+    /// backup.
     reader: Option<Reader>,
     is_reading: bool,
     /// The WAL has been told that it may delete the entries up to this index.
@@ -333,8 +332,9 @@ impl Node {
         self.read_back.cut = self.read_back.cut.max(cut);
     }
 
-    /// The index up to which the WAL may be deleted without harming those who still read it. These are the lagging
-    /// members that still respond, and local log readers such as a backup.
+    /// Returns the highest index up to which WAL entries may be deleted without losing any that are still needed.
+    /// Entries are needed by lagging members, unless they have stopped responding, and by local log readers such as a
+    /// backup.
     fn needed_log(&self) -> u64 {
         let silence_ticks = SNAPSHOT_IDLE_TIMEOUT_MS / self.options.heartbeat_ms.max(1);
         let members = self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0);

@@ -66,9 +66,9 @@ pub struct Recovered {
 }
 
 impl Recovered {
-    /// Creates an empty collector for the WAL's records. `applied` is the (index, term) of the last entry that the
-    /// store has applied. Of the applied entries, at most `keep_entries` with at most `keep_bytes` in total are kept
-    /// for lagging followers.
+    /// Creates an empty `Recovered`, which collects the WAL's records at startup. `applied` is the (index, term) of the
+    /// last entry that the store has applied. `keep_entries` and `keep_bytes` limit how many already applied entries
+    /// stay in memory for lagging followers.
     pub fn new(applied: (u64, u64), keep_entries: usize, keep_bytes: usize) -> Recovered {
         Recovered {
             applied: LogPosition { index: LogIndex(applied.0), term: Term(applied.1) },
@@ -216,8 +216,9 @@ impl Recovered {
         HardState { commit: self.hard_state.commit.min(end), ..self.hard_state }
     }
 
-    /// Whether the log's entries do not match the store: they end before the store's applied index, or have a different
-    /// term at that index. If so, a SNAPSHOT record, which invalidates them, has to be written before any new entry.
+    /// Whether the WAL's entries are obsolete: they end before the store's applied index, or have a different term at
+    /// that index. If so, the caller must write a SNAPSHOT record to the WAL before any new entry. That record makes
+    /// later recoveries discard the obsolete entries.
     pub(super) fn has_stale_entries(&self) -> bool {
         self.is_diverged || (!self.entries.is_empty() && !self.reaches_applied())
     }
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_ignores_stale_entries_before_a_snapshot_record_and_keeps_later_ones() {
+    fn recovery_keeps_only_the_entries_written_after_a_snapshot() {
         for others in [1..=6, 1..=40] {
             let applied = (30, 5);
             let mut recovered = Recovered::new(applied, 100, 1 << 20);
@@ -333,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn log_from_a_newer_release_fails_with_an_error_that_names_the_required_release() {
+    fn error_for_a_too_new_log_names_the_required_release() {
         let raise = |level: u16| {
             let release = "9.8.7".to_owned();
             let request = envelope::LevelSetRequest { level: level.into(), release };

@@ -282,8 +282,9 @@ fn nothing_is_acknowledged_before_the_log_is_durable() {
     assert_eq!(fixture.get("k", 0).as_deref(), Some("v"));
 }
 
-/// Sets up a member whose log writes take `write_us`. 200 puts are durable but not applied yet, and 100 more are
-/// pending. Also returns the current time in microseconds.
+/// Returns a member that has just completed one WAL write and has not begun the next, and the current time in
+/// microseconds. The completed write holds 200 puts, which are not applied yet; 100 more puts wait for the next write.
+/// The member's WAL writes take `write_us` microseconds each.
 fn between_two_writes(write_us: u64) -> (Fixture, u64) {
     let mut fixture = Fixture::new();
     fixture.settle();
@@ -321,7 +322,7 @@ fn next_wal_write_waits_for_more_requests_until_the_commit_delay_ends() {
 }
 
 #[test]
-fn without_commit_delay_the_next_wal_write_starts_before_earlier_entries_are_applied() {
+fn wal_write_can_start_before_earlier_entries_are_applied() {
     let (mut fixture, mut now_us) = between_two_writes(80);
     // No client sends again in so short a time, so this delay times out.
     fixture.turn();
@@ -589,7 +590,7 @@ fn defragmentation_gives_up_when_a_long_running_reader_keeps_old_pages_in_use() 
 }
 
 #[test]
-fn single_member_loads_only_unapplied_entries_at_startup() {
+fn single_member_cluster_loads_only_unapplied_entries_at_startup() {
     let mut fixture = Fixture::new();
     fixture.settle();
     for round in 0..40 {
@@ -713,8 +714,8 @@ fn background_verification_finds_a_corrupt_page_and_raises_the_corrupt_alarm() {
     assert!(fixture.node().defrag_counts().done > 0 && fixture.node().defragmented(ticket));
 }
 
-/// Makes 400 puts and deletes on 30 keys. For each of the last 50 revisions, returns a sample (key, revision, value)
-/// that a read must see. The value is `None` if the key does not exist at that revision.
+/// Fills the store with 400 puts and deletes on 30 keys. Returns 50 expected read results, one for each of the last 50
+/// revisions, as (key, revision, value). The value is `None` if the key does not exist at that revision.
 fn history(fixture: &mut Fixture) -> Vec<(String, i64, Option<String>)> {
     let mut model: BTreeMap<String, String> = BTreeMap::new();
     let mut shown = Vec::new();
