@@ -13,8 +13,8 @@ use crate::rpc::method::Method;
 
 const HTML: &str = "text/html; charset=utf-8";
 
-/// The names of Go's pprof profiles, which this server cannot produce. Each comes with the tool or metric that its
-/// `/debug/pprof/` page recommends instead.
+/// The names of the pprof profiles that etcd serves below `/debug/pprof/`, each paired with advice. This server cannot
+/// produce Go profiles, so each page shows the advice instead: which tool or metric to use.
 const PROFILES: &[(&str, &str)] = &[
     ("allocs", MEMORY),
     ("block", WAITING),

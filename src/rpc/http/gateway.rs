@@ -39,7 +39,7 @@ pub struct GatewayCall {
     input_ended: bool,
     /// The call uses a WebSocket: each request and each response line is one WebSocket message.
     is_websocket: bool,
-    /// The response headers have been sent.
+    /// Whether the HTTP response headers of this call have been sent.
     started: bool,
     parts: Parts,
     /// Bytes of request headers that the call keeps in memory.
@@ -47,7 +47,8 @@ pub struct GatewayCall {
     /// The `Content-Length` of the request.
     body_bytes: Option<usize>,
     deadline_ms: u64,
-    /// The number of buffered request bytes that `count_kept` last reported to the connection for this call.
+    /// The number of buffered request bytes of this call that are currently included in the connection's total of
+    /// buffered input. `count_kept` updates it.
     counted: usize,
 }
 
@@ -55,8 +56,9 @@ pub struct GatewayCall {
 #[derive(Clone, Default)]
 pub struct GatewayBuffers(Rc<Cell<usize>>);
 
-/// The parts of one large response, buffered until the whole message can be converted to JSON. Their size counts
-/// towards the server-wide limit on gateway buffers until they are dropped.
+/// A buffer that collects the chunks of one large protobuf response, because only a whole message can be converted to
+/// JSON. The collected bytes count towards the server-wide limit on buffered gateway responses until this buffer is
+/// dropped.
 struct Parts {
     bytes: Vec<u8>,
     all: GatewayBuffers,
@@ -102,7 +104,8 @@ fn metadata_name(name: &str) -> &'static str {
 }
 
 impl Server {
-    /// Handles the headers of an HTTP request. Returns false if the request is not for the gateway.
+    /// Starts a JSON gateway call when the headers of an HTTP request have arrived. Returns false if the gateway does
+    /// not handle the request, which must then be served as plain HTTP.
     pub(in crate::rpc) fn open_gateway(
         &mut self,
         id: ConnId,
@@ -455,9 +458,10 @@ impl Connection {
         }
     }
 
-    /// Builds the `Grpc-Metadata-*` response headers, as etcd's gateway sends them. With TLS, etcd's gateway makes its
-    /// gRPC calls through etcd's own HTTP server. The trailer and CORS headers of that inner response then appear as
-    /// metadata too.
+    /// Builds the `Grpc-Metadata-*` headers of a JSON gateway response, to match those that etcd sends.
+    ///
+    /// Over TLS, etcd sends more of them: they repeat the `Trailer` and CORS headers. The reason is that etcd's gateway
+    /// then makes its gRPC calls through etcd's own HTTP server, which adds those headers.
     fn gateway_metadata(&self, cors: &Fields) -> Fields {
         let mut fields: Fields = vec![("Grpc-Metadata-Content-Type", "application/grpc".into())];
         if self.is_secure {
@@ -473,8 +477,8 @@ impl Connection {
         fields
     }
 
-    /// Sends the response headers of a streaming call, once. As in etcd, they include the gRPC metadata only if a
-    /// message follows, or if the connection uses TLS.
+    /// Sends the HTTP response headers of a streaming JSON gateway call, unless they were already sent. As in etcd, the
+    /// `Grpc-Metadata-*` headers are included only if a response message follows, or if the connection uses TLS.
     fn gateway_begin(&mut self, stream: StreamId, status: u16, has_body: bool) {
         let Some(call) = self.gateway.get(&stream) else { return };
         let has_message = status == 200 && has_body;

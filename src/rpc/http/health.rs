@@ -17,7 +17,8 @@ pub(super) const LIVEZ: &[&str] = &["serializable_read"];
 pub(super) const READYZ: &[&str] =
     &["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
-/// Whether the request needs a linearizable read, which proves that the cluster has a quorum.
+/// Whether this HTTP request is a health check that must do a linearizable read, to prove that the cluster has a
+/// quorum.
 pub(super) fn needs_linearizable_read(request: &Request) -> bool {
     let is_said = |name: &str, wanted: &str| request.values(name).any(|value| value == wanted);
     match request.path.as_str() {

@@ -66,7 +66,8 @@ pub enum HostCheck {
 }
 
 impl Core {
-    /// Checks the `Host` header and answers CORS preflight requests, like etcd's access controller on client ports.
+    /// Checks that a request's `Host` header is allowed, and builds the response to a CORS preflight request. etcd does
+    /// the same on its client ports.
     pub(crate) fn check_host(&self, request: &Request, connection: &Connection) -> HostCheck {
         if connection.kind == ListenerKind::Metrics {
             return HostCheck::Passed(Fields::new());

@@ -12,7 +12,7 @@ use crate::gateway::mux;
 use crate::h2::StreamId;
 use crate::rpc::limits;
 
-/// A parsed part of a request.
+/// An event from the HTTP/1.1 request parser, such as a request's headers, a chunk of its body, or its end.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     Head(StreamId, Request),
@@ -55,9 +55,10 @@ pub struct Connection {
     close: bool,
     /// The client uses HTTP/1.0, which has no chunked encoding.
     is_http10: bool,
-    /// Whether parsing of input is paused for backpressure. `hold` pauses it, and `release` resumes it.
+    /// Whether the parsing of this connection's input is paused, to slow the client down.
     held: bool,
-    /// Whether parsing has just been resumed after a pause, so that buffered input may still wait for `poll_event`.
+    /// Whether parsing has just been resumed after a pause. Input that was buffered during the pause may then still
+    /// have to be parsed, even if no new bytes arrive.
     released: bool,
     /// The frame parser, if the connection was upgraded to a WebSocket.
     websocket: Option<Frames>,
@@ -460,8 +461,8 @@ impl Connection {
         self.closed = true;
     }
 
-    /// Marks the connection for closing if the response is sent before the whole request has been read. The rest of the
-    /// request will never be read.
+    /// Marks the connection to be closed after the current response, if the request has not been read to its end. The
+    /// server never reads the rest of a request that it has already answered.
     fn close_if_unread(&mut self) {
         self.close |= self.reading != Reading::Head;
     }
@@ -579,7 +580,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_redirected_or_percent_decoded() {
+    fn path_is_percent_decoded_and_double_slash_is_redirected() {
         let event = |target: &str| {
             let mut connection = Connection::default();
             connection.receive(format!("GET {target} HTTP/1.1\r\n\r\n").as_bytes());
@@ -595,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn sized_and_chunked_bodies_parse_whole_or_byte_by_byte() {
+    fn request_body_parses_the_same_whole_or_byte_by_byte() {
         let requests: [(&[u8], &[u8]); 5] = [
             (b"POST / HTTP/1.1\r\nContent-Length: 5\r\n\r\nhello", b"hello"),
             (b"POST / HTTP/1.1\r\nContent-Length: 0\r\n\r\n", b""),

@@ -96,7 +96,8 @@ pub struct Response {
 }
 
 impl Response {
-    /// The value of `Content-Length`. `None` if the response to a HEAD request was built without its body.
+    /// The value for the response's `Content-Length` header. `None` if the length is unknown, because the request was a
+    /// HEAD and no body was built for it.
     pub fn content_length(&self) -> Option<usize> {
         (!self.is_head || !self.body.is_empty()).then_some(self.body.len())
     }
@@ -152,7 +153,8 @@ pub fn header_block(status: u16, fields: &Fields, len: Option<usize>) -> Vec<u8>
 }
 
 impl Core {
-    /// Serves a complete HTTP request: at once, or after a linearizable read if it needs one.
+    /// Serves a request for an HTTP page, such as `/health` or `/metrics`, once the whole request has arrived. A health
+    /// check may first wait for a linearizable read. Other requests are answered at once.
     pub(crate) fn serve_http(
         &mut self,
         connections: &mut Connections,

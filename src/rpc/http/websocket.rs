@@ -22,7 +22,7 @@ pub fn accept(key: &str) -> String {
     STANDARD.encode(Sha1::digest(format!("{key}{GUID}")))
 }
 
-/// An item parsed from the client's frames.
+/// One result of parsing a client's WebSocket frames: message data, the end of a message, a ping, or a close frame.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
     /// A part of a message.
@@ -32,7 +32,7 @@ pub enum Item {
     Close,
 }
 
-/// The input is not a valid client frame.
+/// The error for input that is not a valid WebSocket frame from a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -180,7 +180,8 @@ mod tests {
         out
     }
 
-    /// Parses `bytes` in chunks of `piece` bytes, and joins adjacent data items.
+    /// Feeds `bytes` to the WebSocket frame parser, `piece` bytes at a time, and returns everything that was parsed.
+    /// Consecutive chunks of message data are joined, so that the result does not depend on `piece`.
     fn items(bytes: &[u8], piece: usize) -> Result<Vec<Item>, Malformed> {
         let mut frames = Frames::default();
         let mut input = BytesMut::new();
