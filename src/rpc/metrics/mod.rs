@@ -17,7 +17,7 @@ use crate::grpc::Code;
 use crate::node::Transferred;
 use crate::version;
 
-/// Identifies a histogram. Most of them record durations.
+/// Names one of the server's Prometheus histograms, to select it when recording a value. Most of them record durations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Timing {
     WalFsync,
@@ -96,7 +96,8 @@ const TIMINGS: [Buckets; 16] = [
     ("etcd_snap_db_save_total_duration_seconds", "Time to receive a snapshot.", 0.1, 10),
 ];
 
-/// etcd's histograms that have no counterpart in ringd. They are exported, but stay empty.
+/// The Prometheus histograms of etcd that measure something that this server does not have. They are exported under
+/// etcd's names, but never get a sample.
 const EMPTY: &[Buckets] = &[
     (
         "etcd_debugging_disk_backend_commit_rebalance_duration_seconds",
@@ -137,7 +138,7 @@ const EMPTY: &[Buckets] = &[
     ("etcd_snap_fsync_duration_seconds", "Empty: there are no snapshot files.", 0.001, 14),
 ];
 
-/// Identifies a counter.
+/// Names one of the server's Prometheus counters, to select it when incrementing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Count {
     HealthSuccess,

@@ -210,7 +210,8 @@ const VALUES: &[Value] = &[
     (Gauge, "promhttp_metric_handler_requests_in_flight", "Scrapes being served.", |_| 1.0),
 ];
 
-/// A per-member snapshot transfer metric: type, name, help text, label name, and the function that reads its value.
+/// Describes a metric about Raft snapshots sent to, or received from, each other member. The fields are the Prometheus
+/// type, name, help text, name of the label for the other member, and the function that reads the value.
 type OfTransfers = (Kind, &'static str, &'static str, &'static str, fn(&SnapshotCounts) -> u64);
 
 const OF_TRANSFERS: &[OfTransfers] = &[
@@ -252,9 +253,9 @@ const ABSENT: &[(Kind, &str)] = &[
     (Counter, "etcd_server_heartbeat_send_failures_total"),
 ];
 
-/// etcd's feature gates, for the metrics: each gate's name, its stage (such as alpha or beta), and whether it is
-/// reported as enabled. A gate is reported as enabled if ringd always has the gate's behaviour. `--feature-gates` does
-/// not change this.
+/// The feature gates of etcd that the metrics list. Each entry has the gate's name, its stage (such as alpha or beta),
+/// and whether it is reported as enabled. The values are fixed, regardless of `--feature-gates`: a gate is reported as
+/// enabled if this server always behaves as etcd does with that gate on.
 const FEATURES: &[(&str, &str, bool)] = &[
     ("AllAlpha", "ALPHA", false),
     ("AllBeta", "BETA", false),
