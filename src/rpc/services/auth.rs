@@ -35,8 +35,8 @@ pub struct Login {
     revision: u64,
 }
 
-/// The purpose of a password operation that runs on another thread, with the data needed to continue its call
-/// afterwards.
+/// Says why a call waits for a password operation (such as hashing) on another thread. Each variant holds the data that
+/// the call needs to continue afterwards.
 enum PasswordUse {
     Login(Box<Login>),
     UserAdd(Box<AuthUserAddRequest>),
@@ -247,7 +247,8 @@ impl Core {
         }
     }
 
-    /// Starts a login. It first waits for a read index, so that a user who was just added is known.
+    /// Starts an Authenticate call. The call first waits for a read index, so that this member knows even a user who
+    /// was just added.
     pub(crate) fn authenticate(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: AuthenticateRequest = attempt!(decode(message));
         let AuthenticateRequest { name, password } = request;
@@ -331,7 +332,8 @@ impl Core {
         }
     }
 
-    /// Whether users and roles are unchanged since the password was checked.
+    /// Whether no user or role has changed since the password of `login` was checked. If one has, the check is out of
+    /// date.
     pub(crate) fn is_current(&self, login: &Login) -> bool {
         login.revision == self.node.applier.auth.revision()
     }

@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn proto_file_is_sent_again_on_a_stream_only_if_requested_directly() {
+    fn reflection_stream_does_not_resend_imported_proto_files() {
         let mut call = call();
         let kv = Query::FileContainingSymbol("etcdserverpb.KV".to_owned());
         let lease = Query::FileContainingSymbol("etcdserverpb.Lease".to_owned());
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_extensions_and_services_and_reports_unknown_names() {
+    fn reflection_lists_services_and_extensions_and_rejects_unknown_names() {
         let options = "google.protobuf.MessageOptions";
         let Reply::AllExtensionNumbersResponse(numbers) = extensions_of(options) else { panic!() };
         assert_eq!(numbers.extension_number, [50_000]);

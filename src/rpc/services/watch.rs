@@ -53,8 +53,8 @@ pub struct WatchCall {
 }
 
 struct Watching {
-    /// The watcher's handle in the registry of all watchers. `None` once a compaction has cancelled the watcher; its
-    /// watch ID stays in use until the client cancels it too.
+    /// The watcher's handle in the server-wide registry of watchers. `None` once the server has cancelled the watcher
+    /// because its next revision was compacted. The watch ID then stays in use until the client sends a cancel request.
     slot: Option<WatcherSlot>,
     progress_notify: bool,
 }
@@ -123,8 +123,9 @@ fn refusal(cancel_reason: Cow<'static, str>) -> Control {
     }
 }
 
-/// The reads of past events that other threads are running for unsynced watchers, each with its watch stream. The
-/// oldest read is first, so that streams are served fairly.
+/// The running background reads that fetch past events for unsynced watchers. Each entry has the watch stream, and the
+/// handle that receives the read's result from the other thread. The oldest read is first, so that streams are served
+/// fairly.
 type Backlogs = Vec<(StreamKey, JobHandle<Result<Backlog, MvccError>>)>;
 
 /// The state of the Watch service.
@@ -384,15 +385,16 @@ struct StreamSink<'a> {
     /// The number of watch responses with events that this sink has queued, for the metrics.
     sent: u64,
     fragment_bytes: usize,
-    /// Watch streams that got a response in this event-loop iteration that is too large to build at once, and must be
-    /// sent in steps.
+    /// Watch streams that must start sending a response in several steps, because the events matched in this event-loop
+    /// iteration are too large to encode at once.
     long: Vec<StreamKey>,
     backlogs: &'a Backlogs,
-    /// Reads of past events for unsynced watchers, by stream, to start on other threads once all watchers have been
-    /// visited. The `Option<usize>` is the I/O worker thread that serves the stream, if any.
+    /// Background reads that have been requested but not started yet, by watch stream. Each fetches past events for one
+    /// unsynced watcher, and starts after all watchers have been visited. The `Option<usize>` is the index of the I/O
+    /// worker thread that serves the stream, if any.
     ordered: BTreeMap<StreamKey, (Option<usize>, Backlog)>,
-    /// Whether a store page was recently found not to be in memory. Past events are then always read on another thread
-    /// if possible, because the read may wait for the disk.
+    /// Whether the server recently needed a store page that was not in memory. If so, reading past events may have to
+    /// wait for the disk, so it is moved to another thread whenever possible.
     is_cold: bool,
     now_ms: u64,
 }

@@ -19,7 +19,8 @@ pub struct DecodedRequest {
 }
 
 pub enum ValidRequest {
-    /// A write. The server proposes the request's bytes without encoding them again.
+    /// A valid write request, with its type. The decoded request is not kept, because the server proposes the client's
+    /// original bytes to Raft.
     Write(Kind),
     Range(RangeRequest),
     ReadOnly(TxnRequest),

@@ -154,8 +154,8 @@ impl Core {
         }
     }
 
-    /// Serves some of the reads that waited for store pages from disk and can now continue. It serves only a few at a
-    /// time, so that other requests are not delayed.
+    /// Serves reads that had to wait for store pages from disk, and whose pages have now been loaded. Each call of this
+    /// function serves only a few, so that other requests are not delayed.
     pub(crate) fn serve_loaded_reads(&mut self, connections: &mut Connections) {
         // Take a fixed share of a long queue, so that it cannot grow without limit.
         for _ in 0..limits::LOADED_READS_PER_ITERATION.max(self.kv.loaded.len() / 16) {

@@ -15,8 +15,8 @@ use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedRe
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
-/// Minimum share of an event-loop iteration's work budget that one RangeStream message uses up. A smaller message is
-/// counted as this many bytes.
+/// The minimum work, in bytes, that is counted for producing one RangeStream message, however small the message is. The
+/// work is subtracted from the budget of the event-loop iteration, which limits the messages per iteration.
 const CHUNK_COST_BYTES_MIN: usize = 4 << 10;
 
 pub struct RangeStreamCall {

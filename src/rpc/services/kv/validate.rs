@@ -65,11 +65,11 @@ pub fn txn(request: &TxnRequest, ops_max: usize) -> Result<(), RpcError> {
     Ok(())
 }
 
-/// Rejects a transaction that first deletes all keys from some key onwards (`range_end` is `\0`), and then puts a key
-/// in that range. etcd accepts this, and then loses the key or panics.
+/// Rejects a transaction that etcd members would mishandle: one that deletes an open-ended range (`range_end` is `\0`),
+/// and then puts a key in that range. etcd accepts it, and then loses the key or panics.
 ///
-/// `deleted` is the lowest start key of any open-ended delete that may run before `request`, which can be a nested
-/// transaction. Returns the lowest start key including the open-ended deletes in `request`.
+/// The function calls itself for nested transactions. `deleted` is the lowest key that an earlier open-ended delete may
+/// have covered. The result is `deleted`, updated with the open-ended deletes in `request`.
 pub fn txn_for_etcd<'r>(
     request: &'r TxnRequest,
     deleted: Option<&'r Bytes>,
@@ -91,8 +91,8 @@ pub fn txn_for_etcd<'r>(
     Ok(lowest(branch(&request.success)?, branch(&request.failure)?))
 }
 
-/// Rejects a transaction that contains a Range at an explicit revision. That revision may be compacted or in the future
-/// when the transaction is applied. Nested transactions are not checked.
+/// Rejects a transaction that contains a Range at an explicit revision. That Range could fail when the transaction is
+/// applied, because the revision may be compacted or in the future. Nested transactions are not checked.
 pub fn txn_reads_newest(request: &TxnRequest) -> Result<(), RpcError> {
     let names_revision = |op: &RequestOp| matches!(&op.request, Some(Request::RequestRange(range)) if range.revision != 0);
     if request.success.iter().chain(&request.failure).any(names_revision) {
@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn transaction_quota_cost_is_the_maximum_of_its_branches() {
+    fn storage_quota_counts_only_the_larger_transaction_branch() {
         let request = TxnRequest {
             compare: vec![],
             success: vec![put_op(b"a")],

@@ -25,8 +25,9 @@ pub struct KeepAliveCall {
     pub decoder: grpc::Decoder,
     queue: VecDeque<Renewal>,
     ended: bool,
-    /// The stream's position in the queue of streams that wait for the next event-loop iteration, because this
-    /// iteration's limit on permission checks is reached. `None` if the stream is not waiting.
+    /// This keep-alive stream's position in the queue of streams that wait to have their permissions checked. A stream
+    /// waits there if the current event-loop iteration has reached its limit on these checks. `None` if it is not
+    /// waiting.
     position: Option<u64>,
 }
 
@@ -34,7 +35,7 @@ pub struct KeepAliveCall {
 /// streams. Also queues the streams that must wait for the next iteration.
 #[derive(Default)]
 pub struct KeyCheckBudget {
-    /// The number of keys attached to leases whose permissions may still be checked in this event-loop iteration.
+    /// The number of per-key permission checks that lease keep-alives may still do in this event-loop iteration.
     keys_left: u64,
     /// Keep-alive streams that wait for the next event-loop iteration to have their permissions checked, keyed by queue
     /// position.
@@ -127,8 +128,8 @@ impl Core {
         }
     }
 
-    /// Resets the limit on keep-alive permission checks at the start of an event-loop iteration. Then resumes the
-    /// streams that waited for it, until the limit is reached again.
+    /// Starts a new event-loop iteration's allowance of permission checks for lease keep-alives. Then resumes the
+    /// keep-alive streams that had to wait because the previous allowance was used up, as far as the new one lasts.
     pub(crate) fn resume_keep_alives(&mut self, connections: &mut Connections) {
         self.lease.key_checks.keys_left = limits::KEEP_ALIVE_KEYS_PER_ITERATION;
         while self.lease.key_checks.keys_left > 0

@@ -55,7 +55,7 @@ const NO_ELECTION_LEADER: RpcError = RpcError::new(Code::Unknown, "election: no 
 const NOT_ELECTION_LEADER: RpcError = RpcError::new(Code::Unknown, "election: not leader");
 const SESSION_EXPIRED: RpcError = RpcError::new(Code::Unknown, "mutex: session is expired");
 
-/// The RPC that a call performs, with its arguments.
+/// Says which Lock or Election RPC a call is (Lock, Unlock, Campaign and so on), with the data specific to that RPC.
 enum Goal {
     Lock,
     Unlock,
@@ -66,8 +66,8 @@ enum Goal {
     Observe { announced: Bytes },
 }
 
-/// The step of a lock or election call that a Raft proposal performs, such as granting a lease or creating the call's
-/// key. It decides how the call continues once the proposal is applied.
+/// Says what a Raft proposal of a lock or election call does, such as granting a lease or creating the call's key. A
+/// call can make several proposals, so this value tells it how to continue when one has been applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Granted,
@@ -109,8 +109,9 @@ impl LockCall {
         TxnRequest { compare, success: vec![self.put(value)], failure: vec![] }
     }
 
-    /// Which key of the lock or election this call must find. Lock and Campaign need the key created just before their
-    /// own. Other calls need the oldest key, which is the leader's.
+    /// Says which key this call must search for among the keys of its lock or election. Lock and Campaign need the key
+    /// of the waiter just ahead, which was created last before their own. Other calls need the oldest key, which is the
+    /// leader's.
     fn wanted(&self) -> Wanted {
         match self.goal {
             Goal::Lock | Goal::Campaign { .. } => Wanted::Before(self.revision),
@@ -143,11 +144,11 @@ pub(crate) struct Service {
     pub count: usize,
     /// Calls that are scanning the keys of their lock or election, to find the leader or the waiter just ahead of them.
     pub searches: Searches,
-    /// The mod revisions of recent writes to lock or election keys by calls that succeeded. The server deletes the keys
-    /// of failed calls, but never a key with one of these mod revisions.
+    /// The revisions at which successful Lock and Campaign calls recently wrote their keys. A key with one of these mod
+    /// revisions is safe from the cleanup that deletes the keys of failed calls.
     kept: Latest,
-    /// IDs of proposals that write a lock or election key, and whose calls have timed out. If one is still applied, its
-    /// key may have to be deleted again.
+    /// IDs of the proposals whose lock or election calls have timed out while writing their key. Such a proposal may
+    /// still be applied later, and the server may then have to delete the key that it wrote.
     pub timed_out: Latest,
 }
 
@@ -360,11 +361,11 @@ impl Core {
         }
     }
 
-    /// Makes a Lock or Campaign call wait for the deletion of `before`, the key created just before the call's own. If
-    /// `before` is `None`, the call is first in line and need not wait.
+    /// Makes a Lock or Campaign call wait until the key `before` is deleted. That key belongs to the waiter or holder
+    /// just ahead of this call. If `before` is `None`, the call is first in line and need not wait.
     ///
-    /// `before` may come from this member's applied state even if that lags: keys older than the call's own can only
-    /// disappear.
+    /// It is safe to look up `before` on a member that lags behind the leader: keys older than the call's own key can
+    /// be deleted, but no new ones can appear.
     fn lock_wait_for(
         &mut self,
         connections: &mut Connections,
@@ -505,8 +506,9 @@ impl Core {
         self.lock_first_in_line(connections, caller);
     }
 
-    /// Continues a lock or election call after the scan for the leader's key, or for the key of the waiter just ahead
-    /// of the call, has finished. The scan may have found no key.
+    /// Continues a lock or election call with the result of its key search. Lock and Campaign have searched for the key
+    /// of the waiter just ahead of them, and the other calls for the election leader's key. The search may have found
+    /// no key.
     fn lock_search_done(&mut self, connections: &mut Connections, caller: Caller, search: Search) {
         let revision = search.revision();
         if matches!(caller.method, Method::Lock | Method::Campaign) {
@@ -559,9 +561,10 @@ impl Core {
         }
     }
 
-    /// Starts looking up the election's next leader for an Observe call, after the previous leader is gone. The watcher
-    /// on the old leader's key is cancelled first: that key may be created again, and would then belong to a waiting
-    /// candidate.
+    /// Starts looking up the election's next leader for an Observe call, after the previous leader is gone.
+    ///
+    /// It first cancels the call's watcher on the previous leader's key. That key could be created again for a waiting
+    /// candidate, whom the call must not report as the leader.
     fn observe_next_leader(&mut self, connections: &mut Connections, caller: Caller) {
         let watcher = with_lock_call(connections, caller, |call| call.watcher.take());
         if let Some(slot) = watcher.flatten() {
@@ -667,8 +670,8 @@ impl Core {
         })
     }
 
-    /// Releases the state of a lock or election call that has ended. If the call did not succeed and is responsible for
-    /// its key, this also proposes the key's deletion.
+    /// Releases the state of a lock or election call that has ended. If the call failed, this may also propose to
+    /// delete the key that the call wrote, so that the key does not block later waiters.
     pub(crate) fn abandon_lock_call(&mut self, call: LockCall) {
         self.locks.count -= 1;
         if let Some(slot) = call.watcher {

@@ -57,15 +57,16 @@ impl Latest {
     }
 }
 
-/// What a Lock or Campaign call knows about its own last write to its key.
+/// Records the last write that a Lock or Campaign call made to the key that represents it in the lock or election. The
+/// record decides whether the call may report success, and whether the key must be deleted if the call fails.
 #[derive(Clone, Copy, Default)]
 pub struct OwnWrite {
     /// The mod revision of the call's last write to its key; 0 before the first write.
     revision: i64,
     /// Whether the server must delete the call's lock or election key if the call ends without success.
     pub needs_cleanup: bool,
-    /// Whether the call proposed this write when its key was already the oldest of the lock or election, so that nobody
-    /// was ahead of it.
+    /// Whether the call was already first in line for the lock or election when it proposed its last write to its key.
+    /// If so, the call can succeed without writing the key again.
     is_final: bool,
     /// Whether a Campaign call found that its key already existed, with a value other than the one that the call wants
     /// to set.
@@ -79,9 +80,11 @@ impl OwnWrite {
 }
 
 impl LockCall {
-    /// Builds the transaction that writes the call's key again, if the key's create revision is unchanged. The
-    /// transaction also reads that key and `older`, the key of the waiter just ahead, so that the response shows
-    /// whether `older` still exists.
+    /// Builds the transaction with which a Lock or Campaign call puts its existing key again, to give the key a new mod
+    /// revision. The put happens only if the key's create revision is unchanged.
+    ///
+    /// The transaction then reads that key, and also `older`, the key of the waiter just ahead. So the response shows
+    /// whether the call still has to wait.
     fn rewrite(&self, older: Option<Bytes>) -> TxnRequest {
         let key = self.key.clone();
         let put = match &self.goal {
@@ -132,9 +135,11 @@ impl Core {
         }
     }
 
-    /// Proposes to write the call's existing key again. The new mod revision makes the key safe from a late deletion on
-    /// behalf of an earlier, failed call with the same lease. `older` is the key of the waiter just ahead of this call,
-    /// if any.
+    /// Proposes to put the existing key of a Lock or Campaign call again, to give the key a new mod revision.
+    ///
+    /// An earlier, failed call with the same lease used the same key, and the server's deletion of that key may still
+    /// be in flight. That deletion requires the old mod revision, so it will have no effect. `older` is the key of the
+    /// waiter just ahead of this call, if any.
     pub(super) fn rewrite_lock_key(
         &mut self,
         connections: &mut Connections,
@@ -150,8 +155,9 @@ impl Core {
         self.lock_propose(connections, caller, validation, Step::Rewritten, Kind::Txn, &txn);
     }
 
-    /// Continues a Lock or Campaign call after the transaction that writes its existing key again was applied at
-    /// `revision`. If the key had been deleted by then, `txn.succeeded` is false.
+    /// Continues a Lock or Campaign call that has put its existing key again, to give the key a new mod revision. `txn`
+    /// is the response to that transaction, which was applied at `revision`. `txn.succeeded` is false if the key had
+    /// already been deleted.
     pub(super) fn lock_key_rewritten(
         &mut self,
         connections: &mut Connections,
@@ -175,9 +181,12 @@ impl Core {
         }
     }
 
-    /// Continues a Lock or Campaign call whose key is the oldest, so that nobody is ahead of it. The call succeeds if
-    /// its key still exists, and cannot be removed by a late deletion on behalf of an earlier, failed call with the
-    /// same lease.
+    /// Continues a Lock or Campaign call that is first in line, because its key is the oldest. The call succeeds if the
+    /// key still exists.
+    ///
+    /// An earlier, failed call with the same lease used the same key, and the server's deletion of that key may still
+    /// be in flight. If that deletion could take effect, the call first puts the key again, which disables the
+    /// deletion.
     pub(super) fn lock_first_in_line(&mut self, connections: &mut Connections, caller: Caller) {
         let known = |call: &mut LockCall| (call.key.clone(), call.revision, call.write);
         let Some((key, created, write)) = with_lock_call(connections, caller, known) else {
@@ -205,8 +214,8 @@ impl Core {
         }
     }
 
-    /// Records that a successful call wrote its lock or election key at this mod revision. The server deletes only the
-    /// writes of failed calls, so a key with this mod revision is safe.
+    /// Records that a successful Lock or Campaign call wrote its key at `revision`. A later call that finds the key
+    /// with this mod revision knows that the server will not delete it as the leftover of a failed call.
     pub(super) fn keep(&mut self, revision: i64) {
         self.locks.kept.insert(revision as u64);
     }
@@ -237,16 +246,17 @@ impl Core {
         }
     }
 
-    /// Proposes to delete the lock or election key that `txn` wrote, because its call had already ended. The key stays
-    /// if another call may hold the lock through it.
+    /// Cleans up after a Lock or Campaign call that ended before its transaction was applied: proposes to delete the
+    /// key that the transaction wrote. `txn` is the transaction's response. The key stays if another call with the same
+    /// lease, and so the same key, may hold the lock.
     fn undo_write(&mut self, txn: &TxnResponse) {
         if let Some(own) = key_to_clean_up(txn) {
             self.propose_cleanup(&own.key, own.create_revision, own.mod_revision);
         }
     }
 
-    /// Proposes to delete the key of a Lock or Campaign call that has ended without success, if the call is responsible
-    /// for that key.
+    /// Proposes to delete the key of a Lock or Campaign call that has ended without success, so that the key does not
+    /// block later waiters. The key stays if another call with the same lease, and so the same key, may hold the lock.
     pub(super) fn clean_up(&mut self, call: &LockCall) {
         if call.write.needs_cleanup {
             self.propose_cleanup(&call.key, call.revision, call.write.revision);
@@ -279,9 +289,10 @@ impl Core {
     }
 }
 
-/// Returns the lock or election key that `txn` wrote, if that key must be deleted when the call fails. That is so if
-/// `txn` created the key, or saw an older key ahead of it. Otherwise another call with the same lease may hold the lock
-/// through this key.
+/// Returns the key to delete if a Lock or Campaign call fails, given the response `txn` to the call's write.
+///
+/// The written key is returned if the transaction created it, or if an older key was still ahead of it in line.
+/// Otherwise the result is `None`: calls with the same lease share one key, and one of them may hold the lock.
 fn key_to_clean_up(txn: &TxnResponse) -> Option<&KeyValue> {
     // In a successful transaction, response 0 is the put, 1 is the call's key, and 2 may be an older key.
     let own = first_kv(txn, 1).filter(|_| txn.succeeded)?;

@@ -15,16 +15,19 @@ use crate::rpc::error::RpcError;
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::store::ReadView;
 
-/// Maximum number of keys that a new search through the keys of a lock or election scans immediately. A search that
-/// needs more is queued, and runs over several event-loop iterations.
+/// Maximum number of keys that a lock or election call scans immediately when it searches for the leader, or for the
+/// waiter just ahead of it. A search that needs more keys is queued, and runs over several event-loop iterations.
 const AT_ONCE_KEYS: u64 = 1_000;
-/// Maximum number of lock and election keys that all new searches together scan in one event-loop iteration. Queued
-/// searches have a separate limit of the same size. Chosen so that scanning this many takes one to two milliseconds.
+/// Maximum number of keys that lock and election calls scan in one event-loop iteration, when they search for the
+/// leader or for the waiter just ahead. The limit applies separately to newly started searches and to queued ones.
+/// Chosen so that scanning this many takes one to two milliseconds.
 const ITERATION_KEYS: u64 = 5_000;
 
-/// Bytes that one step of a search through the keys of a lock or election reads. That is a few hundred keys.
+/// The size in bytes of each batch of keys that is read when scanning the keys of a lock or election. A batch holds a
+/// few hundred keys.
 const STEP_BYTES: usize = 32 << 10;
-/// One step of a search counts as at least this many keys towards the limit on keys scanned per event-loop iteration.
+/// The minimum cost, in keys, of reading one batch of a lock's or election's keys. Even a smaller batch counts as this
+/// many keys towards the limit on keys scanned per event-loop iteration.
 const STEP_KEYS_MIN: u64 = 10;
 
 /// The key that a search looks for among all keys of one lock or election.
@@ -47,11 +50,13 @@ pub struct Search {
     found: Option<(i64, Bytes)>,
 }
 
-/// The queue of searches through locks or elections that have too many keys to scan at once. They run one at a time,
-/// because each keeps an old version of the store alive.
+/// The queue of unfinished searches for an election's leader, or for the waiter just ahead of a call. A search is
+/// queued if it has too many keys to scan at once. The searches run one at a time, because each keeps an old version of
+/// the store alive.
 #[derive(Default)]
 pub struct Searches {
-    /// The number of keys that newly started searches may still scan in this event-loop iteration.
+    /// The number of lock and election keys that may still be scanned in this event-loop iteration by searches that
+    /// have just started. Queued searches have their own limit.
     keys_left: u64,
     waiting: VecDeque<Caller>,
     current: Option<(Caller, Search)>,

@@ -137,8 +137,9 @@ impl Core {
         UnaryResult::Now(Ok(Message::new(&self.current_header(), &body)))
     }
 
-    /// Returns one error text for each peer that this member rejects for having the same cluster ID but an unrelated
-    /// Raft log. That happens when a cluster is bootstrapped again, for example from a backup.
+    /// Returns one error text for each peer that this member rejects because the peer's Raft log is unrelated to its
+    /// own, although both have the same cluster ID. That happens when a cluster is bootstrapped again, for example from
+    /// a backup.
     pub(crate) fn other_histories(&self) -> impl Iterator<Item = String> + '_ {
         let refused = self.node.other_histories();
         refused.map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
@@ -161,9 +162,10 @@ impl Core {
         &self.node.applier.cluster_version
     }
 
-    /// Handles the Downgrade RPC. Enabling a downgrade only changes the versions that members report. No data is
-    /// converted: there is no ringd for an older etcd version, and a member that runs an older etcd gets its data
-    /// through a snapshot.
+    /// Handles the Downgrade RPC. Enabling a downgrade only changes the versions that members report.
+    ///
+    /// No data on disk has to be converted. This server has no release that emulates an older etcd, and a member that
+    /// runs an older etcd receives its data as a Raft snapshot.
     pub(crate) fn downgrade(&mut self, caller: Caller, message: Bytes) -> UnaryResult {
         let request: DowngradeRequest = attempt!(decode(message));
         let target = || target_of(&request.version).ok_or(error::BAD_DOWNGRADE_FORMAT);
