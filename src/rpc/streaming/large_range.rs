@@ -30,7 +30,7 @@ pub struct LargeRangeCall {
 struct RangeProducer {
     answer: LargeResponse,
     header: Header,
-    /// The response's length is known, and its gRPC prefix has been produced.
+    /// Whether the response's total length has been computed, and the gRPC length prefix has been produced.
     is_measured: bool,
 }
 

@@ -22,8 +22,8 @@ use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, S
 use crate::rpc::{Core, Server, error, limits};
 
 pub struct LargeWatchResponse {
-    /// The state of producing the response step by step. It has no read view (fixed version of the store) until
-    /// `start_large_watch_response` sets one, later in the same event-loop iteration.
+    /// The state for producing this watch response step by step. The steps read one fixed version of the store. That
+    /// version is unset at first: `start_large_watch_response` sets it later in the same event-loop iteration.
     streamed: StreamedResponse,
     /// Other messages for the same watch stream, which wait until this large response has been sent completely.
     held: Vec<Message>,

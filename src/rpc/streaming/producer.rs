@@ -27,8 +27,9 @@ pub trait Producer: Send {
         output: &mut SliceOutput,
     ) -> Result<bool, Failure>;
 
-    /// Finds out which store pages the next step needs and that are not in memory, without reading them from disk. A
-    /// producer that reads sequentially can omit this, and rely on the store's read-ahead.
+    /// Does a dry run of the response's next step, to find the store pages that the step needs but that are not in
+    /// memory. It reads nothing from disk. An implementation that reads the store sequentially can keep this empty
+    /// default, and rely on the store's read-ahead.
     fn probe_slice(&self, _reader: &Reader<'_>) {}
 
     /// Whether the next step needs free space in the stream's output queue. False for steps that produce almost no
@@ -60,8 +61,9 @@ pub struct SliceOutput {
     chunks: Vec<OutputChunk>,
     pub bytes: usize,
     pub messages: u64,
-    /// The work that producing this output took, expressed in bytes. It counts towards the limit per event-loop
-    /// iteration ([`limits::ITERATION_BUDGET_BYTES`]).
+    /// The work that producing this output took, measured in bytes. Work that yields no output, such as computing a
+    /// length, is included as an estimate. The value counts towards the work limit of an event-loop iteration
+    /// ([`limits::ITERATION_BUDGET_BYTES`]).
     pub cost: usize,
 }
 
@@ -82,8 +84,9 @@ impl SliceOutput {
 /// The newly produced output of a large response, and the call's final status if the response has ended.
 pub type Slices = (SliceOutput, Option<Result<(), RpcError>>);
 
-/// What another thread returns after producing part of a response: the producer, its output, and the result of its last
-/// step (`Ok(true)` if the response is complete).
+/// What another thread hands back after producing part of a large response. The fields are the object that produces the
+/// response (for use in the next steps), the new output, and the result of the last step. That result is `Ok(true)` if
+/// the response is complete.
 type JobResult = (Box<dyn Producer>, SliceOutput, Result<bool, Failure>);
 
 /// A large response that is being produced step by step, on the main thread or on another thread.
@@ -124,8 +127,8 @@ impl StreamedResponse {
 pub struct StreamCapacity {
     free_bytes: usize,
     worker: Option<usize>,
-    /// A clone of the connection's `reservations` counter. While it exists, the connection sets aside output space for
-    /// the data that another thread is producing for this stream.
+    /// Reserves space in the connection's output queue for the data that another thread is producing for this stream.
+    /// The connection counts the clones of this `Rc`, so dropping this clone ends the reservation.
     _reservation: Rc<()>,
 }
 
@@ -199,9 +202,9 @@ impl Core {
         }
     }
 
-    /// Decides which thread produces the next part of a large response, and starts the work if that is another thread.
-    /// Returns true if the calling thread should produce the part now, and false if another thread does or the response
-    /// must wait.
+    /// Chooses the thread that produces the next part of a large response. If it chooses another thread, it also starts
+    /// the work there. Returns true if the caller should produce the part itself, now. Returns false if another thread
+    /// produces it, or if the response must wait.
     fn delegate(&mut self, streamed: &mut StreamedResponse, capacity: StreamCapacity) -> bool {
         let Some(producer) = streamed
             .producer

@@ -12,7 +12,8 @@ use crate::rpc::transport::connection::Caller;
 pub struct StallTimeout {
     /// Total bytes of this response that have been added to the connection's output queue so far.
     queued_bytes: u64,
-    /// Total bytes of this response that had left the connection's output queue at the last check.
+    /// Total bytes of this response that had been sent to the client when progress was last checked. If the number
+    /// stops growing while output is queued, the client has stopped reading.
     sent_bytes: u64,
     progress_ms: u64,
     /// The client's deadline.
