@@ -41,8 +41,8 @@ pub struct ConnId {
 }
 
 impl ConnId {
-    /// Creates the ID that an I/O worker thread uses for a connection. `number` comes from the worker's running count
-    /// of its connections.
+    /// Creates a connection ID from a sequence number. An I/O worker thread numbers its connections consecutively, and
+    /// uses this to identify them.
     pub(crate) fn numbered(number: u64) -> ConnId {
         ConnId { index: number as u32, generation: (number >> 32) as u32 }
     }
@@ -98,9 +98,9 @@ pub enum Call {
     Reflection(Box<ReflectionCall>),
     /// A call of the Lock or Election service.
     LockOrElection(Box<LockCall>),
-    /// A plain HTTP request (neither gRPC nor JSON gateway), whose body is discarded. It is answered only after the
-    /// whole request has arrived. An earlier response would close the stream, and a malformed rest of the request would
-    /// go unnoticed.
+    /// A plain HTTP request (neither gRPC nor JSON gateway) that is still arriving. Its body is discarded. The server
+    /// responds only after the request has ended, because responding closes the stream, and the server could then no
+    /// longer detect a malformed end of the request.
     Plain(Plain),
 }
 
@@ -187,8 +187,8 @@ pub struct OpenCall {
     pub decoder: grpc::Decoder,
     pub deadline_ms: u64,
     pub is_clients_deadline: bool,
-    /// The deadline that the client set with `grpc-timeout`. It is kept here even if the server's request timeout
-    /// expires earlier.
+    /// The deadline that the client set with `grpc-timeout`. It is stored unchanged, even if the server's own request
+    /// timeout would end the call earlier.
     pub client_deadline_ms: u64,
 }
 
@@ -214,8 +214,8 @@ pub struct Connection {
     /// The handle for sending commands to the I/O worker thread that owns this connection's socket. `None` if the main
     /// thread owns the socket.
     pub remote: Option<Remote>,
-    /// Counts, through its reference count, the jobs on other threads that are producing output for this connection:
-    /// each job holds a clone. `free_capacity` sets aside output space for each of them.
+    /// Tracks how many jobs on other threads are producing output for this connection. Each job holds a clone of this
+    /// `Rc`, so the reference count gives their number. The connection reserves space in its output queue for each job.
     pub reservations: Rc<()>,
     pub calls: FxHashMap<StreamId, Call>,
     /// Streams that must fail if there is no leader (`hasleader` metadata).
@@ -232,11 +232,11 @@ pub struct Connection {
     pub gateway: FxHashMap<StreamId, Box<GatewayCall>>,
     pub kind: ListenerKind,
     pub spoke_tls: bool,
-    /// Calls that are not started yet because the connection has too much unsent output. They are included in the
-    /// `waiting` count of unanswered unary calls.
+    /// Calls that are not started yet because the connection has too much unsent output. They count towards the
+    /// connection's number of unanswered unary calls.
     pub postponed: Postponed,
-    /// The connection's large requests that are not served yet. Those that were received completely are included in the
-    /// `waiting` count of unanswered unary calls.
+    /// The connection's large requests that are not served yet. Once a request has fully arrived, it also counts
+    /// towards the connection's number of unanswered unary calls.
     pub(crate) large: LargeRequests,
     waiting: usize,
     /// Bytes of input that this connection keeps in memory: incomplete or waiting messages (gRPC and JSON), and request

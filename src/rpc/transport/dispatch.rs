@@ -90,7 +90,8 @@ impl Server {
         self.message(id, stream, data, Some(decoded));
     }
 
-    /// Processes the input of an HTTP/1.1 connection, until it runs out or a request must be answered first.
+    /// Parses and handles the buffered input of an HTTP/1.1 connection. It stops when no input is left, or when the
+    /// next request must wait for the response to the current one.
     pub(in crate::rpc) fn drain_http1(&mut self, id: ConnId, now_ms: u64) {
         while let Some(connection) = self.connections.touch(id)
             && let Protocol::Http1(http1) = &mut connection.protocol
@@ -367,7 +368,8 @@ impl Server {
         }
     }
 
-    /// Handles the client's half-close. A call that still waits for its request message fails.
+    /// Handles the client's half-close of a stream. If the call's request message has not arrived completely by now,
+    /// the call fails.
     pub(in crate::rpc) fn end_of_request(&mut self, id: ConnId, stream: StreamId) {
         // The request of a parked call is still buffered, and ending the call now would report it as missing.
         // `resume_parked` repeats the half-close.

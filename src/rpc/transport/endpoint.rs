@@ -38,9 +38,9 @@ pub trait Endpoint {
     /// Appends to `into` the IDs of the connections that may have new output, or may have to be closed.
     fn drain_dirty(&mut self, into: &mut Vec<ConnId>);
     fn take_output(&mut self, id: ConnId, max: usize, out: &mut IoVectors);
-    /// Whether to close the connection. Call this only when no output is queued.
+    /// Whether the caller should now close the connection's socket. Ask only when the connection has no queued output.
     fn should_close(&mut self, id: ConnId) -> bool;
-    /// Whether the connection is closed because the client used TLS on a plain-text listener.
+    /// Whether the reason for closing the connection is that the client used TLS on a plain-text listener.
     fn spoke_tls(&mut self, id: ConnId) -> bool;
     fn disconnect(&mut self, id: ConnId);
 }
@@ -92,8 +92,8 @@ impl Server {
         }
     }
 
-    /// Appends to `into` the main thread's connections that may have new output. For a connection that an I/O worker
-    /// thread serves, the output is passed to that worker instead.
+    /// Appends to `into` the IDs of the connections that may have new output to send. Connections whose socket belongs
+    /// to an I/O worker thread are left out: their output is passed to that worker instead.
     pub fn drain_dirty(&mut self, into: &mut Vec<ConnId>) {
         self.connections.drain_dirty(into);
         if !self.core.workers.is_empty() {

@@ -22,8 +22,8 @@ impl Budget {
         self.0.get()
     }
 
-    /// The number of large requests in the server. Each request holds a clone of this `Rc`, so the number follows from
-    /// the reference count.
+    /// Returns the number of large requests that the server currently holds. Each of them owns a clone of this
+    /// `Budget`, so the number is derived from the reference count.
     pub fn requests(&self) -> usize {
         // The server's own reference is not a request.
         Rc::strong_count(&self.0) - 1
@@ -56,8 +56,8 @@ pub(crate) enum Stage {
     Queued { bytes: usize },
     /// Memory is reserved for the request, and the client has been allowed to send the rest of it since `since_ms`.
     Arriving { since_ms: u64 },
-    /// The request has been received completely. It waits until the Raft node can accept another large proposal, and at
-    /// least until `not_before_ms`.
+    /// The request has been received completely, and waits to be served. It is served once the Raft node can accept
+    /// another large proposal, but not before the time `not_before_ms`.
     Complete { caller: Caller, message: Bytes, not_before_ms: u64 },
 }
 
@@ -86,7 +86,9 @@ pub(crate) struct LargeRequests {
     reserved_bytes: usize,
     /// The time at which the client last made progress in uploading its large requests on this connection.
     pub progress_ms: u64,
-    /// Bytes of large requests received since `progress_ms`. They are still too few to count as upload progress.
+    /// Bytes of large requests that have arrived on this connection since the client was last credited with upload
+    /// progress. Progress is credited only for [`limits::UPLOAD_PROGRESS_BYTES`] at a time, so that a trickle of single
+    /// bytes counts as a stall.
     unnoticed_bytes: usize,
     /// Whether the connection is in the server's list of connections with large requests.
     pub is_listed: bool,

@@ -44,15 +44,17 @@ pub(crate) struct LargeRequestQueue {
     /// Large requests that were received completely and wait to be served, oldest first. The periodic timeout check
     /// removes those whose calls have ended.
     complete: VecDeque<StreamKey>,
-    /// The time at which the oldest completely received request may be served. `None` if there is no such request, or
-    /// if it waits until the Raft node can accept it.
+    /// The time at which to serve the first of the large requests that have been received completely. `None` if no
+    /// request is waiting. Also `None` if the first one waits for the Raft node to accept more proposals, and not for a
+    /// time.
     resume_ms: Option<u64>,
     /// Whether the server had stopped reading client sockets in the last event-loop iteration, because the store could
     /// not keep up with writes.
     was_overloaded: bool,
     not_before_ms: u64,
-    /// The last applied log index seen, and the time in milliseconds at which the member last applied an entry or was
-    /// idle. Waiting requests time out if that time is too long ago.
+    /// Tracks whether the member is making progress: its last seen applied index, and the time in milliseconds at which
+    /// it last applied an entry or was idle. Waiting large requests time out if that time is more than a request
+    /// timeout ago.
     applied: (u64, u64),
     next_scan_ms: u64,
 }
@@ -130,9 +132,9 @@ impl Server {
         self.await_request(id, stream, bytes, announced, client_deadline_ms);
     }
 
-    /// Handles the arrival of `bytes` more bytes of an incomplete request, whose total size is at most `announced`. If
-    /// the request is large, its client gets no more flow-control window until memory is reserved for the whole
-    /// request.
+    /// Handles the arrival of `bytes` more bytes of a request that is still incomplete. `announced` is an upper bound
+    /// on the request's total size. If the request is large, its client gets no more flow-control window until the
+    /// server has reserved memory for the whole request.
     pub(in crate::rpc) fn await_request(
         &mut self,
         id: ConnId,
@@ -174,8 +176,9 @@ impl Server {
         }
     }
 
-    /// Advances the waiting large requests. It serves completely received ones that the Raft node can accept, ends
-    /// those that have timed out, and lets more clients upload if memory is free.
+    /// Advances the large requests that are waiting, in three steps. First it serves the requests that have fully
+    /// arrived, as far as the Raft node accepts more proposals. Then it fails the requests that have timed out. Last,
+    /// if memory is free, it lets more clients send the rest of their requests.
     pub(in crate::rpc) fn resume_large_requests(&mut self) {
         let core = &mut self.core;
         if core.large_requests.listed.is_empty() {
@@ -376,8 +379,8 @@ impl Core {
         Caller { deadline_ms: own_ms.min(client_deadline_ms), is_clients_deadline, ..caller }
     }
 
-    /// Serves completely received large requests, oldest first. It stops when the Raft node can accept no more, or the
-    /// byte limit of this event-loop iteration is reached.
+    /// Serves the large requests that have fully arrived, oldest first. It stops when the Raft node accepts no more
+    /// proposals, or when this event-loop iteration has served its limit of request bytes.
     fn serve_complete(&mut self, connections: &mut Connections) {
         let is_choked = self.node.is_choked();
         // Sockets are not read while the node is overloaded. Give unread cancellations time to arrive before their

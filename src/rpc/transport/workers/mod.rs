@@ -38,8 +38,9 @@ pub struct WorkerEvents {
     received_bytes: usize,
     sent_bytes: usize,
     read_jobs_done: usize,
-    /// The sequence number of the last command batch whose output the worker has completely written to the sockets.
-    /// Only reported during shutdown.
+    /// During shutdown, tells the main thread how far the I/O worker thread has got with sending. The main thread sends
+    /// output to the worker in numbered batches, and this is the number of the last batch that is completely written to
+    /// the sockets.
     flushed: u64,
 }
 
@@ -71,7 +72,8 @@ enum WorkerEvent {
 #[derive(Default)]
 pub struct WorkerCommands {
     list: Vec<(ConnId, WorkerCommand)>,
-    /// One shared buffer for all small outputs of this batch. Each [`Output::Copied`] is a range of it.
+    /// One buffer that holds all the small pieces of output in this batch of commands, back to back. A command refers
+    /// to its piece by a byte range ([`Output::Copied`]).
     copied: Vec<u8>,
     read_jobs: Vec<ReadJob>,
     number: u64,

@@ -16,8 +16,8 @@ use crate::rpc::{ConnId, Endpoint, ListenerKind, Server, limits};
 /// The state that the main thread keeps for one I/O worker thread.
 #[derive(Default)]
 pub struct Relay {
-    /// The next batch of commands for the I/O worker thread. It is shared with the `Remote` handle of each of the
-    /// worker's connections, which appends to it.
+    /// The commands that the main thread has collected for the I/O worker thread, and not yet handed over. Each
+    /// connection of that worker shares this `Rc`, and appends its own commands.
     commands: Rc<RefCell<WorkerCommands>>,
     /// Maps the connection IDs that the I/O worker thread uses to the IDs that the main thread uses.
     ids: FxHashMap<ConnId, ConnId>,
@@ -149,8 +149,8 @@ impl Server {
         Some(())
     }
 
-    /// Takes the next batch of commands for an I/O worker thread. Call `drain_dirty` first, which adds the connections'
-    /// output to the batch. Call this only if the batch can be delivered to the worker now.
+    /// Takes the commands that the main thread has collected for an I/O worker thread. Call `drain_dirty` first, which
+    /// adds the connections' output to these commands. Call this only if the result can be delivered to the worker now.
     pub fn take_commands(&mut self, worker: usize) -> Option<WorkerCommands> {
         let server_state =
             ServerState { is_choked: self.core.node.is_choked(), is_stopping: self.core.stopping };

@@ -16,8 +16,8 @@ use crate::rpc::transport::connection::{begins_http2, open_http2};
 use crate::rpc::transport::dispatch::known_method;
 use crate::rpc::{ConnId, Endpoint, ListenerKind, encode, limits};
 
-/// An I/O worker: an additional thread's state for serving client connections. It handles their HTTP/2 framing, and
-/// runs store reads for their large responses. The main thread decides everything about their calls.
+/// The state of an I/O worker, which is an additional thread that serves client connections. The worker handles HTTP/2
+/// framing, and reads the store to produce large responses. The main thread makes all decisions about the calls.
 pub struct IoWorker {
     h2: h2::Limits,
     txn_ops_max: usize,
@@ -39,8 +39,8 @@ struct Outbox {
     events: WorkerEvents,
     input_bytes: usize,
     stream_bytes_sent: usize,
-    /// Whether the main thread may be waiting for an event in this batch. If not, the batch is held back until it is
-    /// full, to avoid waking the main thread.
+    /// Whether the collected events must be sent to the main thread now, because it may be waiting for one of them.
+    /// Otherwise the I/O worker thread keeps collecting, to avoid waking the main thread needlessly.
     is_urgent: bool,
 }
 
@@ -106,8 +106,9 @@ impl IoWorker {
         }
     }
 
-    /// Takes the next batch of events for the main thread, if it is urgent or full. Call this only if the batch can be
-    /// delivered now.
+    /// Takes the connection events that this I/O worker has collected for the main thread. Returns `None` if they can
+    /// wait: none of them is urgent, and the limit on collected input is not reached. Call this only if the events can
+    /// be delivered now.
     pub fn take_events(&mut self) -> Option<WorkerEvents> {
         // A full batch must go even if it is not urgent, because the worker reads nothing until then.
         if !self.outbox.is_urgent && !self.is_full() {
@@ -131,8 +132,8 @@ impl IoWorker {
         true
     }
 
-    /// Runs the timers of the worker's HTTP/2 connections. It also marks any collected events as urgent, so that they
-    /// reach the main thread even when little else happens.
+    /// Runs the timers of the I/O worker's HTTP/2 connections. It also makes all events collected so far due for
+    /// delivery to the main thread, so that a quiet worker does not hold them back indefinitely.
     pub fn timeout(&mut self, now_ms: u64) {
         if now_ms < self.next_scan_ms {
             return;
