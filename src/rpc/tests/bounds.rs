@@ -284,7 +284,7 @@ fn assert_serves_with(fixture: &mut Fixture, token: &str) {
 }
 
 #[test]
-fn calls_waiting_for_an_unknown_token_get_no_window_updates() {
+fn call_with_an_unknown_auth_token_gets_no_window_updates() {
     let mut fixture = Fixture::ready();
     let token = fixture.secure();
     let mut peer = fixture.connect();
@@ -318,7 +318,7 @@ fn calls_waiting_for_an_unknown_token_get_no_window_updates() {
 }
 
 #[test]
-fn calls_waiting_for_an_unknown_token_count_towards_the_input_limit() {
+fn calls_with_unknown_auth_tokens_count_towards_the_buffered_input_limit() {
     let mut fixture = Fixture::ready();
     let token = fixture.secure();
     let mut peer = fixture.connect();
@@ -349,7 +349,7 @@ fn calls_waiting_for_an_unknown_token_count_towards_the_input_limit() {
 }
 
 #[test]
-fn cancelled_call_stops_waiting_for_its_auth_token_to_become_known() {
+fn cancelling_a_call_with_an_unknown_auth_token_ends_its_wait() {
     let mut fixture = Fixture::ready();
     fixture.secure();
     let (mut peer, mut gone) = (fixture.connect(), fixture.connect());
@@ -520,7 +520,7 @@ fn unsent_responses_are_limited_per_connection() {
 }
 
 #[test]
-fn call_delayed_by_unread_output_times_out_if_the_client_never_reads() {
+fn new_call_times_out_if_its_client_never_reads_earlier_responses() {
     let mut fixture = filled(2_000);
     let mut peer = fixture.connect();
     peer.send(&mut fixture, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
@@ -544,11 +544,11 @@ fn call_delayed_by_unread_output_times_out_if_the_client_never_reads() {
     assert_eq!(peer.status(last), TOO_MANY);
 }
 
-/// Calls are postponed while their client does not read its responses. Those with empty messages take little memory, so
-/// only the HTTP/2 stream limit bounds their number. A cancelled call frees its stream, and must therefore leave the
-/// queue.
+/// The server postpones new calls while a client does not read its responses. A cancelled call must leave the queue of
+/// postponed calls. Otherwise the queue could grow without bound: calls with empty messages are limited only by the
+/// number of HTTP/2 streams, and cancelling frees the stream.
 #[test]
-fn calls_delayed_by_unread_output_resume_in_batches_and_are_removed_on_cancel() {
+fn postponed_calls_of_a_slow_client_resume_gradually_unless_cancelled() {
     let mut fixture = filled(2_000);
     let mut peer = fixture.connect();
     peer.send(&mut fixture, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
@@ -600,7 +600,7 @@ fn calls_delayed_by_unread_output_resume_in_batches_and_are_removed_on_cancel() 
 }
 
 #[test]
-fn large_range_serves_slow_clients_and_resets_stalled_ones() {
+fn large_range_is_reset_only_if_the_client_stops_reading() {
     let mut fixture = filled(3_000);
     let mut peer = fixture.connect();
     let taken = peer.call(&mut fixture, RANGE, &all());
@@ -639,7 +639,7 @@ fn large_range_serves_slow_clients_and_resets_stalled_ones() {
 }
 
 #[test]
-fn backup_serves_slow_clients_and_resets_stalled_ones() {
+fn backup_stream_is_reset_only_if_the_client_stops_reading() {
     let mut fixture = filled(3_000);
     let mut peer = fixture.connect();
     let taken = peer.call(&mut fixture, SNAPSHOT, &SnapshotRequest {});

@@ -20,7 +20,7 @@ const PUT: &str = "/etcdserverpb.KV/Put";
 const OK: (Option<&str>, &str) = (Some("0"), "");
 const TIMED_OUT: (Option<&str>, &str) = (Some("14"), "etcdserver: request timed out");
 const FRAME_BYTES: usize = 16_384;
-/// Maximum number of request bytes that the server may accept from a burst of writes while its disk completes no write.
+/// The tests' upper bound on the request bytes that the server accepts from clients while its disk is blocked.
 const TAKEN_BYTES_MAX: usize = 64 << 20;
 
 fn put(key: &str, value_bytes: usize) -> PutRequest {
@@ -139,8 +139,8 @@ fn a_burst_of_large_writes_waits_while_other_clients_are_served() {
     }
 }
 
-/// Each request fits into the normal initial window of its stream, so withholding window updates is not enough to slow
-/// the client down.
+/// Each request of this test fits into the default initial window of its HTTP/2 stream. So the server cannot slow the
+/// client down just by withholding window updates.
 #[test]
 fn thousands_of_medium_writes_on_one_connection_are_throttled() {
     let mut fixture = Fixture::ready();
@@ -340,7 +340,7 @@ fn a_burst_of_large_json_writes_is_throttled() {
 
 /// Five followers each forward 16 MB of writes to the leader, while the leader's disk completes no write.
 #[test]
-fn overloaded_leader_defers_large_forwarded_writes_but_accepts_small_ones() {
+fn overloaded_leader_defers_large_writes_from_followers_but_accepts_small_ones() {
     let mut fixture = Fixture::ready();
     let term = fixture.server.node().raft().term();
     let mut forward = |id: u64, attempt, value_bytes| {

@@ -13,7 +13,7 @@ const PING: u8 = 6;
 const GOAWAY: u8 = 7;
 
 #[test]
-fn queued_logins_are_exempt_from_the_request_timeout() {
+fn login_does_not_time_out_while_its_password_check_is_queued() {
     let mut fixture = Fixture::ready();
     fixture.secure();
     let mut peer = fixture.connect();

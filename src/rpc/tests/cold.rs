@@ -90,8 +90,8 @@ fn writes_wait_for_store_pages_from_disk_and_keep_their_order() {
     assert_eq!(answers.map(|answer| answer.header.unwrap().revision - i64::from(KEYS)), [2, 3, 4]);
 }
 
-/// The test evicts store pages again as soon as they are loaded from disk. Each call gets its own server, so that pages
-/// loaded for one call cannot help another.
+/// Simulates memory pressure: store pages are evicted again as soon as they have been loaded from disk. Each call gets
+/// its own server, so that pages loaded for one call cannot help another.
 #[test]
 fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     let calls: [fn(&mut Fixture, &mut Peer) -> u32; 3] = [
@@ -120,8 +120,8 @@ fn calls_complete_even_if_loaded_pages_are_evicted_again() {
     assert_eq!(outcomes, [true; 3]);
 }
 
-/// Makes a call on a server that has no store pages in memory. Asserts that the call succeeds, and that it has
-/// requested disk loads for nearly all stored values.
+/// Makes a call on a server that has no store pages in memory. Asserts that the call succeeds, and that the server
+/// loaded nearly all stored values from disk in the background for it.
 fn expect_loads(
     path: &str,
     request: &impl prost::Message,

@@ -25,8 +25,8 @@ fn range_stream(fixture: &mut Fixture, peer: &mut Peer) -> u32 {
     peer.call(fixture, "/etcdserverpb.KV/RangeStream", &all)
 }
 
-/// Returns the number of keys that a RangeStream call has received, and the number of its messages that have a response
-/// header. Only the last message should have one.
+/// Counts what a client has received on a RangeStream call. Returns the number of keys, and the number of messages that
+/// carry a `ResponseHeader`. Only the last message should carry one.
 fn told(peer: &Peer, stream: u32) -> (usize, usize) {
     let chunks = peer.answers[&stream].messages::<RangeStreamResponse>();
     let ranges = chunks.iter().filter_map(|chunk| chunk.range_response.as_ref());
@@ -35,7 +35,7 @@ fn told(peer: &Peer, stream: u32) -> (usize, usize) {
 }
 
 #[test]
-fn range_stream_is_unaffected_by_the_pending_read_of_an_earlier_closed_connection() {
+fn range_stream_succeeds_after_another_client_disconnects_during_its_read() {
     let mut fixture = filled(10, 10);
     let mut first = fixture.connect();
     range_stream(&mut fixture, &mut first);
@@ -50,7 +50,7 @@ fn range_stream_is_unaffected_by_the_pending_read_of_an_earlier_closed_connectio
 }
 
 #[test]
-fn backups_of_closed_connections_do_not_count_towards_the_concurrent_backup_limit() {
+fn disconnected_clients_do_not_use_up_the_concurrent_backup_limit() {
     let mut fixture = filled(100, 1_000);
     for _ in 0..3 * limits::BACKUPS_MAX {
         let mut peer = fixture.connect();

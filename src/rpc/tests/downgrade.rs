@@ -34,7 +34,8 @@ fn ask(
     }
 }
 
-/// The storage version, whether a downgrade is enabled, and its target version.
+/// Calls the Status RPC. Returns the reported storage version, whether a downgrade is enabled, and the downgrade's
+/// target version.
 fn status(fixture: &mut Fixture, peer: &mut Peer) -> (String, bool, String) {
     let stream = peer.call(fixture, Method::Status.describe().path, &StatusRequest {});
     fixture.settle();
@@ -57,7 +58,7 @@ fn is(found: Result<String, String>, expected: Outcome<'_>) {
 }
 
 #[test]
-fn downgrade_lowers_the_cluster_version_and_cancel_restores_it() {
+fn downgrade_lowers_the_cluster_version_until_it_is_cancelled() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     // Start just after a version check, so that the next one is seconds away.

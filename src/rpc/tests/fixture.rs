@@ -48,7 +48,8 @@ impl Fixture {
         Fixture::of([Member { id: MEMBER, ..Default::default() }])
     }
 
-    /// One member of a larger cluster. The test plays the other members.
+    /// Creates a server that is one member of a cluster with these `members`. The other members do not run: the test
+    /// sends their messages itself.
     pub fn of(members: impl IntoIterator<Item = Member>) -> Fixture {
         Fixture::start(MEMBER, Cluster::restore(1, members), false)
     }
@@ -317,7 +318,8 @@ pub struct Received {
     pub text: String,
     /// The code of an RST_STREAM.
     pub reset: Option<u32>,
-    /// The sum of the WINDOW_UPDATE increments received.
+    /// The flow-control credit in bytes that the server has granted on this stream: the sum of its WINDOW_UPDATE
+    /// increments.
     pub given: u64,
     /// The last SETTINGS_INITIAL_WINDOW_SIZE that the server has sent. It is set only in the record for stream 0.
     pub initial_window: Option<u32>,

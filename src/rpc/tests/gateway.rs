@@ -55,7 +55,7 @@ fn gateway_calls_work_over_http2_with_split_bodies() {
 }
 
 #[test]
-fn gateway_watch_is_bidirectional_and_ends_on_reset() {
+fn json_watch_streams_both_ways_until_the_client_resets_it() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     let create = r#"{"create_request":{"key":"YQ==","watch_id":"5"}}"#;

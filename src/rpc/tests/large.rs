@@ -313,7 +313,7 @@ fn large_watch_response_is_streamed() {
 /// report as `Unavailable` and may retry automatically. A write must get another code, because it has already been
 /// applied.
 #[test]
-fn snapshot_install_fails_large_reads_as_retryable_and_large_writes_as_not_retryable() {
+fn only_reads_are_retryable_when_a_snapshot_interrupts_large_responses() {
     let (mut fixture, _) = filled(1_500, |_| vec![b'v'; 4_000]);
     // This client opens no window, so each response stops within a message.
     let mut peer = fixture.connect();

@@ -125,7 +125,7 @@ fn streams_that_require_a_leader_end_after_three_election_timeouts_without_one()
 }
 
 #[test]
-fn range_stream_gets_the_no_leader_error_if_the_leader_is_lost_before_its_first_message() {
+fn range_stream_fails_if_the_leader_is_lost_before_it_responds() {
     let mut fixture = one_of_three();
     hear_the_leader(&mut fixture, 1);
     let mut peer = fixture.connect();

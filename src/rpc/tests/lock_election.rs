@@ -180,7 +180,7 @@ fn lock_and_observe_calls_fail_when_too_many_linearizable_reads_are_pending() {
 }
 
 #[test]
-fn election_leader_query_frees_its_state_if_it_times_out_waiting_for_a_read_index() {
+fn timed_out_query_for_the_election_leader_leaks_no_state() {
     let mut fixture = Fixture::unready();
     let mut peer = fixture.connect();
     let path = "/v3electionpb.Election/Leader";
@@ -243,7 +243,7 @@ fn leaders(peer: &Peer, stream: u32) -> Vec<LeaderResponse> {
 }
 
 #[test]
-fn election_observer_that_falls_behind_a_compaction_does_not_cancel_another_clients_watch() {
+fn other_watches_survive_when_compaction_overtakes_an_election_observer() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;
@@ -292,7 +292,7 @@ fn election_observer_that_falls_behind_a_compaction_does_not_cancel_another_clie
 }
 
 #[test]
-fn election_observer_that_falls_behind_a_compaction_receives_the_current_leader() {
+fn slow_election_observer_gets_the_current_leader_after_a_compaction() {
     let mut clients = Clients::new();
     let campaign = clients.campaign(1, "one");
     let leader = clients.peer.answers[&campaign].message::<CampaignResponse>().leader;

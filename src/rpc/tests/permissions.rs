@@ -21,12 +21,12 @@ use crate::rpc::access::{Rule, rule};
 use crate::rpc::method::{METHODS, Method};
 use std::sync::Arc;
 
-/// The keys at which the reference model checks permissions, in order: the stored keys `a`, `b` and `c`, and keys
-/// before, between and after them.
+/// The sample keys from which the test computes the expected result of a permission check on a range. In sorted order,
+/// they are the stored keys `a`, `b` and `c`, and keys before, between and after them.
 const POINTS: [&str; 8] = ["A", "a", "a!", "b", "b!", "c", "c!", "d"];
 const KEYS: [&str; 3] = ["a", "b", "c"];
 
-/// Ranges as (`key`, `range_end`).
+/// The key ranges, as (`key`, `range_end`), on which the tests check permissions.
 const RANGES: [(&str, &str); 12] = [
     ("a", ""),
     ("b", ""),
@@ -78,9 +78,9 @@ fn is_open(end: &str) -> bool {
     end == "\0"
 }
 
-/// The reference model for permission checks: whether `user` may read (or, with `write`, write) the range. The user's
-/// permissions must cover each of the sample keys (`POINTS`) in the range. An open-ended range also needs an open-ended
-/// permission.
+/// Computes the expected result of a permission check, independently of the server: whether `user` may read the range,
+/// or write it if `write` is set. The user's permissions must cover each of the test's sample keys (`POINTS`) in the
+/// range. An open-ended range also needs an open-ended permission.
 fn may(user: &str, write: bool, key: &str, end: &str) -> bool {
     let Some((_, roles)) = USERS.iter().find(|(name, _)| *name == user) else {
         return user == "root";
@@ -309,7 +309,7 @@ fn at(place: &str, inner: Op) -> pb::TxnRequest {
 }
 
 #[test]
-fn range_permission_checks_match_a_reference_model_that_checks_each_key() {
+fn access_to_a_range_requires_permission_on_every_key() {
     let mut world = World::new();
     let mut checked = 0;
     for user in users() {
@@ -502,7 +502,7 @@ fn locks_and_elections_require_permission_on_their_keys() {
     assert_eq!((told.0.as_str(), told.1.as_str()), ("0", ""));
 }
 
-/// An already encoded message.
+/// A protobuf message that is given as already encoded bytes, so that a test can send those bytes unchanged.
 #[derive(Debug, Default)]
 struct Raw(Bytes);
 

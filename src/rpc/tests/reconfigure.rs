@@ -26,7 +26,7 @@ fn member_add_fails_at_once_without_quorum() {
 }
 
 #[test]
-fn member_id_zero_is_not_found() {
+fn changing_the_member_with_id_zero_fails_with_not_found() {
     let mut fixture = Fixture::new();
     let mut peer = fixture.connect();
     let peer_urls = vec!["http://127.0.0.10:2380".to_owned()];

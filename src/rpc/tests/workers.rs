@@ -84,7 +84,7 @@ fn large_range_streamed_by_an_io_worker_does_not_see_later_writes() {
 }
 
 #[test]
-fn unread_range_responses_are_bounded_and_freed_on_cancel() {
+fn unread_range_responses_use_bounded_memory_that_cancelling_frees() {
     let (mut fixture, mut peer) = filled();
     let streams: Vec<u32> = (0..600).map(|_| peer.call(&mut fixture, RANGE, &all())).collect();
     // A pending write keeps the main thread from producing slices itself.
@@ -106,7 +106,7 @@ fn unread_range_responses_are_bounded_and_freed_on_cancel() {
 }
 
 #[test]
-fn io_worker_catches_up_a_watcher_and_sends_nothing_after_cancel() {
+fn io_worker_sends_past_events_unless_the_watch_is_cancelled() {
     for cancels in [false, true] {
         let (mut fixture, mut peer) = filled();
         let stream = peer.open(&mut fixture, "/etcdserverpb.Watch/Watch", &[]);
@@ -212,7 +212,7 @@ fn http1_client_that_half_closes_still_gets_its_response() {
 }
 
 #[test]
-fn backups_run_off_the_main_thread_and_cancelled_ones_do_not_pile_up_in_the_job_queue() {
+fn cancelled_backups_do_not_pile_up_in_the_background_queue() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     for _ in 0..500 {

@@ -133,7 +133,7 @@ fn cancelled_or_timed_out_write_never_overwrites_a_newer_one() {
 }
 
 #[test]
-fn write_that_its_client_gave_up_on_is_not_forwarded_once_a_leader_is_elected() {
+fn write_abandoned_before_a_leader_is_elected_is_never_applied() {
     for how in ALL_WAYS {
         let mut net = Net::new(3);
         let mut client = Client::new(&mut net, 0);
@@ -159,7 +159,7 @@ fn user_add_is_not_proposed_if_its_client_disconnects_during_password_hashing() 
 }
 
 #[test]
-fn delayed_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock() {
+fn reacquired_lock_survives_the_delayed_cleanup_of_a_cancelled_lock_call() {
     for (is_election, first) in [(false, 0), (false, 1), (true, 0), (true, 1)] {
         let (mut net, leader, followers) = cluster_with_leases();
         let mut x = Client::new(&mut net, followers[first]);
@@ -182,7 +182,7 @@ fn delayed_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquire
 }
 
 #[test]
-fn resent_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock() {
+fn reacquired_lock_survives_the_retried_cleanup_of_a_cancelled_lock_call() {
     let (mut net, leader, [x, y]) = cluster_with_leases();
     let (mut x, mut y) = (Client::new(&mut net, x), Client::new(&mut net, y));
     y.acquire(&mut net, false, 1);
@@ -204,7 +204,7 @@ fn resent_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired
 }
 
 #[test]
-fn key_deletion_for_a_cancelled_lock_call_is_not_retried_if_a_member_runs_an_older_version() {
+fn mixed_version_cluster_does_not_retry_deleting_an_abandoned_lock_key() {
     for (waits_ms, expected) in [(0, &["l/1=", "l/2="][..]), (2_500, &["l/1="])] {
         let (mut net, leader, [x, y]) = cluster_with_leases();
         Client::new(&mut net, y).acquire(&mut net, false, 1);
@@ -224,7 +224,7 @@ fn key_deletion_for_a_cancelled_lock_call_is_not_retried_if_a_member_runs_an_old
 }
 
 #[test]
-fn cancelling_a_second_lock_call_with_the_holders_lease_does_not_release_the_lock() {
+fn lock_stays_held_when_a_duplicate_lock_call_is_cancelled() {
     for steps in 0..12 {
         let (mut net, _, followers) = cluster_with_leases();
         let mut holder = Client::new(&mut net, followers[0]);
@@ -241,7 +241,7 @@ fn cancelling_a_second_lock_call_with_the_holders_lease_does_not_release_the_loc
 }
 
 #[test]
-fn cancelled_lock_waiter_deletes_its_key_even_if_an_earlier_call_created_it() {
+fn cancelling_a_retried_lock_call_deletes_its_lock_key() {
     let (mut net, leader, followers) = cluster_with_leases();
     let mut client = Client::new(&mut net, leader);
     client.acquire(&mut net, false, 1);
@@ -274,7 +274,7 @@ fn lock_key_is_deleted_when_both_waiters_that_share_its_lease_are_cancelled() {
 }
 
 #[test]
-fn waiters_that_share_a_lease_all_get_the_lock_with_at_most_two_writes_each() {
+fn lock_calls_sharing_a_lease_succeed_within_two_writes_each() {
     let (mut net, leader, _) = cluster_with_leases();
     let mut holder = Client::new(&mut net, leader);
     holder.acquire(&mut net, false, 1);
@@ -324,20 +324,20 @@ fn lock_is_released_if_its_request_commits_after_the_client_gave_up() {
 /// Switches on deliberate bugs (mutants) one at a time, and checks that a test of abandoned calls fails for each. Run
 /// it with `cargo test --lib mutants`.
 #[test]
-fn tests_of_abandoned_calls_fail_on_mutants_with_injected_bugs() {
+fn call_cancellation_tests_detect_mutants_with_injected_bugs() {
     let tests: [(Mutant, fn()); 4] = [
         (
             Mutant::CleanupUndoesAcquisition,
-            resent_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock,
+            reacquired_lock_survives_the_retried_cleanup_of_a_cancelled_lock_call,
         ),
         (Mutant::AbandonedWriteRepeated, cancelled_or_timed_out_write_never_overwrites_a_newer_one),
         (
             Mutant::AbandonedWriteRepeated,
-            write_that_its_client_gave_up_on_is_not_forwarded_once_a_leader_is_elected,
+            write_abandoned_before_a_leader_is_elected_is_never_applied,
         ),
         (
             Mutant::CleanupUndoesAcquisition,
-            delayed_key_deletion_for_a_cancelled_lock_call_does_not_release_the_reacquired_lock,
+            reacquired_lock_survives_the_delayed_cleanup_of_a_cancelled_lock_call,
         ),
     ];
     for (mutant, test) in tests {

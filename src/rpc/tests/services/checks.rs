@@ -128,8 +128,8 @@ impl World {
 }
 
 impl History {
-    /// Checks a range response against the test's record of all key changes. The response must also include all writes
-    /// up to the revision `floor`, which were acknowledged before the request was sent.
+    /// Checks a Range response against the test's record of all key changes. `floor` is the highest revision of any
+    /// write that was acknowledged before the request was sent. The response must reflect all writes up to `floor`.
     fn check_range(&self, request: &RangeRequest, floor: i64, found: &RangeResponse) -> Check {
         let revision = found.header.as_ref().map_or(0, |header| header.revision);
         if revision < floor {

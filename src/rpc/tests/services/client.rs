@@ -8,7 +8,7 @@ use super::net::Machine;
 use crate::grpc;
 use crate::rpc::tests::fixture::{Fixture, Peer};
 
-/// An item received on a stream.
+/// What a simulated client receives on a gRPC stream: a response message, or the call's final status.
 #[derive(Debug)]
 pub enum StreamItem {
     Message(Bytes),
@@ -26,7 +26,8 @@ pub struct Client {
     decoders: BTreeMap<u32, grpc::Decoder>,
     /// The client reads nothing until this time.
     pub slow_until_ms: u64,
-    /// The time since which this client has been reading, and its member has been running, without any pause.
+    /// The time of the last interruption on either side of this connection. Since then, the client has kept reading and
+    /// its member has kept running. The test measures a call's waiting time from no earlier than this.
     pub served_since_ms: u64,
 }
 

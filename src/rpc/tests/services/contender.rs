@@ -16,7 +16,7 @@ pub enum Kind {
 /// The state of a contender: a simulated client that repeatedly acquires a lock or campaigns in an election.
 #[derive(Clone, Debug, PartialEq)]
 pub enum State {
-    /// The lock or election client has no lease yet.
+    /// The simulated client has not yet been granted the lease that it needs to lock or campaign.
     New,
     HasLease,
     /// The client waits for the lock, or to be elected.
@@ -26,8 +26,8 @@ pub enum State {
         until_ms: u64,
         key: LeaderKey,
     },
-    /// The client is giving up the lock or leadership: it has sent its release request, or its pending call will never
-    /// be answered. It revokes its lease before it competes again.
+    /// The simulated client is giving up the lock or leadership. Either it has asked to release it, or it has lost the
+    /// response to its Lock or Campaign call. The client revokes its lease before it competes again.
     Leaves,
 }
 

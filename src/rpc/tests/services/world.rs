@@ -26,10 +26,11 @@ pub type Check = Result<(), String>;
 
 /// The type of a pending call, with the data needed to check its responses.
 pub enum Call {
-    /// The response is not checked, but the call must end.
+    /// A call whose response the test does not check. The test only requires that the call ends.
     Any,
     Write,
-    /// A Range call. The `i64` is the highest revision that any write response had carried before the request was sent.
+    /// A Range call. The `i64` is the revision of the newest write that had been acknowledged to any client when the
+    /// request was sent. It is used to detect stale reads.
     Range(RangeRequest, i64),
     Contender(usize),
     Watch(Watches),
