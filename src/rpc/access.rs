@@ -128,10 +128,10 @@ pub struct Credentials {
     pub token: Option<Rc<str>>,
     /// The call came through the JSON gateway, so the connection's client certificate does not identify its user.
     pub by_gateway: bool,
-    /// The common name of the connection's certificate.
+    /// The common name of the TLS certificate that the client presented on this connection.
     common_name: Option<Rc<str>>,
-    /// The token's length, which counts towards the connection's limit on buffered input. 0 if the token is short
-    /// enough to be exempt.
+    /// The number of bytes that the auth token counts towards the connection's limit on buffered input. It is the
+    /// token's length, or 0 for a short token (up to [`limits::TOKEN_BYTES_FREE`] bytes).
     pub token_bytes: usize,
 }
 
@@ -221,8 +221,8 @@ impl Server {
         true
     }
 
-    /// Resumes the calls that waited for this member to apply the login that created their auth token. A call resumes
-    /// once that log entry is applied, or its wait has timed out.
+    /// Resumes calls that were waiting because this member did not know their auth token yet. A call resumes once the
+    /// member has applied the log entry of the login that created the token, or once the wait has timed out.
     pub(super) fn resume_parked(&mut self) {
         let core = &mut self.core;
         if core.auth.parked.is_empty() {
@@ -264,7 +264,8 @@ impl Core {
         if self.is_auth_enabled() { self.node.applier.auth.revision() } else { 0 }
     }
 
-    /// The credentials of a caller. Empty while auth is disabled, or if its call has ended.
+    /// Returns the credentials (auth token, client certificate name) that came with a call. They are empty while auth
+    /// is disabled, or if the call has ended.
     pub(super) fn credentials(&self, connections: &mut Connections, caller: Caller) -> Credentials {
         let connection =
             self.is_auth_enabled().then(|| connections.get(caller.connection)).flatten();
@@ -343,8 +344,8 @@ impl Core {
         self.node.applier.auth.require_admin(&who).map_err(error::of_auth)
     }
 
-    /// Checks that the caller has every permission that a request needs. `walk` lists these permissions, by passing
-    /// each one to its callback.
+    /// Checks that the caller has every permission that a request needs. The closure `walk` enumerates the needed
+    /// permissions: it is given a checking function, and calls that function once for each permission.
     fn permit<'r>(
         &mut self,
         credentials: &Credentials,
@@ -443,7 +444,8 @@ impl Core {
     }
 }
 
-/// The `cancel_reason` for a watch that was denied, formatted as Go prints the error.
+/// Builds the `cancel_reason` text that tells a client why it may not create a watch. The text has the format of a gRPC
+/// error in Go: `rpc error: code = ... desc = ...`.
 pub fn watch_reason(denied: &RpcError) -> String {
     // clientv3 refreshes its token on these three errors, so they must keep their text.
     let known = [error::INVALID_AUTH_TOKEN, error::AUTH_OLD_REVISION, error::USER_EMPTY];

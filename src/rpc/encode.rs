@@ -12,7 +12,7 @@ use super::error::{self, RpcError};
 use crate::grpc;
 use crate::h2::encode_block;
 
-/// The headers of every gRPC response that has a message.
+/// The encoded HTTP/2 response headers that precede the first message of every gRPC response.
 pub static HEADERS: LazyLock<Vec<u8>> =
     LazyLock::new(|| encode_block(&[(b":status", b"200"), (b"content-type", b"application/grpc")]));
 
@@ -137,7 +137,7 @@ impl Message {
     }
 }
 
-/// Decodes a request. Byte strings of the request are slices of `message`.
+/// Decodes a protobuf request. Its `bytes` fields share the memory of `message`, and are not copied.
 pub fn decode<M: prost::Message + Default>(message: Bytes) -> Result<M, RpcError> {
     M::decode(message).map_err(|_| error::MALFORMED_MESSAGE)
 }

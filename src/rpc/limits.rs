@@ -25,8 +25,9 @@ pub const CONNECTION_TIMEOUT_SCAN_MS: u64 = 1_000;
 /// of the response until the client reads. Chosen as twice the default HTTP/2 window of a Go client.
 pub const STREAM_OUTPUT_MAX_BYTES: usize = 512 << 10;
 
-/// Soft limit on the unsent output of one connection. Above it, each stream may queue only one HTTP/2 frame, so that a
-/// few streams that the client does not read cannot block the others. Chosen as 32 times [`STREAM_OUTPUT_MAX_BYTES`].
+/// Soft limit on the unsent output of one connection. Above the limit, each stream may queue only one HTTP/2 frame.
+/// That leaves output space for all streams, even if the client has stopped reading a few of them. Chosen as 32 times
+/// [`STREAM_OUTPUT_MAX_BYTES`].
 pub const CONNECTION_OUTPUT_SOFT_BYTES: usize = 16 << 20;
 pub const STREAM_OUTPUT_MIN_BYTES: usize = 16 << 10;
 
@@ -34,12 +35,13 @@ pub const STREAM_OUTPUT_MIN_BYTES: usize = 16 << 10;
 /// Other calls wait at twice this value.
 pub const CONNECTION_OUTPUT_MAX_BYTES: usize = 64 << 20;
 
-/// The share of an event-loop iteration's work budget ([`ITERATION_BUDGET_BYTES`]) that is used up by starting one
-/// Range or Txn that was postponed because its client read slowly. Chosen so that eight start per iteration, because
-/// each can take half a millisecond.
+/// The estimated work, in bytes, of starting one Range or Txn call that was postponed because its client read slowly.
+/// It is subtracted from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]). Chosen so that at
+/// most eight of these calls start per iteration, because each can take half a millisecond.
 pub const POSTPONED_READ_COST_BYTES: usize = 256 << 10;
-/// The share of an event-loop iteration's work budget ([`ITERATION_BUDGET_BYTES`]) that is used up by starting one call
-/// that was postponed because its client read slowly. It applies to all methods except Range and Txn.
+/// The estimated work, in bytes, of starting one call (other than Range or Txn) that was postponed because its client
+/// read slowly. It is subtracted from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]), and so
+/// limits how many postponed calls start per iteration.
 pub const POSTPONED_COST_BYTES: usize = 16 << 10;
 
 /// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to
@@ -47,73 +49,82 @@ pub const POSTPONED_COST_BYTES: usize = 16 << 10;
 /// flow control before they reach it. Chosen to hold 40 requests of etcd's maximum size.
 pub const CONNECTION_INPUT_MAX_BYTES: usize = 64 << 20;
 
-/// Maximum total size of all large requests (over 4,000 bytes each) in three stages: being received, waiting to be
-/// proposed, and proposed. At the limit, further large requests get no flow-control window. Chosen as three times the
-/// Raft node's limit on proposed bytes, once for each stage.
+/// Maximum total size of all large requests (over 4,000 bytes each) in the server. At the limit, further large requests
+/// get no flow-control window.
+///
+/// A request counts in three stages: while it is being received, while it waits to be proposed to Raft, and while it is
+/// proposed. Chosen as three times the Raft node's limit on proposed bytes, once for each stage.
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 48 << 20;
 
-/// Maximum total size of the large requests that one connection may be uploading or have waiting. This is its share of
-/// [`LARGE_REQUESTS_BYTES_MAX`]. Chosen to allow 1 Gbit/s at a round-trip time of 60 ms.
+/// Maximum total size of one connection's large requests (over 4,000 bytes each) that are being received or wait to be
+/// served. It keeps one connection from taking all of [`LARGE_REQUESTS_BYTES_MAX`]. Chosen to allow 1 Gbit/s at a
+/// round-trip time of 60 ms.
 pub const CONNECTION_LARGE_REQUESTS_BYTES_MAX: usize = 8 << 20;
 
-/// Bytes of the memory budget for large requests that are reserved for a JSON request without `Content-Length`. Chosen
-/// so that a few slow uploads cannot take the whole budget.
+/// The size that is assumed for a JSON request without `Content-Length`, when memory is reserved for receiving it.
+/// Chosen so that a few slow uploads cannot take all the memory that is set aside for large requests.
 pub const UPLOAD_UNKNOWN_BYTES: usize = 1 << 20;
 
-/// Once the server holds this many large requests, it shrinks the initial HTTP/2 stream window of each connection on
-/// which a large request has to wait. Chosen so that the normal initial windows of this many requests add up to 8 MiB.
+/// The number of large requests in the server at which it starts to reduce HTTP/2 stream windows, to save memory. From
+/// then on, a connection gets a smaller initial stream window when one of its large requests has to wait. Chosen so
+/// that this many windows of the normal size add up to 8 MiB.
 pub const WIDE_WINDOW_REQUESTS_MAX: usize = 128;
 
-/// Minimum number of bytes of large requests that an uploading connection must deliver within [`UPLOAD_STALL_MS`]. If
-/// it delivers less while other requests wait for memory, its uploads fail. Chosen as one HTTP/2 frame, in less than
-/// half of the request timeout.
+/// Minimum number of bytes that a connection must deliver within [`UPLOAD_STALL_MS`] while it uploads large requests.
+/// The uploads of a slower connection fail if other requests are waiting for memory. Chosen so that a client must send
+/// one HTTP/2 frame in less than half of the request timeout.
 pub const UPLOAD_PROGRESS_BYTES: usize = 16 << 10;
 pub const UPLOAD_STALL_MS: u64 = 3_000;
 
-/// Maximum time that a large request may wait for memory or for its proposal, even if the member keeps applying other
-/// writes. Chosen to equal [`STALL_TIMEOUT_MS`].
+/// Maximum total time that a large request may wait for memory to be reserved, or to be proposed to Raft. The normal
+/// request timeout does not bound this wait, because it restarts whenever the member applies an entry. Chosen to equal
+/// [`STALL_TIMEOUT_MS`].
 pub const LARGE_REQUEST_WAIT_MS: u64 = 120_000;
 
-/// After a pause in reading from a socket, its waiting large requests are delayed by this time before they are served.
-/// The server can then first read any cancellation that the client sent during the pause. Chosen to cover a few
-/// event-loop iterations, on the main thread and on I/O worker threads.
+/// The time for which waiting large requests are held back after the server resumes reading from a paused socket. The
+/// client may have cancelled a request during the pause, and the delay lets the server read that cancellation before it
+/// serves the request. Chosen to cover a few event-loop iterations, on the main thread and on I/O worker threads.
 pub const CANCELLATION_GRACE_MS: u64 = 20;
 
 /// Auth tokens up to this length do not count towards a connection's input limit ([`CONNECTION_INPUT_MAX_BYTES`]),
 /// because every call takes about this much memory anyway.
 pub const TOKEN_BYTES_FREE: usize = 512;
 
-/// Maximum number of unanswered lease renewals on one keep-alive stream. They pile up if an earlier one waits, as for
-/// an expired lease that is not revoked yet. At the limit, the stream's input is paused. Chosen as ample, because a
-/// client renews each lease only once per third of its TTL.
+/// Maximum number of unanswered lease renewals on one keep-alive stream. At the limit, the stream's input is paused.
+///
+/// Responses are sent in request order, so renewals pile up behind one that has to wait (for example, until its expired
+/// lease is revoked). The limit is ample, because a client renews each lease only once per third of its TTL.
 pub const KEEP_ALIVE_QUEUE_MAX: usize = 1_024;
 
-/// Maximum number of keys whose permissions are checked for lease keep-alives in one event-loop iteration. A keep-alive
-/// counts as the number of keys attached to its lease, plus one. The remaining keep-alives wait for the next iteration.
-/// Chosen so that the checks take one to two milliseconds.
+/// Maximum number of per-key permission checks for lease keep-alives in one event-loop iteration. Renewing a lease
+/// requires permission on every key attached to it, so a keep-alive counts as the number of those keys, plus one.
+/// Keep-alives over the limit wait for the next iteration. Chosen so that the checks take one to two milliseconds.
 pub const KEEP_ALIVE_KEYS_PER_ITERATION: u64 = 10_000;
 
 /// Maximum size of a Range response that is built in one piece. A larger response is produced step by step from a read
 /// view (an unchanging version of the store). Chosen so that a list page of 500 Kubernetes objects usually fits.
 pub const RANGE_AT_ONCE_BYTES: usize = 1 << 20;
 
-/// Maximum number of responses that are streamed at the same time. At the limit, a read with a large response is
-/// rejected. Each streamed response buffers up to [`STREAM_OUTPUT_MAX_BYTES`].
+/// Maximum number of large responses, such as those of Range calls, that the server produces step by step at the same
+/// time. At the limit, a read with a large response is rejected. Each of these responses buffers up to
+/// [`STREAM_OUTPUT_MAX_BYTES`].
 pub const LARGE_RANGES_MAX: usize = 4_096;
 
 /// Maximum work that one event-loop iteration spends on all streamed responses together. Work is measured in bytes of
 /// output, and work without output is converted to bytes. This amount takes about two milliseconds.
 pub const ITERATION_BUDGET_BYTES: usize = 2 << 20;
 
-/// Maximum work of one read job, which produces part of a response on another thread. Work is measured in bytes of
-/// output, as for [`ITERATION_BUDGET_BYTES`].
+/// Maximum work that another thread does on a large response before it hands the output back to the main thread. Work
+/// is measured in bytes of output, as for [`ITERATION_BUDGET_BYTES`].
 pub const READ_JOB_COST_BYTES: usize = 1 << 20;
-/// The share of an event-loop iteration's work budget ([`ITERATION_BUDGET_BYTES`]) that is used up by passing response
-/// data that another thread has produced to its connection.
+/// The estimated work, in bytes, for the main thread to queue response data that another thread has produced. Each time
+/// the main thread does so, this amount is subtracted from the work budget of the event-loop iteration
+/// ([`ITERATION_BUDGET_BYTES`]).
 pub const READ_JOB_RESULT_COST_BYTES: usize = 64 << 10;
 
-/// An I/O worker thread counts as busy once it has this many unfinished read jobs (store reads of about a millisecond
-/// each). Together they take about as long as a long event-loop iteration of the main thread.
+/// The number of unfinished store reads at which an I/O worker thread counts as busy. If the main thread is idle, it
+/// then does further reads itself instead of passing them to that worker. Each read takes about a millisecond, so this
+/// many take about as long as a long event-loop iteration of the main thread.
 pub const WORKER_BUSY_READ_JOBS: usize = 3;
 
 /// Maximum number of unsynced watchers whose past events are read on other threads at the same time. Each of these
@@ -125,32 +136,35 @@ pub const BACKLOGS_MAX: usize = 16;
 /// milliseconds.
 pub const REPORTED_BYTES_MAX: usize = 256 << 10;
 
-/// An I/O worker thread tells the main thread how much it has sent on a connection each time that amount reaches this
-/// many bytes. Until then, the main thread counts the bytes as unsent. Chosen to be well below the output limits at
-/// which the main thread would pause the connection's responses.
+/// Reporting threshold of an I/O worker thread: once it has written this many more bytes to a connection, it tells the
+/// main thread. Until that report, the main thread counts the bytes as unsent. Chosen to be well below the output
+/// limits at which the main thread would pause the connection's responses.
 pub const UNREPORTED_BYTES_MAX: usize = STREAM_OUTPUT_MAX_BYTES / 4;
-/// An I/O worker thread wakes the main thread once it has sent this many bytes of streamed responses since its last
-/// report. Chosen to be below the smallest output limit at which the main thread pauses a stream.
+/// Once an I/O worker thread has sent this many bytes of streamed responses, it wakes the main thread and reports them.
+/// The main thread pauses a stream that seems to have too much unsent output, so the value is chosen below the smallest
+/// limit for such a pause.
 pub const UNREPORTED_STREAM_BYTES_MAX: usize = STREAM_OUTPUT_MIN_BYTES / 2;
 
-/// Maximum size of an output buffer that the main thread copies into its next batch of commands for an I/O worker
-/// thread. Larger buffers are moved. For small ones, copying is cheaper than freeing the buffer on another thread.
+/// Maximum size of an output buffer that the main thread passes to an I/O worker thread by copying its bytes. A larger
+/// buffer is moved to the worker instead. For a small buffer, copying is cheaper than freeing it on another thread.
 pub const COMMAND_COPY_BYTES_MAX: usize = 4 << 10;
 
-/// Maximum number of keys that one step of a large response visits. The first steps only compute the response's length,
-/// which gRPC sends before the data. That takes 100 ns per key.
+/// Maximum number of keys that the server visits in one step of producing a large response. This also applies to the
+/// first steps, which only compute the response's length, because gRPC sends the length before the data. Computing the
+/// length takes 100 ns per key.
 pub const MEASURED_SLICE_KEYS: u64 = 2_048;
-/// The share of an event-loop iteration's work budget ([`ITERATION_BUDGET_BYTES`]) that is used up by one step of
-/// computing a large response's length.
+/// The estimated work, in bytes, of one step of computing a large response's length. Each step subtracts this amount
+/// from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]).
 pub const MEASURED_SLICE_COST_BYTES: usize = 256 << 10;
-/// The share of an event-loop iteration's work budget ([`ITERATION_BUDGET_BYTES`]) that is used up by visiting one key
-/// for a large response.
+/// The estimated work, in bytes, of visiting one key while producing a large response. Each visited key subtracts this
+/// amount from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]).
 pub const STEP_COST_BYTES: usize = MEASURED_SLICE_COST_BYTES / MEASURED_SLICE_KEYS as usize;
-/// The share of an event-loop iteration's work budget that is used up by one step of sorting a large response by value.
-/// It is the whole budget, because sorting takes one to two microseconds per key.
+/// The estimated work, in bytes, of one step of sorting a large Range response by value. It equals the whole work
+/// budget of an event-loop iteration, so only one step runs per iteration. Sorting is slow: one to two microseconds per
+/// key.
 pub const SORTED_SLICE_COST_BYTES: usize = ITERATION_BUDGET_BYTES;
 
-/// Target number of bytes that a large response produces in one step.
+/// Target size of each chunk of a response that is too large to build at once. One step produces one chunk.
 pub const WRITTEN_SLICE_BYTES: usize = 64 << 10;
 
 /// Maximum number of events that one step of producing a large watch response handles. Chosen to keep a step near a
@@ -168,9 +182,9 @@ pub const STALL_TIMEOUT_MS: u64 = 120_000;
 /// so that one core can serve them all in a quarter of a second.
 pub const PENDING_READS_MAX: usize = 100_000;
 
-/// The number of reads that one event-loop iteration serves from the queue of reads whose store pages have just been
-/// loaded from disk. Chosen so that serving them takes about half a millisecond. If a sixteenth of the queue is more,
-/// that many are served.
+/// The number of reads that one event-loop iteration resumes after their store pages have been loaded from disk. Chosen
+/// so that serving them takes about half a millisecond. If very many reads are ready, an iteration serves a sixteenth
+/// of them instead, so that their queue cannot grow without limit.
 pub const LOADED_READS_PER_ITERATION: usize = 16;
 
 /// Maximum number of proposals that wait for their commit. The value is twice etcd's
@@ -178,8 +192,8 @@ pub const LOADED_READS_PER_ITERATION: usize = 16;
 /// yet.
 pub const PENDING_PROPOSALS_MAX: usize = 5_000 * 2;
 
-/// An event-loop iteration counts as long if it has at least this many log entries to apply. Chosen so that applying
-/// them takes as long as a synced write on a fast SSD.
+/// The number of log entries waiting to be applied at which the server expects its next event-loop iteration to take
+/// long (`Server::has_long_work`). Chosen so that applying this many takes as long as a synced write on a fast SSD.
 pub const LONG_ITERATION_ENTRIES: usize = 64;
 
 /// Overhead that etcd allows a gRPC message beyond `--max-request-bytes` (`grpcOverheadBytes`).
@@ -208,8 +222,8 @@ pub const HTTP1_HEADERS_MAX: usize = 256;
 /// These parts stay in memory while the request waits.
 pub const PLAIN_HEADER_MAX_BYTES: usize = 16 << 10;
 
-/// Incomplete HTTP/1.1 headers up to this length are parsed whenever more arrives, so that non-HTTP input is rejected
-/// early.
+/// Up to this many bytes of incomplete HTTP/1.1 request headers, the server tries to parse them each time more bytes
+/// arrive. This rejects input that is not HTTP early, without waiting for the end of the headers.
 pub const HTTP1_HEADER_EARLY_BYTES: usize = 4 << 10;
 
 /// Maximum unprocessed input of an HTTP/1.1 connection, other than request headers. At the limit, the server stops
@@ -239,8 +253,8 @@ pub const LOCK_CALLS_MAX: usize = 1_000_000;
 /// keeps an old version of the store alive, and buffers up to [`STREAM_OUTPUT_MAX_BYTES`].
 pub const BACKUPS_MAX: usize = 64;
 
-/// Bytes of the store that one step of producing a backup reads. Chosen so that a step takes a fraction of a
-/// millisecond, and as a multiple of the size of a backup's gRPC messages.
+/// The number of bytes that one step of producing a backup reads from the store. Chosen so that a step takes a fraction
+/// of a millisecond. It is a multiple of the size of the gRPC messages that carry the backup.
 pub const BACKUP_SLICE_BYTES: usize = 128 << 10;
 
 /// Maximum number of recent calls that `/debug/requests` shows. Chosen to be few enough for a person to read.

@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn method_table_is_indexed_by_enum_value() {
+    fn rpc_methods_are_listed_in_enum_order() {
         for (index, known) in METHODS.iter().enumerate() {
             assert_eq!(known.method as usize, index);
             assert_eq!(Method::from_path(known.path.as_bytes()).unwrap().method, known.method);

@@ -128,8 +128,8 @@ struct Core {
     metrics: Metrics,
     traces: Traces,
     proposals: FxHashMap<u64, Proposal>,
-    /// Whether a call has ended that may still have a pending proposal. If so, `abandon_proposals` must find that
-    /// proposal and tell the Raft node that nobody waits for it.
+    /// Set when a call has ended while its Raft proposal may still be pending. `abandon_proposals` then looks for
+    /// proposals whose calls have ended, so that they are not sent to the leader again.
     has_lost_callers: bool,
     reads: Reads,
     kv: kv::Service,
@@ -160,8 +160,8 @@ struct Core {
     now_ms: u64,
     /// Wall-clock offset: `unix_ms_at_zero + now_ms` is the Unix time in milliseconds.
     unix_ms_at_zero: u64,
-    /// Whether a connection has just sent output while some response was waiting for space in an output queue. If so,
-    /// the next event-loop iteration must run at once.
+    /// Whether sending to a client has just freed output space that a paused response may be waiting for. If so, the
+    /// next event-loop iteration must run at once, to resume that response.
     drained: bool,
 }
 
@@ -204,11 +204,11 @@ impl Server {
         }
     }
 
-    /// Whether the member should serve clients. Normally this requires a leader that has committed an entry in its
-    /// term.
+    /// Whether the member is ready to serve clients. Normally it is ready once the cluster has a leader that has
+    /// committed an entry in its term.
     ///
-    /// A member with existing data is also ready without a leader, if it cannot reach a quorum or has not heard from a
-    /// leader for three election timeouts. Serializable reads and status requests need no leader.
+    /// Serializable reads and status requests need no leader. So a member with existing data also becomes ready in two
+    /// other cases: it cannot reach a quorum, or it has not heard from a leader for three election timeouts.
     pub fn is_ready(&self) -> bool {
         let node = &self.core.node;
         let applied = node.applier.applied_index();
@@ -255,8 +255,9 @@ impl Server {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
     }
 
-    /// Runs the latency-critical start of an event-loop iteration: prepares log writes and messages to other members
-    /// before any entry is applied. Returns the number of log entries that wait to be applied.
+    /// Runs the first, latency-critical part of an event-loop iteration. It prepares Raft log writes and messages to
+    /// other members, so that applying entries does not delay them. Returns the number of log entries that wait to be
+    /// applied.
     pub fn begin_turn(&mut self, now_ms: u64) -> usize {
         let core = &mut self.core;
         core.now_ms = now_ms;
@@ -385,7 +386,8 @@ impl Server {
             && core.node.raft().transfer_target().is_none()
     }
 
-    /// Whether shutdown is complete: the store has persisted all applied entries, or is unable to.
+    /// Whether shutdown is complete. That is the case once the store has persisted all applied entries, or cannot
+    /// persist them.
     pub fn is_stopped(&self) -> bool {
         self.core.node.is_stopped()
     }
@@ -453,8 +455,9 @@ impl Server {
             || core.watch.is_behind
     }
 
-    /// Tells the server that this event-loop iteration's responses were sent. The server may then delay its next Raft
-    /// log write, so that more entries join it. If it does, this returns the maximum delay in microseconds.
+    /// Tells the server that the responses of this event-loop iteration were sent to the clients. The server may then
+    /// decide to delay its next Raft log write, to batch more entries into that write. Returns the maximum delay in
+    /// microseconds, or `None` for no delay.
     pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
         self.core.node.responses_sent(now_us)
     }
@@ -471,8 +474,8 @@ impl Server {
     }
 }
 
-/// Hands out the background work to run, and takes its results. The server adds password operations and store reads for
-/// other threads to the Raft node's disk I/O.
+/// Lets the event loop fetch background work from the server (`poll_io`) and report its completion (`handle_io`). The
+/// work is the Raft node's disk I/O, password operations such as hashing, and store reads that run on other threads.
 impl Io for Server {
     #[inline]
     fn poll_io(&mut self, queue: Queue, now: Now) -> Option<Work> {

@@ -71,8 +71,8 @@ pub struct Reads {
     /// Batches of reads whose read index has been requested. The `u64` is the context (ID) of the batch's read index
     /// request.
     asked: VecDeque<(u64, Vec<Read>)>,
-    /// Reads whose read index request was lost. They join the request of the next event-loop iteration, but do not make
-    /// that iteration run sooner.
+    /// Reads whose read index request was lost, and must be repeated. They are included in the read index request of
+    /// the next event-loop iteration. Unlike newly arrived reads, they do not wake the event loop.
     lost: Vec<Read>,
 }
 
@@ -106,8 +106,8 @@ impl Reads {
         self.asked.is_empty() && self.lost.is_empty()
     }
 
-    /// Requests one read index for all reads that are new or whose earlier request was lost, if there are any. The
-    /// closure `ask` makes the request, and returns the context (ID) that identifies it.
+    /// Requests one read index for all reads that need one: newly arrived reads, and those whose earlier request was
+    /// lost. Does nothing if there are none. The closure `ask` sends the request to Raft, and returns the request's ID.
     pub fn ask(&mut self, ask: impl FnOnce() -> u64) {
         self.new.append(&mut self.lost);
         if !self.new.is_empty() {

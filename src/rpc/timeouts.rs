@@ -90,8 +90,9 @@ impl Core {
         }
     }
 
-    /// Returns a copy of `caller` whose deadline is one request timeout from now. It is for one step, such as a
-    /// proposal, of a call that has several. The whole call may last until the client's deadline.
+    /// Returns a copy of `caller` whose deadline is one request timeout from now. A call with several steps, such as
+    /// Lock, uses this to give each step (such as a proposal) its own timeout. The whole call may last until the
+    /// client's deadline.
     pub(crate) fn caller_for_step(&self, caller: Caller) -> Caller {
         let deadline_ms = self.now_ms + self.options.request_timeout_ms;
         Caller { deadline_ms, is_clients_deadline: false, ..caller }
@@ -115,9 +116,11 @@ impl Server {
     }
 }
 
-/// The error for a read that timed out. It differs by method, because etcd serves some of them differently: it lists
-/// alarms through a Raft entry, asks the leader for a lease's TTL, and looks up an election's leader with an internal
-/// client whose errors have no gRPC code.
+/// Returns the error that etcd gives when a read with this RPC method times out.
+///
+/// Three methods differ from the usual timeout error, because etcd serves them differently. It lists alarms through a
+/// Raft entry. It asks the leader for a lease's TTL. It looks up an election's leader with an internal client, whose
+/// errors have no gRPC code.
 fn read_timeout_error(method: Method, is_leaderless: bool) -> RpcError {
     match method {
         Method::Alarm if is_leaderless => error::DEADLINE_EXCEEDED,

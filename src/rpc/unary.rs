@@ -46,7 +46,8 @@ impl From<RpcError> for UnaryResult {
     }
 }
 
-/// Like `?`, for handlers that return [`UnaryResult`].
+/// Unwraps a `Result` like the `?` operator, in a handler that returns [`UnaryResult`]. An error becomes the call's
+/// response.
 macro_rules! attempt {
     ($result:expr) => {
         match $result {
@@ -355,8 +356,8 @@ impl Core {
         self.reply(connections, caller, result);
     }
 
-    /// Builds the complete body of a reply in memory, even if that body would normally be produced step by step. Use it
-    /// only for replies that are known to be small.
+    /// Builds the whole response body of an applied request in memory, even if the body was set up to be streamed step
+    /// by step. Use this only if the response is known to be small.
     pub(crate) fn materialize(&self, mut reply: Reply) -> Result<Reply, ApplyError> {
         if let Some(large) = reply.large.take() {
             let applier = &self.node.applier;
