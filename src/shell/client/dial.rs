@@ -12,7 +12,7 @@ use super::{Settings, WAIT_MAX};
 
 /// How long an endpoint gets for its handshake before the next endpoint is dialled in parallel.
 const HEAD_START: Duration = Duration::from_millis(100);
-/// Timeout of one connection attempt if the settings give none, as in gRPC. Failed attempts are retried.
+/// Default timeout of one connection attempt, used if `Settings::dial_timeout` is zero. gRPC has the same default.
 const ATTEMPT_MAX: Duration = Duration::from_secs(20);
 
 /// Dials each endpoint at most once, starting at index `first`. Returns the first connection that succeeds and the

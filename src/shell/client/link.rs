@@ -14,8 +14,8 @@ use crate::tls::{describe, dial};
 
 /// Size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
-/// The tag with which the HTTP/2 connection identifies a call in its events. All calls use the same tag, because they
-/// run one at a time.
+/// The id that the client gives each gRPC call; the HTTP/2 layer repeats it in the call's response events. One id is
+/// enough, because a connection runs only one call at a time.
 const CALL: u32 = 0;
 /// The keepalive timeout that gRPC uses if the configured one is zero.
 const PING_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
@@ -78,8 +78,8 @@ impl Link {
         self.last_received.elapsed()
     }
 
-    /// Sends one request and passes each response message to `on_message`. Without the deadline `until`, waits for as
-    /// long as the server responds to keepalive pings.
+    /// Sends one gRPC request and passes each response message to `on_message`. `until` is the deadline. If it is
+    /// `None`, the call waits for as long as the server responds to keepalive pings.
     pub fn call(
         &mut self,
         method: Method,

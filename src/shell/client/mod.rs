@@ -44,8 +44,9 @@ const WAIT_MAX: Duration = Duration::from_millis(200);
 /// The first pause after all endpoints have failed, before they are tried again. The pause doubles up to `BACKOFF_MAX`.
 const BACKOFF_MIN: Duration = Duration::from_millis(25);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
-/// Maximum idle time after which a connection is still used for a request that is unsafe to retry. After a longer
-/// silence the member may be frozen or gone, so the client reconnects. The handshake proves that the member responds.
+/// Maximum time that a connection may have been idle if it is to carry a request that is unsafe to retry. After a
+/// longer time the member may be frozen or gone, and the request could be lost. The client therefore reconnects first,
+/// which proves that the member still responds.
 const IDLE_MAX: Duration = Duration::from_millis(250);
 /// Timeout of the first attempt of [`Client::call_anywhere`]. It doubles after each attempt that times out.
 const ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
@@ -132,7 +133,8 @@ enum Retry {
     Refused,
     /// Retry if no server has processed the request, or if its outcome is unknown, as after a lost connection.
     Unavailable,
-    /// Retry if the request was not processed, if its outcome is unknown, or if the response is slow to arrive.
+    /// Retry after a slow response, a lost connection or any other unknown outcome, and if no server has processed the
+    /// request.
     Slow,
 }
 
@@ -194,8 +196,8 @@ impl Client {
         self.unary(method, request, until, Retry::of(method))
     }
 
-    /// Like [`Client::call`], for a small request that the caller knows is safe to retry. If a member is slow to
-    /// respond, the request is sent to the next one.
+    /// Makes a unary call, and resends the request to the next member if the current one is slow to respond. Use it
+    /// only for a small request that is safe to execute twice.
     pub fn call_anywhere<R: Message + Default>(
         &mut self,
         method: Method,
@@ -424,8 +426,8 @@ impl Client {
         Ok(())
     }
 
-    /// Sleeps for `pause`, then leaves it doubled for the next retry, up to `BACKOFF_MAX`. Fails if the deadline
-    /// `until` passes or the client is cancelled.
+    /// Sleeps for `pause` before a retry, and doubles `pause` for the next retry, up to `BACKOFF_MAX`. Fails if the
+    /// deadline `until` passes or the client is cancelled.
     fn back_off(&mut self, pause: &mut Duration, until: Option<Instant>) -> Result<(), Error> {
         let wake = Instant::now() + *pause;
         *pause = (*pause * 2).min(BACKOFF_MAX);

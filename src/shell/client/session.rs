@@ -16,7 +16,7 @@ pub struct Session {
     pub lease: i64,
     pub ttl: Duration,
     has_expired: Arc<AtomicBool>,
-    /// Set when the session is ended or dropped. Stops the keep-alive thread.
+    /// Tells the thread that keeps the lease alive to stop. It is set when this session is ended or dropped.
     is_over: Arc<AtomicBool>,
 }
 

@@ -18,8 +18,8 @@ use crate::client::{Event, Method, Outcome, Want};
 use crate::proto::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 
-/// The tag with which the HTTP/2 connection identifies the watch stream in its events. The connection has no other
-/// stream.
+/// The id that the client gives its gRPC watch stream; the HTTP/2 layer repeats it in the stream's response events. One
+/// id is enough, because the connection has no other stream.
 const STREAM: u32 = 1;
 const REOPEN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -199,8 +199,8 @@ impl Watcher {
         }
     }
 
-    /// Reconnects and recreates the watches. Returns false if no member was reachable. Uses the dial timeout rather
-    /// than the caller's deadline, because connecting to a distant member takes longer than receiving an event.
+    /// Reconnects and recreates the watches. Returns false if no member was reachable within the dial timeout. The
+    /// deadline of `Watcher::next` does not apply, because it may be too short for connecting to a distant member.
     fn reopen(&mut self) -> Result<bool, Error> {
         // Avoid a busy loop if members accept the connection but reject the watch.
         if let Some(opened) = self.opened {
