@@ -41,7 +41,7 @@ be running; nothing is written. Exit code 0: sound; 1: damaged, with file and of
 2: nothing was checked.
 ";
 
-/// Number of store pages whose checksums are verified between two updates of the progress bar.
+/// Number of pages of the store file whose checksums are verified between two updates of the progress bar.
 const PAGES_PER_STEP: u32 = 1024;
 
 struct Arguments {
@@ -99,7 +99,8 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<Arguments>, Stri
     Ok(Some(Arguments { data_dir, wal_dir, json }))
 }
 
-/// Checks the store and the log. An error means that the check could not run; corruption goes into the report.
+/// Checks the store file and the WAL of a stopped member for corruption, and returns the findings as a report. An error
+/// means that the check itself could not run.
 fn check(arguments: &Arguments) -> Result<Report, String> {
     let data_dir = DataDir::inspect(&arguments.data_dir, arguments.wal_dir.as_deref())
         .map_err(|error| error.to_string())?;

@@ -10,8 +10,8 @@ use super::out;
 const EXIT_ERROR: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 
-/// Runs a subcommand: parses `args`, which follow its name, and passes them to `work`. Prints the line that `work`
-/// returns as its result or error, and returns the exit code.
+/// Runs a subcommand and returns its exit code. Parses the subcommand's arguments `args` and passes them to `work`.
+/// Then prints the success message or error message that `work` returns.
 pub fn run<A: Parser>(
     args: impl Iterator<Item = OsString>,
     work: impl FnOnce(&A) -> Result<String, String>,

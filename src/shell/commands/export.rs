@@ -42,7 +42,7 @@ pub(super) struct Arguments {
     /// Data directory to create for etcd
     #[arg(value_name = "TARGET")]
     target: PathBuf,
-    /// Directory of ringd's log, if it has one of its own
+    /// WAL directory, if ringd ran with --wal-dir
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
 }

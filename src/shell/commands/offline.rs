@@ -25,8 +25,8 @@ pub struct PartialMember {
 }
 
 impl PartialMember {
-    /// Loads the member's applied state from `store`. Returns `None` if the store holds no cluster and member id yet. A
-    /// new member writes them with its first checkpoint, the first time that it makes the store durable.
+    /// Starts loading a stopped member, by reading its applied state from `store`. Returns `None` if the store has no
+    /// cluster id and member id, which means that the member stopped before it first saved its state there.
     pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<PartialMember>, String> {
         let in_store =
             |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.store_path().display());
@@ -71,7 +71,7 @@ impl PartialMember {
     }
 }
 
-/// Reads the segments of the log without changing them.
+/// A read-only source of WAL segment files, for commands that examine a stopped member.
 pub struct Log {
     pub dir: PathBuf,
     /// The progress bar, which advances by the size of each WAL segment that is read.
@@ -129,8 +129,8 @@ pub fn summary(node: &Node) -> Result<String, String> {
     Ok(command::summary(revision, keys, applier.cluster.members().len()))
 }
 
-/// Runs the node until all committed entries are applied. `last` is the index of the last log entry, which counts as
-/// committed if the member is the only voter.
+/// Applies all committed WAL entries to the state of a stopped member. `last` is the index of the last entry. If the
+/// member is the only voter, all entries up to `last` count as committed.
 fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     // A sole voter commits its whole log when it elects itself, whatever commit index it has recorded.
     let is_alone = node.raft().configuration().is_sole_voter(node.raft().id());
@@ -152,6 +152,6 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     Ok(())
 }
 
-/// Maximum number of consecutive iterations in which the node applies no entry, before loading a stopped member fails.
-/// A sole voter needs a few such iterations to elect itself.
+/// Maximum number of consecutive steps without progress while a stopped member's WAL is replayed. Beyond it, the
+/// command fails. Some such steps are normal: a sole voter must elect itself before it applies entries.
 const IDLE_ITERATIONS_MAX: u32 = 100;

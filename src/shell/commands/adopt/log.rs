@@ -10,7 +10,7 @@ use super::source::EtcdMember;
 use crate::node::FoundedLog;
 use crate::shell::disk::segments::{self, Segments};
 
-/// Buffered log records are written to disk once they exceed this size.
+/// Maximum bytes of WAL records to buffer while etcd's WAL is converted. Beyond it, the records are written to disk.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 
 /// Copies the term, the vote and the unapplied entries of the member `etcd` into a ringd WAL in `dir`. The WAL in `dir`

@@ -53,10 +53,10 @@ const ORIGINALS: &str = "etcd-original";
 pub(super) struct Adopt {
     #[arg(value_name = "DATA-DIR")]
     data_dir: PathBuf,
-    /// Directory of the log, if etcd had one of its own
+    /// WAL directory, if etcd ran with --wal-dir
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// Go on although there are keys of the v2 API, which ringd does not have
+    /// Convert even if the data has v2 API keys, which are then dropped
     #[arg(long)]
     drop_v2_data: bool,
 }
@@ -169,8 +169,9 @@ fn take_over(adopt: &Adopt, warn: &dyn Fn(&str)) -> Result<String, String> {
     ))
 }
 
-/// Returns `wal_dir` relative to `<data-dir>/member`, or `None` if it lies outside of that directory. Symlinks are
-/// taken into account. Fails if ringd needs the path for its own files.
+/// Finds out whether etcd's WAL directory lies inside `<data-dir>/member`, which the conversion replaces. If so,
+/// returns `wal_dir` relative to that directory, and otherwise `None`. Symlinks are taken into account. Fails if
+/// `wal_dir` collides with a path that ringd needs for its own files.
 fn inside_member(data_dir: &Path, wal_dir: &Path) -> Result<Option<PathBuf>, String> {
     let resolve = |path: &Path| std::fs::canonicalize(path).ok();
     // Compare directory entries, not their targets: the swap moves a symlink but not its target.
@@ -216,8 +217,10 @@ fn summary(built: &Path, wal_dir: Option<&Path>) -> Result<String, String> {
     offline::summary(&offline::member(&dir)?)
 }
 
-/// Removes what an interrupted `ringd adopt` has left: the directory `originals`, and ringd's files in `wal_dir`. This
-/// is safe while etcd's database is in its usual place, since `originals` then holds only the unfinished conversion.
+/// Removes the output of an interrupted `ringd adopt`: ringd's files in `wal_dir`, and the directory `originals`.
+///
+/// ringd's new data is built in `originals`, and swapped with etcd's files only at the end. So call this only while
+/// etcd's database is still in its usual place; after the swap, it would delete etcd's files.
 fn clear(originals: &Path, wal_dir: Option<&Path>) -> io::Result<()> {
     match std::fs::remove_dir_all(originals) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

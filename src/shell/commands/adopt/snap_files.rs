@@ -11,7 +11,8 @@ use crate::etcd::members::{self, Content};
 use crate::etcd::messages::Position;
 use crate::etcd::replay;
 
-/// Reads the newest of etcd's `.snap` files in `dir` from which its WAL can be replayed.
+/// Reads the membership and the v2 keys from the newest usable `.snap` file of etcd in `dir`. A file is usable if
+/// etcd's WAL can be replayed from its index.
 ///
 /// - `recorded`: the committed snapshots that the WAL mentions, oldest first.
 /// - `entries`: the index range of the contiguous entries at the end of the WAL.

@@ -29,8 +29,8 @@ use crate::version::minor_of;
 /// The buckets of etcd's bbolt database that hold the membership and other metadata. All of them are small.
 const METADATA_BUCKETS: [&[u8]; 4] = [b"cluster", b"members", b"members_removed", b"meta"];
 
-/// The first etcd storage version, as `(major, minor)`, in which the member list in the database determines Raft's
-/// voters and learners.
+/// The first etcd storage version, as `(major, minor)`, whose database alone tells which members are voters and which
+/// are learners. For older versions, the membership is rebuilt from the `.snap` files and the WAL.
 const RECORDS_ARE_CONFIGURATION: (u16, u16) = (3, 7);
 
 /// A memory-mapped file of etcd. The file stays locked until this value is dropped.
@@ -430,7 +430,7 @@ fn lock_database(path: &Path) -> Result<File, String> {
     }
 }
 
-/// Takes a read lock that conflicts with etcd's lock on its WAL files.
+/// Takes an `fcntl` read lock on the whole file. This fails if a running etcd has locked the file as part of its WAL.
 fn lock_range(file: &File) -> io::Result<()> {
     // SAFETY: the struct has only integer fields, so all zeros is a valid value.
     let mut range: libc::flock = unsafe { std::mem::zeroed() };

@@ -147,8 +147,8 @@ impl Report {
         );
     }
 
-    /// Records the result of loading the WAL and the store together, as a starting member does. An error is reported as
-    /// corruption.
+    /// Records whether the WAL and the store file are consistent with each other. `together` is the result of loading
+    /// both, as a starting member does. An error is reported as corruption.
     pub fn together(&mut self, together: Result<(), String>) {
         match together {
             Ok(()) => self.lines.push("log and store fit together".to_owned()),

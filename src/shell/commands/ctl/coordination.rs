@@ -213,7 +213,8 @@ impl Queue {
         read_until(&mut self.context, request, gives_up)
     }
 
-    /// Holds the lock or the leadership until a signal arrives, then releases it.
+    /// Keeps the lock or the leadership until SIGINT or SIGTERM arrives, then releases it. If the lease expires first,
+    /// fails with the error message `expired`.
     fn hold(self, signals: &Signals, expired: &str) -> Ended {
         while !signals.received() {
             if self.session.has_expired() {

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commands_that_need_no_server_become_etcdutl_arguments() {
+    fn offline_etcdctl_commands_are_translated_to_etcdutl_commands() {
         let table = [
             ("--data-dir d snapshot restore f", Some("snapshot restore --data-dir d f")),
             (

@@ -77,8 +77,8 @@ fn read_line(mut input: impl Read, is_hidden: bool) -> io::Result<String> {
     Ok(text)
 }
 
-/// A guard that turns off the terminal's echo. It also turns off signal keys, because Ctrl-C would otherwise kill the
-/// process and leave the echo off.
+/// A guard that hides typed passwords by turning off the terminal's echo. It holds the terminal settings to restore on
+/// drop. It also stops Ctrl-C from raising SIGINT, which would kill the process and leave the echo off.
 struct Hidden(libc::termios);
 
 impl Hidden {

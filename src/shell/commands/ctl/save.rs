@@ -33,8 +33,8 @@ use crate::shell::progress_bar;
 
 /// Capacity of the queue of chunks waiting to be written. Servers send chunks of 32 to 64 KiB.
 const QUEUED_CHUNKS_MAX: usize = 64;
-/// Each time this many bytes of the backup are written, the kernel is asked to start flushing them to disk. The final
-/// sync then has little left to do.
+/// Number of bytes of the backup to write between two requests to the kernel to start flushing the file. Flushing early
+/// leaves little for the final sync to do.
 const WRITE_BACK_BYTES: u64 = 8 << 20;
 /// Length of the SHA-256 hash at the end of the stream.
 const HASH_BYTES: usize = 32;
@@ -78,8 +78,8 @@ pub fn run(args: &[OsString], context: impl FnOnce() -> Result<Context, Failure>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Opens `path` for writing the backup directly, if it is standard output, a pipe, a device or an open descriptor.
-/// Returns `None` for a regular path, which is written through a temporary file and a rename instead.
+/// Opens the backup's destination `path` if it is not a regular file: standard output, a pipe, a device or `/dev/fd/N`.
+/// Returns `None` for a regular file, which the caller writes under a temporary name and then renames.
 fn open_stream(path: &Path) -> Result<Option<File>, String> {
     // These paths may resolve to a regular file, but a rename would not reach the file that the descriptor has open.
     let is_descriptor = ["/dev/stderr", "/dev/fd", "/proc"].iter().any(|it| path.starts_with(it));

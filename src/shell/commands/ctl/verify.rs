@@ -11,7 +11,8 @@ use crate::proto::etcdserverpb as pb;
 use crate::shell::client::{Client, Login};
 use crate::shell::commands::out;
 
-/// Maximum number of attempts to get KV hashes from all members at the same revision and compact revision.
+/// Maximum number of attempts to collect comparable KV hashes from all members. Hashes are comparable only if all
+/// members computed them at the same revision and the same compact revision.
 const HASH_ATTEMPTS: usize = 10;
 const HASH_PAUSE: Duration = Duration::from_millis(200);
 
@@ -62,8 +63,8 @@ pub fn examine(
     Ok(statuses)
 }
 
-/// Connects to a member and fetches its status. The outer error means invalid options; the inner error means that the
-/// member failed.
+/// Connects to the member `listed` and fetches its status. The outer error means that the command-line options are
+/// invalid. The inner error says why the member gave no status.
 fn reach(context: &Context, listed: &pb::Member) -> Result<Result<Member, String>, Failure> {
     if listed.client_urls.is_empty() {
         return Ok(Err("it has never started".to_owned()));
@@ -197,8 +198,9 @@ fn compare_hashes(context: &Context, members: &mut [Member]) -> Result<String, S
     Err(cause)
 }
 
-/// Reads the revision of every member and returns the highest. Then reads all revisions again, and fails if any is
-/// still lower than that. The reads are linearizable, so this cannot happen in a healthy cluster.
+/// Returns a revision that all members have reached. Takes the highest revision that any member reports, then asks all
+/// members again, and fails if one is still behind. A healthy cluster never fails this, because the reads are
+/// linearizable.
 fn common_revision(context: &Context, members: &mut [Member]) -> Result<i64, String> {
     let mut read_all = || -> Result<Vec<(i64, String)>, String> {
         let read =

@@ -19,7 +19,7 @@ use crate::proto::mvccpb::event::EventType;
 use crate::shell::client::watch::{WatchUpdate, Watcher};
 use crate::shell::commands::out;
 
-/// Interval for polling standard input while no events arrive.
+/// How often `watch --interactive` checks standard input for new commands while no watch events arrive.
 const LINES_PERIOD: Duration = Duration::from_millis(50);
 const EVENTS_PERIOD: Duration = Duration::from_secs(1);
 

@@ -35,11 +35,11 @@ pub(super) enum Migrate {
         after_help = "It changes nothing. The exit code is 0 if the migration may go on."
     )]
     Check {
-        /// Directory of the log, if etcd has one of its own
+        /// WAL directory, if etcd runs with --wal-dir
         #[arg(long, value_name = "DIR")]
         wal_dir: Option<PathBuf>,
-        /// Data directories, backups, manifests, units or configuration files; then options of `ringd ctl` for a running
-        /// cluster, such as --endpoints. Without any, the cluster of the ETCDCTL_* variables is examined
+        /// Data directories, backups, Kubernetes manifests, systemd units or etcd configuration files to check; then
+        /// `ringd ctl` options such as --endpoints, to check a running cluster. Default: the cluster in ETCDCTL_*
         #[arg(value_name = "PATH", allow_hyphen_values = true)]
         rest: Vec<OsString>,
     },

@@ -7,7 +7,7 @@ use crate::shell::commands::out;
 
 /// Estimated seconds to convert one gigabyte of an etcd database to ringd's format.
 const SECONDS_PER_GIGABYTE: u64 = 10;
-/// Disk space for the first segments of ringd's log.
+/// Bytes of disk space that the estimate for a migration adds for ringd's new WAL.
 const LOG_BYTES: u64 = 256 << 20;
 
 /// Estimates the disk space that ringd needs to convert an etcd database of `database_bytes`, including a new WAL. It

@@ -16,8 +16,8 @@ use crate::config::{Command, Config};
 use crate::shell::commands::adopt;
 use crate::shell::startup::config_file::read_config;
 
-/// Substitute for a variable in etcd's manifest or unit whose value is known only at run time, such as the pod's IP. It
-/// is an IP address because most of these variables are the host in a URL.
+/// The value assumed for a variable in etcd's Kubernetes manifest or systemd unit if the real value is known only at
+/// run time, such as the pod's IP. It is an IP address because most such variables are the host in a URL.
 const UNKNOWN: &str = "127.0.0.1";
 
 const NOT_UNDERSTOOD: &str = "no settings of etcd were found; give a pod manifest, a systemd unit, a file of ETCD_* \
@@ -93,7 +93,8 @@ fn is_configuration(document: &Value) -> bool {
     keys.iter().any(|key| document.get(key).is_some()) && document.get("services").is_none()
 }
 
-/// Finds the container named `etcd`, or else the first container, in a manifest's pods, StatefulSets and lists.
+/// Finds etcd's container in the YAML documents of a Kubernetes manifest: the container named `etcd`, or else the first
+/// one. Searches pods, StatefulSets and lists.
 fn find_container(documents: &[Value]) -> Option<&Value> {
     fn collect<'a>(object: &'a Value, found: &mut Vec<&'a Value>) {
         let list = |value: &'a Value| value.as_sequence().into_iter().flatten();
@@ -241,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn systemd_unit_is_parsed_with_overrides_and_variables() {
+    fn parsing_a_systemd_unit_applies_overrides_and_expands_variables() {
         let unit = "[Service]\nEnvironment=\"ETCD_NAME=%H\" DIR=/old\nEnvironmentFile=/etc/default/etcd\n\
             EnvironmentFile=-/no/such/file\nExecStart=/usr/bin/etcd --old\n# override.conf\nExecStart=\n\
             ExecStart=/usr/bin/etcd \\\n  # a comment\n  --data-dir=${DIR}/data $MORE $NONE\n";
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn pod_manifest_is_parsed_with_variables() {
+    fn variables_in_a_pod_manifest_are_expanded() {
         let manifest = "spec:\n template:\n  spec:\n   containers:\n   - {name: backup, command: [sleep]}\n   \
             - name: etcd\n     command: [etcd, '--name=$(NAME)']\n     args: ['--x=http://$(IP):1']\n     \
             env: [{name: NAME, value: a}, {name: IP, valueFrom: {}}]\n";

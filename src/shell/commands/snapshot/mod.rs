@@ -62,7 +62,7 @@ pub struct Restore {
     /// Directory for the log. The default is inside the data directory
     #[arg(long, value_name = "DIR")]
     wal_dir: Option<PathBuf>,
-    /// If FILE is a data directory: the --wal-dir of its member
+    /// The --wal-dir of the source member, if FILE is a data directory
     #[arg(long, value_name = "DIR")]
     source_wal_dir: Option<PathBuf>,
     /// Name of this member
@@ -77,13 +77,13 @@ pub struct Restore {
     /// Peer URLs of this member
     #[arg(long, default_value = "http://localhost:2380", value_name = "URLS")]
     initial_advertise_peer_urls: String,
-    /// Accept a file without a hash, such as a copy of member/snap/db, or with a wrong one
+    /// Accept a backup whose hash is wrong or missing, as in a copy of member/snap/db
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
     skip_hash_check: bool,
-    /// Add this number to the revision, so that clients have not seen any later one
+    /// Add this number to the revision, so that it exceeds every revision that clients have seen
     #[arg(long, default_value_t, value_name = "NUMBER")]
     bump_revision: u64,
-    /// Mark the history as compacted, so that watchers list again (required with --bump-revision)
+    /// Mark old revisions as compacted, so that watchers reload their keys (required with --bump-revision)
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
     mark_compacted: bool,
     /// Accepted for compatibility; without effect

@@ -88,8 +88,8 @@ impl Source {
         Ok(Source { map: Some(map) })
     }
 
-    /// Fails if the file is shorter than its bbolt header states, or is not a bbolt database. This runs before the hash
-    /// check, whose error would hide the real cause.
+    /// Checks that the backup is a bbolt database and is not truncated, by comparing its length with its bbolt header.
+    /// This runs before the SHA-256 check, which would report only a hash mismatch and not the cause.
     fn check_length(&self) -> Result<(), String> {
         let length = self.bytes().len();
         match read::File::stated_bytes(self.bytes()) {

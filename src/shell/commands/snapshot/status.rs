@@ -11,8 +11,8 @@ use std::collections::HashSet;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 
-/// Maximum number of keys held in memory while counting. With more keys, the file is read in several passes, each for a
-/// subset of the keys.
+/// Maximum number of keys held in memory while the keys of a backup are counted. With more keys, the file is read in
+/// several passes, each for a subset of the keys.
 const KEYS_AT_A_TIME: usize = 2_000_000;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]

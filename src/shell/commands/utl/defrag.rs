@@ -10,12 +10,12 @@ use crate::store::{DefragState, PackPosition};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Number of store pages that are defragmented between two checks of whether the changed pages in memory must be
-/// written to disk.
+/// Number of store pages to defragment in one step. After each step, the changed pages are written to disk if they take
+/// too much memory.
 const PAGES_PER_STEP: u32 = 1024;
-/// Maximum number of defragmentation rounds. Each round moves pages towards the front of the file, and makes that
-/// durable with a checkpoint. Several are needed because the old location of a moved page becomes free for other pages
-/// only two checkpoints later.
+/// Maximum number of passes over the store file during defragmentation. Each pass moves pages into free space nearer
+/// the front of the file, and then syncs the changes (a checkpoint). One pass is not enough, because the space that a
+/// moved page leaves can be reused only two checkpoints later.
 const ROUNDS_MAX: u32 = 12;
 /// Number of checkpoints (durable writes of the store) needed after defragmentation has moved its last page. The first
 /// frees the old locations of the moved pages, and the second shrinks the file.

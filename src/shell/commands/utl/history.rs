@@ -77,7 +77,8 @@ fn compacted(file: &File<'_>) -> Result<i64, Damage> {
     Ok(compact)
 }
 
-/// What became of a put or delete at or below the compact revision. This decides whether HashKV includes it.
+/// How the last compaction affects a put or delete whose revision is at or below the compact revision. This decides
+/// whether HashKV includes that put or delete.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Fate {
     Newest,
@@ -87,9 +88,11 @@ enum Fate {
     Gone,
 }
 
-/// Returns one flag for each put or delete at or below the compact revision, in revision order: true if HashKV skips
-/// it. To bound memory, the keys are split into `parts` subsets, with one pass over the file for each. Returns `None`
-/// if a subset exceeds `at_a_time` keys.
+/// Determines which old puts and deletes HashKV must skip. Returns one flag for each put or delete up to the compact
+/// revision, in revision order; true means skip.
+///
+/// To bound memory, the keys are split into `parts` subsets, with one pass over the file for each. Returns `None` if a
+/// subset has more than `at_a_time` keys.
 fn left_out(
     file: &File<'_>,
     compact: i64,
@@ -140,7 +143,7 @@ fn left_out(
     Ok(Some(fates.into_iter().map(is_out).collect()))
 }
 
-/// A cursor over the `key` bucket, in revision order.
+/// A cursor over the puts and deletes in etcd's bbolt bucket `key`, in revision order.
 struct Changes<'a> {
     entries: Option<crate::bbolt::read::Cursor<'a>>,
 }

@@ -7,15 +7,15 @@ use crate::version;
 use clap::Args;
 use std::path::PathBuf;
 
-/// The oldest target version that etcdutl accepts.
+/// The oldest etcd version, as `(major, minor)`, that `etcdutl migrate --target-version` accepts.
 const OLDEST: (u64, u64) = (3, 5);
 
 #[derive(Debug, Args)]
 pub struct Migrate {
-    /// Data directory of the member, which must not run
+    /// Data directory of a stopped member
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Version of etcd that the data is to be for, such as 3.7
+    /// etcd version to prepare the data for, such as 3.7
     #[arg(long, value_name = "VERSION")]
     target_version: String,
     /// Accepted for compatibility; without effect

@@ -42,7 +42,7 @@ struct Utl {
     /// Output format: fields, json, simple or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// How long to wait for data that another process uses; 0s to wait for ever
+    /// How long to wait for another process to unlock the data; 0s waits forever
     #[arg(long, global = true, default_value = "10s", value_name = "DURATION", value_parser = duration)]
     timeout: Duration,
 }
@@ -54,20 +54,20 @@ enum Command {
         #[command(subcommand)]
         command: Snapshot,
     },
-    /// Print the hash of the history, by which members and backups can be compared
+    /// Print the hash of the key-value history, for comparing members and backups
     Hashkv {
         /// A backup, or the data directory of a member
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// Last revision that counts. The default is the newest one
+        /// Highest revision to include in the hash. The default is the latest
         #[arg(long, default_value_t, value_name = "REVISION", allow_hyphen_values = true)]
         rev: i64,
         #[command(flatten)]
         log: LogDir,
     },
-    /// Give free space in the store of a member back to the file system
+    /// Shrink a stopped member's database file by releasing its free space
     Defrag {
-        /// Data directory of the member, which must not run
+        /// Data directory of a stopped member
         #[arg(long, value_name = "DIR")]
         data_dir: PathBuf,
         #[command(flatten)]
@@ -193,8 +193,8 @@ fn duration(text: &str) -> Result<Duration, String> {
     u64::try_from(ns).map(Duration::from_nanos).map_err(|_| "must not be negative".to_owned())
 }
 
-/// A command's output of one row and `N` columns. It has column titles for `--write-out=table`, and field names for
-/// `--write-out=fields`.
+/// The result of a command such as `snapshot status`, as one table row with `N` columns. It holds the values and their
+/// names for the output formats of `--write-out`.
 pub struct Row<const N: usize> {
     pub titles: [&'static str; N],
     pub fields: [&'static str; N],
@@ -205,8 +205,8 @@ pub struct Row<const N: usize> {
 }
 
 impl<const N: usize> Row<N> {
-    /// Formats the row as text. `format` is the value of `--write-out`. For `json`, `all` is serialized instead of the
-    /// row.
+    /// Formats the row as text in `format`, the value of `--write-out`. The `json` format ignores the row and
+    /// serializes `all`, the command's complete result.
     pub fn print(&self, format: &str, all: &impl Serialize) -> Result<String, Failure> {
         let unsupported = |line: &str| Err(Failure { code: EXIT_FORMAT, line: line.to_owned() });
         match format {
