@@ -139,8 +139,8 @@ impl DataDir {
         })
     }
 
-    /// Creates a data directory whose store and log are written by `fill`. No member can start in it until everything
-    /// is durable.
+    /// Creates a data directory from existing data, such as a backup. The callback `fill` writes the store file and the
+    /// WAL. A member refuses to start in the directory until all of it is durable.
     pub fn restore<T, E: From<DataDirError>>(
         data_dir: &Path,
         wal_dir: Option<&Path>,
@@ -207,14 +207,14 @@ impl DataDir {
         &self.wal
     }
 
-    /// Whether the previous process on this directory ended without a clean stop. If so, one of its disk writes may
-    /// have failed.
+    /// Whether the previous ringd process that used this directory ended without a clean stop. If so, one of its disk
+    /// writes may have failed, so the page cache may differ from the disk.
     pub fn was_unclean(&self) -> bool {
         self.unclean
     }
 
-    /// Records in the data directory that this process stops cleanly, with no failed disk write. The next start can
-    /// then trust the page cache.
+    /// Records in the data directory that this process is stopping cleanly, and that none of its disk writes has
+    /// failed. The next start then need not evict the data files from the page cache before it reads them.
     pub fn mark_stopped(&self) -> io::Result<()> {
         files::rename(&self.root.join("running"), &self.root.join("stopped"))?;
         files::sync_dir(&self.root)
@@ -237,8 +237,9 @@ enum Step {
     MakeRoot,
     WriteStore,
     MakeLog,
-    /// Write the WAL directory's `format` file, whose random id ties the WAL to this store. This must precede
-    /// `Publish`: a separate `--wal-dir` is not part of the directory that `Publish` renames atomically.
+    /// Write the file `format` into the WAL directory. It holds a random id that shows which data directory the WAL
+    /// belongs to. This step must precede the final rename (`Publish`), because that rename does not cover a separate
+    /// `--wal-dir`.
     WriteLogFormat,
     WriteFormat,
     SyncRoot,

@@ -181,7 +181,7 @@ fn etcd_data_dir_is_left_untouched() {
 }
 
 #[test]
-fn open_creates_the_marker_file_that_blocks_etcd() {
+fn opening_a_data_dir_prevents_etcd_from_starting_in_it() {
     let temp = tempfile::tempdir().unwrap();
     let snap = temp.path().join("member/snap");
     // A new directory, one from a release without the marker file, and one where etcd has created its directory.

@@ -106,16 +106,16 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
         .open(path)
 }
 
-/// Syncs a file before this process first reads it. Unsynced writes of the previous ringd process may exist only in the
-/// page cache, and a later power loss would undo them.
+/// Makes sure that this process reads only durable content from a file that the previous ringd process wrote. Call it
+/// before the first read. It does three things:
 ///
-/// Before the sync, waits for the file lock that the previous process took with [`hold`]. A killed process releases the
-/// data directory while the kernel may still be executing one of its io_uring writes, which could overwrite newer data.
-/// That write keeps the file open and locked until it completes.
-///
-/// If `unclean` is set, the previous process did not stop cleanly, and the file is also evicted from the page cache. A
-/// page whose writeback failed looks clean although it is newer than the disk, and only the previous process got the
-/// error.
+/// - It waits for the file lock that the previous process took with [`hold`]. The kernel may still be executing an
+///   io_uring write of a killed process, which could overwrite newer data. The file stays locked until that write
+///   completes.
+/// - It syncs the file. Unsynced writes may exist only in the page cache, and a later power loss would undo them.
+/// - If `unclean` is set (the previous process did not stop cleanly), it evicts the file from the page cache. After a
+///   failed writeback, a cached page looks clean but differs from the disk, and only the previous process got the
+///   error.
 pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     match file.lock() {
         // The lock only serves to wait. It is released at once, because `hold` takes it through another descriptor.
@@ -158,9 +158,12 @@ fn no_locks(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::ENOLCK | libc::EOPNOTSUPP | libc::ENOSYS))
 }
 
-/// Opens an existing file in order to read it, but asks for write access too if that is permitted. There are two
-/// reasons. On overlayfs, a later open for writing would copy the file, and this descriptor and its memory mappings
-/// would keep seeing the old copy. On NFS, only a file that is open for writing can be locked.
+/// Opens an existing file that the caller wants to read. The file is opened read-write if that is permitted, and
+/// otherwise read-only. Write access matters on two file systems:
+///
+/// - On overlayfs, the first open for writing copies the file. An earlier read-only descriptor and its memory mappings
+///   would keep seeing the old copy.
+/// - On NFS, only a file that is open for writing can be locked.
 pub fn open_to_read(path: &Path) -> io::Result<File> {
     let refused = |error: &io::Error| {
         matches!(error.raw_os_error(), Some(libc::EACCES | libc::EPERM | libc::EROFS))
@@ -294,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn sync_at_startup_waits_for_the_previous_writers_file_lock() {
+    fn startup_waits_until_the_previous_process_unlocks_the_file() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("segment");
         let writer = create(&path).unwrap();
@@ -310,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn extend_keeps_content_and_allocates_blocks() {
+    fn extending_a_file_keeps_its_content_and_allocates_blocks() {
         use std::os::unix::fs::MetadataExt;
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("store");

@@ -8,8 +8,8 @@ use crate::store::Store;
 use std::io;
 use std::path::Path;
 
-/// Imports etcd's bbolt `database` into the empty store at `path`. `finish` is called after the last record is
-/// imported, before the store is synced.
+/// Imports etcd's bbolt `database` into the empty ringd store file at `path`. The callback `finish` completes the
+/// import: it runs after the last record is copied, and before the store file is synced.
 pub fn fill_store(
     path: &Path,
     database: &[u8],

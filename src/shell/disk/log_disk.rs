@@ -121,7 +121,8 @@ pub struct LogDisk {
     /// durable.
     spares: RefCell<Vec<Spare>>,
     write_in_flight: Cell<bool>,
-    /// Whether a WAL write issued by the event loop has failed on a full disk, and the server has yet to be told.
+    /// Whether a WAL write has hit a full disk and this is not yet reported to the server, which then tries to free
+    /// space. It covers only writes that the event loop issues itself, not those of the WAL writer thread.
     is_write_refused: Cell<bool>,
     thread: LogThread,
     /// Number of writes that were handed to the WAL writer thread and are not yet reported as durable.
@@ -129,8 +130,8 @@ pub struct LogDisk {
     /// Wakes the event loop when a write on the WAL writer thread has finished, or when any WAL write has hit a full
     /// disk.
     pub bell: Wakeup,
-    /// Whether the last attempt to create a WAL segment hit a full disk. It keeps the warning from being logged
-    /// repeatedly.
+    /// Whether the last attempt to create a WAL segment hit a full disk. While this is set, the warning about the full
+    /// disk is not logged again.
     full: Cell<bool>,
     pub fence: Fence,
 }
@@ -166,9 +167,11 @@ impl LogDisk {
         self.on_thread.get() > 0
     }
 
-    /// Hands the WAL operation `op` to the writer thread and returns `None`, or returns `op` for the event loop to run.
-    /// The thread takes only writes to segments that are already open, and only if the event loop is busy or cannot
-    /// write files itself (epoll).
+    /// Hands the WAL operation `op` to the WAL writer thread if that thread should run it, and returns `None`.
+    /// Otherwise returns `op`, which the caller must run on the event loop.
+    ///
+    /// The thread runs only writes to an already open segment, and only in two cases: the event loop is busy, or it
+    /// uses epoll and so cannot write files without blocking.
     pub fn offer(&self, id: wal::OpId, op: wal::Op, is_loop_busy: bool) -> Option<wal::Op> {
         let open = self.open.borrow();
         match op {
@@ -232,8 +235,9 @@ impl LogDisk {
         created
     }
 
-    /// Closes the WAL segments that are full, which are all but `newest` and its predecessor. Otherwise a long log
-    /// would exhaust the file descriptors. A file must be closed before it is reused for a new segment.
+    /// Closes the files of all full WAL segments, so that a long WAL does not exhaust the file descriptors. A file must
+    /// also be closed before it is reused for a new segment. The segment `newest` and the one before it are not full
+    /// yet, and stay open.
     async fn close_full(&self, newest: SegmentId) {
         // The segment before `newest` stays open: `newest` is created ahead of need, so the log still writes there.
         let full = |segment: &SegmentId| segment.next() < newest;
@@ -309,8 +313,8 @@ impl LogDisk {
         }
     }
 
-    /// Frees disk space by deleting spares, the obsolete WAL segment files kept for reuse. The newest `kept` spares
-    /// remain. Returns false if there was none to delete.
+    /// Frees disk space by deleting spares (obsolete WAL segment files kept for reuse). `kept` is the number of spares
+    /// to leave; the newest ones stay. Returns false if nothing was deleted.
     pub async fn drop_spares(&self, kept: usize) -> bool {
         // Take the spares out before the await, so that `create` cannot reuse a file that is being deleted.
         let mut spares = self.spares.take();
@@ -388,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn o_direct_trial_write_succeeds_or_reports_unsupported() {
+    fn direct_io_either_works_or_is_recognized_as_unsupported() {
         let temp = tempfile::tempdir().unwrap();
         let path = segments::write_probe(temp.path(), &[7; DIRECT_ALIGN]).unwrap();
         for tried in [try_direct_read(&path), try_direct(&path)] {

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
-/// The open WAL segment file that a write goes to. `needs_sync` says whether the write must be followed by `fdatasync`;
-/// it is false if the file has `O_DSYNC` or if syncing is disabled.
+/// An open WAL segment file, as the destination of a write on the WAL writer thread. `needs_sync` says whether the
+/// write must be followed by `fdatasync`; it is false if the file has `O_DSYNC` or if syncing is disabled.
 pub struct Target {
     pub file: File,
     pub path: PathBuf,

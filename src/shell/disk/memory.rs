@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 struct Names {
     limits: &'static [&'static str],
     used: &'static str,
-    /// The field in `memory.stat` for cached memory that the kernel reclaims before it enforces the limit.
+    /// Name of the field in `memory.stat` that counts reclaimable page cache. That memory counts as available, because
+    /// the kernel frees it before it enforces the cgroup's limit.
     cached: &'static str,
 }
 
@@ -38,8 +39,9 @@ fn available(meminfo: &str) -> Option<u64> {
     Some(kib << 10)
 }
 
-/// Returns the directories of this process's memory cgroup and of its visible ancestors, innermost first, each with the
-/// file names of its cgroup version. The arguments are the texts of `/proc/self/cgroup` and `/proc/self/mountinfo`.
+/// Lists the cgroups that can limit this process's memory: its own, then each visible ancestor. Each element holds the
+/// names of the memory files (which differ between cgroup v1 and v2) and the cgroup's directory. The arguments are the
+/// texts of `/proc/self/cgroup` and `/proc/self/mountinfo`.
 fn groups(cgroup: &str, mountinfo: &str) -> Vec<(&'static Names, PathBuf)> {
     let mut found = Vec::new();
     for line in cgroup.lines() {

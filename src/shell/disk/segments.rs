@@ -161,9 +161,11 @@ pub fn remove(dir: &Path, segment: SegmentId) -> io::Result<()> {
     files::sync_dir(dir)
 }
 
-/// Removes the temporary files that a crash has left in the WAL directory. Also removes each spare (an obsolete segment
-/// kept for reuse) unless its id is below those of all current segments. Higher ids occur if the WAL was replaced with
-/// an older copy, and the content of those spares could be mistaken for valid records.
+/// Removes the temporary files that a crash has left in the WAL directory.
+///
+/// Also removes any spare (an obsolete segment file kept for reuse) that is not older than all segments of the WAL.
+/// Such a spare exists if the WAL was replaced with an older copy. If it were reused, its old content could be mistaken
+/// for valid records.
 pub fn remove_leftovers(dir: &Path) -> io::Result<()> {
     let oldest = list(dir)?.into_iter().map(|(segment, _)| segment).min();
     for entry in std::fs::read_dir(dir)? {
@@ -221,7 +223,8 @@ pub fn list(dir: &Path) -> io::Result<Vec<(SegmentId, u64)>> {
     Ok(found)
 }
 
-/// The source of segments for log recovery. Each file is synced with [`files::settle`] before it is read.
+/// Reads the WAL's segment files during recovery at startup. Each file is synced with [`files::settle`] before it is
+/// read.
 #[derive(Debug)]
 pub struct Segments {
     dir: PathBuf,
@@ -239,8 +242,8 @@ impl Segments {
     }
 }
 
-/// Maps a file into memory. The file is read through once first, so that a disk error is returned here instead of
-/// raising SIGBUS later.
+/// Maps a file into memory. First reads the whole file with ordinary reads, so that a disk error is returned here
+/// instead of raising SIGBUS when the mapping is accessed.
 fn content(file: &File) -> io::Result<Mmap> {
     let mut chunk = vec![0; ZERO_CHUNK_BYTES];
     let mut offset = 0;
@@ -425,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn file_kept_for_reuse_survives_startup_only_if_older_than_all_wal_segments() {
+    fn startup_deletes_recycled_segments_unless_they_predate_the_wal() {
         let temp = tempfile::tempdir().unwrap();
         for segment in [4, 5, 6].map(SegmentId) {
             create(temp.path(), segment, 4096, false).unwrap();

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 static BASE: AtomicUsize = AtomicUsize::new(0);
 static LEN: AtomicUsize = AtomicUsize::new(0);
 
-/// Installs the SIGBUS handler, which reports the file offset of an unreadable store page. `map` gives the address
-/// range of the store's memory mapping, and replaces the range from any earlier call.
+/// Installs the SIGBUS handler, which reports the file offset when a page of the memory-mapped store file cannot be
+/// read. `map` gives the address range of that mapping. Each call replaces the range from the previous call.
 pub fn install(map: Warmer) {
     let (base, len) = map.addresses();
     BASE.store(base, Ordering::SeqCst);

@@ -29,7 +29,7 @@ use std::sync::Arc;
 /// disk, the WAL can continue only by reusing such a file.
 pub const SPARES_LEFT: usize = 1;
 
-/// Whether an operation succeeded or hit a full disk.
+/// Result of a disk operation on the store file, such as growing it: success, or a full disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grown {
     Done,
@@ -40,9 +40,9 @@ pub enum Grown {
 pub struct StoreDisk {
     path: RefCell<PathBuf>,
     file: file::File,
-    /// The store file, opened a second time for the blocking threads, which call `sync_file_range` on it. The kernel
-    /// reports a failed writeback once per open file. If both calls used the same open file, `sync_file_range` could
-    /// consume an error that `fdatasync` must see.
+    /// A second, separately opened handle of the store file, on which the blocking threads write and call
+    /// `sync_file_range`. It is separate from the handle for `fdatasync`, because the kernel reports a failed writeback
+    /// only once per open file. With one handle, `sync_file_range` could consume an error that `fdatasync` must see.
     shared: Arc<File>,
     /// Handle that loads pages of the store file into its memory mapping ahead of use. `None` until the file is mapped.
     warmer: Cell<Option<Warmer>>,
@@ -50,11 +50,11 @@ pub struct StoreDisk {
     /// Byte range of the previous batch of writes, whose writeback may still be in progress.
     written_last: Cell<Option<Range<u64>>>,
     in_flight: Cell<usize>,
-    /// Whether the last attempt to grow the store file hit a full disk. It keeps the warning from being logged
-    /// repeatedly.
+    /// Whether the last attempt to grow the store file hit a full disk. While this is set, the warning about the full
+    /// disk is not logged again.
     full: Cell<bool>,
-    /// Whether the last attempt to overwrite store pages hit a full disk. It keeps the warning from being logged
-    /// repeatedly.
+    /// Whether a write of store pages has hit a full disk and is waiting for free space. While this is set, the warning
+    /// about the full disk is not logged again.
     waits: Cell<bool>,
 }
 
@@ -312,7 +312,7 @@ mod tests {
     /// The kernel reports a failed writeback once per open file. If `sync_file_range` and `fdatasync` shared one open
     /// file, `fdatasync` would miss an error that `sync_file_range` had already consumed.
     #[test]
-    fn writeback_and_sync_use_separately_opened_files() {
+    fn store_file_is_opened_separately_for_writeback_and_fdatasync() {
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("store");
         std::fs::write(&path, [7; 4096]).unwrap();

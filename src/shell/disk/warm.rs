@@ -10,8 +10,9 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Set whenever store pages are read from disk for client requests. The thread that preloads the store clears it after
-/// each chunk, and pauses if it was set.
+/// Tells the thread that preloads the store file to slow down, because client requests need the disk. It is set
+/// whenever store pages are read from disk for a request. After each chunk, the thread clears the flag, and pauses if
+/// it was set.
 static IS_DISK_NEEDED: AtomicBool = AtomicBool::new(false);
 
 /// Loads the byte ranges `parts` of the store file into memory, for client requests that are waiting for them. Also
