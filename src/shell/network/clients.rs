@@ -141,8 +141,8 @@ impl Clients {
         }
     }
 
-    /// Schedules `connection` to send more output in the next event-loop iteration. Called when all the output taken so
-    /// far has been written to its socket.
+    /// Schedules `connection` to send more output in the next event-loop iteration. Called when its socket has accepted
+    /// everything written so far, but the server may have further output for it.
     pub fn written(&self, connection: &Connection) {
         if connection.is_open() {
             self.dirty.borrow_mut().push(connection.id());

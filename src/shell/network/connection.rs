@@ -72,8 +72,8 @@ impl Connection {
         &self.socket
     }
 
-    /// Sends as much as possible without blocking. With TLS, `data` is encrypted in place first, so [`Sent::Part`]
-    /// counts encrypted bytes.
+    /// Sends as much of `data` as possible without blocking. With TLS, `data` is first encrypted in place, so the byte
+    /// count of a partial send ([`Sent::Part`]) refers to the encrypted data.
     pub fn send(&self, data: &mut IoVectors) -> Sent {
         if let Some(session) = &self.session
             && session.borrow_mut().seal(data.flatten()).is_err()

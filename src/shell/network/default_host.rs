@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_an_interface_address_but_not_the_default_host() {
+    fn loopback_address_is_never_chosen_as_the_default_host() {
         let loopback = (String::from("lo"), IpAddr::from([127, 0, 0, 1]));
         assert!(interface_addresses().contains(&loopback));
         assert!(default_host().is_none_or(|host| !host.is_loopback()));

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_dial_evicts_its_cached_dns_result_but_keeps_a_newer_one() {
+    fn failed_dial_evicts_only_the_dns_result_that_it_used() {
         let (mut names, now) = (DnsCache::default(), Instant::now());
         let old = vec![SocketAddr::from(([127, 0, 0, 1], 2380))];
         let new = vec![SocketAddr::from(([127, 0, 0, 2], 2380))];

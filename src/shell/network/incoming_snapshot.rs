@@ -34,9 +34,11 @@ impl IncomingSnapshot {
         self.chunks.is_empty() && self.end.is_none()
     }
 
-    /// Appends the buffered chunks to the snapshot file at `path`, and returns the state for receiving further chunks.
-    /// After the last chunk, also returns the sender's id and the message that announces the snapshot to the local
-    /// node.
+    /// Appends the buffered chunks to the snapshot file at `path`. Returns a pair:
+    ///
+    /// - The `IncomingSnapshot` to use for further chunks.
+    /// - Once the last chunk is written: the sender's id, and the message that tells this member's Raft node about the
+    ///   received snapshot. Until then, `None`.
     pub async fn write(
         self,
         path: &Path,

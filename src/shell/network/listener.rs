@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn bound_peer_port_refuses_connections_until_listen() {
+    fn peer_port_refuses_connections_until_listen_is_called() {
         let url = Url::parse("http://127.0.0.1:0").unwrap();
         let bound = super::bind(Serves::Peers, &url, false, Duration::ZERO).unwrap();
         let socket = socket2::SockRef::from(&bound.socket);

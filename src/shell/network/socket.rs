@@ -29,8 +29,8 @@ pub struct Socket {
 /// A guard that adds one to the process's count of open sockets, and subtracts it again when dropped.
 #[derive(Debug)]
 pub struct Counted {
-    /// Counts this socket towards the load of the I/O worker thread that serves it, if any. Each worker has one `Arc`,
-    /// whose reference count tells how many sockets it has.
+    /// A clone of the `Arc` of the I/O worker thread that serves this socket, if any. The `Arc` holds no data: its
+    /// reference count tells how many sockets the worker has.
     _load: Option<Arc<()>>,
 }
 
@@ -176,8 +176,8 @@ impl Socket {
     }
 }
 
-/// A buffer that sockets read into. The received bytes are split off its front as `Bytes`, without a copy. When little
-/// space is left, it starts over with a full-size buffer.
+/// A buffer that sockets read into. Received bytes are split off its front as `Bytes`, without a copy, so the buffer
+/// shrinks with each read. When little space is left, a full-size buffer replaces it.
 #[derive(Debug, Default)]
 pub struct Input {
     chunk: BytesMut,
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn unreferenced_read_buffer_is_reused() {
+    fn read_buffer_is_reused_once_its_data_is_dropped() {
         let mut input = Input::default();
         let mut places = std::collections::BTreeSet::new();
         for _ in 0..1000 {

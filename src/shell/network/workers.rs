@@ -106,8 +106,8 @@ impl IoWorkers {
         }
     }
 
-    /// Blocks until the workers have tried to send their last responses. Used when a member exits without a graceful
-    /// shutdown.
+    /// Blocks until the I/O worker threads have tried to send their last responses to clients, or until a short
+    /// timeout. Called when the member exits without a graceful shutdown, which would have waited for those responses.
     pub fn finish(&self, server: &mut Server) {
         let deadline = Instant::now() + FINAL_FLUSH_TIMEOUT;
         for shared in &self.0 {

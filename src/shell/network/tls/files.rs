@@ -24,7 +24,8 @@ pub enum Kind {
     Peer,
 }
 
-/// The current TLS configuration for client or peer connections, with the files that it is loaded from.
+/// The reloadable TLS configuration for one kind of connection, either client or peer. It also holds the paths of the
+/// certificate files, and counters for metrics.
 pub struct Transport {
     kind: Kind,
     source: Source,

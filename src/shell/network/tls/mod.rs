@@ -205,8 +205,7 @@ fn certificate_names(certificate: &Certificate) -> (String, String) {
 /// Token bucket that rate-limits the log lines about rejected connections.
 #[derive(Default)]
 struct Rejections {
-    /// Number of log lines that the rate limit still allows. `counted_ms` is the time when this allowance was last
-    /// refilled.
+    /// Number of log lines about rejected connections that the rate limit still allows (the tokens in its bucket).
     left: Cell<u64>,
     counted_ms: Cell<Option<u64>>,
     unlogged: Cell<u64>,
@@ -241,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rejected_connection_log_is_rate_limited_and_counts_suppressed_lines() {
+    fn logging_of_rejected_connections_is_rate_limited() {
         let rejections = Rejections::default();
         for _ in 0..REJECTIONS_LOGGED_BURST {
             assert_eq!(rejections.admit(5), Some(0));
