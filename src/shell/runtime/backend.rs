@@ -6,7 +6,7 @@ use crate::shell::limits::{BLOCKING_THREADS, IO_MEMORY_BYTES, PREEMPT_TIMER, RIN
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 
 impl Loop {
-    /// Creates an event loop with the `wanted` backend. The error is a one-line message.
+    /// Creates an event loop with the `wanted` backend, io_uring or epoll. The error is a one-line message.
     pub fn make(wanted: Io) -> Result<Loop, String> {
         // Raise the limits first, because the check of io_uring reads the one on locked memory.
         uring::raise_limit(libc::RLIMIT_NOFILE);
@@ -25,8 +25,9 @@ impl Loop {
             .map_err(|error| format!("cannot start the event loop: {error}"))
     }
 
-    /// Creates an epoll event loop for an I/O worker thread, and a [`Fence`] with which tasks yield to that loop. The
-    /// loop has no thread pool for blocking work, so it can handle sockets but not files.
+    /// Creates an epoll event loop for a thread that only serves client connections. The loop has no thread pool for
+    /// blocking work, so it can handle sockets but not files. Also returns a [`Fence`], with which a task can wait
+    /// until the loop has polled for events.
     pub fn for_sockets() -> std::io::Result<(Loop, Fence)> {
         epoll::Loop::make(0).map(|made| (Loop::Epoll(made), Fence::Epoll(made)))
     }

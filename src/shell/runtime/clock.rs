@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn past_deadline_gives_zero_wait() {
+    fn time_left_until_a_past_deadline_is_zero() {
         let clock = Clock::start();
         assert_eq!(clock.until(0), Duration::ZERO);
         assert!(clock.until(clock.now_ms() + 60_000) > Duration::from_secs(1));

@@ -48,8 +48,8 @@ impl<T> Mailbox<T> {
         }
     }
 
-    /// Calls `take` and queues the item that it returns, if any. If the queue is full, `take` is not called; the
-    /// sending thread is woken when there is space again.
+    /// Sends one item if the queue has space. The closure `take` produces the item, or `None` if there is nothing to
+    /// send. If the queue is full, `take` is not called, and the sending thread is woken when there is space again.
     pub fn send_with(&self, take: impl FnOnce() -> Option<T>) {
         // There is only one sender, so the space cannot vanish between the two locks.
         let has_room = lock(&self.items).len() < self.capacity;
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_queue_rejects_items_and_wakes_the_sender_when_drained() {
+    fn sender_is_woken_when_a_full_queue_is_drained() {
         let (sender, receiver) = (Wakeup::default(), Wakeup::default());
         let is_rung = |bell: &Wakeup| bell.poll(Waker::noop()).is_ready();
         let mailbox = Mailbox::new(2, &sender, &receiver);

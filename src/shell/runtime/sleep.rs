@@ -8,9 +8,9 @@ use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-/// The timer that wakes the event loop at its next deadline. It is rearmed only when the deadline becomes earlier. When
-/// the deadline becomes later, the timer fires too early; that one idle iteration is cheaper than rearming the timer in
-/// every iteration.
+/// The timer that wakes the event loop at its next deadline. To save work, the timer is rearmed only if the deadline
+/// moves earlier. If the deadline moves later, the timer still fires at the old time, which costs just one idle
+/// event-loop iteration.
 #[derive(Default)]
 pub struct Alarm {
     armed: Option<(u64, Timer)>,

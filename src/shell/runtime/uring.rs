@@ -205,8 +205,8 @@ unsafe extern "C" {
     fn __real___sys_io_uring_setup(entries: c_uint, params: *mut Params) -> c_int;
 }
 
-/// Replaces liburing's `__sys_io_uring_setup` through the linker (see `build.rs`), because glommio has no option for
-/// ring flags.
+/// Wraps liburing's `__sys_io_uring_setup` to add the flag `COOP_TASKRUN` to each new ring, because the async runtime
+/// glommio has no option for ring flags. The linker redirects liburing's calls here (see `build.rs`).
 // SAFETY: no other symbol has this name.
 #[unsafe(no_mangle)]
 // SAFETY: only liburing calls this, with the same contract as its own function.
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn io_uring_setup_drops_the_coop_taskrun_flag_if_the_kernel_rejects_it() {
+    fn io_uring_setup_retries_without_an_unsupported_flag() {
         let asked = |refused: u32| {
             let mut all = Vec::new();
             let made = set_up_cooperatively(IORING_SETUP_IOPOLL, |flags| {

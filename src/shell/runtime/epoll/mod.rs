@@ -34,8 +34,8 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::time::Instant;
 use threads::{Remote, Threads};
 
-/// Number of tasks to run between two reads of the clock. The clock tells whether tasks have run for [`PREEMPT_TIMER`],
-/// after which the loop must poll for I/O.
+/// Number of tasks that the event loop runs between two checks of the elapsed time. Once tasks have run for
+/// [`PREEMPT_TIMER`], the loop stops running them and polls for I/O.
 const TASKS_PER_CLOCK_CHECK: u32 = 16;
 
 thread_local! {
@@ -168,7 +168,8 @@ impl Loop {
     }
 }
 
-/// Adds a woken task to the run queue of the event loop that `remote` belongs to. Can be called from any thread.
+/// Adds the woken task `ready` to an event loop's run queue. `remote` is that loop's handle for other threads, so any
+/// thread may call this.
 fn schedule(remote: &'static Remote, ready: Ready) {
     match CURRENT.get() {
         // On the loop's own thread, neither a lock nor a wake-up of epoll is needed.

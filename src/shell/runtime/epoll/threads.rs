@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 
-/// A small thread pool for blocking work, with one shared queue. The queue is unbounded, so each caller limits how much
-/// it submits: the WAL one write at a time, store I/O and password hashing up to their own limits.
+/// A small thread pool for blocking work, with one shared queue. The queue is unbounded, so each caller must limit how
+/// much work it submits. For example, the WAL submits one write at a time.
 pub struct Threads(Arc<Queue>);
 
 #[derive(Default)]
@@ -59,7 +59,8 @@ impl Queue {
     }
 }
 
-/// The queue of tasks that other threads have woken.
+/// The handle through which other threads wake tasks of an epoll event loop. It queues the woken tasks, and interrupts
+/// the loop if it is blocked in epoll.
 pub struct Remote {
     state: Mutex<State>,
     waker: mio::Waker,
