@@ -112,7 +112,7 @@ impl Service<'_> {
     }
 
     /// Reads the expected cluster size and the registered members from the discovery service, retrying on errors. Fails
-    /// if other members have already taken all places, so that none is left for the member `id`.
+    /// if the cluster is already full without this member, whose id is `id`.
     fn read_registry(&mut self, id: u64) -> Result<RegistryState, RegistryError> {
         loop {
             match self.try_read_registry() {

@@ -133,8 +133,9 @@ fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
     }
 }
 
-/// Finds this member's id in `listing`, the member list of an existing cluster, by its peer URLs `own`. Fails unless
-/// `members`, from `--initial-cluster`, have the same peer URLs as the listed members.
+/// Builds the initial membership of a member that joins an existing cluster. `listing` is that cluster's member list,
+/// in which this member finds its id by its peer URLs `own`. `members` comes from `--initial-cluster`; the call fails
+/// if their peer URLs differ from those in `listing`.
 fn join(
     listing: &Listing,
     members: &[(String, Vec<String>)],
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn own_url_in_initial_cluster_is_matched_by_resolved_address() {
+    fn initial_cluster_may_use_another_name_for_the_advertised_address() {
         let url = "http://LOCALHOST:2380";
         let expected = vec![("default".to_owned(), vec![url.to_owned()])];
         assert_eq!(founded("http://127.0.0.1:2380", url), Ok(expected));

@@ -154,8 +154,8 @@ fn request_timeout_ms(config: &Config) -> u64 {
     REQUEST_TIMEOUT_MS + 2 * config.election_timeout_ms
 }
 
-/// Derives the node's options from the configuration. `first_id`, the first proposal id, is left at 0: the caller must
-/// set it, because it depends on the data on disk.
+/// Derives the Raft node's options from the configuration. The caller must still set the option `first_id`, the start
+/// of the counter for proposal and lease ids, because its value depends on the data on disk.
 pub fn node_options(config: &Config, metadata: Metadata, seed: u64) -> node::Options {
     node::Options {
         metadata,

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn srv_discovery_keeps_this_members_name_and_names_the_others_by_number() {
+    fn srv_discovery_gives_other_members_numbers_as_names() {
         let args = [
             "--name=me",
             "--initial-advertise-peer-urls=http://127.0.0.1:2380",
