@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// Size of the I/O buffers that glommio registers with io_uring. glommio has three rings and pins the buffers once for
-/// each, so this must stay far below the usual RLIMIT_MEMLOCK of 8 MiB. A larger WAL write uses ordinary memory, whose
-/// pages the kernel then pins for that write.
+/// Size of the I/O buffers that the async runtime glommio registers with io_uring. They count three times towards
+/// RLIMIT_MEMLOCK (usually 8 MiB), once for each of glommio's rings, so they must stay small. A WAL write that does not
+/// fit uses ordinary memory, which the kernel pins just for that write.
 pub const IO_MEMORY_BYTES: usize = 256 << 10;
 
 /// Number of entries in the submission queue of each io_uring instance (glommio's default).
@@ -18,8 +18,8 @@ pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
 /// faults.
 pub const READ_CHUNK_BYTES: usize = 64 << 10;
 
-/// Minimum free space in the socket read buffer; with less, a new buffer is started. Smaller reads would split large
-/// requests into many system calls.
+/// Minimum free space that the socket read buffer must have before a read. With less space, a fresh buffer is used,
+/// because small reads would split a large request into many system calls.
 pub const READ_WINDOW_MIN_BYTES: usize = 16 << 10;
 
 /// Maximum bytes of a connection's pending output that are sent to its socket at once. This is enough for all the
@@ -30,9 +30,10 @@ pub const FLUSH_BYTES_MAX: usize = 528 << 10;
 /// remaining output waits for the next iteration.
 pub const FLUSH_ROUNDS_MAX: usize = 4;
 
-/// Maximum number of open connections. It keeps connection tables, file descriptors and wakers within a tested range.
-/// glommio counts the wakers of a task in an i16, so a connection must not hold a waker of a task that all connections
-/// share.
+/// Maximum number of open connections. It keeps connection tables, file descriptors and wakers within the range that
+/// was tested.
+///
+/// The async runtime glommio counts the wakers of each task in an `i16`, so no task may have one waker per connection.
 pub const CONNECTIONS_MAX: usize = 30_000;
 
 /// Number of file descriptors that connections may not use, so that they remain for files, io_uring and listeners. etcd
@@ -62,8 +63,8 @@ pub const LISTEN_BACKLOG: i32 = 4096;
 pub const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 pub const BIND_RETRY: Duration = Duration::from_millis(20);
 
-/// Timeout of the check at a member's first start in a new cluster: it asks its peers whether they know it from an
-/// earlier run. The value is etcd's.
+/// How long a member of a new cluster waits, at its first start, for its peers' member list. The list shows whether
+/// this member has run before and lost its data. The value is etcd's.
 pub const ASK_NEW_TIMEOUT: Duration = Duration::from_secs(1);
 pub const ASK_EXISTING_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -128,16 +129,17 @@ pub const STORE_OPS_IN_FLIGHT_MAX: usize = 32;
 /// Retry interval for a write that hit a full disk.
 pub const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 
-/// Maximum number of obsolete WAL segment files that are kept for reuse. Together with the two or three segments in
-/// use, they take as much disk space as etcd's five WAL files plus its snapshots.
+/// Maximum number of obsolete WAL segment files that are kept for reuse. With this many, ringd's WAL directory takes
+/// about as much disk space as etcd's five WAL files plus its snapshots.
 pub const LOG_SPARES_MAX: usize = 4;
 
 /// New files are filled with zeros in chunks of this size, one at a time, so that a concurrent WAL write waits for at
 /// most one chunk.
 pub const ZERO_CHUNK_BYTES: usize = 256 << 10;
 
-/// While a new WAL segment is filled with zeros, each chunk is followed by a pause of this many times its write
-/// duration. The pauses leave the disk to WAL writes, and a segment is created long before it is needed.
+/// Length of the pause after each chunk of zeros that is written to a new WAL segment, as a multiple of the time that
+/// the write took. The pauses leave the disk free for WAL writes. There is time for them, because a segment is created
+/// long before it is needed.
 pub const ZERO_PAUSES: u32 = 2;
 /// Maximum pause between two chunks while a new WAL segment is filled with zeros. See [`ZERO_PAUSES`].
 pub const ZERO_PAUSE_MAX: Duration = Duration::from_millis(4);
@@ -148,21 +150,22 @@ pub const ZERO_PAUSE_MAX: Duration = Duration::from_millis(4);
 pub const BLOCKING_THREADS: usize =
     3 + READ_JOBS_IN_FLIGHT_MAX + crate::node::COLD_LOADS_MAX + crate::rpc::PASSWORDS_IN_FLIGHT_MAX;
 
-/// Divisor that limits how much of the store file is preloaded into memory at startup: 2 means half of the free memory.
+/// The preloading of the store file at startup may fill at most `1 / WARM_SHARE` of the free memory.
 pub const WARM_SHARE: u64 = 2;
 /// Bytes of the store file that are preloaded into memory at a time. A client request that needs the disk waits for at
 /// most one such chunk.
 pub const WARM_CHUNK_BYTES: u64 = 512 << 10;
-/// While client requests are reading from the disk, the thread that preloads the store pauses after each chunk. The
-/// pause is this many times as long as loading the chunk took.
+/// Length of the pause after each chunk while the store file is preloaded into memory, as a multiple of the time that
+/// the chunk took to load. The preloading pauses only while client requests also need the disk.
 pub const WARM_PAUSES: u32 = 9;
 
 /// Alignment of memory, offsets and lengths for O_DIRECT: the largest logical block size in use.
 pub const DIRECT_ALIGN: usize = 4096;
 
-/// Maximum time that runnable tasks may run before the event loop polls for I/O again. Do not lower it: if the thread
-/// is descheduled for this long at the wrong moment, glommio goes to sleep although tasks are runnable (see
-/// [`GUARD_PERIOD`]).
+/// Maximum time for which the event loop runs tasks before it polls for I/O again.
+///
+/// Do not lower it, because that makes a bug in the async runtime glommio more likely: if the OS suspends the thread
+/// for this long at the wrong moment, glommio goes to sleep although tasks are runnable. See [`GUARD_PERIOD`].
 pub const PREEMPT_TIMER: Duration = Duration::from_millis(10);
 
 /// Period of a timer that keeps waking the event loop, to work around a glommio bug. If glommio's time slice expires
@@ -170,12 +173,14 @@ pub const PREEMPT_TIMER: Duration = Duration::from_millis(10);
 /// timer, that event may never come, for example at startup.
 pub const GUARD_PERIOD: Duration = Duration::from_millis(100);
 
-/// With at least this many connections to send to, the event loop submits a queued WAL write to io_uring before it
-/// sends, so that the disk works meanwhile. With fewer, the extra poll for I/O costs more time than it saves.
+/// Minimum number of connections with pending output at which the event loop starts a queued WAL write before it sends
+/// that output. The disk then works during the sends. Starting the write early takes an extra io_uring poll, which does
+/// not pay off for fewer connections.
 pub const FENCE_CONNECTIONS_MIN: usize = 4;
 
-/// With at least this many entries to apply, the event loop submits a queued WAL write to io_uring before it applies
-/// them, so that the disk works meanwhile. With fewer, the extra poll for I/O costs more time than it saves.
+/// Minimum number of Raft entries waiting to be applied at which the event loop starts a queued WAL write before it
+/// applies them. The disk then works during the apply. Starting the write early takes an extra io_uring poll, which
+/// does not pay off for fewer entries.
 pub const FENCE_ENTRIES_MIN: usize = 8;
 
 /// Address space reserved for the store's memory map: just above the maximum store size of 511 GiB.

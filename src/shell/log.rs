@@ -33,11 +33,12 @@ use rotate::RotatingFile;
 /// The process's log outputs, set by [`install`].
 static OUTPUTS: OnceLock<Arc<[Queue]>> = OnceLock::new();
 
-/// The `tracing` target that gives an `error!` line the level `fatal`. Some scripts delete the data directory after
-/// such a line, so use it only when the process exits with corrupt data or as a removed member.
+/// The `tracing` target that makes an `error!` line appear with the log level `fatal`. Some operators' scripts delete
+/// the data directory when they see that level. So use it only when the process exits because its data is corrupt or
+/// the member was removed.
 pub const FATAL: &str = "fatal";
-/// The `tracing` target for an `error!` that precedes an exit, when the member's data may be intact. The line is
-/// printed with the level `error`, but no `--log-level` hides it.
+/// The `tracing` target for an `error!` line that explains why the process exits, if the member's data may be intact.
+/// The line has the log level `error`, but is printed whatever `--log-level` is set to.
 pub(crate) const EXIT: &str = "exit";
 /// The JSON keys that every log line has. An event field with one of these names gets the prefix `field-`.
 const RESERVED_KEYS: [&str; 4] = ["level", "ts", "caller", "msg"];
@@ -487,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn error_before_exit_is_logged_even_at_log_level_fatal() {
+    fn reason_for_exiting_is_logged_even_at_log_level_fatal() {
         let lines = logged(LogLevel::Fatal, LogFormat::Json, || {
             tracing::error!("filtered");
             tracing::error!(target: EXIT, "last");
@@ -499,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn console_format_uses_tabs_and_omits_empty_fields() {
+    fn console_log_lines_are_tab_separated_with_optional_fields() {
         let lines = logged(LogLevel::Info, LogFormat::Console, || {
             tracing::warn!(a = 1, b = "c", "careful");
             tracing::info!("bare");

@@ -145,8 +145,8 @@ impl Reactor {
         self.server.borrow().node().arriving().is_some()
     }
 
-    /// Whether this member has rejected a peer whose data has diverged from its own, so that they cannot share a Raft
-    /// log.
+    /// Whether this member has rejected a peer because the two members' data has diverged. Such members cannot
+    /// replicate the same Raft log.
     pub(crate) fn has_met_other_history(&self) -> bool {
         self.server.borrow().node().other_histories().next().is_some()
     }
@@ -186,8 +186,8 @@ impl Reactor {
             && self.clients.is_flushed()
     }
 
-    /// Runs the event loop. Calls `ended` after each iteration, and returns when the result is [`Ended::Yes`]. Between
-    /// iterations, the thread sleeps until it is woken or a deadline passes.
+    /// Runs the main thread's event loop. After each iteration, calls `ended` to ask whether to stop, and returns if it
+    /// says [`Ended::Yes`]. Between iterations, the thread sleeps until it is woken or a deadline passes.
     pub async fn run(self: &Rc<Self>, mut ended: impl FnMut(&Rc<Self>) -> Ended) {
         let mut alarm = Alarm::default();
         // This call tells the node that page loads are available, before it replays its log.
@@ -269,8 +269,9 @@ impl Reactor {
         Ok(())
     }
 
-    /// Tells the server that this event-loop iteration's responses were sent. The server may then delay the next WAL
-    /// write briefly, so that more entries join it. In that case, a wake-up is scheduled for the end of the delay.
+    /// Tells the server that the responses of this event-loop iteration were sent. The server may decide to delay the
+    /// next WAL write briefly, to batch more entries into it. This method then schedules a wake-up for the end of the
+    /// delay.
     fn responses_sent(self: &Rc<Self>) {
         let wait_us = self.server.borrow_mut().responses_sent(self.clock.now_us());
         let Some(wait_us) = wait_us else { return };

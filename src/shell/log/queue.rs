@@ -17,7 +17,8 @@ pub fn dropped() -> u64 {
     DROPPED.load(Ordering::Relaxed)
 }
 
-/// Formats the warning about dropped lines, given their number.
+/// A callback that builds the warning that log lines were dropped because the queue was full. Its argument is the
+/// number of dropped lines.
 pub type Missing = Box<dyn Fn(u64) -> String + Send>;
 
 pub struct Queue {

@@ -91,7 +91,8 @@ fn compress(rotated: &Path) -> io::Result<()> {
     fs::remove_file(rotated)
 }
 
-/// Deletes rotated files that exceed `maxage` or `maxbackups`.
+/// Deletes the rotated log files that are older than `rules.maxage` days, and those beyond the newest
+/// `rules.maxbackups` files. A limit of 0 means no limit.
 fn prune(path: &Path, rules: &LogRotation, now: SystemTime) -> io::Result<()> {
     let (stem, extension) = parts(path);
     let folder = match path.parent() {

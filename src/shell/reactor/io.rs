@@ -27,8 +27,8 @@ impl Reactor {
         Now { ms: us / 1_000, us }
     }
 
-    /// Starts the pending disk operations of the WAL. Returns true if a write was issued on the event loop; a write
-    /// that was handed to the WAL writer thread does not count.
+    /// Starts the pending disk operations of the WAL. Returns true if the event loop itself has started a write. Writes
+    /// that were handed to the WAL writer thread do not affect the result.
     pub(super) fn start_log_io(self: &Rc<Self>) -> bool {
         let is_busy = self.server.borrow().has_long_work();
         let mut writes = false;

@@ -52,8 +52,9 @@ struct Peer {
     session: Option<RefCell<Session>>,
     end: End,
     input: RefCell<Input>,
-    /// Whether this connection reads into its own buffer `input`, instead of the buffer shared with client connections.
-    /// It is true from the start for an accepted connection, and from the first received message for a dialled one.
+    /// Whether this connection is used for receiving peer messages. If so, it has its own read buffer; otherwise it
+    /// uses the one shared with client connections. An accepted connection has this set from the start, and a dialled
+    /// connection once it receives its first message.
     carries_messages: Cell<bool>,
     open: Cell<bool>,
     /// Whether the socket's send buffer was full, so that a background task is still writing the rest of the output.
@@ -76,9 +77,10 @@ impl Peers {
         }
     }
 
-    /// Calls `call` with the peer protocol's state machine (`Transport`), the node and the time in microseconds. Then
-    /// executes the actions that the state machine has queued, such as dialling, closing, or delivering a message to
-    /// the node. Returns whether a message was delivered.
+    /// Feeds an event to the peer protocol's state machine, and executes the resulting actions, such as dialling,
+    /// closing a connection or delivering a message to the Raft node. Returns whether a message was delivered.
+    ///
+    /// The closure `call` supplies the event. It receives the state machine, the node and the time in microseconds.
     fn drive(
         &self,
         reactor: &Rc<Reactor>,
