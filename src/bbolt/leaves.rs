@@ -3,8 +3,8 @@
 use super::branches::Branches;
 use super::{Entry, FLAG_LEAF, Kind, PAGE_SIZE, Plan, Size, put_node};
 
-/// Writes the tree nodes of a bbolt file, in the second of two passes over the entries. It must get the same buckets
-/// and entries, in the same order, as the `Planner` that computed the layout in the first pass.
+/// Writes the B+tree nodes of a bbolt file. A file is built in two passes over the same buckets and entries, in the
+/// same order: a `Planner` computes the layout in the first pass, and this type writes the nodes in the second.
 pub struct Leaves {
     branches: Branches,
     end_page: u64,
@@ -28,7 +28,7 @@ impl Leaves {
         }
     }
 
-    /// Begins the next bucket.
+    /// Begins the next bucket, after appending the remaining nodes of the previous bucket to `out`.
     pub fn bucket(&mut self, out: &mut Vec<u8>) {
         self.end_leaf(out);
         self.branches.finish(Some(out));

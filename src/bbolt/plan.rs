@@ -13,14 +13,15 @@ const METAS: u64 = 2;
 /// The transaction ID in the newer meta page. It is even because bbolt writes the meta of transaction n to page n % 2.
 const TRANSACTION: u64 = 2;
 
-/// Lays out the file from the sizes of all entries, given bucket by bucket in key order.
+/// Computes the page layout of a bbolt file before the file is written. The caller gives it every key with the length
+/// of its value, bucket by bucket and in key order.
 #[derive(Default)]
 pub struct Planner {
     names: Vec<&'static str>,
-    /// The root page of each bucket, relative to the first leaf page.
+    /// The page number of each bucket's root node, counted from the file's first leaf page.
     roots: Vec<u64>,
     branches: Branches,
-    /// The leaf that is being filled, with its first key.
+    /// The leaf that is being filled: its size so far, and its first key.
     open: Option<(Size, Vec<u8>)>,
 }
 
@@ -89,7 +90,8 @@ impl Planner {
     }
 }
 
-/// Appends a meta page to `out`. The meta page names page 2, right after the two meta pages, as the root bucket's page.
+/// Appends a bbolt meta page to `out`. `page` is the meta page's own number (0 or 1), and `end` is the number of pages
+/// in the file. The root bucket is always recorded as being at page 2.
 fn put_meta(out: &mut Vec<u8>, page: u64, transaction: u64, end: u64) {
     let start = out.len();
     out.extend_from_slice(&page.to_le_bytes());

@@ -230,7 +230,7 @@ pub struct Cursor<'a> {
     file: File<'a>,
     /// The nodes from the root to the leaf, each with the next element to visit.
     stack: Vec<(Node<'a>, usize)>,
-    /// How many more nodes may be visited. Guards against cycles in a corrupt file.
+    /// How many more tree nodes the cursor may visit. The limit ends the iteration if a corrupt file contains a cycle.
     pages_left: u64,
     last: Option<&'a [u8]>,
 }

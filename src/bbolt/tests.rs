@@ -174,7 +174,7 @@ fn some_content() -> Content {
 }
 
 #[test]
-fn truncated_file_is_rejected_with_offset() {
+fn error_for_a_truncated_file_reports_the_offset() {
     let file = write(&some_content());
     for length in (0..file.len()).step_by(5_099) {
         let damage = read_any(&file[..length]).expect_err("pages are missing");
