@@ -117,8 +117,8 @@ impl PageSet {
         Some(index as u32)
     }
 
-    /// Finds the first sequence of consecutive page numbers in the set at or after `from`. Returns its first page and
-    /// its length, counting at most `enough` pages.
+    /// Finds the first run of consecutive page numbers in the set, at or after `from`. Returns the run's first page and
+    /// its length. Counting stops at `enough` pages, so the length is at most `enough`.
     pub fn next_consecutive(&self, from: u32, enough: u32) -> Option<(u32, u32)> {
         let first = self.next(from)?;
         let words = &self.levels[0];
@@ -146,7 +146,7 @@ impl PageSet {
     }
 }
 
-/// A plain bitmap.
+/// A growable bitmap, indexed by page number.
 #[derive(Default, Clone)]
 pub struct Bits {
     words: Vec<u64>,

@@ -28,10 +28,11 @@ pub struct CheckReport {
     pub levels: [u8; TREES],
 }
 
-/// A traversal of the trees that collects the reachable pages and statistics.
+/// Walks all B+trees for the store's consistency check, and collects the reachable pages and statistics.
 pub(super) struct Traversal<'a> {
     view: View<'a>,
-    /// The last long key (one too long for a tree node) seen in the current tree. The next long key must sort after it.
+    /// The most recently visited key that is too long to be stored in full in a tree node. It is kept to check that
+    /// such keys are in ascending order within a tree.
     last_long: Option<&'a [u8]>,
     pub reached: FxHashSet<PageId>,
     report: CheckReport,
@@ -122,8 +123,9 @@ impl<'a> Traversal<'a> {
         Ok(())
     }
 
-    /// Checks a subtree whose keys must be in `low..high`. Returns two numbers: all its entries, and the entries whose
-    /// `counted` flag is set.
+    /// Checks a subtree whose keys must be in `low..high`. Returns the number of its entries, and the number of those
+    /// entries that have the `counted` flag. The flag marks the entries that counts of key ranges include, such as
+    /// etcd's live keys.
     fn node(
         &mut self,
         tree: Tree,

@@ -77,14 +77,14 @@ struct Running {
     needs_bytes: u64,
     /// Writes have been issued for all dirty pages below this page number.
     next_page: u32,
-    /// Whether the checkpoint has finished trying to extend the file: the file has grown, was long enough already, or
-    /// could not grow because the disk is full.
+    /// Whether the checkpoint's first step, extending the file, is over. It is also true if the file was long enough
+    /// already, or if a full disk prevented adding spare space.
     grown: bool,
     /// Bytes that the checkpoint expects to write: the size of the dirty pages when it began.
     total_bytes: u64,
     handed_out_bytes: u64,
-    /// The store versions that open read views use. Empty unless this checkpoint also writes the old pages of these
-    /// versions, in order to free their memory.
+    /// The older versions of the store that readers still have open, if this checkpoint also writes their pages to the
+    /// file in order to free memory. Otherwise empty.
     readers: Vec<Arc<Committed>>,
 }
 
@@ -109,8 +109,8 @@ enum Kind {
     Grow {
         len: u64,
     },
-    /// A write of dirty pages. Lists each heap buffer (frame) that the write copies from, with the number of pages
-    /// copied.
+    /// A write of dirty pages to the file. Each element names an in-memory page buffer, and says how many of that
+    /// buffer's pages the write contains.
     Pages(Vec<(FrameId, u32)>),
     SyncPages,
     Meta,
@@ -126,14 +126,15 @@ pub(super) struct Checkpoints {
     in_flight: SmallVec<[InFlight; WRITES_IN_FLIGHT_MAX]>,
     in_flight_bytes: usize,
     last_op: u64,
-    /// Whether the last attempt to grow the file failed on a full disk. The next attempt then asks only for the
-    /// minimum.
+    /// Whether the last attempt to grow the file failed because the disk was full. If so, the next attempt asks for
+    /// less space.
     short_of_space: bool,
     /// Minimum number of spare bytes to add when the file grows. It is [`GROW_BYTES_MIN`], except in tests with small
     /// stores.
     pub growth_bytes_min: u64,
-    /// A checkpoint also writes the old pages that only read views need, once they take this many bytes of memory. It
-    /// is [`KEPT_BYTES_MIN`], except in tests with small stores.
+    /// Memory threshold in bytes for replaced pages that only readers of older versions still need. At or above it, a
+    /// checkpoint writes those pages to the file, to free the memory. It is [`KEPT_BYTES_MIN`], except in tests with
+    /// small stores.
     pub kept_bytes_min: u64,
 }
 
@@ -159,9 +160,11 @@ impl Checkpoints {
         (needs_bytes / GROW_SHARE).clamp(self.growth_bytes_min, GROW_BYTES_MAX) / page * page
     }
 
-    /// Returns how many bytes a checkpoint keeps free at the end of a file whose pages take `needs_bytes`, if the disk
-    /// has room. On a full disk, deletes and compactions write their page copies there, until a checkpoint makes the
-    /// pages that they freed reusable.
+    /// Returns how many bytes to keep free at the end of the file, as a reserve for when the disk fills up.
+    /// `needs_bytes` is the size of the file's pages without the reserve.
+    ///
+    /// Deletes and compactions need the reserve because they are copy-on-write: they take new pages first, and the
+    /// pages that they free become reusable only after a checkpoint.
     fn reserve(&self, needs_bytes: u64) -> u64 {
         let page = PAGE_SIZE as u64;
         self.slack(needs_bytes) / 2 / page * page
@@ -187,8 +190,8 @@ impl Store {
         self.checkpoints.durable_mark
     }
 
-    /// Whether a durable checkpoint contains every commit. This compares transaction IDs, not applied log indexes,
-    /// because background work such as defragmentation commits without advancing the applied index.
+    /// Whether the last commit is on disk, as part of a completed checkpoint. The check compares transaction IDs,
+    /// because background work such as defragmentation commits without advancing the applied Raft log index.
     pub fn is_durable(&self) -> bool {
         self.committed.txn <= self.space.durable_txn()
     }
@@ -216,8 +219,11 @@ impl Store {
         self.checkpoints.short_of_space
     }
 
-    /// Starts a checkpoint of the last commit. Returns false if a checkpoint is already running, the transaction has
-    /// uncommitted changes, or nothing was committed since the last checkpoint.
+    /// Starts a checkpoint, which writes the last commit to the file and makes it durable. Returns false, and starts
+    /// nothing, in these cases:
+    /// - A checkpoint is already running.
+    /// - The open transaction has uncommitted changes.
+    /// - Nothing was committed since the last checkpoint.
     pub fn begin_checkpoint(&mut self) -> bool {
         // An open transaction has modified pages in place, so the last commit is no longer intact.
         if self.checkpoint_running() || self.uncommitted || self.is_durable() {

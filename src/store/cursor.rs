@@ -17,7 +17,8 @@ use smallvec::SmallVec;
 pub struct Cursor<'a> {
     pages: &'a Pages,
     root: &'a Root,
-    /// Inner nodes from the root down, each with the index of the child on the path.
+    /// The inner nodes from the root down to the current leaf, each with the index of the child that leads to that
+    /// leaf.
     path: SmallVec<[(Node<'a>, usize); 6]>,
     position: Position<'a>,
     /// The full key of the current entry. It is assembled from the leaf's common key prefix and the entry's suffix, or
@@ -25,8 +26,8 @@ pub struct Cursor<'a> {
     key: SmallVec<[u8; 96]>,
     has_long_key: bool,
     reads_ahead: bool,
-    /// How far disk read-ahead has got: in the parent of the current leaf, it has been requested for the children
-    /// before this index.
+    /// The index of the first leaf that has not yet been requested from the disk in advance. It is an index among the
+    /// children of the current leaf's parent.
     ahead_until: usize,
 }
 
@@ -62,8 +63,9 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Makes the cursor request the upcoming leaves and overflow pages from the disk in advance, for a long forward
-    /// scan. Without this call, a scan does so only on reaching a leaf that has not been read since startup.
+    /// Turns on read-ahead for a long forward scan: the cursor then requests upcoming leaves and overflow pages from
+    /// the disk in advance. By default, a cursor reads ahead only when it reaches a leaf that has not been read since
+    /// startup.
     pub fn read_ahead(&mut self) {
         self.reads_ahead = true;
     }
@@ -109,8 +111,8 @@ impl<'a> Cursor<'a> {
         self.seek_before_stored(&stored)
     }
 
-    /// Moves to the first entry `>= key` whose `counted` flag is set (in the key tree: the first live key). If there is
-    /// none, returns false and stops after the last entry.
+    /// Moves to the first entry `>= key` that has the `counted` flag. If there is none, returns false and stops after
+    /// the last entry. The flag marks the entries that counts of key ranges include, such as etcd's live keys.
     pub fn seek_counted(&mut self, key: &[u8]) -> Result<bool, Corruption> {
         let (stored, _) = search_key(self.pages, self.root, key)?;
         let Some((leaf, index)) = self.descend(&stored)? else { return Ok(false) };
@@ -202,8 +204,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Moves to the next entry whose `counted` flag is set (in the key tree: the next live key). Skips subtrees that
-    /// have no such entry. Returns false at the end of the tree.
+    /// Moves to the next entry that has the `counted` flag, skipping whole subtrees that have none. Returns false at
+    /// the end of the tree. The flag marks the entries that counts of key ranges include, such as etcd's live keys.
     pub fn next_counted(&mut self) -> Result<bool, Corruption> {
         match self.position {
             Position::On { leaf, index, .. } => {
@@ -249,14 +251,14 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Whether the current entry has the `counted` flag, which includes it in the entry counts that inner nodes keep
-    /// for their subtrees.
+    /// Whether the current entry has the `counted` flag. The flag marks the entries that counts of key ranges include,
+    /// such as etcd's live keys.
     pub fn is_counted(&self) -> bool {
         matches!(self.position, Position::On { slot, .. } if slot.is_counted())
     }
 
-    /// Descends to the leaf that covers `key`. Returns the leaf and the index of its first entry `>= key`. In an empty
-    /// tree, returns `None` and stops after the last entry.
+    /// Descends to the leaf in which `key` belongs. Returns the leaf, and the index of the leaf's first entry `>= key`.
+    /// If the tree is empty, returns `None` and leaves the cursor at the end.
     fn descend(&mut self, key: &[u8]) -> Result<Option<(Node<'a>, usize)>, Corruption> {
         self.path.clear();
         self.position = Position::AfterLast;
@@ -342,8 +344,9 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Moves to the first entry with the `counted` flag, searching forward from entry `index` of `leaf`. `self.path`
-    /// must lead to `leaf`. Returns false if there is no such entry.
+    /// Moves to the first entry that has the `counted` flag, searching forward from entry `index` of `leaf`. Returns
+    /// false if there is none. `self.path` must lead to `leaf`. The flag marks the entries that counts of key ranges
+    /// include, such as etcd's live keys.
     fn counted_from(&mut self, leaf: Node<'a>, index: usize) -> Result<bool, Corruption> {
         if let Some(index) = (index..leaf.count()).find(|i| leaf.slot(*i).is_counted()) {
             self.enter_leaf(leaf, index)?;
@@ -363,8 +366,8 @@ impl<'a> Cursor<'a> {
         Ok(false)
     }
 
-    /// Moves to the first entry with the `counted` flag in the subtree of `node`. The subtree must contain such an
-    /// entry.
+    /// Moves to the first entry in the subtree of `node` that has the `counted` flag. The subtree must contain one. The
+    /// flag marks the entries that counts of key ranges include, such as etcd's live keys.
     fn counted_below(&mut self, mut node: Node<'a>, level: u8) -> Result<bool, Corruption> {
         for level in (0..level).rev() {
             let Some(index) = (0..node.count()).find(|index| node.child(*index).subtree_count > 0)

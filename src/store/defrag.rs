@@ -21,15 +21,16 @@ pub enum DefragState {
     Done,
     /// More pages remain to be moved.
     More,
-    /// More pages remain to be moved, but the freed pages to move them to cannot be reused yet. They still belong to
-    /// the last checkpoint (until the next one is durable), or to open read views. `readers` is the number of commits
-    /// that have open read views.
+    /// Defragmentation has to wait, because the free pages that it would move data into cannot be overwritten yet. The
+    /// last checkpoint or an open reader still needs their old content. A checkpoint releases its pages once the next
+    /// checkpoint is durable. `readers` is the number of store versions that readers have open.
     Waiting { readers: usize },
 }
 
 impl Store {
-    /// Moves about `budget_pages` pages from the end of the file to free pages nearer its start. If the open
-    /// transaction had no other changes, commits the moves, without changing the applied log index.
+    /// Runs one step of defragmentation: moves about `budget_pages` pages from the end of the file to free pages nearer
+    /// its start. The step commits its own changes, with the applied Raft log index unchanged, unless the open
+    /// transaction already had uncommitted writes.
     pub fn defrag_step(&mut self, budget_pages: u32) -> Result<DefragProgress, Corruption> {
         let had_changes = self.uncommitted;
         // Pages of ended readers may be the free space that the moves need.
@@ -76,6 +77,7 @@ impl Store {
     }
 }
 
-/// Defragmentation may leave at least this many unused pages in the file, however small the store is. The number is a
-/// small multiple of a tree's height, because moving a page also copies its ancestors.
+/// Defragmentation stops once the file has at most this many unused pages; a large store tolerates more. It cannot
+/// reach zero, because moving a page also copies the page's ancestors, which leaves new unused pages. So the number is
+/// a small multiple of a tree's height.
 const HOLES_MIN: u32 = 32;

@@ -47,7 +47,8 @@ pub enum Fit {
     Split,
 }
 
-/// A full node is rebuilt with a longer key prefix only if that frees at least this many bytes.
+/// Minimum saving in bytes that justifies rebuilding a full tree node instead of splitting it. The rebuild saves space
+/// by storing a longer prefix of the node's keys only once.
 const PREFIX_GAIN_MIN: usize = PAYLOAD / 16;
 
 /// Decides whether inserting `entry` at `index` fits in place, needs a rebuild or needs a split.
@@ -98,7 +99,7 @@ pub fn fit(node: Node<'_>, index: usize, entry: &NewEntry<'_>) -> Fit {
     }
 }
 
-/// A node being changed in place.
+/// Mutable access to a B+tree node, for editing its page in place.
 pub struct NodeMut<'a>(pub &'a mut Page);
 
 impl NodeMut<'_> {
@@ -111,7 +112,8 @@ impl NodeMut<'_> {
         write_u16(&mut self.0.0, at, value as u16);
     }
 
-    /// Resets the page to an empty node. Keeps the common page header.
+    /// Resets the page to an empty tree node. Keeps the header fields that every kind of page has, such as the page
+    /// number.
     pub fn clear(&mut self) {
         self.set(AT_COUNT, 0);
         self.set(AT_HEAP, PAGE_SIZE);
@@ -209,9 +211,9 @@ impl NodeMut<'_> {
         self.set_slot(count, Slot::new(first, at, len, slot.flags()));
     }
 
-    /// Appends a copy of the entry at `slot` of the leaf `from`, copying key and value in one step. This leaf's common
-    /// key prefix is `shorter` bytes longer than the prefix of `from`, so that many bytes are dropped from the start of
-    /// the stored key.
+    /// Appends to this leaf a copy of the entry at `slot` in the leaf `from`. Each leaf stores its keys without their
+    /// common prefix. `shorter` is the number of leading bytes to drop from the stored key, because this leaf's prefix
+    /// is that much longer. Key and value are copied in one step.
     #[inline]
     fn append_cell(&mut self, from: Node<'_>, slot: Slot, shorter: usize) {
         let (suffix_len, payload_len) = (slot.suffix_len() - shorter, from.payload(slot).len());
@@ -223,9 +225,11 @@ impl NodeMut<'_> {
         self.set_slot(count, Slot::new(head_of(&cell[..suffix_len]), at, suffix_len, slot.flags()));
     }
 
-    /// Replaces the node's content with the entries `range` of the node `from`, using a common key prefix of
-    /// `prefix_len` bytes. With `first_keyless`, the first entry is stored without its key. An inner node needs that if
-    /// `range` does not start at 0, because its first entry never has a key.
+    /// Replaces this node's content with the entries of `from` whose indexes are in `range`. `prefix_len` is the length
+    /// of the common key prefix, which the node stores only once.
+    ///
+    /// `first_keyless` drops the key of the first copied entry. Set it for an inner node if `range` does not start at
+    /// 0, because the first entry of an inner node never stores a key.
     pub fn rebuild(
         &mut self,
         from: Node<'_>,
@@ -303,8 +307,8 @@ impl NodeMut<'_> {
         self.write_child(at, child);
     }
 
-    /// Adds `change` to the count that this inner node stores for child `index`: the number of entries in the child's
-    /// subtree that have the `counted` flag.
+    /// Adds `change` to the entry count that this inner node stores for the subtree of child `index`. These counts let
+    /// the store count the keys in a range quickly. They include only entries that were put with the `counted` flag.
     #[inline]
     pub fn add_to_subtree_count(&mut self, index: usize, change: i64) {
         let at = self.node().slot(index).offset() + 8;
@@ -315,8 +319,8 @@ impl NodeMut<'_> {
     }
 }
 
-/// Length of the common key prefix of the entries `range` that `node` would have after inserting `new` at index `at`.
-/// The indices in `range` are positions after that insertion.
+/// Returns the length of the key prefix that one half of a split node will have in common. The half consists of the
+/// entries in `range`, numbered as if `new` were already inserted into `node` at index `at`.
 pub fn prefix_with(
     node: Node<'_>,
     at: usize,
@@ -341,8 +345,11 @@ pub fn virtual_key<'a>(node: Node<'a>, at: usize, new: &NewEntry<'a>, index: usi
     }
 }
 
-/// Number of entries that stay in the left half when `node` is split to insert `new` at index `at`. `right_edge` means
-/// that `node` is the rightmost node of its tree level. If `new` then goes at the end, the left half stays full.
+/// Chooses where to split the full `node` in order to insert `new` at index `at`. Returns the number of entries that go
+/// into the left half.
+///
+/// `right_edge` says that `node` is the rightmost node at its depth. If `new` goes at the end of such a node, all old
+/// entries stay in the left half, so that ascending inserts leave full pages.
 pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bool) -> usize {
     let count = node.count();
     let prefix = node.prefix_len();
@@ -379,7 +386,8 @@ pub fn split_point(node: Node<'_>, at: usize, new: &NewEntry<'_>, right_edge: bo
     best.1
 }
 
-/// Size in bytes and prefix length of the node that would result from merging the siblings `left` and `right`.
+/// Predicts the result of merging the sibling nodes `left` and `right`. Returns the merged node's size in bytes, and
+/// the length of the prefix that all its keys share.
 pub fn merged_size(left: Node<'_>, right: Node<'_>, separator: Parts<'_>) -> (usize, usize) {
     let leaf = left.is_leaf();
     let keyed_from = left.keyed_from();
@@ -413,7 +421,7 @@ mod tests {
     use super::*;
     use crate::store::page::{Header, PageId, Tree, TxnId};
 
-    /// A leaf of three entries whose keys share `prefix` bytes, with `free` bytes left.
+    /// Builds a leaf with three entries and `free` unused bytes. The three keys have a common prefix of `prefix` bytes.
     fn leaf(prefix: usize, free: usize) -> Page {
         let mut page = Page::ZERO;
         let header =
@@ -436,7 +444,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_predicted_to_fit_does_fit_after_the_common_key_prefix_is_shortened() {
+    fn node_space_check_allows_for_a_shorter_shared_key_prefix() {
         let mut rebuilt = 0;
         for prefix in 1..=20 {
             for shared in 0..prefix {

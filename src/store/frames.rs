@@ -14,9 +14,11 @@ use super::poison;
 use memmap2::{Advice, MmapMut, MmapRaw};
 use std::ptr::NonNull;
 
-/// Identifies a frame: the heap buffer of one dirty page, or of the overflow pages of one large value. For a single
-/// page, it is an index into the pool of page buffers. For overflow pages, it is the [`RUN`] bit plus an index into a
-/// separate list.
+/// Identifies an in-memory buffer for modified (dirty) pages. A buffer holds either one page, or all overflow pages of
+/// one large value.
+///
+/// For a one-page buffer, the number is an index into the buffer pool. For a large value, the [`RUN`] bit is set, and
+/// the other bits are an index into a separate list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FrameId(pub u32);
 
@@ -35,8 +37,8 @@ pub struct Frame {
     pub unwritten: u32,
     /// Number of this buffer's pages whose disk write is in flight.
     pub in_flight: u32,
-    /// Whether the page stays in memory only for readers, typically because a newer copy has replaced it. A checkpoint
-    /// writes replaced pages only if there are many.
+    /// Whether this buffer stays in memory only because readers still need it, typically after a newer copy has
+    /// replaced the page. A checkpoint skips replaced pages, unless they take too much memory.
     pub kept: bool,
 }
 
@@ -93,8 +95,8 @@ impl Drop for Chunk {
     }
 }
 
-/// The memory addresses of all dirty pages: one per 2 MiB chunk of single pages, and one per large value's overflow
-/// pages. Another thread needs only these addresses to read dirty pages, so each `ReadGuard` has a copy.
+/// The memory addresses of the buffers that hold dirty pages. Each reader thread gets a copy, which is all that it
+/// needs to read those pages. There is one address per 2 MiB chunk of one-page buffers, and one per large value.
 #[derive(Clone, Default)]
 struct Addresses {
     chunks: Vec<*mut Page>,
@@ -155,7 +157,8 @@ impl Frames {
         }
     }
 
-    /// Keeps enough memory for `pages` dirty pages, which the caller expects soon, and releases the rest.
+    /// Sets the number of dirty pages that the caller expects soon. Unused page buffers beyond that number may be
+    /// returned to the operating system.
     pub fn expect(&mut self, pages: usize) {
         self.spare = pages;
         self.release_spare_chunks();

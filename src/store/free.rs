@@ -47,14 +47,15 @@ pub struct Freed {
 }
 
 impl Freed {
-    /// Whether the version of the store that transaction `t` committed contains these pages.
+    /// Whether these freed pages were in use when transaction `t` committed. If so, a reader or checkpoint of that
+    /// commit still needs them.
     pub fn is_reached_by(&self, t: TxnId) -> bool {
         self.allocated <= t && t < self.freed
     }
 }
 
-/// Protects one checkpoint's pages from reuse. It lists the pages that have been freed since the checkpoint but are
-/// still part of it. They become reusable only after a newer checkpoint replaces it.
+/// Keeps one checkpoint's pages from being overwritten. It lists the pages that later transactions have freed, but that
+/// the checkpoint still uses. Those pages become reusable only once a newer checkpoint is durable.
 struct Pin {
     txn: TxnId,
     blocked: Vec<Freed>,
@@ -67,7 +68,7 @@ struct Reader {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Blocker {
-    /// The transaction that freed the page has not committed yet.
+    /// The freed page cannot be reused yet, because the transaction that freed it has not committed.
     Uncommitted,
     Durable,
     Checkpoint,
@@ -85,8 +86,8 @@ struct Group {
     stale: bool,
 }
 
-/// Maximum number of freed pages that one step checks for reuse, after the read view or checkpoint that needed them is
-/// gone. Such a step takes about 100 microseconds.
+/// Maximum number of freed pages to make reusable in one call. When a reader or an old checkpoint ends, it can release
+/// very many pages at once, so they are processed in batches. A batch of this size takes about 100 microseconds.
 const UNPINNED_BATCH: usize = 2048;
 
 pub struct Space {
@@ -103,10 +104,11 @@ pub struct Space {
     durable: Pin,
     checkpoint: Option<Pin>,
     readers: Vec<Reader>,
-    /// Freed pages that a read view or checkpoint needed until it ended. They are checked in batches, and become
-    /// reusable unless another read view or checkpoint needs them.
+    /// Freed pages that were held back for a reader or checkpoint that has now ended. They are processed in batches:
+    /// each becomes reusable, unless another reader or checkpoint also needs it.
     unpinned: Vec<Freed>,
-    /// Every page allocated so far. Tests check that none of them still belonged to a read view or a checkpoint.
+    /// A log of page allocations, for tests. The tests check that no page was allocated while a reader or a checkpoint
+    /// still needed it.
     #[cfg(test)]
     pub handed_out: Vec<PageId>,
 }
@@ -128,8 +130,8 @@ impl Space {
         reader.map(Blocker::Reader)
     }
 
-    /// The newest transaction whose version a checkpoint or a read view still needs. A dirty page may be modified in
-    /// place only if a later transaction allocated it, because no checkpoint or read view contains the page then.
+    /// Returns the ID of the newest transaction that a checkpoint or a reader depends on. Pages that later transactions
+    /// allocated may be modified in place. All other pages must be copied first.
     pub fn writable_above(&self) -> TxnId {
         if mutants::is_on(Mutant::ChangePinnedPages) {
             return self.durable.txn;
@@ -140,7 +142,8 @@ impl Space {
         self.durable.txn.max(checkpoint).max(reader)
     }
 
-    /// The last transaction that a durable or running checkpoint covers.
+    /// The ID of the last transaction included in the running checkpoint. If none is running, the last transaction of
+    /// the durable checkpoint.
     pub fn checkpointed_txn(&self) -> TxnId {
         self.checkpoint.as_ref().map_or(self.durable.txn, |pin| pin.txn)
     }
@@ -298,8 +301,8 @@ impl Space {
         self.route(pages, freed);
     }
 
-    /// Makes a freed page reusable if nothing needs it any more. Otherwise adds it to the waiting list of what still
-    /// needs it: the uncommitted transaction, a checkpoint or a read view.
+    /// Makes a freed page reusable, or puts it on a waiting list if its old content is still needed. There is one list
+    /// for the uncommitted transaction, one for each checkpoint, and one for each version that readers have open.
     fn route(&mut self, pages: &mut Pages, freed: Freed) {
         match self.blocker(&freed) {
             Some(Blocker::Uncommitted) => self.uncommitted.push(freed),
@@ -325,9 +328,11 @@ impl Space {
         }
     }
 
-    /// Takes one batch of the freed pages that waited for a read view or checkpoint that is now gone, and makes them
-    /// reusable unless another one needs them. Batching matters, because an old read view may have held much of the
-    /// store. The delay is safe, because newer read views and checkpoints do not contain these pages.
+    /// Processes one batch of the freed pages that were held back for a reader or checkpoint that has now ended. Each
+    /// page becomes reusable, unless another reader or checkpoint also needs it.
+    ///
+    /// The work is batched because an old reader may have held back much of the store. The delay is safe, because
+    /// readers and checkpoints that start later never need these pages.
     fn route_unpinned(&mut self, pages: &mut Pages) {
         // Take from the end, so that the rest need not be moved.
         let rest = self.unpinned.len().saturating_sub(UNPINNED_BATCH);
@@ -352,13 +357,13 @@ impl Space {
         self.readers.push(Reader { root: root.clone(), blocked: Vec::new() });
     }
 
-    /// The last commit's version of the store, if a read view of it is already registered. A new read view can share
-    /// it.
+    /// Returns the version of the store that the last commit produced, if a reader already has that version open. A new
+    /// reader can then share the existing registration.
     pub fn newest_reader(&self) -> Option<&Arc<Committed>> {
         self.readers.last().map(|reader| &reader.root).filter(|root| root.txn == self.last_commit)
     }
 
-    /// Unregisters the read views that have been dropped, and makes one batch of the pages that only they needed
+    /// Unregisters the readers that have finished. Then makes one batch of the freed pages that were held back for them
     /// reusable.
     pub fn drop_readers(&mut self, pages: &mut Pages) {
         let mut index = 0;
@@ -383,8 +388,8 @@ impl Space {
         }
     }
 
-    /// Whether freed pages are still waiting to be made reusable, after the read view or checkpoint that needed them
-    /// has ended.
+    /// Whether there is a backlog of freed pages to make reusable. The backlog arises when a reader or an old
+    /// checkpoint that held back many pages ends.
     pub fn is_letting_go(&self) -> bool {
         !self.unpinned.is_empty()
     }
@@ -547,8 +552,8 @@ const AT_SPACE_ZERO: usize = AT_BY_KIND;
 const AT_GROUP: usize = AT_SPACE_ZERO + 4;
 const AT_SPACE_ZERO_2: usize = AT_GROUP + 4;
 const _: () = assert!(AT_SPACE_ZERO_2 + 4 == HEADER_BYTES);
-/// Number of 64-bit words in each of the two bitmaps of an allocation bitmap page. The first bitmap marks the pages in
-/// use. The second marks the overflow pages that continue a large value.
+/// Length in 64-bit words of one bitmap in an allocation bitmap page. Such a page holds two bitmaps of this length. The
+/// first marks the pages in use. The second marks each overflow page of a large value except the value's first page.
 const GROUP_WORDS: usize = GROUP_PAGES as usize / 64;
 const _: () =
     assert!(GROUP_PAGES.is_multiple_of(64) && HEADER_BYTES + GROUP_WORDS * 16 == PAGE_SIZE);
@@ -559,8 +564,8 @@ fn space_checksum(checksums: impl Iterator<Item = u32>) -> u32 {
     checksums.fold(0, |sum, next| crc32c::crc32c_append(sum, &next.to_le_bytes()))
 }
 
-/// Builds the allocation bitmap page of a new store. It is page 2, and marks pages 0 to 2 as in use. Also returns the
-/// checksum that the meta page stores for it.
+/// Builds the allocation bitmap page for a new, empty store. Returns the page, and the checksum to record for it in the
+/// meta page. The bitmap marks three pages as in use: the two meta pages, and itself (page 2).
 pub fn initial_space_page(seed: u32) -> (Page, u32) {
     let mut space = Space::empty(3);
     for page in 0..3 {

@@ -10,32 +10,38 @@ pub const TREES: usize = 8;
 /// Maximum key length in bytes: what the overflow pages of one entry can hold. It is far above the request size limit.
 pub const KEY_BYTES_MAX: usize = 2 << 30;
 
-/// Maximum length in bytes of a key that a tree node stores in full. For a longer key, the node stores only this many
-/// leading bytes, plus a number that keeps such keys in order.
+/// Maximum length in bytes of a key that a tree node stores in full. A longer key goes to overflow pages. The node then
+/// stores the key's first `KEY_INLINE_MAX` bytes, plus a tie-breaking number that sorts keys whose first bytes are
+/// equal.
 pub const KEY_INLINE_MAX: usize = 3488;
 
-/// Maximum length, in 8-byte words, of a label: the number that a tree node appends to a truncated long key to keep it
-/// in sort order. Only adversarial insertion orders would need longer labels.
+/// Maximum length of a key label, in 8-byte words. A tree node stores an overlong key as its first bytes plus a label:
+/// a tie-breaking number that sorts keys whose first bytes are equal. Only adversarial insertion orders would need
+/// longer labels.
 pub const LABEL_WORDS_MAX: usize = 64;
 
-/// Number of neighbouring keys on each side that get new labels when no label is free for a new long key. (A label is
-/// the number that a tree node appends to a truncated long key to keep it in sort order.) Labels can reach their
-/// maximum length again after about twice this many puts. A smaller value relabels more often, and a larger one makes
-/// the relabelling put slower.
+/// Number of keys on each side of a new key that are relabelled when no label is free for the new key. A tree node
+/// stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are
+/// equal.
+///
+/// Another relabelling can become necessary after about twice this many puts. A smaller value relabels more often, and
+/// a larger one makes each relabelling slower.
 pub const RELABEL_REACH: usize = 128;
 
-/// Maximum number of bytes that a tree node stores for one key: a truncated long key plus the number that orders it.
-/// Any two entries must fit in a page, or a split could fail. So this must not exceed half the usable bytes of a page,
-/// minus the per-entry overhead (at most 24 bytes, in an inner node).
+/// Maximum number of bytes that a tree node stores for one key. An overlong key reaches this size: the node stores its
+/// first bytes, plus a tie-breaking number that sorts keys whose first bytes are equal.
+///
+/// Any two entries must fit in a page, or a split could fail. So the limit is at most half the usable bytes of a page,
+/// minus the overhead of an entry (up to 24 bytes, in an inner node).
 pub const KEY_STORED_MAX: usize = KEY_INLINE_MAX + 8 * LABEL_WORDS_MAX;
 
 /// Maximum value length in bytes. A limit is needed because a large value is written from a single heap buffer. etcd's
 /// default request size limit is 1.5 MiB, so this allows any sane setting of that limit.
 pub const VALUE_BYTES_MAX: usize = 1 << 30;
 
-/// Maximum tree height. An inner node has at least two children, unless it is the rightmost of its level, so even a
-/// tree of 2^32 pages with the longest keys is lower. In a corrupt file, reads stop at this depth instead of following
-/// a cycle.
+/// Maximum height of a B+tree. In a corrupt file, reads stop at this depth instead of following a cycle. No valid tree
+/// gets this high, even with 2^32 pages: every inner node has at least two children, except the rightmost one at each
+/// depth.
 pub const HEIGHT_MAX: usize = 48;
 
 /// Number of pages that one allocation bitmap page covers, at two bits per page.
@@ -52,33 +58,34 @@ pub const WRITE_BYTES_MAX: usize = 64 * 1024;
 /// because dirty pages that are not adjacent in the file take one write each.
 pub const WRITES_IN_FLIGHT_MAX: usize = 32;
 
-/// No further checkpoint write is issued while this many bytes are in flight. A disk writes this much in a few
-/// milliseconds, which bounds the delay of a WAL write.
+/// Threshold in bytes for checkpoint writes in flight: once it is reached, no further write starts until one completes.
+/// A disk writes this much in a few milliseconds, so a checkpoint delays a WAL write by no more than that.
 pub const WRITE_BYTES_IN_FLIGHT_MAX: usize = 256 * 1024;
 
-/// When the file must grow, it gets spare space of its size divided by this number, clamped to `GROW_BYTES_MIN` and
-/// `GROW_BYTES_MAX`. That keeps growth rare (each costs a metadata sync) and wastes little space. The file is truncated
-/// when twice that amount is unused.
+/// Divisor that sets how much spare space is added when the file grows: 1/64 of the needed size, clamped between
+/// `GROW_BYTES_MIN` and `GROW_BYTES_MAX`. The spare space keeps growth rare, which matters because each growth costs a
+/// metadata sync. The file is truncated when more than twice the spare space is unused.
 pub const GROW_SHARE: u64 = 64;
 /// Minimum spare space in bytes that is added when the file grows. See [`GROW_SHARE`].
 pub const GROW_BYTES_MIN: u64 = 1 << 20;
 /// Maximum spare space in bytes that is added when the file grows. See [`GROW_SHARE`].
 pub const GROW_BYTES_MAX: u64 = 64 << 20;
 
-/// Minimum number of upcoming leaves that a long range scan requests from the disk in advance; the maximum is twice as
-/// many. A disk reads that many in a millisecond or two, which is how long one step of such a scan takes.
+/// Number of B+tree leaves that a long range scan keeps requested from the disk ahead of its position. When only this
+/// many are left, the scan requests more, up to twice this number. A disk reads this many leaves in a millisecond or
+/// two, about the duration of one step of the scan.
 pub const LEAVES_AHEAD: usize = 32;
 
-/// Number of keys that are looked up together so that their CPU cache misses overlap. It is about as many memory
-/// accesses as a CPU can have in flight.
+/// Number of keys that a batched lookup searches for at once, so that their CPU cache misses overlap. A CPU can have
+/// about this many memory accesses in flight.
 pub const LOOKUPS_TOGETHER: usize = 16;
 
 /// A value that takes at least this many overflow pages is read from disk in one request instead of page by page.
 pub const RUN_AHEAD_PAGES: u32 = 4;
 
-/// Memory threshold in bytes for old page versions that only open read views still need. Once they take this much, the
-/// next checkpoint writes them to the file, which frees the memory. Most read views end before that, and this much
-/// memory is affordable.
+/// Memory threshold in bytes for replaced pages that only readers of older versions still need. Once these pages take
+/// this much memory, the next checkpoint writes them to the file to free it. Most readers finish before the threshold
+/// is reached, and this much memory is affordable.
 pub const KEPT_BYTES_MIN: u64 = 32 << 20;
 
 /// Defragmentation may leave one unused page (hole) per this many pages in use. Moving a page also copies its
@@ -89,12 +96,13 @@ pub const HOLES_SHARE: u32 = 64;
 /// expected. Fresh memory costs page faults, and the kernel has to zero it.
 pub const SPARE_FRAMES_MIN: usize = 2048;
 
-/// Maximum number of preallocated, unused 2 MiB chunks for dirty pages. Puts at full speed use one every 20 ms, and
-/// preallocating one takes at most 5 ms.
+/// Maximum number of 2 MiB memory chunks that are allocated in advance for future dirty pages. Two are enough: puts at
+/// full speed use up a chunk every 20 ms, and allocating one takes at most 5 ms.
 pub const FRAME_MEMORY_READY_MAX: usize = 2;
 /// Once this many 2 MiB chunks of memory are allocated for dirty pages (8 MiB in all), another thread starts to
 /// preallocate further chunks.
 pub const FRAME_MEMORY_FROM: usize = 4;
 
-/// Maximum number of cached page buffers for temporary copies.
+/// Maximum number of scratch page buffers that are kept for reuse. Splits and merges use them to hold a temporary copy
+/// of a tree node.
 pub const SPARE_BUFFERS_MAX: usize = 16;

@@ -33,21 +33,28 @@ use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::cmp::Ordering;
 
-/// Size in bytes of one word of a label, the multi-word number that keeps truncated long keys in sort order.
+/// Size in bytes of each of the words that make up a key label. A tree node stores an overlong key as its first bytes
+/// plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
 const WORD: usize = 8;
-/// The midpoint of the `u64` range.
+/// The label given to the first overlong key with a given beginning. It is in the middle of the `u64` range, to leave
+/// room for later keys on both sides. A tree node stores an overlong key as its first bytes plus a label: a
+/// tie-breaking number that sorts keys whose first bytes are equal.
 const MIDDLE: u64 = 1 << 63;
-/// How far a new first or last long key's label (its sort-order number) is from its neighbour's label. The distance
-/// leaves room for later inserts between the two.
+/// The gap left between labels when a new key sorts before or after all other keys with the same first bytes. The gap
+/// leaves room for later inserts. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking
+/// number that sorts keys whose first bytes are equal.
 const STEP: u64 = 1 << 32;
-/// Sets how close a new long key's label (its sort-order number) is placed to one of its two neighbours' labels. The
-/// offset is about `2^-SHARE_BITS` of the distance between those two labels.
+/// Sets where a new label goes between two existing ones: about `2^-SHARE_BITS` of the gap away from one of them. That
+/// leaves most of the gap for further ascending or descending inserts. A tree node stores an overlong key as its first
+/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
 const SHARE_BITS: u32 = 16;
-/// Minimum distance between two labels (sort-order numbers of long keys), measured on two of their 64-bit words, for a
-/// new label of that length to fit between them. If they are closer, the new label gets another word.
+/// Minimum gap between two labels for a new label to fit between them without getting longer. The gap is measured as a
+/// 128-bit number. If it is smaller, the new label gets another 64-bit word. A tree node stores an overlong key as its
+/// first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
 const GAP_MIN: u128 = 1 << (SHARE_BITS + 1);
-/// Maximum length in 64-bit words of a label (a long key's sort-order number) right after labels have been reassigned.
-/// The remaining words up to [`LABEL_WORDS_MAX`] are left for later inserts.
+/// Maximum length, in 64-bit words, of the labels that keys get when they are relabelled to make room. It is below
+/// [`LABEL_WORDS_MAX`], so that later inserts can use longer labels. A tree node stores an overlong key as its first
+/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
 const SPREAD_WORDS_MAX: usize = LABEL_WORDS_MAX - 8;
 
 pub type Label = SmallVec<[u64; 4]>;
@@ -57,8 +64,8 @@ pub fn is_long(key: &[u8]) -> bool {
     key.len() > KEY_INLINE_MAX
 }
 
-/// Builds the shortened form ("stand-in") that tree nodes store for a key that is too long for them: the key's first
-/// bytes, followed by `label`, a number that keeps such keys in sort order.
+/// Builds the bytes that a tree node stores in place of a key that is too long for it: the key's first bytes, followed
+/// by `label`. The label is a tie-breaking number that sorts keys whose first bytes are equal.
 pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     let mut stored = Vec::with_capacity(KEY_INLINE_MAX + label.len() * WORD);
     stored.extend_from_slice(&key[..KEY_INLINE_MAX]);
@@ -66,8 +73,8 @@ pub fn stand_in(key: &[u8], label: &[u64]) -> Vec<u8> {
     stored
 }
 
-/// Extracts the label from the shortened form of a long key. The label is the number after the truncated key, which
-/// keeps such keys in sort order.
+/// Extracts the label from `stored`, a key as a tree node stores it. A tree node stores an overlong key as its first
+/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
 pub fn label_of(stored: Parts<'_>) -> Label {
     let bytes: SmallVec<[u8; 64]> = stored.bytes().skip(KEY_INLINE_MAX).collect();
     let word = |chunk: &[u8]| {
@@ -78,8 +85,8 @@ pub fn label_of(stored: Parts<'_>) -> Label {
     bytes.chunks(WORD).map(word).collect()
 }
 
-/// Whether `stored` is a well-formed shortened form of the long key `key`: the key's first bytes, followed by a valid
-/// sort-order number (label).
+/// Whether `stored` is a valid shortened form of the overlong key `key`. A tree node stores this form in place of the
+/// key: the key's first bytes, followed by a tie-breaking number that sorts keys whose first bytes are equal.
 pub fn is_stand_in_for(stored: &[u8], key: &[u8]) -> bool {
     let Some((beginning, label)) = stored.split_at_checked(KEY_INLINE_MAX) else { return false };
     let words = label_of(Parts(stored, &[]));
@@ -94,17 +101,19 @@ pub fn is_stand_in_for(stored: &[u8], key: &[u8]) -> bool {
 
 /// Result of searching a tree for a long key, which is a key too long to be stored in full in a tree node.
 pub struct Found {
-    /// Whether the tree contains the key. If so, the field `above` is the key's own label (sort-order number).
+    /// Whether the tree contains the searched key. If so, the field `above` describes that key itself, instead of the
+    /// next greater key.
     pub exists: bool,
-    /// The label (sort-order number) of the nearest smaller long key that is truncated to the same bytes as the
-    /// searched key, if there is one.
+    /// The label of the key just before the searched key, or `None` if no smaller key has the same first bytes. A tree
+    /// node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first
+    /// bytes are equal.
     pub below: Option<Label>,
     pub above: Option<Label>,
 }
 
 impl Found {
-    /// Returns the bytes to seek to in the tree in place of the long key `key`. They sort after the stored form of
-    /// every smaller key, and at or before the stored form of `key` and of every greater key.
+    /// Returns the bytes to seek to in order to reach the first entry `>= key`. The overlong `key` cannot be used
+    /// directly, because tree nodes store only a shortened form of such keys.
     pub fn bound(&self, key: &[u8]) -> Vec<u8> {
         match &self.above {
             Some(label) => stand_in(key, label),
@@ -113,16 +122,18 @@ impl Found {
         }
     }
 
-    /// Chooses a label (sort-order number) for inserting the searched key, between the labels of its neighbours.
-    /// Returns `None` if no label within the length limit is free there.
+    /// Chooses a label for inserting the searched key between its two neighbours. Returns `None` if the label would
+    /// exceed the length limit, or if none is free. A tree node stores an overlong key as its first bytes plus a label:
+    /// a tie-breaking number that sorts keys whose first bytes are equal.
     pub fn new_label(&self) -> Option<Label> {
         between(self.below.as_deref(), self.above.as_deref())
             .filter(|label| label.len() <= LABEL_WORDS_MAX)
     }
 }
 
-/// Returns the bytes to search the tree's nodes for in place of `key`: the key itself, or a shortened form if it is too
-/// long for a node. The `bool` is false if `key` is already known to be absent.
+/// Converts `key` to the bytes to search for in tree nodes. They are the key itself, or a shortened form if the key is
+/// too long for a node. The `bool` says whether the key may exist: it is false only for an overlong key that the tree
+/// does not contain.
 pub fn search_key<'k>(
     pages: &Pages,
     root: &Root,
@@ -135,9 +146,11 @@ pub fn search_key<'k>(
     Ok((Cow::Owned(found.bound(key)), found.exists))
 }
 
-/// Finds the position of a long key among the keys that tree nodes truncate to the same bytes. The separator keys in
-/// inner nodes are truncated too, so `key` is compared with the full key of the first entry after each separator
-/// instead. This makes a binary search over each node's children, and then over the leaf's entries.
+/// Searches a tree for a key that is too long to be stored in full in a node. Returns whether the key exists, and where
+/// it belongs among the keys with the same first bytes.
+///
+/// The search is binary, first over each inner node's children and then over the leaf's entries. Separator keys in
+/// inner nodes are truncated, so `key` is compared with the full key of the first entry after each separator.
 pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
     let mut same_prefix = SamePrefix { cursor: Cursor::over(pages, root), key };
     let nothing = Found { exists: false, below: None, above: None };
@@ -191,8 +204,10 @@ struct SamePrefix<'a, 'k> {
     key: &'k [u8],
 }
 
-/// One entry that the search for a long key has examined: the entry's label (sort-order number), and how its full key
-/// compares with the searched key. `None` if the entry is not a long key with the same leading bytes.
+/// The result of comparing one tree entry with the overlong key being searched for: the entry's label, and how the
+/// entry's full key compares with the searched key. `None` unless the entry's key is overlong too, with the same first
+/// bytes. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys
+/// whose first bytes are equal.
 type Probe = Option<(Label, Ordering)>;
 
 impl SamePrefix<'_, '_> {
@@ -221,8 +236,11 @@ impl SamePrefix<'_, '_> {
     }
 }
 
-/// Returns `count` evenly spaced labels (sort-order numbers for long keys) between `low` and `high`. A bound of `None`
-/// means no limit on that side. Returns `None` if the labels would be too long to leave room for later inserts.
+/// Returns `count` evenly spaced labels between `low` and `high`, for relabelling keys. A tree node stores an overlong
+/// key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+///
+/// A bound of `None` means no limit on that side. The result is `None` if the labels would be too long to leave room
+/// for later inserts.
 pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option<Vec<Label>> {
     // These defaults keep the first word of every label between 1 and `u64::MAX - 1`.
     let gap = Gap::find(low.unwrap_or(&[1]), high.unwrap_or(&[u64::MAX]), count);
@@ -233,8 +251,11 @@ pub fn spread(low: Option<&[u64]>, high: Option<&[u64]>, count: usize) -> Option
     Some((1..=count as u128).map(|nth| gap.label(gap.from + nth * step)).collect())
 }
 
-/// A range of unused labels (multi-word sort-order numbers of long keys) between two existing labels. Each label in the
-/// range consists of the words `shared`, followed by a 128-bit number in `from..from + width`.
+/// A range of unused labels between two existing ones. A tree node stores an overlong key as its first bytes plus a
+/// label: a tie-breaking number that sorts keys whose first bytes are equal.
+///
+/// Each label in the range consists of the 64-bit words in `shared`, followed by a 128-bit number in
+/// `from..from + width`.
 struct Gap {
     shared: Label,
     from: u128,
@@ -242,8 +263,9 @@ struct Gap {
 }
 
 impl Gap {
-    /// Finds a range of unused labels (sort-order numbers of long keys) between `low` and `high` that has room for
-    /// `count` well-spaced labels, each as short as possible. Requires `low < high`.
+    /// Finds a range between the labels `low` and `high` that has room for `count` new labels, as short as possible and
+    /// with gaps between them. Requires `low < high`. A tree node stores an overlong key as its first bytes plus a
+    /// label: a tie-breaking number that sorts keys whose first bytes are equal.
     fn find(low: &[u64], high: &[u64], count: usize) -> Gap {
         assert!(low < high, "labels are not in order");
         let word = |label: &[u64], at: usize| label.get(at).copied().unwrap_or(0);
@@ -273,15 +295,19 @@ impl Gap {
     }
 }
 
-/// Whether `label` has more significant bits than `other`. Both are sort-order numbers of long keys, read as binary
-/// fractions.
+/// Whether `label` has more binary digits than `other`, ignoring trailing zeros. The label with more digits is usually
+/// the newer one. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts
+/// keys whose first bytes are equal.
 fn is_finer(label: &[u64], other: &[u64]) -> bool {
     let bits = |label: &[u64]| (label.len(), label.last().map(|word| 64 - word.trailing_zeros()));
     bits(label) > bits(other)
 }
 
-/// Chooses a label (a long key's sort-order number) between `low` and `high`. A bound of `None` means no limit on that
-/// side. Returns `None` if no label is left below `high`.
+/// Chooses a label for a new key whose neighbours have the labels `low` and `high`. A tree node stores an overlong key
+/// as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+///
+/// A bound is `None` if there is no neighbour on that side. The result is `None` if the new key goes first and no label
+/// below `high` is left.
 fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     match (low, high) {
         (None, None) => Some(smallvec![MIDDLE]),
@@ -302,9 +328,11 @@ fn between(low: Option<&[u64]>, high: Option<&[u64]>) -> Option<Label> {
     }
 }
 
-/// Chooses a label (a long key's sort-order number) between `low` and `high`. It is near the bound with more
-/// significant bits, which is usually the newer one. On a tie it is near `high`, because successive versions of a key
-/// are inserted there.
+/// Chooses a label for a new key between two neighbours with the labels `low` and `high`. A tree node stores an
+/// overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+///
+/// The result is close to the label with more binary digits, which is usually the newer one. On a tie it is close to
+/// `high`, because successive versions of a key are inserted there.
 fn inside(low: &[u64], high: &[u64]) -> Label {
     let gap = Gap::find(low, high, 0);
     // Step by about `2^-SHARE_BITS` of the gap, and set the next lower bit, so that the label is finer than coarse
@@ -329,11 +357,13 @@ mod tests {
         label[0] != 0 && label[0] != u64::MAX && label.last() != Some(&0)
     }
 
-    /// Generates labels (sort-order numbers of long keys) for six insertion patterns: random, at the start, at the end,
-    /// after the first label, before the last label, and alternately left and right of the previous insert. The labels
-    /// stay ordered, and only the alternating pattern makes them long.
+    /// Checks that key labels stay ordered and short. A tree node stores an overlong key as its first bytes plus a
+    /// label: a tie-breaking number that sorts keys whose first bytes are equal.
+    ///
+    /// The test inserts in six patterns: at random, at the start, at the end, after the first key, before the last key,
+    /// and alternately left and right of the previous insert. Only the alternating pattern may make labels long.
     #[test]
-    fn sort_order_numbers_of_inserted_long_keys_stay_ordered_and_short() {
+    fn tie_breakers_for_truncated_keys_stay_ordered_and_short() {
         for (pattern, words_max) in [(0, 8), (1, 3), (2, 3), (3, 3), (4, 110), (5, 3)] {
             let mut random = Random::new(5);
             let mut labels: Vec<Label> = Vec::new();
@@ -360,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn reassigned_sort_order_numbers_are_valid_ascending_and_within_bounds() {
+    fn renumbering_truncated_keys_keeps_them_in_order() {
         let longest = [7; SPREAD_WORDS_MAX - 2];
         let beyond = [7; SPREAD_WORDS_MAX];
         let above = |label: &[u64], last| extended(label, last);
@@ -385,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_shortened_form_of_a_long_key_is_rejected() {
+    fn incorrectly_encoded_truncated_key_is_rejected() {
         let key = vec![b'k'; KEY_INLINE_MAX + 9];
         assert!(is_stand_in_for(&stand_in(&key, &[7, 0, 9]), &key));
         for label in [&[][..], &[0], &[u64::MAX], &[7, 0], &[1; LABEL_WORDS_MAX + 1]] {

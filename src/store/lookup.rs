@@ -27,8 +27,8 @@ struct Position<'a> {
     index: usize,
     /// The leaf after the current one. It is prefetched into the CPU cache while keys are looked up in order.
     ahead: Option<&'a Page>,
-    /// How far disk read-ahead has got: in the parent of the current leaf, it has been requested for the children
-    /// before this index.
+    /// The index of the first leaf that has not yet been requested from the disk in advance. It is an index among the
+    /// children of the current leaf's parent.
     ahead_until: usize,
 }
 
@@ -37,8 +37,8 @@ impl<'a> Lookup<'a> {
         Lookup { view, tree, position: Cell::new(None), reads_ahead: false }
     }
 
-    /// Requests the upcoming leaves from the disk in advance whenever the lookups move from one leaf to the next.
-    /// Without this call, that happens only on reaching a leaf that has not been read since startup.
+    /// Turns on read-ahead: whenever the lookups move on to the next leaf, the leaves after it are requested from the
+    /// disk in advance. By default, read-ahead starts only at a leaf that has not been read since startup.
     pub fn read_ahead(mut self) -> Lookup<'a> {
         self.reads_ahead = true;
         self
@@ -135,9 +135,9 @@ impl<'a> Lookup<'a> {
     }
 }
 
-/// Prefetches part of `ahead`, the next leaf, into the CPU cache: the byte range that entry `index` occupies in the
-/// current `leaf`. Sequentially filled leaves have similar layouts, so calling this for each entry caches the whole
-/// next leaf before it is read.
+/// Prefetches a part of the next leaf, `ahead`, into the CPU cache. The part is the same byte range that entry `index`
+/// occupies in the current `leaf`. Leaves that were filled in key order have similar layouts, so one call per entry
+/// prefetches the whole next leaf.
 #[inline]
 fn prefetch(ahead: &Page, leaf: Node<'_>, index: usize) {
     let slot = leaf.slot(index);

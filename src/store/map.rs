@@ -80,8 +80,9 @@ impl Map {
         }
     }
 
-    /// Whether a range of pages that are always read together is in the kernel's page cache. Checks only the last page,
-    /// because the kernel evicts the least recently used pages first. The check costs a fraction of a microsecond.
+    /// Whether these pages of the file are in the kernel's page cache. The pages must be ones that are always read
+    /// together: only the last is checked, which is enough because the kernel evicts the least recently used pages
+    /// first. The check costs a fraction of a microsecond.
     ///
     /// If the system call fails, returns true: loading the pages before each read would cost far more than an
     /// occasional page fault.

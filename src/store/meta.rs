@@ -59,8 +59,9 @@ pub struct Meta {
 
 const MAGIC: [u8; 8] = *b"RINGDSTO";
 const VERSION: u32 = 2;
-/// The number of the tree that file format version 2 added. The first release of ringd would silently ignore this tree.
-/// So a store in which this tree has entries is marked as version 2, which that release refuses to open.
+/// The index of the B+tree that was added in file format version 2. If this tree has entries, the file is marked as
+/// version 2; otherwise as version 1. The first release of ringd refuses to open version 2, and so cannot silently
+/// ignore the tree's data.
 const TREE_OF_VERSION_2: usize = 5;
 
 const AT_MAGIC: usize = HEADER_BYTES;
@@ -227,7 +228,8 @@ impl Meta {
     }
 }
 
-/// Checksum seed for all pages except the meta pages.
+/// Derives the initial value (seed) of the page checksums from the store's ID. A page of another store therefore fails
+/// its checksum. Meta pages do not use the seed.
 pub fn seed_of(store_id: u64) -> u32 {
     crc32c::crc32c(&store_id.to_le_bytes())
 }

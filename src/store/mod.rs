@@ -89,12 +89,13 @@ pub struct Store {
     uncommitted: bool,
     committed: Committed,
     checkpoints: Checkpoints,
-    /// Number of pages that were part of a checkpoint and have been copied for modification since the last checkpoint
-    /// began.
+    /// Number of already checkpointed pages that have been modified since the last checkpoint began. The next
+    /// checkpoint has to write them again.
     rewritten_pages: u64,
     store_id: u64,
-    /// How often a long key has been given a new label (the number that keeps truncated keys in sort order). Tests use
-    /// this count to bound the cost of a put.
+    /// Number of times that a key was relabelled to make room for a new key. Tests use it to bound the cost of a put. A
+    /// tree node stores an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose
+    /// first bytes are equal.
     #[cfg(test)]
     relabelled: u64,
     /// An allocation whose address identifies this store. Each read view holds a clone, so that using a read view with
@@ -116,8 +117,9 @@ impl Store {
         self.uncommitted = false;
     }
 
-    /// Commits the page moves of a defragmentation step, which change no key or value. Does nothing if `had_changes`
-    /// says that the transaction already had other changes; the moves are then committed later, together with those.
+    /// Commits the transaction after a defragmentation step has moved pages. `had_changes` says that the transaction
+    /// already had uncommitted writes before the step. In that case this does nothing, and the moves are committed
+    /// later together with those writes.
     fn commit_moves(&mut self, had_changes: bool) {
         // Committing other changes here would label them with the mark of the commit before, and replay would apply
         // them twice.
@@ -126,8 +128,8 @@ impl Store {
         }
     }
 
-    /// How often a long key has been given a new label (the number that keeps truncated keys in sort order), to make
-    /// room for new keys.
+    /// Number of times that a key was relabelled to make room for a new key. A tree node stores an overlong key as its
+    /// first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
     #[cfg(test)]
     pub fn relabelled_entries(&self) -> u64 {
         self.relabelled
@@ -143,9 +145,9 @@ impl Store {
         View { pages: &self.pages, roots: &self.roots }
     }
 
-    /// Finds out which parts of the file the closure `read` would have to wait for. Inside the closure, a store read
-    /// that needs an uncached page fails instead of waiting for the disk. Returns the file ranges of those pages. Once
-    /// they are loaded, the same reads may find further uncached pages deeper in the tree.
+    /// Finds the parts of the file that some reads need but that are not in the page cache, so that the caller can load
+    /// them first. Runs the closure `read` in a mode in which a read of an uncached page fails instead of waiting for
+    /// the disk. After the returned ranges are loaded, another call may find more uncached pages deeper in the tree.
     pub fn missing(&self, read: impl FnOnce()) -> Missing {
         self.pages.probe(read)
     }
@@ -206,8 +208,8 @@ impl Store {
         self.pages.kept_pages() as u64 * PAGE_SIZE as u64
     }
 
-    /// Bytes of pages that an earlier checkpoint wrote and that have been modified since, so that the next checkpoint
-    /// must write them again. These repeated writes are the extra cost of checkpointing now instead of later.
+    /// Size in bytes of the already checkpointed pages that have been modified since the last checkpoint began. The
+    /// next checkpoint has to write them again, so this measures the extra I/O that frequent checkpoints cause.
     pub fn rewritten_bytes(&self) -> u64 {
         self.rewritten_pages * PAGE_SIZE as u64
     }
@@ -222,8 +224,8 @@ impl Store {
         u64::from(self.space.live_pages()) * PAGE_SIZE as u64
     }
 
-    /// Length in bytes of the start of the file, up to the last page that is in use or cannot be reused yet. The file
-    /// could be truncated to this length.
+    /// The file length in bytes that the store needs: up to the end of the last page that is in use or cannot be reused
+    /// yet. The file could be truncated to this length.
     pub fn extent_bytes(&self) -> u64 {
         u64::from(self.space.page_count()) * PAGE_SIZE as u64
     }
@@ -254,7 +256,8 @@ impl Store {
         self.space.drop_readers(&mut self.pages);
     }
 
-    /// Whether more pages of dropped read views or replaced checkpoints are waiting for [`Store::let_go`] to free them.
+    /// Whether [`Store::let_go`] should be called again. Each call frees only one batch of the pages that finished
+    /// readers and old checkpoints held, and this is true while more are left.
     pub fn is_letting_go(&self) -> bool {
         self.space.is_letting_go()
     }
@@ -265,7 +268,7 @@ impl Store {
         self.space.next_live(from)
     }
 
-    /// Number of page lookups so far.
+    /// Number of page reads since the store was opened. Tests use it to bound the cost of an operation.
     #[cfg(test)]
     pub fn page_lookups(&self) -> u64 {
         self.pages.lookups.get()

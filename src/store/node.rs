@@ -41,8 +41,8 @@ const _: () = assert!(AT_NODE_PREFIX == HEADER_BYTES);
 pub const SLOT_BYTES: usize = 8;
 /// Usable bytes of a tree node's page: everything after the header. They hold the common key prefix and the entries.
 pub const PAYLOAD: usize = PAGE_SIZE - HEADER_BYTES;
-/// Maximum valid value of the entry count that an inner node stores for each child's subtree. No real subtree reaches
-/// it, and adding up the counts of all children cannot overflow.
+/// Upper limit on the entry count that an inner node stores for a child's subtree. A larger count is treated as
+/// corruption. No real subtree reaches the limit, and it keeps the sum over all children from overflowing.
 const SUBTREE_COUNT_MAX: u64 = 1 << 48;
 /// Size in bytes of the header of each entry in a leaf. The header holds the length of the entry's payload.
 pub const LEAF_HEADER: usize = 2;
@@ -199,7 +199,8 @@ pub fn common_prefix(a: &[u8], b: &[u8]) -> usize {
     a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
-/// A reference to a node, as stored in its parent or in the list of roots.
+/// A reference to a B+tree node, as its parent stores it: the page number, the low 32 bits of the ID of the transaction
+/// that allocated the page, and the entry count of the subtree.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Child {
     pub page: PageId,
@@ -239,8 +240,8 @@ impl<'a> Node<'a> {
         self.0.kind() == KIND_LEAF
     }
 
-    /// The page offset of the node's slot array, which has one 8-byte slot per entry, in key order, pointing to the
-    /// entry's data.
+    /// The offset in the page at which the node's slot array starts. The array has one 8-byte slot per entry, in key
+    /// order, and each slot points to its entry's data.
     #[inline]
     pub fn slots_at(self) -> usize {
         AT_NODE_PREFIX + prefix_bytes(self.prefix_len())
@@ -341,8 +342,8 @@ impl<'a> Node<'a> {
         prefetch_bytes(self.0, from..from + count * SLOT_BYTES);
     }
 
-    /// Prefetches the first `bytes` of the leaf entry for `key` into the CPU cache. Finds the entry by the four key
-    /// bytes kept next to each entry's offset, so it reads no entry data.
+    /// Prefetches the first `bytes` bytes of the leaf entry for `key` into the CPU cache. To find the entry without
+    /// touching entry data, it searches only the leaf's offset array, which also holds four bytes of each key.
     #[inline]
     pub fn prefetch_entry(self, key: &[u8], bytes: usize) {
         let head = head_of(key.get(self.prefix_len()..).unwrap_or_default());
@@ -403,8 +404,9 @@ impl<'a> Node<'a> {
         SLOT_BYTES + self.cell_bytes(self.slot(index))
     }
 
-    /// Number of leaf entries with the `counted` flag among this node's first `end` entries or, in an inner node, in
-    /// the subtrees of its first `end` children.
+    /// Counts the entries with the `counted` flag that come before position `end` in this node. For an inner node, the
+    /// count covers the subtrees of the first `end` children. The flag marks the entries that counts of key ranges
+    /// include, such as etcd's live keys.
     pub fn counted_before(self, end: usize) -> u64 {
         if self.is_leaf() {
             (0..end).map(|index| u64::from(self.slot(index).is_counted())).sum()

@@ -97,8 +97,9 @@ impl Store {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct MetaSlot {
     pub offset: u64,
-    /// The number of the checkpoint that this meta page describes, or why the page is unusable. An interrupted
-    /// checkpoint and bit rot both leave an unusable page, and cannot be told apart.
+    /// The number of the checkpoint that this meta page describes, or the reason why the page is unusable. The reason
+    /// cannot say whether a crash interrupted the page's write or the page was corrupted later, because both look the
+    /// same.
     pub checkpoint: Result<u64, &'static str>,
 }
 
@@ -141,8 +142,10 @@ fn reason(unusable: &Unusable) -> &'static str {
     }
 }
 
-/// Returns the newer of the file's two meta pages. If one is torn or corrupt, returns the other. Fails if a meta page
-/// has a valid checksum but unsupported content, because falling back to the other page could lose acknowledged writes.
+/// Reads the file's two meta pages, and returns the newer one. If one of them is torn or corrupt, returns the other.
+///
+/// Fails if a meta page has a valid checksum but content that this program does not support. Falling back to the other
+/// page could then lose acknowledged writes.
 fn newest_meta(map: &Map, file_len: u64) -> Result<Meta, OpenError> {
     let slots = [0, 1].map(|slot| Meta::decode(&map.pages(slot, 1)[0], slot));
     let mut newest: Option<&Meta> = None;

@@ -48,8 +48,8 @@ impl OverflowRef {
         write_u64(payload, 8, self.txn.0);
     }
 
-    /// Describes the referenced overflow pages as freed by transaction `freed`, in the form that the page allocator
-    /// takes.
+    /// Builds the record that tells the page allocator to free this value's overflow pages. `freed` is the transaction
+    /// that frees them.
     pub fn freed(&self, key_len: usize, freed: TxnId) -> Freed {
         let pages = pages_for(self.value_len as usize, key_len);
         Freed { first: self.page, pages, allocated: self.txn, freed }

@@ -44,19 +44,19 @@ impl TxnId {
         TxnId(self.0 + 1)
     }
 
-    /// The low 32 bits of this transaction ID. Each reference to a tree node stores them, to detect a lost write: that
-    /// leaves an older page with the same page number but another transaction ID.
+    /// Returns the low 32 bits of this transaction ID. A parent node stores them next to each child's page number, to
+    /// detect lost writes. After a lost write, the file holds an older page, whose transaction ID does not match.
     pub fn stamp(self) -> u32 {
         self.0 as u32
     }
 }
 
-/// One of the trees of a store.
+/// Identifies one of the store's B+trees by its index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Tree(pub u8);
 
-/// A page in memory. It is aligned to a CPU cache line, so that no element of a node's 8-byte entry offset array spans
-/// two cache lines.
+/// The bytes of one page. They are aligned to a CPU cache line, so that the 8-byte entry offsets in a tree node never
+/// span two cache lines.
 #[repr(C, align(64))]
 #[derive(Clone)]
 pub struct Page(pub [u8; PAGE_SIZE]);
@@ -143,7 +143,7 @@ pub fn is_sealed(seed: u32, bytes: &[u8]) -> bool {
     read_u32(bytes, AT_CHECKSUM) == checksum(seed, bytes)
 }
 
-/// Corruption in the store's file. It stops the member, and is never sent to a client as a response.
+/// Error for corrupt data in the store's file. The server stops on this error, and never sends it to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("store: page {page} at offset {offset}: {what}")]
 pub struct Corruption {

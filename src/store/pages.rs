@@ -25,8 +25,9 @@ const UNVERIFIED: u32 = 0;
 const VERIFIED: u32 = 1;
 const FRAMES: u32 = 2;
 
-/// Maps each page number to the page's state: not verified yet, verified, or dirty (with the number of its heap
-/// buffer). The table is allocated in chunks, so that growing it copies nothing. Reader threads share the chunks.
+/// Maps each page number to where the page is: in the file with its checksum not yet verified, in the file and
+/// verified, or in a numbered in-memory buffer because it is dirty. The table is allocated in chunks, so that growing
+/// it copies nothing. Reader threads share the chunks.
 #[derive(Clone, Default)]
 struct Table {
     chunks: Vec<Arc<[AtomicU32]>>,
@@ -87,8 +88,8 @@ pub struct Pages {
     /// Pages that were recently found to be in the kernel's page cache. Remembering them saves a system call per page,
     /// which would dominate the cost of checking whether a read has to wait for the disk.
     found: RefCell<PageSet>,
-    /// The page numbers of leaves for which disk read-ahead was recently requested, so that it is not requested again.
-    /// Each is stored at its page number modulo the array's length.
+    /// A small hash table of the leaves that were recently requested from the disk in advance, so that they are not
+    /// requested twice. It holds page numbers, each at the index `page % length`.
     asked: Arc<[AtomicU32; 8 * LEAVES_AHEAD]>,
     /// Number of page lookups. Tests use it to bound the cost of an operation.
     #[cfg(test)]
@@ -126,9 +127,9 @@ impl Pages {
         }
     }
 
-    /// Returns a read-only handle to the pages for another thread, and an `Epoch` that keeps the memory of dirty pages
-    /// from being freed. The thread must hold the `Epoch` while it reads, and may read only versions that have an open
-    /// read view now.
+    /// Returns a read-only handle with which another thread can read pages, and a guard (`Epoch`) that keeps the
+    /// buffers of dirty pages from being freed. The thread must hold the guard while it reads. It may read only those
+    /// versions of the store for which a `ReadView` exists at the time of this call.
     pub fn share(&self) -> (Pages, Arc<Epoch>) {
         // With a length of 0, `new` allocates no table, which the next line would replace anyway.
         let mut guarded = Pages::new(self.map.clone(), 0, self.seed);
@@ -171,8 +172,9 @@ impl Pages {
         self.kept_pages
     }
 
-    /// Records that only readers still need `page`. If the page is on the heap, it stays there for them, but no longer
-    /// counts as dirty.
+    /// Records that `page` has been freed, but that readers of older versions still need it. If the page is in an
+    /// in-memory buffer, the buffer stays, but no longer counts towards the dirty pages that the next checkpoint must
+    /// write.
     pub fn keep(&mut self, page: PageId) {
         let Some(id) = self.frame_of(page) else { return };
         let frame = self.frames.get_mut(id);
@@ -281,8 +283,8 @@ impl Pages {
         Err(Corruption::new(first, "a page is not in memory"))
     }
 
-    /// Reads the tree node at `page`, and checks that it has the transaction ID (`stamp`, the low 32 bits) and tree
-    /// level that its parent expects.
+    /// Reads the B+tree node at `page`, and checks that it is the node that its parent expects. `stamp` is the low 32
+    /// bits of the expected transaction ID, and `level` is the expected height above the leaves.
     #[inline]
     pub fn node(&self, page: PageId, stamp: u32, level: u8) -> Result<Node<'_>, Corruption> {
         // Nodes two or more levels above the leaves are used too often to be evicted, so verified ones are not probed.
@@ -303,8 +305,8 @@ impl Pages {
         Ok(found)
     }
 
-    /// Returns all overflow pages of one large value. When only looking for uncached pages (`Pages::probe`), checks
-    /// just the pages that hold the value, not those of the key after it.
+    /// Returns the consecutive overflow pages that hold one large value, followed by its key. During a dry run that
+    /// only looks for uncached pages ([`Pages::probe`]), only the pages of the value are checked for being cached.
     pub fn run(&self, reference: OverflowRef) -> Result<&[Page], Corruption> {
         if self.is_probing.get() {
             self.expect_in_memory(
@@ -357,8 +359,8 @@ impl Pages {
         }
     }
 
-    /// If the large value of leaf entry `index` is not in the page cache, starts disk read-ahead for its overflow
-    /// pages, and for those of the following entries.
+    /// Starts disk read-ahead for the large values of a leaf, from entry `index` on. Large values are those stored in
+    /// overflow pages. Stops at the first one that is already in memory, or once enough pages are requested.
     pub fn read_overflow_ahead(&self, leaf: Node<'_>, index: usize) {
         let slots = (index..leaf.count()).map(|index| leaf.slot(index));
         let mut asked = 0;
@@ -380,9 +382,11 @@ impl Pages {
         self.read_ahead(end.saturating_sub(2 * LEAVES_AHEAD as u32)..end);
     }
 
-    /// Starts disk read-ahead of upcoming leaves, for a range scan that has reached child `index` of `node`, a parent
-    /// of leaves. The children before index `until` were requested earlier, and more are requested only once the scan
-    /// gets close to `until`. Returns the new value of `until`.
+    /// Starts disk read-ahead of the leaves that a range scan will need next. The scan is at child `index` of `node`,
+    /// whose children are leaves.
+    ///
+    /// `until` is the index of the first child that has not been requested yet. Nothing is requested until the scan
+    /// gets close to that child. Returns the value to pass as `until` next time.
     pub fn read_leaves_ahead(&self, node: Node<'_>, index: usize, until: usize) -> usize {
         if index + LEAVES_AHEAD < until {
             return until;
@@ -427,8 +431,8 @@ impl Pages {
         Ok(&self.map.pages(id.0, 1)[0])
     }
 
-    /// Verifies the page `id` as it is in the file or, if it is the first overflow page of a large value, all pages of
-    /// that value. Returns the number of pages verified.
+    /// Verifies the checksum and structure of page `id` in the file. If the page starts a large value, verifies all
+    /// overflow pages of that value. Returns the number of pages verified.
     pub fn verify_in_map(&self, id: PageId) -> Result<u32, Corruption> {
         let bad = |what| Corruption::new(id, what);
         if id.0 >= self.file_pages {

@@ -10,8 +10,8 @@ use super::pages::Pages;
 use super::{ReadView, Store, View};
 use std::sync::{Arc, OnceLock};
 
-/// Lets one other thread read the version of the store that a read view refers to. The version's memory stays valid
-/// while the store keeps changing, and even after the store is dropped.
+/// Lets another thread read one committed version of the store. The data stays valid while the store keeps changing,
+/// and even after the store is dropped.
 pub struct ReadGuard {
     pages: Pages,
     read_view: ReadView,
@@ -42,8 +42,9 @@ impl Store {
     }
 }
 
-/// One period in the epoch-based reclamation of page buffers. Each `ReadGuard` (a reader on another thread) holds an
-/// `Arc` of the epoch in which it was created, so the reference count shows whether readers of that period remain.
+/// Tracks the reader threads that started during one period of time (epoch-based reclamation). Each reader holds an
+/// `Arc` of the epoch in which it started. The page buffers that those readers might use can be freed once they have
+/// all dropped their `Arc`.
 #[derive(Default)]
 pub struct Epoch {
     /// Receives the store's page buffers when the store is dropped, and keeps them alive for threads that are still
@@ -56,8 +57,8 @@ pub struct Epoch {
 pub struct Reclaimer {
     epoch: Arc<Epoch>,
     retired: Vec<FrameId>,
-    /// The previous reclamation epoch, and the page buffers to free once all readers that started in that epoch are
-    /// done.
+    /// The previous epoch, which tracks the reader threads that started before the current epoch began, and the page
+    /// buffers to free once those readers have finished.
     previous: Option<(Arc<Epoch>, Vec<FrameId>)>,
 }
 
@@ -66,8 +67,8 @@ impl Reclaimer {
         self.epoch.clone()
     }
 
-    /// Queues the page buffer `frame` to be freed later, and returns true, if another thread may be reading it. Returns
-    /// false if the caller can free the buffer at once.
+    /// Postpones freeing the page buffer `frame` if another thread may be reading it. Returns true if the buffer was
+    /// queued to be freed later, and false if the caller can free it at once.
     pub fn retire(&mut self, frame: FrameId) -> bool {
         // Guards of the previous epoch may be reading this frame too.
         let has_guards = self.previous.is_some() || Arc::get_mut(&mut self.epoch).is_none();
@@ -75,8 +76,8 @@ impl Reclaimer {
         has_guards
     }
 
-    /// Returns a batch of the page buffers that were waiting to be freed and that no other thread can be reading any
-    /// more. The caller frees them.
+    /// Returns page buffers that the caller can now free. Freeing them had been postponed for reader threads, which
+    /// have since finished. Returns `None` if no buffer is ready.
     pub fn reclaim(&mut self) -> Option<Vec<FrameId>> {
         // Start a new epoch, so that later read guards do not hold back the frames retired so far. Otherwise
         // overlapping guards would hold them forever.

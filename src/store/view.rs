@@ -51,9 +51,9 @@ impl<'a> View<'a> {
         value_of(self.pages, leaf, leaf.slot(index)).map(Some)
     }
 
-    /// Looks up several keys at once. Descends one tree level at a time for all keys, so that their CPU cache misses
-    /// overlap. Each key comes with the expected length of its value, for prefetching, and must be short enough to be
-    /// stored in full in a tree node.
+    /// Looks up several keys at once, which is faster than one by one: the searches descend the tree side by side, so
+    /// their CPU cache misses overlap. Each item of `keys` is a key and the expected length of its value, which is used
+    /// for prefetching. The keys must be short enough to be stored in full in a tree node.
     pub fn get_together<const N: usize>(
         self,
         tree: Tree,
@@ -89,8 +89,9 @@ impl<'a> View<'a> {
         values.collect()
     }
 
-    /// Returns the length in bytes of the largest value that still fits into the tree's last leaf, if appended under
-    /// `key`. If that is less than `least`, returns the largest length that fits into a new leaf instead.
+    /// Returns how many bytes of value would fill up the tree's last leaf, if appended under `key`. A caller that
+    /// splits data into chunks uses this to fill pages completely. If fewer than `least` bytes fit, returns the largest
+    /// value length for a new leaf instead.
     pub fn room_at_end(self, tree: Tree, key: &[u8], least: usize) -> Result<usize, Corruption> {
         // Reserve space because the leaf's common prefix may shrink, and for padding.
         let reserve = |leaf: Node<'_>| leaf.count() + SLOT_BYTES;
@@ -131,8 +132,9 @@ impl<'a> View<'a> {
         Ok(Some(node))
     }
 
-    /// Number of entries before `key` that have the `counted` flag (in the key tree: live keys). Takes logarithmic
-    /// time, because inner nodes store this number for each subtree.
+    /// Counts the entries before `key` that have the `counted` flag. The flag marks the entries that counts of key
+    /// ranges include, such as etcd's live keys. Takes logarithmic time, because inner nodes store the count for each
+    /// subtree.
     pub fn rank(self, tree: Tree, key: &[u8]) -> Result<u64, Corruption> {
         let root = self.root(tree);
         if root.is_empty() {
@@ -150,7 +152,8 @@ impl<'a> View<'a> {
         Ok(rank + node.counted_before(node.search(&key).0))
     }
 
-    /// Number of entries in the tree that have the `counted` flag (in the key tree: live keys).
+    /// Number of entries in the tree that have the `counted` flag. The flag marks the entries that counts of key ranges
+    /// include, such as etcd's live keys.
     pub fn counted(self, tree: Tree) -> u64 {
         self.root(tree).subtree_count
     }

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Builds a store by `keys` random puts, most of them with the `counted` flag, and a model of its content. With `long`,
-/// some keys are too long for a tree node.
+/// Builds a store with `keys` random puts, and returns it with a map of its expected content. Most entries are flagged
+/// to be included in range counts. If `long` is set, some keys are too long to be stored in full in a tree node.
 fn filled(random: &mut Random, keys: u64, long: bool) -> (Store, Model) {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
@@ -34,7 +34,7 @@ fn successor(key: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn inserting_newer_versions_in_bulk_gives_the_same_result_as_single_puts() {
+fn bulk_update_gives_the_same_result_as_single_puts() {
     for seed in 0..40 {
         let mut random = Random::new(seed);
         let keys = [3, 300, 4_000][seed as usize % 3];

@@ -5,7 +5,8 @@ use super::simulation::{Mix, Simulation};
 use super::*;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-/// The seeds to run: `default`, unless `STORE_SEEDS=from..to` is set.
+/// Returns the random seeds to test with: the range in the environment variable `STORE_SEEDS` (`from..to`), or else
+/// `default`.
 fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
     let parse = |text: String| {
         let (from, to) = text.split_once("..")?;
@@ -218,8 +219,8 @@ pub fn io_error_at_any_operation_loses_no_durable_data() {
     println!("{failures} failed operations");
 }
 
-/// Fills the disk at each operation, either once or until space is freed. The only effect is that checkpoints are
-/// postponed.
+/// Simulates a full disk at each disk operation in turn, and checks that the only effect is to postpone checkpoints.
+/// The disk is full either for that one operation, or until the test frees space.
 #[test]
 pub fn full_disk_at_any_operation_only_delays_checkpoints() {
     let mix = script();

@@ -35,7 +35,7 @@ impl SimDisk {
         self.inner.is_idle()
     }
 
-    /// Number of operation starts and completions so far.
+    /// Number of events on the simulated disk so far. Starting an operation is one event, and completing it is another.
     pub fn events(&self) -> u64 {
         self.inner.events()
     }

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::rc::Rc;
 
-/// The expected content of a tree: for each key, its value and its `counted` flag. Keys and values are
-/// reference-counted, because models are cloned at every commit.
+/// The expected content of a tree. It maps each key to its value, and to whether range counts include the entry. Keys
+/// and values are reference-counted, because the tests clone the map at every commit.
 pub type Model = BTreeMap<Rc<[u8]>, (Rc<[u8]>, bool)>;
 
 /// Returns a random key, in one of several formats and lengths. There are few enough possible keys that they repeat.
@@ -91,7 +91,8 @@ pub fn assert_equal(view: View<'_>, tree: Tree, model: &Model, random: &mut Rand
     }
 }
 
-/// Compares the result of `get`, `rank` and each kind of seek for `key` with the model.
+/// Asserts that the tree agrees with its expected content, `model`, when `key` is looked up, when the entries before
+/// `key` are counted, and when a cursor seeks to `key`.
 pub fn assert_found(view: View<'_>, tree: Tree, model: &Model, key: &[u8]) {
     let mut cursor = view.cursor(tree);
     assert_eq!(view.get(tree, key).unwrap(), model.get(key).map(|(value, _)| &value[..]));

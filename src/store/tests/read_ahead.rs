@@ -35,7 +35,7 @@ fn look_up(lookup: Lookup<'_>) {
 }
 
 #[test]
-fn range_scan_requests_read_ahead_once_for_each_unread_leaf() {
+fn range_scan_prefetches_each_unread_leaf_page_once() {
     let (_disk, store) = reopened_store();
     let leaves = store.in_use_bytes() / PAGE_SIZE as u64;
     let most = leaves * 9 / 10..=leaves;
@@ -75,7 +75,7 @@ fn point_lookups_do_not_read_ahead() {
 }
 
 #[test]
-fn scan_resumed_with_a_new_cursor_does_not_read_the_same_leaves_ahead_again() {
+fn resumed_range_scan_does_not_prefetch_pages_twice() {
     let (_disk, store) = reopened_store();
     let asked = pages_read_ahead_by(&store, |view| {
         for number in (0..KEYS).step_by(20) {
@@ -89,7 +89,7 @@ fn scan_resumed_with_a_new_cursor_does_not_read_the_same_leaves_ahead_again() {
 }
 
 #[test]
-fn uncached_large_value_triggers_read_ahead_of_next_values() {
+fn reading_an_uncached_large_value_prefetches_the_following_values() {
     let (disk, mut store) = reopened_store();
     (0..20u8).for_each(|key| store.put(Tree(1), &[key], &[key; 8_000], false).unwrap());
     store.commit(2);

@@ -33,7 +33,7 @@ fn read_guard(store: &mut Store) -> ReadGuard {
 }
 
 #[test]
-fn guarded_values_stay_readable_after_checkpoints_and_after_the_store_is_dropped() {
+fn read_guard_stays_valid_after_checkpoints_and_dropping_the_store() {
     let disk = MemoryDisk::new(64 << 20, &Options::default());
     let mut store = disk.open().unwrap();
     write(&mut store, 1);

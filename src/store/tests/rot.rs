@@ -9,7 +9,7 @@ use crate::store::page::{read_u32, seal};
 struct Sample {
     memory: std::sync::Arc<Memory>,
     image: Vec<u8>,
-    /// Expected content at the previous and at the last checkpoint.
+    /// The expected keys and values at the sample store's two checkpoints, the older one first.
     states: [Model; 2],
 }
 
@@ -310,7 +310,7 @@ fn corrupt_pages_with_valid_checksums_never_panic() {
 }
 
 #[test]
-fn background_scrub_detects_corruption_in_pages_that_were_valid_when_first_read() {
+fn scrubbing_detects_pages_corrupted_after_their_first_read() {
     let sample = Sample::new(150);
     let store = sample.open().unwrap();
     store.check().unwrap();

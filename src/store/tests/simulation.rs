@@ -28,7 +28,8 @@ struct Pinned {
     pages: PageIds,
 }
 
-/// Frequencies of the actions in a simulation run.
+/// The parameters of a randomised test run: how many keys it uses, and how often it deletes, commits, checkpoints and
+/// opens readers.
 #[derive(Clone, Copy, Debug)]
 pub struct Mix {
     pub keys: u64,
@@ -343,8 +344,9 @@ fn open(map: Map, disk: &SimDisk) -> Store {
     store
 }
 
-/// The page numbers that the version of `read_view` uses, without the meta pages. With `None`, returns those of the
-/// current version, including its allocation bitmap pages.
+/// Returns the numbers of the pages that one version of the store uses, without the meta pages. The version is that of
+/// `read_view`, or the current one if `read_view` is `None`. Only for the current version, the result includes the
+/// allocation bitmap pages.
 fn pages_of(store: &Store, read_view: Option<&ReadView>) -> PageIds {
     let view = match read_view {
         Some(read_view) => store.view_at(read_view),

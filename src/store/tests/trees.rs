@@ -150,8 +150,9 @@ fn midpoint(a: &[u8], b: &[u8]) -> Vec<u8> {
     sums.into_iter().map(half).collect()
 }
 
-/// A new key can always be inserted between two long keys that tree nodes truncate to the same bytes. The numbers that
-/// keep such keys in order (labels) get longer, and eventually some keys get new ones.
+/// Checks that a new key can always be inserted between two overlong keys with the same first bytes. A tree node stores
+/// an overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+/// The inserts make the labels longer, until some keys have to be relabelled.
 #[test]
 fn long_keys_with_common_prefix_stay_sorted_for_any_insert_order() {
     for pattern in 0..4 {
@@ -272,11 +273,11 @@ fn long_keys_with_shared_prefixes_match_a_btree_map() {
     }
 }
 
-/// Long keys with a common prefix are kept in order by numbers (labels), which a put may have to reassign. For any
-/// number of such keys and any insertion order, one put reassigns a bounded number of labels, and usually none. A
-/// lookup needs only a few tree descents.
+/// Checks that a put relabels a bounded number of keys, and usually none, for any number of keys and any insertion
+/// order. Also checks that a lookup needs only a few tree descents. A tree node stores an overlong key as its first
+/// bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
 #[test]
-fn a_put_of_a_long_key_rewrites_a_bounded_number_of_neighbouring_entries() {
+fn inserting_a_long_key_rewrites_a_bounded_number_of_entries() {
     const PUTS: usize = 3000;
     for (pattern, each_max, all_max) in
         [(0, 0, 0), (1, 0, 0), (2, 0, 0), (3, 256, 2 * PUTS), (4, 256, 2 * PUTS)]

@@ -15,23 +15,24 @@ use std::ops::Range;
 /// the leaf.
 const FILL: usize = PAYLOAD / 16 * 15;
 
-/// Result of [`Store::supersede`], which inserts a newer version before each current entry of a key range, one leaf per
-/// call.
+/// The result of one call of [`Store::supersede`]. That method adds a newer version, such as a tombstone, for every
+/// live key in a range, and handles one B+tree leaf per call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Swept {
-    /// The call inserted newer versions for this many entries of the leaf.
+    /// The call handled one B+tree leaf, and added a newer version for this many of its keys.
     Some(usize),
-    /// Nothing was changed, because the bulk change does not work here: the leaf has an entry with overflow pages, or
-    /// the first new entry belongs in the previous leaf. The caller must replace the range's first entry that has the
-    /// `counted` flag with a single put.
+    /// The call changed nothing, because the next leaf cannot be updated in bulk. The caller must update the first live
+    /// key of the range with an ordinary put instead. This happens if the leaf has an entry with overflow pages, or if
+    /// the first new entry belongs in the previous leaf.
     Long,
-    /// Nothing is left to do: no entry in the key range has the `counted` flag.
+    /// Nothing is left to do: the key range has no more live keys (entries with the `counted` flag).
     End,
 }
 
 /// The entries to add to a leaf, each directly before an existing entry.
 struct NewEntries {
-    /// For each new entry: the index of the existing entry, and the range of the new key in `keys`.
+    /// One element per new entry: the index of the leaf's existing entry that it goes in front of, and the byte range
+    /// of its key in the field `keys`.
     places: Vec<(usize, Range<usize>)>,
     keys: Vec<u8>,
 }
@@ -53,12 +54,15 @@ pub struct Edge {
 pub type Name<'a> = dyn FnMut(&[u8], &[u8], &mut Vec<u8>) -> bool + 'a;
 
 impl Store {
-    /// Inserts a newer version before each entry in `from..until` that has the `counted` flag, and clears that flag.
-    /// The new entries have the value `value` and no `counted` flag. One call handles one leaf; it is the bulk form of
+    /// Adds a newer version, such as a tombstone, for each live key in `from..until`. Live keys are the entries with
+    /// the `counted` flag. One call handles one leaf, so the caller repeats the call. This is the bulk form of
     /// [`Store::put_before`].
     ///
-    /// `name` receives an existing entry's key and value, and appends the new key to its buffer. The new key must sort
-    /// directly before the old key and be no longer. If `name` returns false, the entry is left unchanged.
+    /// Each new entry has the value `value`, and goes directly before the old entry. Afterwards, neither has the flag.
+    ///
+    /// `name` chooses the new entry's key: it receives the old entry's key and value, and appends the new key to its
+    /// buffer. The new key must sort directly before the old key, and must not be longer. If `name` returns false, the
+    /// old entry is left unchanged.
     pub fn supersede(
         &mut self,
         tree: Tree,
@@ -129,9 +133,11 @@ impl Store {
         Ok(Swept::Some(count))
     }
 
-    /// Rebuilds the leaf at the end of `path` from its old content `node` plus the entries `new`, and adds more leaves
-    /// if they do not fit. Clears the `counted` flag of the old entry that follows each new entry. The caller must
-    /// already have updated the entry counts in the leaf's ancestors.
+    /// Inserts many entries into one leaf at once, by rebuilding the leaf at the end of `path` from its old content
+    /// `node` and the entries `new`. Adds more leaves if they do not fit.
+    ///
+    /// Each new entry supersedes the old entry after it, so the old entry loses its `counted` flag, which included it
+    /// in range counts. The caller must already have updated the counts in the leaf's ancestors.
     fn rebuild_with(
         &mut self,
         tree: Tree,
@@ -250,8 +256,9 @@ impl Store {
         Edge { tree, leaf: None }
     }
 
-    /// Appends an entry whose key sorts after all keys of the tree, without the `counted` flag. `fill` writes the
-    /// value, as in [`Store::put_with`]. `edge` caches the tree's last leaf, so that usually no tree descent is needed.
+    /// Appends an entry whose key sorts after all keys of the tree. `fill` writes the value, as in [`Store::put_with`].
+    /// `edge` caches the tree's last leaf, so that usually no tree descent is needed. The entry is not included in
+    /// range counts.
     pub fn append_with(
         &mut self,
         edge: &mut Edge,

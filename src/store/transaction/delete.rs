@@ -8,7 +8,8 @@ use super::super::node::{Child, Node, PAYLOAD, Parts};
 use super::super::page::{Corruption, Tree};
 use super::Path;
 
-/// A node that uses fewer bytes than this tries to merge with a sibling.
+/// Size threshold in bytes: if a delete leaves a tree node smaller than this, the store tries to merge the node with a
+/// sibling.
 const MERGE_BELOW: usize = PAYLOAD / 2;
 /// Maximum size in bytes of a node that results from a merge. It leaves some room, so that the next put does not split
 /// the node again.
@@ -89,7 +90,8 @@ impl Store {
         Ok(false)
     }
 
-    /// Merges the children `at` and `at + 1` of a dirty node, if the result takes at most `bytes_max`.
+    /// Merges the children `at` and `at + 1` of the inner node `parent`. Returns false, and changes nothing, if the
+    /// merged node would be larger than `bytes_max`.
     pub(super) fn merge_pair(
         &mut self,
         parent: FrameId,

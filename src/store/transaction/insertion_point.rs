@@ -20,9 +20,14 @@ pub struct Opening<'s, 'k> {
 }
 
 impl Store {
-    /// Finds the position at which `key` would be inserted, so that the caller can read the following entry before
-    /// inserting. Returns `None` if `key` exists, if `key` or the following key is too long for a node, or if the
-    /// following key is in another leaf. The caller must then use an ordinary put.
+    /// Finds the position at which `key` would be inserted. The caller can then read the next entry and insert `key`,
+    /// with only one tree descent for both.
+    ///
+    /// Returns `None` in these cases, and the caller must then use an ordinary put:
+    /// - The tree is empty.
+    /// - `key` already exists.
+    /// - `key` or the next key is too long to be stored in full in a tree node.
+    /// - The next key is in another leaf.
     pub fn opening<'s, 'k>(
         &'s mut self,
         tree: Tree,
@@ -83,8 +88,8 @@ impl Opening<'_, '_> {
         Parts(first, second).is(key)
     }
 
-    /// Inserts the key with `value`, and sets the new entry's `counted` flag to `is_counted`. With `uncounts_next`,
-    /// also clears the `counted` flag of the following entry.
+    /// Inserts the key with `value` at this position. `is_counted` says whether counts of key ranges include the new
+    /// entry. `uncounts_next` removes the next entry from those counts, for when the new entry supersedes it.
     ///
     /// # Panics
     /// As [`Store::put`], or if `uncounts_next` is set and there is no next entry.

@@ -9,17 +9,19 @@ use super::super::node::{FLAG_COUNTED, OVERFLOW_REF_BYTES, Parts};
 use super::super::page::{Corruption, Tree};
 use std::borrow::Cow;
 
-/// A copy of the leaf entry of a key that is too long for a node: the shortened key, the flags, and the reference to
-/// the overflow pages that hold the full key and the value.
+/// A copy of a leaf entry whose key is too long to be stored in full in a tree node. It holds the shortened key, the
+/// entry's flags, and the reference to the overflow pages with the full key and the value.
 struct Entry {
     stored: Vec<u8>,
     flags: u8,
     run: [u8; OVERFLOW_REF_BYTES],
 }
 
-/// Consecutive long keys that are truncated to the same bytes and are about to get new labels (sort-order numbers). The
-/// new labels must lie between `low` and `high`, the labels of the keys just outside. A bound is `None` if no key with
-/// the same truncated bytes is on that side.
+/// A sequence of adjacent keys that are about to be relabelled, to make room for a new key. A tree node stores an
+/// overlong key as its first bytes plus a label: a tie-breaking number that sorts keys whose first bytes are equal.
+///
+/// The new labels must lie between `low` and `high`, the labels of the keys just outside the sequence. A bound is
+/// `None` if no key with the same first bytes is on that side.
 struct Window {
     low: Option<Label>,
     high: Option<Label>,
@@ -40,8 +42,9 @@ impl Entry {
 }
 
 impl Store {
-    /// Returns the bytes that tree nodes store for `key`, for a put. A short key is stored as it is. A key too long for
-    /// a node has a shortened form, which this looks up, or creates if the key is new.
+    /// Returns the bytes under which a put must store `key` in tree nodes. For a short key, they are the key itself. A
+    /// key that is too long for a node is stored in a shortened form: this returns the existing form, or creates one if
+    /// the key is new.
     pub(super) fn stored_for_put<'k>(
         &mut self,
         tree: Tree,
@@ -76,9 +79,11 @@ impl Store {
         Ok(found.exists.then(|| Cow::Owned(found.bound(key))))
     }
 
-    /// Makes room for the new long key `key` when no label (sort-order number) is free between its neighbours. Gives
-    /// the surrounding keys new, evenly spaced labels, and changes only as many keys as it takes to get short labels.
-    /// Their overflow pages do not move.
+    /// Makes room for the new key `key` when no label is free between its neighbours, by giving the surrounding keys
+    /// new, evenly spaced labels. A tree node stores an overlong key as its first bytes plus a label: a tie-breaking
+    /// number that sorts keys whose first bytes are equal.
+    ///
+    /// Only as many keys are relabelled as it takes to get short labels. Their overflow pages do not move.
     fn relabel(&mut self, tree: Tree, key: &[u8], place: &[u8]) -> Result<(), Corruption> {
         let mut reach = RELABEL_REACH;
         let (entries, labels) = loop {
@@ -121,8 +126,8 @@ impl Store {
         Ok(())
     }
 
-    /// Collects the neighbours of the long key `key` that are truncated to the same bytes as `key`: up to `reach`
-    /// entries on each side of `place`, the key's position in the tree.
+    /// Collects the neighbours of the overlong key `key` that have the same first bytes, so that they can be renumbered
+    /// to make room for `key`. Takes up to `reach` entries on each side of `place`, the key's position in the tree.
     fn window(
         &self,
         tree: Tree,

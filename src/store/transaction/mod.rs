@@ -61,7 +61,8 @@ impl Store {
         NodeMut(self.pages.dirty_mut(frame))
     }
 
-    /// Builds the reference that a parent stores for a dirty node.
+    /// Builds the reference that a parent node stores for its child: the child's page number, transaction ID and entry
+    /// count. The child is the dirty node in the buffer `frame`.
     fn reference(&self, frame: FrameId, subtree_count: u64) -> Child {
         let frame = self.pages.frame(frame);
         Child { page: frame.first, stamp: frame.allocated.stamp(), subtree_count }
@@ -168,8 +169,9 @@ impl Store {
         Ok(Path { steps, leaf: frame })
     }
 
-    /// Records that the number of entries with the `counted` flag in the leaf of `path` has changed by `change`.
-    /// Updates the count in each ancestor of the leaf, and the tree's total.
+    /// Adds `change` to the entry counts of the tree and of every ancestor of the leaf at the end of `path`. These
+    /// counts let the store count the keys in a range quickly. They include only entries that were put with the
+    /// `counted` flag.
     #[inline]
     fn add_to_subtree_count(&mut self, tree: Tree, path: &Path, change: i64) {
         if change == 0 {

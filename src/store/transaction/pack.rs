@@ -8,8 +8,8 @@ use super::super::node::{Child, Node, PAYLOAD, prefix_bytes};
 use super::super::page::{Corruption, Tree};
 use super::split::Key;
 
-/// Maximum number of adjacent leaves that are examined together, to see whether their entries fit into fewer leaves. If
-/// they do not, these leaves are over 85 % full and stay as they are.
+/// Maximum number of adjacent leaves that defragmentation examines together, to see whether their entries fit into
+/// fewer leaves. If this many leaves cannot be packed into fewer, they are over 85 % full, and are left unchanged.
 const WINDOW: usize = 12;
 /// Target size in bytes of a leaf that is refilled to save pages. It leaves some room, so that the next put does not
 /// split the leaf.
@@ -29,7 +29,8 @@ pub struct PackProgress {
     /// Number of leaves read or changed.
     pub visited_pages: u32,
     pub saved_pages: u32,
-    /// Whether this step reached the end of the last tree. If so, the next step starts again at the first tree.
+    /// Whether this step of leaf packing finished the store's last tree. If so, the next step starts again at the first
+    /// tree.
     pub wrapped: bool,
 }
 
@@ -45,9 +46,10 @@ enum ToppedUp {
 }
 
 impl Store {
-    /// Moves entries between adjacent leaves so that they take fewer pages. Visits about `budget_pages` leaves starting
-    /// at `at`, and advances `at`. Stops at the end of the last tree. If the open transaction had no other changes,
-    /// commits the moves, without changing the applied log index.
+    /// Runs one step of leaf packing, which moves entries between adjacent leaves so that they take fewer pages. Visits
+    /// about `budget_pages` leaves starting at `at`, and advances `at`. Stops at the end of the last tree. The step
+    /// commits its own changes, with the applied Raft log index unchanged, unless the open transaction already had
+    /// uncommitted writes.
     pub fn pack_step(
         &mut self,
         at: &mut PackPosition,
@@ -228,9 +230,9 @@ fn next_tree(at: &mut PackPosition, progress: &mut PackProgress) {
     progress.wrapped = at.tree == 0;
 }
 
-/// Whether an entry of `entry_bytes` may be added to a leaf that already holds `filled` bytes. Normally the leaf must
-/// stay within the target size [`FILL`]. An entry that is larger than the page's remaining space above [`FILL`] only
-/// has to fit into the page.
+/// Whether an entry of `entry_bytes` may be added to a leaf that already holds `filled` bytes. Normally a leaf is
+/// filled only up to [`FILL`], which leaves some room for later puts. An entry that is larger than that room may fill
+/// the page completely.
 fn entry_fits(filled: usize, entry_bytes: usize) -> bool {
     let filled = filled + entry_bytes;
     filled <= FILL || (filled <= PAYLOAD && entry_bytes > PAYLOAD - FILL)

@@ -20,8 +20,8 @@ impl Store {
         copy
     }
 
-    /// Splits the node at `depth` of the path, inserts the entry into one half, and updates the parent. The upper half
-    /// gets a new page.
+    /// Splits a full B+tree node in two, inserts `entry` into one half, and updates the parent. The node is the one at
+    /// `depth` in `path`, which leads from the root to a leaf. The half with the greater keys gets a new page.
     #[cold]
     pub(super) fn split(
         &mut self,

@@ -14,8 +14,8 @@ use super::Path;
 use std::ops::Range;
 
 impl Store {
-    /// Sets the value of a key. `is_counted` sets the entry's `counted` flag. Inner nodes keep the number of flagged
-    /// entries per subtree, so that those in a key range can be counted quickly.
+    /// Sets the value of a key. `is_counted` says whether counts of key ranges include this entry. Such counts are
+    /// fast, because each inner node stores the number of counted entries in each of its subtrees.
     ///
     /// # Panics
     /// If the key is longer than [`KEY_BYTES_MAX`], or the value longer than [`VALUE_BYTES_MAX`]. The caller must check
@@ -51,9 +51,9 @@ impl Store {
         Ok(())
     }
 
-    /// Puts an entry that replaces an older version, the entry with the key `former`, and clears the older entry's
-    /// `counted` flag. Returns false if `former` does not exist; the put happens anyway. If `former` directly follows
-    /// `key` in the same leaf, this costs no more than a plain put.
+    /// Puts `key` as the newer version of the existing entry `former`. The old entry stays, but counts of key ranges no
+    /// longer include it. Returns false if `former` does not exist; the put happens anyway. If `former` directly
+    /// follows `key` in the same leaf, this costs no more than a plain put.
     ///
     /// # Panics
     /// As [`put`](Self::put).
@@ -146,9 +146,11 @@ impl Store {
         Ok(true)
     }
 
-    /// Inserts or resizes the leaf entry for a put, splitting the leaf if necessary, and updates the tree's entry and
-    /// byte counts. Returns the leaf's buffer, and the byte range in it where the caller must write the `payload_len`
-    /// bytes of payload.
+    /// Reserves the space in a leaf for a put, and updates the tree's entry and byte counts. Inserts a new entry or
+    /// resizes the existing one, and splits the leaf if necessary.
+    ///
+    /// Returns the leaf's buffer, and the range of `payload_len` bytes in it that the caller must fill with the value,
+    /// or with a reference to the value's overflow pages.
     fn place(
         &mut self,
         tree: Tree,
@@ -203,9 +205,9 @@ impl Store {
         reference.value_len as usize
     }
 
-    /// Inserts an entry into the node at `depth` of `path`, and splits the node if necessary. The entry counts that the
-    /// node's ancestors keep must already include the new entry. Returns the buffer and byte range where the caller
-    /// must write the payload.
+    /// Inserts an entry into the node at `depth` of `path`, and splits the node if necessary. Returns the buffer and
+    /// the byte range where the caller must write the entry's value. The caller must already have added the entry to
+    /// the entry counts in the node's ancestors.
     pub(super) fn insert(
         &mut self,
         tree: Tree,
@@ -257,8 +259,8 @@ pub(super) struct PutPosition<'p> {
     pub index: usize,
     /// Whether the key already exists, so that the put replaces its entry.
     pub found: bool,
-    /// Number of entries in this leaf whose `counted` flag the caller has just cleared. The put still has to subtract
-    /// them from the counts of flagged entries that the leaf's ancestors keep.
+    /// Number of entries in this leaf that the caller has just excluded from range counts, by clearing their `counted`
+    /// flag. The put must still subtract this number from the counts that the leaf's ancestors store.
     pub uncounted: i64,
 }
 
