@@ -179,8 +179,8 @@ pub(crate) fn body_crc(extent: &[u8]) -> u32 {
     crc32fast::hash(extent.get(BATCH_HEADER_BYTES..).unwrap_or_default())
 }
 
-/// The encoded size in bytes of a record with `data_bytes` of data. It includes the record's header, but not the 8-byte
-/// trailer (stamp) of each disk sector that the record crosses.
+/// The encoded size in bytes of a record with `data_bytes` of data, including the record's header. On disk the record
+/// may span more bytes, because every sector ends in an 8-byte trailer.
 pub(crate) const fn record_bytes(data_bytes: usize) -> usize {
     RECORD_HEADER_BYTES + data_bytes
 }

@@ -16,8 +16,9 @@
 pub enum Head {
     /// The sector is all zeros, or the segment file ends at this position.
     Blank,
-    /// The sector is left over from an earlier use of a recycled segment file: the batch number in its trailer is lower
-    /// than that of the log's oldest batch.
+    /// The sector holds old data from an earlier use of this recycled segment file. Recovery knows this because every
+    /// sector ends with the number of the batch that wrote it, and this number is lower than that of the log's oldest
+    /// batch.
     Stale,
     /// The sector is corrupt: it is not all zeros, not left over from an earlier use of the file, and not a valid batch
     /// header.
@@ -26,27 +27,29 @@ pub enum Head {
     OtherVersion,
     /// A valid header with the wrong segment ID or segment size, or whose batch extends past the segment's end.
     Misplaced,
-    /// The sector holds a valid batch header for this segment, but the batch does not follow the previous one: its
-    /// sequence number is wrong, or so is its copy of the previous header's checksum.
+    /// The sector holds a valid batch header for this segment, but the batch is not the successor of the previous
+    /// batch. Either its sequence number is wrong, or the checksum that it records for the previous batch's header does
+    /// not match.
     Stranger,
     /// The header of the expected next batch.
     Next,
 }
 
-/// Which of the disk sectors of a possible batch were written, as recovery finds them. If the batch has a valid header,
-/// that gives the number of sectors. Otherwise all sectors up to the last written one in the segment are examined.
+/// How completely a batch was written, as recovery sees it in the disk sectors at one log position. If a valid batch
+/// header is there, recovery examines the sectors that the header announces. Otherwise it examines all sectors up to
+/// the segment's last written one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sectors {
-    /// None of the sectors has been written: each is zero or left over in a recycled file. Also used if there are no
-    /// sectors.
+    /// No batch was written here: each sector is all zeros, or holds old data from an earlier use of a recycled file.
+    /// Also used if the position is at the end of the file.
     Unwritten,
     /// Every sector has the expected batch's sequence number in its trailer, so the batch was written completely.
     Whole,
     /// The batch was written only in part: some sectors are unwritten, and all others have the expected batch's
     /// sequence number in their trailer.
     Holes,
-    /// At least one sector holds foreign or corrupt data: it has been written, but its trailer lacks the expected
-    /// batch's sequence number.
+    /// At least one sector is corrupt or belongs to another batch: it has been written, but does not end with the
+    /// expected batch's sequence number.
     Mixed,
 }
 
@@ -59,16 +62,17 @@ pub enum After {
     Same,
     /// No further batch in this segment, but a later segment has been written to.
     Later,
-    /// The next segment starts with the batch that was expected at this position.
+    /// This segment has no further batch, and the log continues correctly with the first batch of the next segment.
     NextContinues,
 }
 
-/// What recovery finds at one position in the log. It selects the row of `RECOVERY_CASES` that decides whether to
-/// accept a batch, end the log, or fail.
+/// The facts that recovery gathers about one position in the log. They decide, through the table `RECOVERY_CASES`,
+/// whether recovery accepts a batch there, ends the log, or fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Observation {
-    /// Whether recovery knows which batch must come next: its sequence number, and the previous header's checksum that
-    /// it must repeat. Recovery knows this after reading a valid batch, and at the start of segment 1.
+    /// Whether recovery can check that the batch here is the successor of the previous one. That takes the previous
+    /// batch's sequence number and header checksum. Recovery knows them after it has read a valid batch, and at the
+    /// start of the log's very first segment.
     pub anchored: bool,
     pub head: Head,
     pub sectors: Sectors,
@@ -134,9 +138,11 @@ const EITHER: &[bool] = &[true, false];
 const ANY_SECTORS: &[Sectors] = &[Unwritten, Whole, Holes, Mixed];
 const ANY_AFTER: &[After] = &[Nothing, Same, Later, NextContinues];
 
-/// The table that tells recovery what to do for each combination of findings at a position in the log. Rows whose name
-/// starts with "never" cover contradictory findings that no disk can produce. They make the table exhaustive, and make
-/// recovery fail.
+/// The decision table of WAL recovery. Each row matches a state of the sectors at a log position, and says whether to
+/// accept a batch, go to the next segment, end the log, or fail.
+///
+/// Rows whose name starts with "never" match contradictory states that no disk can produce. They exist to make the
+/// table exhaustive, and they make recovery fail.
 pub const RECOVERY_CASES: &[Case] = &[
     Case {
         name: "batch",

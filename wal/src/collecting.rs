@@ -27,8 +27,8 @@ pub(crate) struct Collecting {
     pub sequence: BatchSeq,
     /// The largest log index among the batch's records.
     pub index_max: u64,
-    /// New values of the preamble records (those repeated at the start of every segment) that were set while this batch
-    /// was being filled. They are used for segments that start with this batch or a later one.
+    /// Updates to the records that the writer repeats at the start of every segment, made while this batch was being
+    /// filled. The updates apply only to segments that start with this batch or a later one.
     pub preambles: Preambles,
     blocks: Blocks,
     /// The length in bytes of the batch so far. It includes the batch header, but not the 8-byte trailer (stamp) of
@@ -36,8 +36,8 @@ pub(crate) struct Collecting {
     logical: usize,
     record_count: u32,
     preamble_count: u32,
-    /// The running checksum of the batch's body. It covers the bytes from the end of the header up to the offset in the
-    /// field `stamped`.
+    /// The checksum of the batch's body so far, updated as blocks fill up. The field `stamped` is the byte offset up to
+    /// which it has been computed.
     sum: crc32fast::Hasher,
     stamped: usize,
 }
@@ -65,8 +65,8 @@ impl Collecting {
         extent_bytes(self.logical)
     }
 
-    /// The size in bytes that the batch would have on disk as the first batch of a segment. It would then also contain
-    /// `preambles`, the records repeated at the start of every segment.
+    /// The size in bytes that this batch would have on disk if it started a new segment. The first batch of a segment
+    /// is larger, because it also contains `preambles`, the records that are repeated in every segment.
     pub(crate) fn extent_bytes_with(&self, preambles: &Preambles) -> usize {
         extent_bytes(self.logical + preambles.body_bytes())
     }
@@ -157,8 +157,8 @@ impl Collecting {
         }
     }
 
-    /// Finishes the sectors up to byte `end` of the batch: writes the trailer with the batch's sequence number (the
-    /// stamp) into each, and adds them to the running checksum. Their data must be complete.
+    /// Finishes the batch's sectors up to byte `end`, which must already hold their final data. Writes the batch's
+    /// sequence number into the last 8 bytes of each sector, and adds the sectors to the running checksum.
     fn stamp_to(&mut self, end: usize) {
         let stamp = stamp_of(self.sequence);
         // At first `stamped` points just past the header, in the middle of the first sector.

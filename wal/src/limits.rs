@@ -25,7 +25,8 @@ pub const PREAMBLE_BYTES_MAX: usize = 64 << 10;
 /// record kind.
 pub const PREAMBLES_MAX: usize = 16;
 
-/// Maximum number of batch buffers kept for reuse: one being written, one queued after it, and one being filled.
+/// Maximum number of batch buffers kept for reuse. Three are in use at once: for the batch being written to disk, for
+/// the batch queued behind it, and for the batch being filled.
 pub(crate) const POOLED_BUFFERS_MAX: usize = 3;
 
 /// Maximum size in bytes of one write that overwrites a torn (partly written) batch with zeros after a crash.

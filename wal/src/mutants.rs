@@ -5,7 +5,7 @@
 /// A deliberate bug for mutation testing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// Recovery treats the first position without a valid batch as the end of the log, even if it is corruption.
+    /// Deliberate bug: recovery treats corruption as the end of the log, instead of failing.
     EndAtFirstDamage,
     /// Deliberate bug: the writer does not zero the remains of a torn batch after a crash.
     TornStays,
@@ -14,8 +14,8 @@ pub enum Mutant {
     /// Deliberate bug: recovery treats the old sectors that are left over in a recycled segment file as newly written
     /// data.
     StaleIsWritten,
-    /// Deliberate bug: recovery treats a sector of any earlier batch as a harmless leftover in a recycled file, even if
-    /// that batch is still part of the log.
+    /// Deliberate bug: recovery ignores every sector that carries an earlier batch number than expected, as if it were
+    /// old data in a recycled file. That is correct only if the batch is no longer part of the log.
     AnyOlderIsStale,
 }
 

@@ -53,9 +53,12 @@ pub struct Damaged {
     pub at: Position,
 }
 
-/// Reads the batch at position `at` from `bytes`, the segment's content from that position on. `oldest` is the sequence
-/// number of the log's oldest batch, and identifies older data left over in a recycled file. Only durable batches may
-/// be read. The caller must check that the batch's sequence number follows that of the previous batch.
+/// Reads one batch of a log that is in use. `bytes` is the segment's content from position `at` on. `oldest` is the
+/// sequence number of the log's oldest batch; anything older is leftover data in a recycled file, and counts as
+/// unwritten.
+///
+/// Only durable batches may be read. The caller must check that the batch's sequence number follows that of the
+/// previous batch.
 pub fn read_batch(at: Position, oldest: BatchSeq, bytes: &[u8]) -> Result<Step, Damaged> {
     let Some(first) = bytes.get(..SECTOR_BYTES) else { return Ok(Step::NeedBytes(SECTOR_BYTES)) };
     // Check this first: a recycled file holds valid headers of another segment, which would count as damage below.

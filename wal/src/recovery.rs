@@ -42,8 +42,7 @@ pub struct Recovered {
 pub struct Torn {
     pub segment: SegmentId,
     pub offset: u64,
-    /// The length in bytes of the interrupted write's remains, up to the end of the last 4096-byte block that it
-    /// reached.
+    /// The number of bytes that the interrupted write left behind, rounded up to whole 4096-byte blocks.
     pub bytes: u64,
 }
 
@@ -84,21 +83,24 @@ pub(crate) struct Scan<'a> {
     /// The segments scanned so far, each with the offset at which its batches end.
     passed: Vec<(SegmentInfo, u64)>,
     pub(crate) batches: u64,
-    /// The position at which the log ends, once found, and the row of `RECOVERY_CASES` that classified that position as
-    /// the end.
+    /// The position at which the log ends, and the rule by which recovery decided that, such as a clean end or a torn
+    /// write. `None` until the end is found.
     pub(crate) end: Option<(Position, &'static Case)>,
     last: BatchSeq,
     link: u32,
-    /// Whether recovery knows which batch must come next, so that the fields `last` and `link` (the previous batch's
-    /// sequence number and header checksum) can be checked. True after a valid batch, and at the start of segment 1.
+    /// Whether recovery can check that the next batch is the successor of the previous one. If so, the fields `last`
+    /// and `link` hold the previous batch's sequence number and header checksum. It is true after a valid batch, and at
+    /// the start of the log's very first segment.
     anchored: bool,
-    /// The sequence number of the log's oldest batch, or 0 while it is unknown. A sector with a lower batch number is
-    /// left over from an earlier use of a recycled file. There are no such sectors until a segment has been removed.
+    /// The sequence number of the log's oldest batch, or 0 while it is unknown. Recovery uses it to recognise old data
+    /// in recycled segment files: every sector ends with the number of the batch that wrote it, and a lower number
+    /// means old data. Such data exists only once a segment has been removed.
     oldest: BatchSeq,
     records: u64,
 }
 
-/// What recovery found at one position in the log and, if a valid batch is there, that batch with its header checksum.
+/// The result of examining one position in the log: the state of its sectors, and the valid batch there, if any. The
+/// `u32` is the checksum of the batch's header.
 type Inspected = (Observation, Option<(Batch, u32)>);
 
 impl<'a> Scan<'a> {
@@ -313,9 +315,11 @@ fn torn(segment: SegmentId, bytes: &[u8], offset: usize, oldest: BatchSeq) -> To
     Torn { segment, offset: offset as u64, bytes }
 }
 
-/// Finds the first valid batch header of segment `id` at or after `offset`. Record data cannot pass for a header,
-/// because a header must match the batch number in its sector's trailer, which record data never occupies. Leftovers in
-/// a recycled file cannot pass either, because their headers name another segment.
+/// Finds the first valid batch header of segment `id` at or after `offset`, and returns it with its offset.
+///
+/// Record data cannot be mistaken for a header. A header must match the batch number in the last 8 bytes of its sector,
+/// and record data is never stored there. Old headers in a recycled file are skipped, because they name another
+/// segment.
 pub(crate) fn next_header(
     bytes: &[u8],
     offset: usize,
@@ -339,8 +343,8 @@ pub(crate) fn is_valid_size(bytes: u64) -> bool {
 pub(crate) struct SegmentLoader<'a> {
     source: &'a mut dyn SegmentSource,
     pub(crate) segments: Vec<(SegmentId, u64)>,
-    /// Segments that are already loaded although recovery has not finished scanning them, each with its index in the
-    /// list of segments.
+    /// A cache of the segments that have been loaded but not yet scanned, because recovery looked ahead at them. Each
+    /// comes with its index in the list of segments.
     ahead: Vec<(usize, Rc<Content>)>,
 }
 

@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sectors_written_before_the_oldest_batch_count_as_leftovers() {
+    fn sector_is_stale_only_if_older_than_the_whole_log() {
         let of = |sequence| sector(u64::from_le_bytes(stamp_of(BatchSeq(sequence))));
         for (sequence, stale) in [(1, true), (6, true), (7, false), (8, false)] {
             assert_eq!(is_stale(&of(sequence), BatchSeq(7)), stale, "{sequence}");

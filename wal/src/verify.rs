@@ -23,8 +23,8 @@ pub struct Verified {
     pub bytes: u64,
     /// The number of valid batches.
     pub batches: u64,
-    /// The position at which the log ends, and the row of `RECOVERY_CASES` that classified that position as the end.
-    /// `None` if verification did not find the end.
+    /// The position at which the log ends, and the rule by which verification decided that, such as a clean end or a
+    /// torn write. `None` if verification did not find the end.
     pub end: Option<(Position, &'static Case)>,
     /// The state of the log, as recovery at startup would return it. It must not be used if any corruption was found
     /// (see `findings`).

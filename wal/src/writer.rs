@@ -36,9 +36,11 @@ pub struct OpId(pub u64);
 /// [`Op::Create`] fails because the disk is full.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// Create a file of `bytes` zeros under a temporary name (written, not just allocated), sync it, rename it, and
-    /// sync the directory. Instead of writing zeros, the caller may recycle a former segment file of this log that has
-    /// this size and whose [`Op::Remove`] is done.
+    /// Create a segment file of `bytes` zeros: write the zeros under a temporary name, sync the file, rename it, and
+    /// sync the directory. The zeros must really be written, not just allocated.
+    ///
+    /// Instead of writing zeros, the caller may reuse the file of a removed segment of this log. That file must have
+    /// the same size, and its [`Op::Remove`] must have completed.
     Create { segment: SegmentId, bytes: u64 },
     /// Write `data` durably. `offset` and the length are multiples of 4096.
     Write { segment: SegmentId, offset: u64, data: AlignedBuf },
@@ -51,8 +53,9 @@ pub struct Writer {
 
     /// The batches for which no write has been issued yet, oldest first. The last one may take more records.
     queue: VecDeque<Collecting>,
-    /// The records to repeat at the start of a new segment (the preamble). These are their values as of the last batch
-    /// whose write was issued, plus any values set while no batch was queued.
+    /// The records to repeat at the start of each new segment, so that they survive the removal of old segments. An
+    /// update made while batches are queued is kept with the newest queued batch, and is copied here only when that
+    /// batch is next to be written.
     preambles: Preambles,
     /// The sequence number of the newest batch, including queued ones.
     newest: BatchSeq,
@@ -81,8 +84,8 @@ pub struct Writer {
 
     last_op: OpId,
     write: Option<(OpId, InFlight)>,
-    /// A second write, which the caller has received in advance and starts once the write in flight (the field `write`)
-    /// is durable.
+    /// The next write, if the caller has already received it. The caller starts it as soon as the current write (the
+    /// field `write`) is durable.
     ahead: Option<(OpId, InFlight)>,
     create: Option<(OpId, SegmentId, u64)>,
     remove: Option<(OpId, SegmentId)>,
@@ -90,7 +93,8 @@ pub struct Writer {
     short_of_space: bool,
     /// Segment creation is paused until `retry_space` is called or a segment is removed.
     is_creation_paused: bool,
-    /// Whether a segment has been removed, freeing disk space, since creating a segment last failed on a full disk.
+    /// Whether a segment has been removed since the last time that creating a segment failed on a full disk. If so,
+    /// there may be space now, and the next attempt need not wait for further removals.
     has_freed: bool,
     pool: Vec<Blocks>,
 }
@@ -138,8 +142,9 @@ impl Writer {
         }
     }
 
-    /// Adds a record, whose data is the concatenation of `parts`, and returns the batch it is part of.
-    /// A record of index 0 never keeps a segment from being removed.
+    /// Adds a record to the log, and returns the sequence number of the batch that will contain it. The record's data
+    /// is the concatenation of `parts`. `index` is its Raft log index, which decides when its segment may be removed; a
+    /// record with index 0 does not delay the removal.
     ///
     /// # Panics
     /// If the data is longer than [`RECORD_BYTES_MAX`].
@@ -164,10 +169,11 @@ impl Writer {
         self.newest
     }
 
-    /// Sets the preamble record of this kind: a record that is repeated at the start of every new segment, so that it
-    /// survives the removal of old segments. It takes effect from the current batch on. Call this right after the
-    /// [`Writer::append`] of the same data, so that both belong to one batch. After a restart, call it again for every
-    /// record that should still be repeated.
+    /// Sets the record of this `kind` that is repeated at the start of every new segment, so that it survives the
+    /// removal of old segments. The new data applies to segments that start with the current batch or a later one.
+    ///
+    /// Call this right after passing the same data to [`Writer::append`], so that both belong to one batch. After a
+    /// restart, call it again for every record that should still be repeated.
     ///
     /// # Panics
     /// If the data is longer than [`PREAMBLE_BYTES_MAX`], or for more than [`PREAMBLES_MAX`] kinds.
@@ -195,9 +201,9 @@ impl Writer {
         self.next_write().or_else(|| self.next_remove()).or_else(|| self.next_create())
     }
 
-    /// Returns the next batch's write in advance, while another write is still in flight, if both go to the same
-    /// segment. The caller must not start the returned write before the one in flight is durable, and must report their
-    /// completions in order.
+    /// Returns the write for the next batch while the current write is still in flight, so that the caller can start it
+    /// without delay. This works only if both writes go to the same segment. The caller must wait until the current
+    /// write is durable before starting the returned one, and must report their completions in order.
     pub fn next_write_ahead(&mut self) -> Option<(OpId, Op)> {
         let follows = matches!((&self.write, &self.ahead), (Some((_, InFlight::Batch(_))), None));
         // A new segment would reset `tail_is_durable`, which the earlier write's completion would then wrongly set.

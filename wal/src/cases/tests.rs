@@ -19,7 +19,7 @@ fn every_sight() -> Vec<Observation> {
 }
 
 #[test]
-fn every_combination_of_findings_matches_exactly_one_row_of_the_recovery_table() {
+fn every_disk_state_matches_exactly_one_recovery_rule() {
     let sights = every_sight();
     assert_eq!(sights.len(), 2 * 7 * 4 * 2 * 4);
     for sight in sights {
@@ -42,8 +42,9 @@ fn every_recovery_case_is_reachable_and_uniquely_named() {
     }
 }
 
-/// Checks each decision of the recovery table against independently written safety rules. For example, a batch may be
-/// discarded as torn only if some of its sectors are missing and nothing follows it.
+/// Checks each row of `RECOVERY_CASES`, which decides what recovery does with a batch, against independently written
+/// safety rules. For example, a batch may be discarded as torn only if some of its sectors are missing and nothing
+/// follows it.
 #[test]
 fn recovery_accepts_only_intact_batches_and_discards_only_a_torn_last_batch() {
     for sight in every_sight() {
@@ -78,7 +79,7 @@ fn recovery_treats_old_data_in_a_recycled_file_like_zeros() {
 }
 
 #[test]
-fn recovery_fails_on_contradictory_findings() {
+fn recovery_rules_for_impossible_disk_states_report_an_error() {
     for case in RECOVERY_CASES.iter().filter(|case| case.name.starts_with("never")) {
         assert_eq!(case.decision, Stop, "{}", case.name);
     }

@@ -5,7 +5,8 @@ use wal::{BatchSeq, Op, OpId, Options, RecoverError, Recovered, Writer, recover}
 use crate::disk::{Disk, Loss, Outcome, Random};
 
 pub const ENTRY: u8 = 1;
-/// The record kind for state that the tests repeat at the start of every segment. Such records have log index 0.
+/// The record kind that the tests use for state such as Raft's hard state, as opposed to log entries. These records
+/// have log index 0, and are repeated at the start of every segment.
 pub const STATE: u8 = 2;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,7 +45,7 @@ pub struct Driver {
     pub ops: u64,
     /// An operation has failed, so the simulated process has exited.
     pub failed: bool,
-    /// The write that begins when the one in flight is done.
+    /// A write that the writer has issued in advance. The test starts it once the current write completes.
     pub ahead: Option<(OpId, Op)>,
 }
 
@@ -65,8 +66,8 @@ impl Driver {
         }
     }
 
-    /// Creates a log that retains `kept` segments, and appends to it until every segment reuses the file of an earlier,
-    /// removed segment.
+    /// Creates a log in which every segment reuses the file of an earlier, removed segment. To get there, it keeps
+    /// appending records and removing old segments, retaining `kept` segments.
     pub fn recycled(options: Options, kept: usize) -> Driver {
         let mut driver = Driver::new(options);
         let mut lens = [40, 0, 4300, 700].into_iter().cycle();

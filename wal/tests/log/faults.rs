@@ -47,8 +47,8 @@ pub fn io_error_at_any_operation_loses_no_acknowledged_record() {
     assert!(hits > 4 * (OPS - 10), "{hits} operations failed");
 }
 
-/// The disk fills up at each operation in turn, either once or until space is freed. Nothing is lost and writing
-/// resumes once there is space, even after a power loss in between.
+/// Simulates a full disk at each disk operation in turn, either for that one operation or until the test frees space.
+/// Checks that no record is lost and that writing resumes once there is space, even after a power loss in between.
 #[test]
 pub fn full_disk_at_any_operation_only_delays_writes() {
     let mut shortages = 0;

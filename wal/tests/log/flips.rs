@@ -138,8 +138,8 @@ fn bit_flips_are_detected_in_recycled_segments() {
     flip_every_bit(recycled_log(), 11);
 }
 
-/// A sector whose write was lost may make the log's last batch look like an interrupted write. In any other batch,
-/// recovery must report the lost sector as corruption.
+/// Checks that recovery reports a lost sector write as corruption. The exception is the log's last batch, where a lost
+/// sector may look like a write that a crash interrupted.
 #[test]
 fn lost_sector_is_detected_in_every_batch_but_the_last() {
     let stale = |disk: &Disk| disk.segments().last().map(|(_, file)| file[..SECTOR].to_vec());
@@ -151,8 +151,8 @@ fn lost_sector_is_detected_in_every_batch_but_the_last() {
     lose_every_sector(recycled, &left);
 }
 
-/// Simulates a lost write of each sector of each batch in turn, and checks the result of recovery. `before` is the
-/// content that the sector keeps instead.
+/// Simulates a lost write of each sector of each batch in turn, and checks the result of recovery. `before` is the old
+/// content that remains in the sector because the write was lost.
 fn lose_every_sector(mut disk: Disk, before: &[u8]) {
     let whole = outcome(&mut disk).expect("sound");
     let extents = extents(&disk);

@@ -17,7 +17,7 @@ const LOOPS: &[(&str, fn())] = &[
 ];
 
 #[test]
-fn every_wal_mutant_is_detected() {
+fn tests_detect_every_injected_wal_bug() {
     for &mutant in Mutant::ALL {
         set(Some(mutant));
         let found = LOOPS.iter().find(|(_, run)| catch_unwind(run).is_err());

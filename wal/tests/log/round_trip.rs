@@ -101,7 +101,7 @@ fn written_bytes_decode_as_the_appended_batch() {
 /// A write that `next_write_ahead` issues early, while another is in flight, produces the same bytes on disk as an
 /// ordinary write. So the recovery tests cover such writes too.
 #[test]
-fn pipelining_writes_changes_no_bytes_on_disk_and_acknowledges_no_batch_early() {
+fn pipelined_writes_behave_like_sequential_writes() {
     let [plain, early] = [false, true].map(|is_early| {
         let mut driver = Driver::new(crate::crash::OPTIONS);
         let mut aheads = 0;

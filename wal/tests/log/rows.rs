@@ -66,7 +66,7 @@ fn without(mut disk: Disk, segment: SegmentId) -> Disk {
 }
 
 #[test]
-fn every_possible_row_of_the_recovery_table_is_triggered_by_some_log_content() {
+fn recovery_correctly_classifies_each_kind_of_log_damage() {
     let rot = |file: &mut Vec<u8>| file[100] ^= 0x10;
     let stops: Vec<(&str, Disk, SegmentId, usize)> = vec![
         (
@@ -294,10 +294,11 @@ fn segment_from_another_log_is_rejected() {
     );
 }
 
-/// A record's data may itself be a copy of a log file. Recovery never mistakes that data for batches, even if the real
-/// batch header is lost, because the writer puts its own batch number at the end of every sector.
+/// Appends a record whose data is a copy of a log file, and checks that recovery never parses that data as batches,
+/// even if the real batch header is lost. The writer prevents this by putting the real batch number at the end of every
+/// sector.
 #[test]
-fn record_containing_a_log_image_is_not_parsed_as_batches() {
+fn wal_file_stored_inside_a_record_does_not_confuse_recovery() {
     let image = two_segments().segment(ONE).to_vec();
     let options = Options { segment_bytes: 64 << 10, batch_bytes: 16 << 10 };
     for shift in 0..SECTOR {

@@ -265,7 +265,7 @@ fn full_disk_at_any_segment_creation_only_delays_writes() {
 }
 
 #[test]
-fn segment_creation_on_a_full_disk_is_retried_after_an_old_segment_is_removed() {
+fn removing_a_segment_resumes_segment_creation_on_a_full_disk() {
     let mut driver = Driver::new(OPTIONS);
     driver.disk.inner.space = Some(3 * OPTIONS.segment_bytes);
     for _ in 0..12 {
@@ -282,7 +282,7 @@ fn segment_creation_on_a_full_disk_is_retried_after_an_old_segment_is_removed() 
 }
 
 #[test]
-fn preallocated_segment_is_used_after_a_restart_or_replaced_if_too_small() {
+fn restarted_writer_uses_a_preallocated_segment_if_large_enough() {
     let mut driver = Driver::new(OPTIONS);
     for _ in 0..3 {
         driver.append(2500);
@@ -329,7 +329,7 @@ fn buffers_are_reused_in_steady_state() {
 }
 
 #[test]
-fn segment_creation_on_a_full_disk_waits_for_only_the_first_old_segment_to_be_removed() {
+fn one_segment_removal_is_enough_to_retry_segment_creation() {
     let mut writer = with_first_segment();
     (1..=20).for_each(|index| write_one_and_create(&mut writer, index));
     let create = loop {
