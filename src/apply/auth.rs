@@ -13,8 +13,9 @@ use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::store::Store;
 
-/// Maximum number of keys that a permission check on a lease visits one by one inside a key range that it knows to be
-/// permitted. The check then seeks to the end of that range. Lower in tests, which have few keys.
+/// Number of already permitted keys after which a permission check on a lease's keys seeks ahead. Inside a key range
+/// that the user may access, the check steps over this many keys one by one, and then seeks to the range's end. A seek
+/// costs more than a few steps. Lower in tests, which have few keys.
 const PASSED_MAX: u32 = if cfg!(test) { 1 } else { 8 };
 
 pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
@@ -31,7 +32,8 @@ pub(super) fn load(store: &Store) -> Result<Auth, MvccError> {
 }
 
 impl Applier {
-    /// Checks that the user `who` has every permission that a request needs. `walk` enumerates those permissions.
+    /// Checks that the user `who` has every permission that a request needs. `walk` is given a callback, and must call
+    /// it once for each permission that the request needs.
     pub fn permits<'r>(
         &self,
         who: &Identity,

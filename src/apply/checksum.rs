@@ -35,9 +35,9 @@ impl Running {
     }
 }
 
-/// The counters that measure an entry's effect for the checksum, such as the revision and the number of granted leases.
-/// An entry advances them by the same amount on all members. Only the increments are hashed, because data imported from
-/// etcd may start at different auth revisions.
+/// The values of six state counters, such as the revision and the number of granted leases. The checksum that members
+/// compare hashes how far each log entry advances them, which is the same on all members. The absolute values are not
+/// hashed, because data imported from etcd may start at different auth revisions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct Counters([u64; 6]);
 
@@ -57,8 +57,9 @@ impl Applier {
         ])
     }
 
-    /// Adds the entry that was just applied to the running checksum. It hashes the entry's index, its proposal ID `id`
-    /// in place of its content, and how far the state counters have advanced since `before`.
+    /// Adds the log entry that was just applied to the checksum that members compare. The entry's content is not
+    /// hashed. The hash covers the entry's index, its proposal ID `id`, and how much the entry advanced the revision
+    /// and the other state counters. `before` holds those counters from before the entry.
     pub(super) fn add_effect(&mut self, before: Counters, id: u64) {
         let now = self.counters();
         // Entries without an effect may differ between members: etcd members receive some of them as empty entries.

@@ -58,8 +58,8 @@ const HEADER_FIELD: u32 = 100;
 /// Number of the protobuf field that keeps the original request in a log entry converted from etcd's v2 API. The field
 /// is a ringd extension, and is not executed.
 const ORIGINAL_FIELD: u32 = 2001;
-/// Number of the protobuf field in which a log entry carries the random ID that tells apart clusters bootstrapped with
-/// the same flags (`history::Mark`). The field is a ringd extension, sent together with a no-op request.
+/// Number of the protobuf field in which a log entry assigns the cluster a random ID. The ID tells apart clusters that
+/// were bootstrapped with the same flags. The field is a ringd extension, sent together with a no-op request.
 pub(super) const HISTORY_FIELD: u32 = 2002;
 /// Number of the protobuf field that lists the permission and quota checks to skip for an entry's request, because
 /// older etcd members skip them too. The field is a ringd extension.
@@ -71,7 +71,7 @@ pub(super) const BUMP_FIELD: u32 = 2004;
 /// The identity of requests that have no authenticated user.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };
 
-/// The decoded request of an entry.
+/// The client or cluster request that a Raft log entry contains, after decoding.
 #[derive(Debug, PartialEq)]
 pub enum Request {
     Put(PutRequest),
@@ -99,7 +99,7 @@ pub struct DecodedEntry {
     pub request: Request,
 }
 
-/// The bytes are not a valid entry.
+/// Error for a Raft log entry whose data cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Undecodable;
 
@@ -185,7 +185,7 @@ pub fn id_of(entry: &[u8]) -> u64 {
     header.and_then(Result::ok).map_or(0, |header| header.id)
 }
 
-/// The request in an entry, if it is of this kind.
+/// Returns the encoded request in a log entry, or `None` if the entry has no request of type `kind`.
 fn request_of(entry: &[u8], kind: Kind) -> Option<&[u8]> {
     field_of(entry, kind as u32)
 }
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn entry_that_raises_the_feature_level_round_trips_and_is_a_no_op_for_old_releases() {
+    fn old_releases_ignore_an_entry_that_raises_the_cluster_feature_level() {
         let request = LevelSetRequest { level: 2, release: "0.2.0".to_owned() };
         let entry = wrap(7, Kind::Level, &request.encode_to_vec());
         assert_eq!((id_of(&entry), level_of(&entry)), (7, Some(request.clone())));

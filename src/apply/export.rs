@@ -29,7 +29,7 @@ const BUCKETS: [&str; 10] = [
     "meta",
 ];
 
-/// The revision of an auth store in which nothing was ever changed.
+/// The auth revision that is exported if no user, role or auth setting was ever changed.
 const AUTH_REVISION: u64 = 1;
 
 /// The key-value pairs of one bucket of an etcd backend file.
@@ -117,8 +117,9 @@ impl Export {
         (self.pinned.clone(), self.revisions)
     }
 
-    /// Passes about `budget` more bytes of exported items to `visit`, and returns false when the export is complete.
-    /// Unlike `step`, it reads from a `view` that the caller has opened from the result of `read_view`.
+    /// Passes about `budget` more bytes of bucket names and key-value pairs to `visit`. Returns false when the export
+    /// is complete. Unlike `step`, this does not need the store itself: the caller opens `view` from the result of
+    /// `read_view`.
     pub fn step_in(
         &mut self,
         view: View<'_>,
@@ -180,8 +181,8 @@ impl Export {
         Ok(!matches!(self.at, Position::End))
     }
 
-    /// Returns all key-value pairs of `bucket`, sorted by key. It serves only the buckets that are always small, so not
-    /// `key` or `lease`.
+    /// Returns all key-value pairs that the export puts into the etcd bucket named `bucket`, sorted by key. Not for the
+    /// `key` and `lease` buckets, which may be too large to return at once.
     fn small(&self, view: View<'_>, bucket: &str) -> Result<Entries, MvccError> {
         let mut entries: Entries = match bucket {
             "alarm" => alarms(view)?,

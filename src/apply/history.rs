@@ -11,12 +11,12 @@ use crate::store::{Corruption, Store};
 
 const RECORD: &[u8] = b"history";
 
-/// The value of `origin` for a cluster that was bootstrapped without data. A cluster restored from a backup has the
-/// backup's digest instead.
+/// The value that stands in for a backup's digest in a cluster that was bootstrapped empty. A cluster that was restored
+/// from a backup records that backup's digest as its `origin`.
 pub(crate) const EMPTY_ORIGIN: u64 = 0;
 
-/// The content of the log entry that gives a cluster its history ID: a random number that tells apart clusters that
-/// were bootstrapped with the same flags.
+/// The content of the log entry that assigns a cluster its random ID. The ID tells apart clusters that were
+/// bootstrapped with the same flags.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Mark {
     /// The random number that tells this cluster apart from others that were bootstrapped with the same flags. Never 0.
@@ -45,9 +45,9 @@ impl Mark {
     }
 }
 
-/// The stored identity of a cluster: the data that it was bootstrapped from, and a random ID that tells apart clusters
-/// with the same flags. A store from etcd or an earlier release has no such record until it applies the entry that
-/// assigns the ID ([`Mark`]).
+/// The stored record that tells this cluster apart from others that were bootstrapped with the same flags. It holds a
+/// random ID, and the digest of the backup that the cluster was restored from, if any. A store from etcd or an earlier
+/// release has no such record until it applies the log entry that assigns the ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     /// The data that the cluster was bootstrapped from: [`EMPTY_ORIGIN`], or the digest of a backup.
@@ -55,8 +55,8 @@ pub(crate) struct Record {
     /// The random ID that tells apart clusters that were bootstrapped with the same flags. 0 until the log entry that
     /// assigns it is applied.
     pub id: u64,
-    /// The log index of the entry that assigned the cluster's random `id`. While `id` is still 0, it is the index up to
-    /// which only empty entries were applied.
+    /// The log index of the entry that assigned the cluster's random `id`. Until that entry is applied, this is the
+    /// highest index up to which all applied entries were empty.
     pub index: u64,
 }
 
@@ -94,8 +94,9 @@ impl Applier {
         self.history
     }
 
-    /// Applies an empty log entry, such as a new leader appends. If all earlier entries were empty too, it records this
-    /// in the store, because such a cluster still counts as newly bootstrapped.
+    /// Applies an empty log entry, such as a new leader appends. A cluster that has applied only empty entries still
+    /// counts as newly bootstrapped. For such a cluster, this stores the entry's index as the last one at which that
+    /// was true.
     pub(super) fn apply_empty(&mut self) -> Result<(), Corruption> {
         let index = self.applied_index;
         if let Some(record) = self.history.filter(|it| it.id == 0 && it.index + 1 == index) {

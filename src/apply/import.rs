@@ -160,7 +160,7 @@ impl Import {
         self.history.note_bump(revision);
     }
 
-    /// Stores a digest of the imported data and revisions, which identifies the data that the new cluster starts from.
+    /// Stores a digest of the imported data and revisions, to identify the backup that a new cluster starts from.
     /// Members that restore the same data with the same revision get the same digest, even from different files.
     pub(crate) fn found_cluster(&self, store: &mut Store) -> Result<(), Corruption> {
         let revisions = [self.revision(), self.scheduled].map(i64::to_be_bytes);

@@ -46,8 +46,8 @@ impl Applier {
         Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) })
     }
 
-    /// Clears the member list with which this member joined the cluster. That list served only to find the cluster.
-    /// Called before this member applies the cluster's first log entry.
+    /// Clears the provisional member list of a member that is joining a cluster. The member used that list only to find
+    /// the cluster. Called before the member applies the cluster's first log entry.
     pub fn forget_members(&mut self) -> Result<(), Corruption> {
         let ids: Vec<u64> = self.cluster.members().map(|member| member.id).collect();
         ids.into_iter().try_for_each(|id| state::forget_member(&mut self.store, id))?;

@@ -23,7 +23,7 @@ mod state;
 
 use prost::Message;
 
-/// The response to the proposer of an entry.
+/// The response to an applied request, for the client that proposed it.
 pub use crate::mvcc::Reply;
 pub use alarm::Alarms;
 pub use state::{adopt, identity, touch};
@@ -52,8 +52,8 @@ use omitted::Omitted;
 pub const FOUNDING_INDEX: u64 = 1;
 const FOUNDING_TERM: u64 = 1;
 
-/// How far the stored upper bound of this member's proposal IDs is set ahead of the last used ID. The margin avoids a
-/// store write for each proposal.
+/// Number of proposal IDs that a member reserves with one store write. The store holds an upper bound of the used IDs,
+/// so that a restart does not reuse them. Setting the bound this far ahead avoids a write for each proposal.
 const PROPOSALS_STEP: u64 = 1 << 16;
 
 /// Why an applied entry failed. A failed entry changes nothing.
@@ -84,8 +84,9 @@ pub struct Outcome {
     pub result: Result<Reply, ApplyError>,
 }
 
-/// An event that applying has caused, such as a revoked lease or a changed member list. The server uses it to update
-/// requests that wait for it. Changes to keys are not reported this way.
+/// A state change caused by applying a log entry, such as a revoked lease or a changed member list. It is reported to
+/// the parts of the server that must react, such as requests that wait for the change. Puts and deletes of keys are not
+/// reported this way.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Notice {
     LeaseGranted {
@@ -157,7 +158,7 @@ pub struct Applier {
     member_id: u64,
     /// The last proposal ID that this member has used.
     pub last_proposal: u64,
-    /// Upper bound of the proposal IDs that this member has used, as saved in the store.
+    /// The stored upper bound of the proposal IDs that this member has used. It keeps a restart from reusing an ID.
     proposals: u64,
     pub notices: Vec<Notice>,
     pub counts: Counts,
@@ -376,7 +377,8 @@ impl Applier {
         Ok(UsersValue { revision: self.auth.revision(), hash })
     }
 
-    /// The size of the store in bytes: its file length, or the length after the next checkpoint if that is larger.
+    /// The size of the store in bytes. This is the larger of the file's current length and the length that the file
+    /// will have once the pending changes are written to disk.
     pub fn size_bytes(&self) -> u64 {
         self.store.file_len().max(self.store.extent_bytes())
     }
@@ -476,9 +478,9 @@ impl Applier {
         Ok(())
     }
 
-    /// Applies an entry that starts or ends a downgrade. When ringd cancels a downgrade, the entry also names the
-    /// version to which the cluster version may be raised again. etcd's entry names no version, and etcd also sends it
-    /// after a successful downgrade.
+    /// Applies a log entry that starts or ends a downgrade. An entry that ends one may name a version, and the cluster
+    /// version may then be raised to it again. ringd names a version when it cancels a downgrade. etcd never names one,
+    /// and sends the same entry after a cancelled and after a successful downgrade.
     fn set_downgrade(&mut self, request: &DowngradeInfoSetRequest) -> Result<Reply, ApplyError> {
         self.downgrade = request.enabled.then(|| request.ver.clone());
         state::set_downgrade(&mut self.store, self.downgrade.as_deref())

@@ -65,8 +65,8 @@ impl Omitted {
         Omitted(bits.copied().unwrap_or_default())
     }
 
-    /// Whether skipping the checks in this set can change the outcome of a request. `field` is the field number of the
-    /// request's type in `InternalRaftRequest`.
+    /// Whether skipping this set of permission and quota checks can change the outcome of a request. `field` is the
+    /// field number of the request's type in `InternalRaftRequest`.
     pub fn concerns(self, field: u32) -> bool {
         // Permissions are omitted only during NOSPACE, which rejects puts and lease grants anyway.
         let is_allowed_without_space = [Kind::DeleteRange, Kind::LeaseRevoke, Kind::Alarm]
@@ -77,8 +77,8 @@ impl Omitted {
             || (self.contains(Omitted::PERMISSIONS_WITHOUT_SPACE) && is_allowed_without_space)
     }
 
-    /// Appends this set of skipped checks to a log entry, so that all ringd members skip the same checks. Does nothing
-    /// if the checks do not affect the entry's request, or if the entry already has a set.
+    /// Records in a log entry which permission and quota checks older etcd members skip, so that all ringd members skip
+    /// them too. Does nothing if those checks do not affect the entry's request, or if the entry already records some.
     pub fn mark(self, entry: &mut Bytes) {
         if self != Omitted::default()
             && envelope::fields(entry).any(|(field, _)| self.concerns(field))
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn permission_and_quota_checks_that_etcd_skips_depend_on_its_patch_release() {
+    fn etcd_version_determines_which_request_checks_are_skipped() {
         for (version, bits) in [
             ("3.5.21", 15),
             ("3.5.30", 12),
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_that_etcd_skips_are_recorded_once_in_a_txn_entry_and_not_in_a_put_entry() {
+    fn txn_entry_records_skipped_permission_checks_only_once() {
         let [mut txn, mut put] = [Kind::Txn, Kind::Put].map(|it| envelope::wrap(1, it, b"").into());
         for omitted in [Omitted(6), Omitted(7)] {
             omitted.mark(&mut txn);

@@ -112,9 +112,9 @@ pub fn removed(view: View<'_>) -> Result<Vec<u64>, MvccError> {
     Ok(removed)
 }
 
-/// Turns a Raft snapshot from another member into the store of member `own`, by replacing the member ID and the last
-/// proposal ID in it. Returns false if the snapshot belongs to another cluster, or if its applied index and term differ
-/// from `at`.
+/// Makes a Raft snapshot that was received from another member usable as this member's store. Replaces the sender's
+/// member ID with `own`, and the sender's last proposal ID with `last_proposal`. Returns false if the snapshot belongs
+/// to another cluster, or if its applied (index, term) is not `at`.
 pub fn adopt(
     store: &mut Store,
     cluster: u64,
