@@ -23,8 +23,8 @@ pub enum Need<'r> {
 /// Callback that receives each permission that a request requires. The traversal stops at the first error.
 pub type Visit<'r, 'v, E> = &'v mut dyn FnMut(Need<'r>) -> Result<(), E>;
 
-/// Wraps `visit` to skip duplicate lease checks. Each check scans all keys of the lease, and one request can name the
-/// same lease in every operation.
+/// Wraps the permission-checking callback `visit`, so that it is called only once for the same permission on the same
+/// lease. Each such check scans all keys of the lease, and one request can name the same lease in every operation.
 pub fn once_per_lease<'r, E>(
     mut visit: impl FnMut(Need<'r>) -> Result<(), E>,
 ) -> impl FnMut(Need<'r>) -> Result<(), E> {
@@ -136,7 +136,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeated_lease_is_checked_only_once() {
+    fn txn_checks_permissions_on_each_lease_only_once() {
         let put = |lease| {
             let put = PutRequest { key: b"k".to_vec().into(), lease, ..Default::default() };
             RequestOp { request: Some(request_op::Request::RequestPut(put)) }

@@ -24,7 +24,8 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
 );
 
 impl Auth {
-    /// Checks that `who` may make this request. [`Auth::apply`] does not check permissions itself.
+    /// Checks that the user `who` may make an auth request, such as adding a user. [`Auth::apply`] does not check
+    /// permissions itself.
     pub fn admit(&self, who: &Identity, request: &Request) -> Result<(), AuthError> {
         match request {
             Request::Enable(_)

@@ -41,7 +41,8 @@ pub enum AuthError {
     InvalidManagement,
     #[error("auth: token signing attempted with verify-only key")]
     VerifyOnly,
-    /// The name exceeds `NAME_BYTES_MAX`. etcd has no such error: it crashes when a name exceeds its store's key limit.
+    /// A user or role name is longer than `NAME_BYTES_MAX`. etcd has no such error: it crashes when a name exceeds its
+    /// store's key limit.
     #[error("auth: name is too long")]
     NameTooLong,
 }

@@ -54,7 +54,8 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Cryptographically secure random bytes for an [`Op`]: the bcrypt salt and the letters of a simple token.
+/// Cryptographically secure random bytes for one password operation. They supply the bcrypt salt, or the random letters
+/// of a new simple auth token.
 pub type Entropy = [u8; 80];
 
 const TOKEN_LETTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";

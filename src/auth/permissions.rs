@@ -54,8 +54,8 @@ impl Permissions {
 }
 
 impl Permissions {
-    /// Returns the end of the permitted interval that contains `key`: `Some(None)` if it is unbounded, and `None` if
-    /// `key` is not permitted.
+    /// Returns the end of the key range around `key` on which the user has `right`. Returns `Some(None)` if that range
+    /// has no upper bound, and `None` if the user lacks the right on `key`.
     pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<Option<&[u8]>> {
         let intervals = match right {
             Right::Read => &self.read,
@@ -84,7 +84,7 @@ fn interval(permission: &Permission) -> Interval {
     (permission.key.clone(), end)
 }
 
-/// Sorted intervals that neither overlap nor touch.
+/// The key ranges that a user may read, or may write. They are sorted, and neither overlap nor touch.
 #[derive(Default)]
 struct Intervals(Vec<Interval>);
 

@@ -21,8 +21,8 @@ struct Token {
 pub struct Tokens {
     ttl_ms: u64,
     is_enabled: bool,
-    /// Whether a new simple token ends in the index of its log entry minus one, as etcd's tokens do, instead of that
-    /// index itself. True while the cluster has etcd members.
+    /// Whether new simple tokens use etcd's numbering. A token ends in a log index. Normally that is the index of the
+    /// entry that created the token, but etcd uses that index minus one. True while the cluster has etcd members.
     pub names_index_before: bool,
     /// The simple tokens, by their text. The hasher is randomly seeded, because clients choose the text that is looked
     /// up. Nothing depends on the iteration order.
@@ -90,7 +90,8 @@ impl Tokens {
         self.by_text.retain(|_, token| token.user != user);
     }
 
-    /// Returns the log index that this member must have applied before it may reject `token` as unknown.
+    /// Returns the log index by which a valid `token` would have been created. This member must apply up to that index
+    /// before it rejects the token as unknown. Returns `None` if the token is malformed.
     pub fn known_at(&self, token: &str) -> Option<u64> {
         // An etcd-style token names the index before its entry, so an unknown one may need one more entry.
         let may_be_next = self.names_index_before && !self.by_text.contains_key(token);
@@ -148,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn token_is_also_accepted_with_its_log_index_minus_one_as_etcd_issues_it() {
+    fn token_ending_in_the_previous_log_index_is_also_accepted() {
         let mut tokens = tokens();
         tokens.assign("a", "letters.9201", 0);
         for (token, user) in [
@@ -165,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn with_etcd_members_an_unknown_token_is_rejected_only_after_applying_one_more_entry() {
+    fn unknown_token_waits_for_one_more_log_entry_if_etcd_members_exist() {
         let mut tokens = tokens();
         tokens.assign("a", "known.7", 0);
         assert_eq!(tokens.known_at("other.7"), Some(7));

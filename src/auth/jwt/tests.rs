@@ -120,7 +120,7 @@ fn token_requires_username_revision_and_valid_times() {
 }
 
 #[test]
-fn unusable_keys_give_specific_errors() {
+fn invalid_signing_keys_are_rejected_with_the_matching_error() {
     let new = |method, public, private| Jwt::new(method, public, private, 60).err();
     assert_eq!(new("RS257", None, Some(RSA)), Some(KeyError::Method));
     assert_eq!(new("none", None, Some(RSA)), Some(KeyError::Method));
