@@ -13,11 +13,13 @@ type Entry = (u64, LeaseId);
 
 #[derive(Default)]
 pub struct LeaseList {
-    /// The index in the lessor's slab of leases at which the next call of `collect` resumes.
+    /// The position in the table of all leases at which the next call of `collect` continues copying leases into this
+    /// list.
     next: usize,
     is_complete: bool,
-    /// One sorted batch of leases per call of `collect`. Each batch is in descending order of expiry, so that `pop`
-    /// gives the earliest. The lease that is next in each batch has been moved to `heap`.
+    /// The collected leases, as one sorted batch per call of `collect`. The batches are merged to list the leases by
+    /// expiry. Each batch has its earliest expiry last, so that `pop` returns it. The earliest lease of each batch has
+    /// already been moved to `heap`.
     slices: Vec<Vec<Entry>>,
     heap: BinaryHeap<Reverse<(Entry, usize)>>,
 }

@@ -31,12 +31,12 @@ pub const EXPIRED_RETRY_MS: u64 = 3000;
 /// Maximum TTL in seconds, as in etcd. Callers reject larger values.
 pub const TTL_MAX_S: i64 = 9_000_000_000;
 
-/// Maximum number of leases that one call of [`Lessor::expired`] moves to another slot of the timing wheel. At about 20
-/// ns each, that takes well under a millisecond.
+/// Maximum number of lease timers that one call of [`Lessor::expired`] moves between slots of the timing wheel. This
+/// bounds the call's duration: at about 20 ns per move, it stays well under a millisecond.
 const MOVES_PER_CALL_MAX: u32 = 4096;
 
-/// Maximum number of leases that one call of [`Lessor::checkpoints`] inspects. This also limits the lease checkpoints
-/// in one log entry. Same as in etcd.
+/// Maximum number of leases that one call of [`Lessor::checkpoints`] examines to see whether their remaining TTL must
+/// be saved. This also limits the number of lease checkpoints in one log entry. Same as in etcd.
 const CHECKPOINTS_PER_CALL: usize = 1000;
 
 /// A lease ID, never 0. The client may choose it; IDs that the server chooses are positive.
@@ -62,8 +62,8 @@ pub struct Lessor {
     /// iteration order is never used.
     by_id: HashMap<LeaseId, usize>,
     wheel: Wheel,
-    /// The index in `leases` at which the next call of [`Lessor::checkpoints`] resumes. `checkpoint_ms` is the time at
-    /// which that call is due.
+    /// The index in `leases` at which the search for leases that need their remaining TTL checkpointed continues.
+    /// `checkpoint_ms` is the time at which that search may run next.
     checkpoint_from: usize,
     checkpoint_ms: u64,
 }

@@ -226,7 +226,7 @@ fn unrenewed_lease_is_checkpointed_once_per_interval() {
 }
 
 #[test]
-fn search_for_leases_that_need_a_checkpoint_is_spread_over_several_calls() {
+fn checkpointing_many_leases_takes_several_calls() {
     let mut lessor = Lessor::new(0);
     (1..=2_500).for_each(|id| lessor.grant(LeaseId(id), 100, 0));
     let mut found = Vec::new();

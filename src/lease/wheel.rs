@@ -145,8 +145,8 @@ impl Wheel {
         }
     }
 
-    /// The time at which `pop` should be called next. No timer is due before then. The time can be too early if timers
-    /// must first move down to a finer level of the wheel.
+    /// The time in milliseconds at which the caller should next check for due timers with `pop`. No timer is due before
+    /// then. `pop` may find none even then, if it only has to move timers to a finer level of the timing wheel.
     pub fn next_deadline(&self) -> Option<u64> {
         self.earliest().map(|(_, start_ms)| start_ms)
     }
