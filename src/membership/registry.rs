@@ -82,8 +82,8 @@ impl Registry {
         self.members.len()
     }
 
-    /// Checks that member `id` can be among the first `size` members to register with the discovery service. Fails if
-    /// `size` others have registered before it.
+    /// Checks that the new cluster has room for member `id`. The first `size` members that register with the discovery
+    /// service form the cluster, so this fails if `size` others registered first.
     pub fn expect_place(&self, id: u64, size: usize) -> Result<(), RegistryError> {
         let key = self.key_of(id);
         let has_place = self.members.iter().take(size).any(|member| member.key == key);

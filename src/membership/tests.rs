@@ -14,7 +14,7 @@ fn default_member_and_cluster_ids_match_etcd() {
 }
 
 #[test]
-fn member_id_depends_on_urls_cluster_token_and_join_time_but_not_on_url_order() {
+fn member_id_depends_on_sorted_urls_cluster_token_and_join_time() {
     let id = |list: &[&str], token, at| member_id(&urls(list), token, at);
     let one = id(&["http://a:1", "http://b:2"], "t", None);
     assert_eq!(one, id(&["http://b:2", "http://a:1"], "t", None));
