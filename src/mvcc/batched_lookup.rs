@@ -11,8 +11,8 @@ use super::reader::{Entry, MessageLookup};
 use super::revision::Revision;
 use crate::store::limits::LOOKUPS_TOGETHER;
 
-/// A value is looked up at once, not in a batch, if its revision differs from the previous key's by less than this. The
-/// two values then usually share a B-tree leaf, so batching saves no CPU cache miss.
+/// Minimum difference between the revisions of two consecutive keys for the second key's value to be looked up in a
+/// batch. Values with closer revisions usually share a B-tree leaf, so batching would save no CPU cache miss.
 const NEAR_REVISIONS: u64 = 4;
 /// Maximum length in bytes of a value whose lookup is batched with others. Batching gains nothing for longer values,
 /// and would let a response far exceed its size limit.

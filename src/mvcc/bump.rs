@@ -18,9 +18,9 @@ pub(crate) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
     store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
 }
 
-/// The revision of the empty record that etcd writes for a restore with `--bump-revision`. Hashes and exports use it to
-/// insert that record among the changes that they read. `None` if there is no such record, or once it has been
-/// inserted.
+/// The revision of the empty record that etcd writes for a restore with `--bump-revision`. ringd stores only this
+/// revision, so hashes and exports must add the record at the right position to match etcd. `None` if there is no such
+/// record, or once it has been added.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bump(Option<Revision>);
 
@@ -35,8 +35,10 @@ impl Bump {
         self.0.is_some()
     }
 
-    /// Calls `visit` with the etcd bucket key of the `--bump-revision` record, if that record comes before revision
-    /// `next` and was not visited yet. Pass `None` for `next` after the last change.
+    /// Lets a hash or export add, in revision order, the empty record that etcd writes for a restore with
+    /// `--bump-revision`. Call it before each change, with that change's revision as `next`, and with `None` after the
+    /// last change. When the record's position is reached, `visit` is called once with the record's key in etcd's
+    /// format.
     pub fn pass(&mut self, next: Option<Revision>, visit: impl FnOnce(&[u8])) {
         if let Some(at) = self.0.take_if(|at| next.is_none_or(|next| *at < next)) {
             visit(at.write_bucket_key(false, &mut [0; 18]));

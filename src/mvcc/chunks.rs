@@ -12,12 +12,12 @@ use super::revision::{REVISION_LEN, Revision};
 use super::wire::{put_varint, tag_bytes, take_bytes};
 use crate::store::{self, Store, Tree, View};
 
-/// Minimum length in bytes of a stored change that may be split into chunks to fill pages better. Splitting a shorter
-/// one saves too little space. Above `CHUNKED_BYTES_MAX`, storing it whole wastes little.
+/// Minimum length in bytes of a stored put that may be split into chunks to fill the store's pages better. Splitting a
+/// shorter one saves too little space. `CHUNKED_BYTES_MAX` is the maximum length: longer ones waste little space
+/// unsplit.
 const CHUNKED_BYTES_MIN: usize = 1_600;
 pub(super) const CHUNKED_BYTES_MAX: usize = u16::MAX as usize;
-/// A stored change is split into chunks if storing it whole would waste more page space than its length divided by this
-/// number.
+/// Sets how much page space a stored put may waste before it is split into chunks: one seventh of its length.
 const WASTE_SHARE: usize = 7;
 /// Minimum size in bytes of the first chunk of a split value. If the last B-tree leaf has less free space, the chunk
 /// goes into a new leaf.
@@ -180,7 +180,8 @@ fn malformed() -> MvccError {
     MvccError::damaged("a stored message is malformed")
 }
 
-/// The number of entries and bytes that a B-tree of the store would have if no value were split into chunks.
+/// Returns (number of entries, bytes) that `tree` would have if all values were stored whole instead of split into
+/// chunks.
 pub fn unchunked_size(view: View<'_>, tree: Tree) -> (u64, u64) {
     let bookkeeping =
         view.entries(CHUNKS) * CHUNK_KEY_LEN as u64 + view.counted(CHUNKS) * REST_BYTES as u64;
@@ -213,8 +214,8 @@ pub fn unchunked<'a>(
     Ok(value.into())
 }
 
-/// Stores a complete tree entry, as [`unchunked`] returns it, split into chunks if it is a change record that would
-/// waste page space. Otherwise stores nothing and returns false; the caller must then put the entry itself.
+/// Stores an entry of `tree` in chunks, if the entry records a put or delete and would waste page space unsplit.
+/// Returns false and stores nothing in all other cases; the caller must then store the entry itself.
 pub fn put_chunked(
     store: &mut Store,
     tree: Tree,

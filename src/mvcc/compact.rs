@@ -105,7 +105,8 @@ impl Mvcc {
 #[derive(Default)]
 struct Garbage {
     changes: Vec<(Revision, usize)>,
-    /// The concatenated user keys. Each entry of `changes` has the end offset of its key.
+    /// The user keys of the obsolete versions, concatenated. Each entry of `changes` has the offset at which its key
+    /// ends.
     keys: Vec<u8>,
     cursor: Revision,
 }

@@ -10,9 +10,9 @@ use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
 
-/// Keys at a past revision are counted by undoing the later changes, or by scanning the range if there are too many
-/// changes. Up to this many changes are always undone, however few keys exist now, because the scan may meet many
-/// deleted keys.
+/// Number of later changes up to which a key count at a past revision is always derived from the current count, by
+/// undoing those changes. With more changes, scanning the range may be chosen instead. Undoing is preferred up to here
+/// even for a range with few current keys, because a scan may meet many deleted keys.
 const UNDO_MIN: u64 = 1024;
 
 impl Reader<'_> {

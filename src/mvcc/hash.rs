@@ -30,8 +30,9 @@ pub struct HashKv {
     crc: u32,
     revision: i64,
     compact: i64,
-    /// Whether any key exists at the hashed revision. As in etcd, this decides which versions up to the compact
-    /// revision are hashed.
+    /// Whether any key exists at the hashed revision. As in etcd, this selects which versions at or below the compact
+    /// revision are hashed. If true, they are those visible at the hashed revision; if false, those visible at the
+    /// compact revision.
     keeps: bool,
     next: Revision,
     bump: Bump,

@@ -46,8 +46,9 @@ pub mod meta {
 const INLINE: usize = 256;
 
 const TERMINATOR: [u8; 2] = [0, 0];
-/// An encoded user key ends in the bytes `00 00`. Replacing the last byte with this one gives a bound that sorts after
-/// all versions of the key, and before all greater keys. Those continue with at least `00 ff`, an escaped zero byte.
+/// The byte that ends a seek key for skipping all versions of one user key. In the B-tree, a user key ends in `00 00`,
+/// and a zero byte inside a key is escaped as `00 ff`. So the ending `00 01` sorts after all versions of the key, and
+/// before all greater keys.
 const AFTER: u8 = 1;
 
 /// A buffer that builds keys of the KEY tree, which indexes all versions of all user keys. A tree key is the user key
@@ -80,7 +81,8 @@ impl KeyBuf {
         KeyBuf { bytes: SmallVec::new(), prefix_len: 0 }
     }
 
-    /// Replaces the buffer's content with `prefix`, an escaped and terminated user key as [`split`] returns it.
+    /// Sets the buffer to a user key that is already encoded for the B-tree: `prefix` has its zero bytes escaped and
+    /// ends in the terminator, as [`split`] returns it.
     pub fn set_prefix(&mut self, prefix: &[u8]) {
         self.bytes.clear();
         self.bytes.extend_from_slice(prefix);
@@ -132,14 +134,16 @@ pub fn split(key: &[u8]) -> Option<(&[u8], Revision)> {
     Some((prefix, Revision::from_bytes_newest_first(revision)?))
 }
 
-/// Length of the original user key, given its escaped and terminated form.
+/// Returns the length of the original user key. `prefix` is that key as encoded in the B-tree, with escaped zero bytes
+/// and a terminator.
 pub fn unescaped_len(prefix: &[u8]) -> usize {
     let body = prefix.len().saturating_sub(TERMINATOR.len());
     // Each zero byte is followed by one escape byte.
     body - memchr::memchr_iter(0, &prefix[..body]).count()
 }
 
-/// Decodes an escaped and terminated user key, and passes it to `write` in one or more parts.
+/// Recovers the original user key from `prefix`, its B-tree encoding with escaped zero bytes and a terminator. Passes
+/// the key to `write` in one or more parts.
 pub fn unescape(prefix: &[u8], mut write: impl FnMut(&[u8])) {
     let mut rest = &prefix[..prefix.len().saturating_sub(TERMINATOR.len())];
     while let Some(zero) = rest.iter().position(|&byte| byte == 0) {
@@ -274,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn seek_key_for_a_revision_sorts_after_newer_versions_and_before_its_sub_revisions() {
+    fn seeking_a_key_at_a_revision_skips_only_newer_versions() {
         let mut buffer = KeyBuf::of(b"k");
         let from = buffer.version(Revision::new(10, u32::MAX)).to_vec();
         assert!(buffer.version(Revision::new(11, 0)) < &from[..]);
@@ -282,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn splitting_a_malformed_tree_key_into_user_key_and_revision_fails() {
+    fn malformed_btree_key_fails_to_parse() {
         assert_eq!(split(b""), None);
         assert_eq!(split(&[0; 13]), None);
         assert_eq!(split(b"a\0\x01\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff"), None);

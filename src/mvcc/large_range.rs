@@ -21,8 +21,8 @@ use super::residency_probe::ResidencyProbe;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::RangeRequest;
 
-/// The work of reading a value that is not stored next to the previous one, and so misses the CPU cache. The unit is
-/// the work of scanning one key.
+/// The estimated cost of reading a value that is not stored next to the previous one, and so misses the CPU cache. It
+/// counts as much as scanning this many keys.
 const STEPS_OF_LOOKUP: u64 = 8;
 
 /// A range request whose response is too large to build at once. It is served in bounded steps and two passes: the
@@ -112,8 +112,8 @@ impl LargeRange {
         }
     }
 
-    /// Frees the memory that holds the sort order of a sorted range. `measure` must then run again before `write`. Does
-    /// nothing for a range in key order.
+    /// Frees the sorted list of keys that a range request with a sort order has built. `measure` must then build the
+    /// list again before `write` is called. Does nothing if the response is in ascending key order.
     pub(super) fn drop_sorted_rows(&mut self) {
         if self.rows.is_some() {
             *self = LargeRange::begin(self.field, self.request.clone(), self.revision);
@@ -131,8 +131,8 @@ impl LargeRange {
         Sort::of(&self.request).is_some_and(Sort::by_value) && !self.request.count_only
     }
 
-    /// Does a dry run of the reads of the next `measure` or `write` call, to find the store pages that must first be
-    /// loaded from disk.
+    /// Does a dry run of the next step of measuring or writing this range response, to find the store pages that must
+    /// first be loaded from disk.
     pub(super) fn try_slice(&self, probe: &mut ResidencyProbe<'_>) {
         let values = match (self.stage, &self.rows) {
             (Stage::Sorting, Some(rows)) if self.sorts_by_value() => {
@@ -242,8 +242,8 @@ impl LargeRange {
         Ok(true)
     }
 
-    /// Selects a key that passed the request's revision filters for the response. Returns false instead if the response
-    /// is in key order and already has `limit` keys.
+    /// Adds a key to those that the response will return. The key has already passed the request's revision filters.
+    /// Returns false without adding it if the response is in key order and already has `limit` keys.
     fn choose(
         &mut self,
         reader: &Reader<'_>,
@@ -386,7 +386,7 @@ fn rest_of<'r>(request: &'r RangeRequest, next: &'r [u8]) -> Interval<'r> {
     }
 }
 
-/// The smallest user key that sorts after the escaped key `prefix`.
+/// Returns the smallest user key that is greater than a given key. `prefix` is the given key as encoded in the B-tree.
 pub(super) fn key_after(prefix: &[u8]) -> Bytes {
     let mut key = Vec::with_capacity(prefix.len());
     unescape(prefix, |chunk| key.extend_from_slice(chunk));

@@ -15,17 +15,20 @@ use super::reader::{Entry, MessageLookup, Reader};
 use super::revision::Revision;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 
-/// The merge sort first sorts batches (runs) of at most `2^RUN_BITS` keys. A key's position is one integer: its index
-/// within the run in the low `RUN_BITS` bits, and the run's number above them. Smaller in tests, which have few keys.
+/// Sets the maximum length of a run, which is a batch of keys that is sorted on its own before merging: `2^RUN_BITS`
+/// keys. It is also the number of bits that an index within a run needs. Smaller in tests, which have few keys.
 const RUN_BITS: u32 = if cfg!(test) { 2 } else { 11 };
 const RUN_ROWS: usize = 1 << RUN_BITS;
-/// Number of value bytes whose comparison counts as one unit of work. One unit is the cost of scanning one key.
+/// Converts the work of sorting by value into the unit that limits each step: comparing this many bytes of values
+/// counts as much as scanning one key.
 const BYTES_PER_STEP: u64 = 4 << 10;
 
-/// One key of a range response that is being sorted. It identifies the key by the revision of its version.
+/// One key of a range response that is being sorted. The key's bytes are not held here; they are looked up by the
+/// revision at which the key was written.
 #[derive(Clone, Copy, Debug)]
 pub struct Row {
-    /// The integer sort key, negated for descending order. 0 when sorting by value.
+    /// The number by which this key is sorted, such as its version or mod revision, negated for descending order. 0
+    /// when sorting by value.
     rank: i64,
     ordinal: u32,
     /// The main revision of the key version that the response returns.

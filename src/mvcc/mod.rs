@@ -83,8 +83,8 @@ pub struct Mvcc {
     compact: i64,
     removed: i64,
     compact_cursor: Revision,
-    /// The revision up to which all changes have been sent to the synced watchers, or left for them to catch up on.
-    /// Compaction removes nothing until this reaches the compact revision.
+    /// The revision up to which watch delivery has processed all changes. Each synced watcher was either sent its
+    /// events or became unsynced. Compaction removes nothing until this reaches the compact revision.
     pub offered: i64,
     pages: pagination::PageCounts,
     pub counts: Counts,
@@ -172,8 +172,8 @@ impl Mvcc {
         Reader { pages: Some(&self.pages), ..Reader::new(view, revisions) }
     }
 
-    /// Like [`Mvcc::reader_at`], but returns a handle from which another thread can create the reader. `loan` keeps the
-    /// memory of the store's view valid meanwhile.
+    /// Returns a handle from which another thread can create a [`Reader`] for one version of the store. `loan` keeps
+    /// that version's memory valid meanwhile. `revisions` must be that version's current and compact revisions.
     pub fn guarded_reader(&self, loan: ReadGuard, revisions: Revisions) -> GuardedReader {
         GuardedReader { loan, revisions, pages: self.pages.clone() }
     }

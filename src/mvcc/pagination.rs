@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use super::keys::{End, Interval};
 
-/// Maximum number of key counts cached for paginated range requests: one for each request that ten busy connections can
-/// have in flight.
+/// Maximum number of entries in the cache of how many keys remain after each page of a paginated range request. It
+/// allows one entry for each request that ten busy connections can have in flight.
 const CACHED_MAX: usize = 512;
 /// Maximum combined length in bytes of the start and end key of a range whose key count is cached. This keeps the whole
 /// cache at about a megabyte.
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn key_count_for_a_slowly_paginating_client_stays_cached_while_others_paginate() {
+    fn fast_clients_do_not_evict_a_slow_clients_cached_key_count() {
         let counts = PageCounts::default();
         // Use half as many lists as the cache holds. One advances rarely, and the others constantly.
         let lists = CACHED_MAX as i64 / 2;
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn key_count_needed_by_two_paginating_clients_stays_cached_until_both_used_it() {
+    fn key_count_stays_cached_until_both_clients_have_read_it() {
         let counts = PageCounts::default();
         counts.note(from_key(b"k"), 1, 7);
         counts.note(from_key(b"k"), 1, 7);

@@ -56,7 +56,7 @@ pub fn has_revision_filters(request: &RangeRequest) -> bool {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Counting {
     Exact,
-    /// The exact count is not needed, so return the number of keys scanned.
+    /// The caller does not need the exact `count`, so the number of keys scanned is returned in its place.
     Seen,
 }
 
@@ -84,8 +84,8 @@ impl<'a> Reader<'a> {
         Ok(result.map(|(outcome, _)| outcome))
     }
 
-    /// Executes `request`, and also returns the number of keys scanned. If that would exceed `bounds`, returns `None`
-    /// and leaves `out` unchanged.
+    /// Executes `request`, and returns its outcome with the number of keys scanned. Returns `None` and leaves `out`
+    /// unchanged if the request needs more response bytes or scanned keys than `bounds` allows.
     pub(super) fn range_within(
         &self,
         request: &RangeRequest,
@@ -338,8 +338,8 @@ pub(super) struct Bounds {
 pub(super) const UNBOUNDED: Bounds = Bounds { bytes: usize::MAX, keys: u64::MAX };
 
 impl Bounds {
-    /// Maximum total bytes of values that a read within these bounds may sort by value. Comparing more would take
-    /// longer than scanning the keys.
+    /// Maximum total size in bytes of the values that a range request may sort by value in one call. Comparing more
+    /// would take longer than scanning the keys. There is no maximum if the number of scanned keys is unlimited.
     fn compared_bytes(self) -> u64 {
         if self.keys == u64::MAX { u64::MAX } else { COMPARED_AT_ONCE_MAX_BYTES }
     }
@@ -460,7 +460,8 @@ impl Found {
     }
 }
 
-/// The number of keys in a range before revision filters apply. It is exact, or a lower bound if reading stopped early.
+/// The number of keys in a range, including those that the request's revision filters exclude. It is exact, or a lower
+/// bound if reading stopped early.
 enum Seen {
     All(u64),
     AtLeast(u64),

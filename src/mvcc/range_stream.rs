@@ -161,9 +161,9 @@ fn field_of(bytes: &[u8]) -> Option<&[u8]> {
     take_bytes(&mut rest)
 }
 
-/// The encoded length of the `RangeResponse` that etcd would build for one message of the stream: the key-value pairs,
-/// `more`, a header with the revision, and the count of scanned keys. As in etcd, this length decides how many keys the
-/// next message has.
+/// Returns the length in bytes that etcd would compute for one RangeStream message. As in etcd, this length decides how
+/// many keys the next message has. It covers the key-value pairs, `more`, a header with the revision, and the count of
+/// scanned keys.
 fn response_len(outcome: &RangeOutcome, kvs_len: usize) -> usize {
     let int_len = |value: i64| 1 + varint_len(value as u64);
     2 + int_len(outcome.revision) + kvs_len + 2 * usize::from(outcome.more) + int_len(outcome.count)

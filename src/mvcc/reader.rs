@@ -18,7 +18,7 @@ use crate::store::{Cursor, Lookup, Opening, ReadGuard, View};
 /// cursor is cheaper than a seek, and most keys have few versions.
 const STEPS_MAX: u32 = 2;
 
-/// The current and compact revisions of one version of the store.
+/// The current revision and the compact revision of the store at one point in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Revisions {
     /// The newest revision; 1 in an empty store.
@@ -41,8 +41,8 @@ pub struct Reader<'a> {
     pub(super) until: Option<Revision>,
 }
 
-/// A handle from which another thread creates a [`Reader`]. It keeps the memory of one version of the store valid, and
-/// holds that version's revisions.
+/// A handle from which another thread creates a [`Reader`] for the store as it was at one commit. It keeps the memory
+/// of that state valid, and holds the current and compact revisions of that state.
 pub struct GuardedReader {
     pub loan: ReadGuard,
     pub(super) revisions: Revisions,
@@ -59,7 +59,8 @@ impl GuardedReader {
 /// uses it to see the state at that point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Moment {
-    /// The revision that a read at this point in the MVCC history reports as the current one.
+    /// The current revision at this point in the MVCC history. A later read of the state at this point reports it as
+    /// the store's revision.
     pub current: i64,
     pub last_change: Revision,
 }
@@ -218,7 +219,8 @@ impl<'a> MessageLookup<'a> {
     }
 }
 
-/// Returns the key version that the cursor points at, or `None` if that is not a version of `key`.
+/// Returns the revision and metadata of the B-tree entry that the cursor points at. Returns `None` if that entry is not
+/// a version of `key`.
 fn version_under(
     cursor: &Cursor<'_>,
     found: bool,

@@ -109,16 +109,17 @@ pub struct Rest {
 pub const REST_BYTES: usize = 3;
 
 impl Rest {
-    /// Writes into `place` the main entry of a record that is split into chunks. The entry is `beginning`, the record
-    /// up to the end of its key, with the chunks' total length and number inserted.
+    /// Encodes the B-tree entry for a put whose value is stored separately in chunks, and writes it into `place`.
+    /// `beginning` is the encoded put up to the end of its key. The chunks' total length and their number are inserted
+    /// after its first byte.
     pub fn encode(self, beginning: &[u8], place: &mut [u8]) {
         let [low, high] = self.len.to_le_bytes();
         place[..=REST_BYTES].copy_from_slice(&[beginning[0] | CHUNKED, low, high, self.chunks]);
         place[1 + REST_BYTES..].copy_from_slice(&beginning[1..]);
     }
 
-    /// Takes the main entry of a record that is split into chunks, and removes the chunks' length and number from it.
-    /// Appending the chunks to the result gives the original record.
+    /// Starts reassembling a put whose value is stored separately in chunks. Returns the put's B-tree entry `record`
+    /// without the fields that describe the chunks. Appending the chunks to the result gives the original encoded put.
     pub fn strip(self, record: &[u8]) -> Vec<u8> {
         let mut beginning = Vec::with_capacity(record.len() + usize::from(self.len));
         beginning.push(record[0] & !CHUNKED);

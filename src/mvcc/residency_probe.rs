@@ -31,9 +31,9 @@ impl<'a> ResidencyProbe<'a> {
         ResidencyProbe::of_slice(reader, KEYS_MAX, BYTES_MAX as usize)
     }
 
-    /// Creates a dry run for one step of a long read, to find the store pages that are not in memory. It covers
-    /// `keys_max` keys and `bytes_max` bytes. If a value is not in memory, it looks further ahead, so that one disk
-    /// load serves many steps.
+    /// Creates a dry run for one step of a long read, to find the store pages that are not in memory. The dry run
+    /// visits up to `keys_max` keys and `bytes_max` bytes. If a value is not in memory, the byte limit is raised, so
+    /// that one disk load serves many steps.
     pub fn of_slice(reader: Reader<'a>, keys_max: u64, bytes_max: usize) -> ResidencyProbe<'a> {
         ResidencyProbe { reader, keys: 0, bytes: 0, keys_max, bytes_max: bytes_max as u64 }
     }

@@ -44,9 +44,9 @@ struct Gap {
 
 #[derive(Debug)]
 enum Deferred {
-    /// The length prefix of a nested message that contains postponed parts, so that its length is not known at first.
-    /// One byte is reserved for the prefix. The message ends at offset `end` and has `gaps` postponed parts. `len` is
-    /// its length once that is computed.
+    /// A placeholder for the length prefix of a nested protobuf message. The length is not known yet, because parts of
+    /// the message are too large to encode at once. One byte is reserved for the prefix. The message ends at offset
+    /// `end`, and `gaps` is the number of placeholders inside it. `len` is the message's length once that is computed.
     Length {
         end: usize,
         gaps: usize,
@@ -59,8 +59,8 @@ enum Deferred {
 #[derive(Debug)]
 struct Keys {
     range: LargeRange,
-    /// The point within a write transaction whose state the range must be read at. `None` means the newest state that
-    /// the reader sees.
+    /// For a range request inside a write transaction, the point in that transaction at which the request ran. The keys
+    /// are read later, and must be read as they were then. `None` reads the newest state that the reader sees.
     moment: Option<Moment>,
     /// Whether the `RangeResponse` fields `more` and `count` are written after the key-value pairs.
     has_tail: bool,
@@ -203,8 +203,8 @@ pub struct LargeResponse {
     undecided: Option<(TxnRequest, CompareProgress)>,
     bytes: Vec<u8>,
     gaps: Vec<Gap>,
-    /// The index in `gaps` of the next postponed part of the response to measure or write. `position` is the offset up
-    /// to which `bytes` has been written.
+    /// The index in `gaps` of the next part to measure or write. `gaps` lists the parts of the response that were too
+    /// large to encode at once. `position` is the offset up to which the already encoded `bytes` have been written.
     gap: usize,
     position: usize,
     /// The work that `write` has done since the last call of `take_steps`, in units of about 100 ns.
@@ -321,8 +321,9 @@ impl LargeResponse {
         Ok(Some(self.resolve_lengths()))
     }
 
-    /// Computes the length prefix of each nested message that contains postponed parts, after all those parts are
-    /// measured. Returns the total length of the response.
+    /// Computes the missing length prefixes of nested messages, and returns the total length of the response. A prefix
+    /// is missing if its message has parts that were too large to encode at once. Call it after all those parts are
+    /// measured.
     fn resolve_lengths(&mut self) -> u64 {
         // For each gap, the bytes that its content adds beyond the space reserved for it.
         let mut longer = vec![0; self.gaps.len()];

@@ -145,8 +145,8 @@ impl Reader<'_> {
     }
 }
 
-/// Whether the compares succeeded, for a transaction and each nested transaction that runs, in depth-first order.
-/// Validation and execution both consume the results in this order.
+/// The branch that a transaction takes, and the branches of its nested transactions that run, in depth-first order.
+/// True means that the compares succeeded. Validation and execution both follow these branches.
 struct Path(SmallVec<[bool; 8]>);
 
 struct Steps<'p>(std::slice::Iter<'p, bool>);

@@ -31,14 +31,15 @@ pub(super) struct WriteTxn<'m> {
     mvcc: &'m mut Mvcc,
     store: &'m mut Store,
     changes: u32,
-    /// The cached position of the last leaf in the B-tree of revisions, so that a bulk delete appends its tombstones
-    /// without a search. Any other write resets it.
+    /// The cached position of the last leaf in the B-tree of revisions. With it, a bulk delete appends its tombstones
+    /// without searching the tree. Any other write clears this cache.
     edge: Option<Edge>,
 }
 
-/// Minimum number of keys for which a delete processes a whole B-tree leaf at a time, instead of key by key. A lease
-/// revocation that finds fewer than `FEW` of its keys in a leaf deletes the next `MANY` keys one by one again. Both
-/// numbers are smaller in tests, which have few keys.
+/// Minimum number of keys for which a delete processes a whole B-tree leaf at a time, instead of key by key.
+///
+/// A lease's keys may be scattered over many leaves. So if a leaf holds fewer than `FEW` of them, revoking the lease
+/// deletes the next `MANY` keys one by one. Both numbers are smaller in tests, which have few keys.
 const MANY: u64 = if cfg!(test) { 2 } else { 16 };
 const FEW: u64 = if cfg!(test) { 2 } else { 4 };
 
@@ -258,8 +259,8 @@ impl<'m> WriteTxn<'m> {
         }
     }
 
-    /// Deletes the keys in `from..until` that share one B-tree leaf with the first of them. With `only_of_lease`,
-    /// deletes only the keys attached to that lease.
+    /// Deletes keys from one B-tree leaf: the leaf that holds the first key in `from..until`. Only keys in that range
+    /// are deleted. If `only_of_lease` is set, only the keys attached to that lease are deleted.
     fn delete_in_leaf(
         &mut self,
         deletions: &mut Deletions,
@@ -517,8 +518,9 @@ pub struct Reply {
     pub revision: i64,
     /// The encoded response fields, without the header.
     pub body: Vec<u8>,
-    /// Encodes the response in steps if it is too large for `body`, which is then empty. It must read the store as of
-    /// the commit that contains this write. A later commit also works if compaction has removed nothing in between.
+    /// Set if the response is too large to encode at once; `body` is then empty. The caller uses it to encode the
+    /// response in steps, reading the store as of the commit that contains this write. A later commit also works if
+    /// compaction has removed nothing in between.
     pub large: Option<Box<LargeResponse>>,
 }
 

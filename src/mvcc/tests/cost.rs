@@ -57,7 +57,7 @@ fn count_at_current_revision_costs_two_tree_descents() {
 }
 
 #[test]
-fn cost_of_counting_keys_at_a_past_revision_grows_with_later_changes_not_with_keys() {
+fn counting_keys_at_a_past_revision_reads_only_the_later_changes() {
     let (mut store, mut mvcc) = filled();
     for changes in [1, 30, 1_000] {
         let revision = mvcc.current_revision();
@@ -82,7 +82,7 @@ fn cost_of_counting_keys_at_a_past_revision_grows_with_later_changes_not_with_ke
 }
 
 #[test]
-fn single_key_read_costs_one_lookup_in_the_key_tree_and_one_in_the_revision_tree() {
+fn reading_one_key_takes_two_btree_lookups() {
     let (store, mvcc) = filled();
     for number in (0..KEYS).step_by(997) {
         let before = store.page_lookups();

@@ -112,7 +112,7 @@ fn txn_changes_share_a_revision_with_increasing_sub_revisions() {
 }
 
 #[test]
-fn header_revision_of_each_txn_op_includes_earlier_writes_of_the_txn() {
+fn txn_op_responses_report_the_new_revision_after_the_first_write() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let nested = then(vec![op_range(range("a", ""))]);
@@ -217,7 +217,7 @@ fn txn_with_a_failing_op_changes_nothing() {
 }
 
 #[test]
-fn txn_range_at_negative_revision_fails_below_compact_revision() {
+fn range_in_a_txn_treats_a_negative_revision_as_a_past_revision() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let at = |revision| then(vec![op_range(RangeRequest { revision, ..range("a", "") })]);
@@ -230,7 +230,7 @@ fn txn_range_at_negative_revision_fails_below_compact_revision() {
 }
 
 #[test]
-fn txn_may_put_a_key_that_its_delete_without_upper_bound_also_covers() {
+fn txn_may_put_a_key_inside_an_unbounded_range_that_it_deletes() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
     let ops = vec![op_delete(delete("a", "\0")), op_put(put("a", "2"))];
@@ -296,7 +296,7 @@ fn range_end_can_be_unbounded() {
 }
 
 #[test]
-fn limit_sets_more_but_does_not_change_count() {
+fn range_limit_sets_the_more_flag_but_does_not_change_count() {
     let mut fixture = Fixture::new();
     for key in ["a", "b", "c"] {
         fixture.put(key, "");
@@ -363,7 +363,7 @@ fn filters_apply_before_limit_and_do_not_change_count() {
 }
 
 #[test]
-fn read_at_a_past_revision_returns_the_old_value_and_the_current_header_revision() {
+fn historical_read_reports_the_current_revision_in_its_header() {
     let mut fixture = Fixture::new();
     for value in ["1", "2", "3", "4"] {
         fixture.put("a", value);
@@ -640,7 +640,7 @@ fn the_revision_does_not_go_back_when_everything_is_deleted_and_compacted() {
 }
 
 #[test]
-fn store_without_changes_reopens_with_the_compact_revision_as_current_revision() {
+fn store_without_history_reopens_at_its_compact_revision() {
     let mut fixture = Fixture::new();
     fixture.store.put(META, meta::COMPACT_SCHEDULED, &10i64.to_be_bytes(), false).unwrap();
     fixture.reopen();
@@ -732,7 +732,7 @@ fn hash_kv_matches_etcd() {
 }
 
 #[test]
-fn hash_kv_stays_correct_across_writes_and_compactions_between_its_steps() {
+fn hash_kv_stays_correct_during_concurrent_writes_and_compactions() {
     let mut fixture = Fixture::new();
     for i in 0..20 {
         fixture.put(&format!("k{}", i % 5), &i.to_string());

@@ -545,8 +545,8 @@ fn random_request_sequences_agree_with_the_reference_model() {
     }
 }
 
-/// Uses keys around and above the longest length that the store keeps whole in a B-tree page. The shortened form in
-/// which it keeps longer keys must not affect any result.
+/// Uses keys near and above the length at which the store starts to shorten keys in its B-tree pages. That shortening
+/// must not affect any result.
 #[test]
 fn random_request_sequences_with_long_keys_agree_with_the_reference_model() {
     for seed in 0..12 {
@@ -557,7 +557,7 @@ fn random_request_sequences_with_long_keys_agree_with_the_reference_model() {
 }
 
 #[test]
-fn key_range_membership_agrees_with_the_reference_model() {
+fn key_range_contains_the_same_keys_as_in_the_reference_model() {
     let mut random = Generator { random: seeded::Random::new(7), alike: 0 };
     for _ in 0..2_000 {
         let (key, start, end) = (random.key(), random.key(), random.range_end());

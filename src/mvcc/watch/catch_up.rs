@@ -16,8 +16,8 @@ use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
 
-/// Maximum number of revisions by which a running scan of past changes may trail an unsynced watcher that joins it. A
-/// watcher that is further ahead starts a new scan if it can.
+/// Maximum number of revisions that an unsynced watcher waits for a shared scan of past changes to reach its next
+/// revision. If every usable scan is further behind, the watcher starts a new scan, unless too many are running.
 const NEAR_REVISIONS: i64 = 10_000;
 
 /// Maximum size in bytes of a response that is sent to an unsynced watcher even if its stream's send buffer is full.
@@ -44,8 +44,9 @@ struct CatchUpScan {
     /// The revision of the next change that this scan of past changes reads.
     at: Revision,
     members: Vec<Member>,
-    /// For each group of watchers with the same key range, the indices in `members` of those that take part in this
-    /// scan. A group's ID may have been reused, so each watcher's handle must still be checked.
+    /// Finds the watchers in this scan of past changes that watch a given key range. The map's key identifies the group
+    /// of all watchers of that range, and the value lists indices in `members`. A group's ID may have been reused, so
+    /// each watcher found must still be checked.
     by_group: FxHashMap<GroupId, SmallVec<[u32; 2]>>,
     events: Events,
     /// Number of buffered events, summed over all watchers that share this scan of past changes.
@@ -53,8 +54,9 @@ struct CatchUpScan {
     /// While buffered events are being sent, the index in `members` of the next watcher to send to. No more changes are
     /// read until this is `None` again.
     sending: Option<usize>,
-    /// The compact revision at the time when this scan started sending its buffered events. Watchers that need older
-    /// revisions leave during the sending, so reading resumes at this revision or later.
+    /// The compact revision at the time when this scan of past changes started sending its buffered events. The scan
+    /// resumes reading at this revision or later, because watchers that need older revisions are removed from it while
+    /// it sends.
     compact: i64,
     /// True while this scan of past changes delays its first read, so that more unsynced watchers can join it.
     is_new: bool,
@@ -77,8 +79,9 @@ impl CatchUp {
         self.waiting.push_back(slot);
     }
 
-    /// Adds an unsynced watcher to a shared scan of past changes that has not yet passed revision `next`, or starts a
-    /// new scan. Returns false if no scan fits and the maximum number of scans is running.
+    /// Lets an unsynced watcher start catching up from revision `next`. The watcher joins a running scan of past
+    /// changes that has not passed `next`, or starts a new scan. Returns false if it can join none and the maximum
+    /// number of scans is running.
     fn join(&mut self, slot: WatcherSlot, group: GroupId, next: i64, limits: Limits) -> bool {
         let start = Revision::new(next, 0);
         // A scan only moves forwards, so it must not have passed the watcher's first revision.
@@ -158,9 +161,9 @@ impl<S: Copy> WatchHub<S> {
         Ok(!is_notified || !self.scans.scans.is_empty() || self.scans.unchecked > 0)
     }
 
-    /// Takes unsynced watchers from the waiting queue, oldest first, and starts reading their missed events, in a
-    /// shared scan or on another thread. Skips watchers whose stream cannot accept a response, and cancels those whose
-    /// next revision is compacted.
+    /// Starts catching up the unsynced watchers in the waiting queue, oldest first. Each watcher joins a shared scan of
+    /// past changes, or has its missed events read on another thread. A watcher is skipped if its stream cannot accept
+    /// a response, and cancelled if its next revision is compacted.
     fn schedule_waiting(&mut self, compact: i64, sink: &mut dyn Sink<S>) {
         // A round checks each waiting watcher once. Those that are queued again wait for the next round.
         if self.scans.unchecked == 0 {
@@ -408,8 +411,8 @@ impl<S: Copy> WatchHub<S> {
         Ok(())
     }
 
-    /// Frees memory when `scan` has buffered too many events for its watchers, as one huge revision can cause. The
-    /// first watcher with events stays in the scan. Others go back to the waiting queue, and catch up later.
+    /// Frees memory when a shared scan of past changes has buffered too many events, as one huge revision can cause.
+    /// The first watcher with buffered events stays in `scan`. Others are removed from it, and wait to catch up later.
     fn shed_members(
         &mut self,
         reader: Reader<'_>,

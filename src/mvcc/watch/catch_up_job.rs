@@ -7,8 +7,8 @@ use super::events::EVENTS_FIELD;
 use super::{KeyRange, Limits, Sink, WatchHub, WatcherSlot};
 use crate::mvcc::{MvccError, Reader, ResidencyProbe, Revision};
 
-/// A job for another thread: read and encode the missed events for one response to an unsynced watcher. It also carries
-/// the encoded events back.
+/// A job that reads and encodes an unsynced watcher's missed events on another thread, enough for one response. The
+/// finished job carries the encoded events back.
 pub struct Backlog {
     slot: WatcherSlot,
     range: KeyRange,

@@ -15,8 +15,8 @@ use crate::mvcc::revision::Revision;
 
 /// Field number of `events` in `WatchResponse`.
 pub(super) const EVENTS_FIELD: u8 = 11;
-/// Maximum number of `prev_kv` lookups for a watch response that is encoded in one call. A response that needs more is
-/// encoded in steps.
+/// Maximum number of `prev_kv` values that are read from the store to encode a watch response in one call. A response
+/// that needs more is encoded in several steps.
 const READ_AT_ONCE_MAX: usize = 1_000;
 
 /// A buffer of watch events, each encoded once for all watchers that receive it. The buffer is cleared and reused to
@@ -25,8 +25,8 @@ const READ_AT_ONCE_MAX: usize = 1_000;
 pub(super) struct Events {
     bytes: Vec<u8>,
     events: Vec<Encoded>,
-    /// The index in `events` of the event for the put or delete that is being matched against the watchers. `None`
-    /// until a watcher needs that event.
+    /// The index in `events` of the event for the put or delete that is currently being processed. `None` until the
+    /// first watcher of that key is found, which causes the event to be encoded.
     current: Option<u32>,
 }
 
@@ -47,8 +47,8 @@ enum WithPrev {
     Deferred,
 }
 
-/// Watch events of one response that were encoded with their `prev_kv` only at send time, to save memory. `events`
-/// holds the range of each in `bytes`, or `None` if its change was compacted meanwhile.
+/// Holds the events of one watch response whose `prev_kv` is read only just before sending, to save memory. `bytes`
+/// holds the encoded events. `events` holds each event's byte range, or `None` if its change was compacted meanwhile.
 #[derive(Default)]
 pub(super) struct DeferredEvents {
     bytes: Vec<u8>,
@@ -141,8 +141,9 @@ impl Events {
         }
     }
 
-    /// Prepares the events of one watch response: those whose `prev_kv` was not read yet are encoded into `deferred`.
-    /// Returns the response's size in bytes, or `None` if it is too large to encode at once.
+    /// Prepares one watch response for sending. If the watcher wants `prev_kv`, events that were buffered without it
+    /// are encoded again with it, into the buffer `deferred`. Returns the response's size in bytes, or `None` if the
+    /// response is too large to encode at once.
     pub fn complete(
         &self,
         reader: Reader<'_>,
@@ -186,8 +187,9 @@ impl Events {
         Ok(Some(bytes))
     }
 
-    /// Returns the encoded events of one watch response. Call [`Events::complete`] first: it puts into `deferred` the
-    /// events whose `prev_kv` had not been read yet.
+    /// Returns the encoded events of one watch response, each as a protobuf field. Call [`Events::complete`] first,
+    /// with the same events. That call reads any missing `prev_kv` values, and encodes their events into the buffer
+    /// `deferred`.
     pub fn fields<'e>(
         &'e self,
         events: impl Iterator<Item = u32>,

@@ -82,8 +82,9 @@ pub struct Group {
     pub members: SmallVec<[u32; 4]>,
 }
 
-/// An index of the watched key ranges that are neither single keys nor prefixes, sorted by start key. `reach[i]` is the
-/// greatest end key among the first `i + 1` ranges, or `None` if one of them is unbounded.
+/// An index for finding the watched key ranges that contain a key. It holds the ranges that are neither single keys nor
+/// prefixes, sorted by start key. `reach[i]` lets a search stop early: it is the greatest end key of the ranges up to
+/// index `i`, or `None` if one of them is unbounded.
 #[derive(Default)]
 struct Ordered {
     stale: bool,
@@ -94,8 +95,8 @@ struct Ordered {
 #[derive(Default)]
 pub struct Groups {
     groups: Slab<Group>,
-    /// Finds a group of watchers by the kind and start key of the range that they watch. The keys stay in `groups`, so
-    /// an entry takes only a few bytes.
+    /// A hash table that finds the group of watchers of a key range. It hashes the range's start key and its kind
+    /// (single key, prefix or other). An entry is only a group ID and takes a few bytes; the keys stay in `groups`.
     table: HashTable<GroupId>,
     /// For each prefix length, the number of distinct prefixes of that length that are watched.
     prefix_lengths: BTreeMap<usize, usize>,

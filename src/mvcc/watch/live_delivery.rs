@@ -17,22 +17,22 @@ use crate::mvcc::revision::Revision;
 /// Indices of a watcher's events in [`Events`].
 type EventIndices = SmallVec<[u32; 4]>;
 
-/// The work limit of `notify` grows while delivery to watchers lags behind the writes. It has doubled after this many
-/// consecutive calls that leave new revisions undelivered.
+/// Sets how fast watch delivery speeds up while it lags behind the writes. After this many consecutive calls of
+/// `notify` that leave new revisions undelivered, one call may do twice the normal work.
 const BOOST_CALLS: usize = 32;
 
-/// Events that were read for synced watchers but not yet sent. It holds events between calls of `notify` only while a
-/// revision is partly read, or a batch is partly sent.
+/// Events that were read for synced watchers but not yet sent. Events remain here after a call of `notify` only if that
+/// call stopped in the middle of reading a revision or of sending.
 #[derive(Default)]
 pub(super) struct LiveDelivery {
     /// The main and sub revision at which reading resumes, if the last call of `notify` read only part of a revision.
     at: Option<Revision>,
     events: Events,
-    /// The events that the current call of `notify` has matched, as (watcher, event index) pairs. They are not yet
-    /// sorted by watcher.
+    /// The events that the current call of `notify` has found for synced watchers, as (watcher, event index) pairs.
+    /// They are not yet sorted by watcher.
     pairs: Vec<(WatcherSlot, u32)>,
-    /// The indices of the unsent events that earlier calls of `notify` have matched, by watcher. `set_aside_len` is
-    /// their total number.
+    /// For each synced watcher, the indices of the events that earlier calls of `notify` found for it but have not
+    /// sent. `set_aside_len` is their total number.
     set_aside: FxHashMap<WatcherSlot, EventIndices>,
     set_aside_len: usize,
     sending: Option<Sending>,
@@ -49,8 +49,8 @@ struct Sending {
 }
 
 impl LiveDelivery {
-    /// The revision whose delivery to the synced watchers is in progress: it is only partly read, or was sent to only
-    /// some of them. `None` if there is no such revision.
+    /// The revision whose events are in the middle of being delivered to the synced watchers. Either only some of its
+    /// changes were read, or only some watchers were sent its events. `None` if no delivery is in progress.
     pub fn partial_revision(&self) -> Option<i64> {
         let sending = self.sending.as_ref().map(|sending| sending.up_to);
         sending.or_else(|| self.at.map(|at| at.main))
@@ -73,8 +73,8 @@ impl LiveDelivery {
         self.set_aside_len = 0;
     }
 
-    /// Moves the newly matched (watcher, event) pairs into `set_aside`, where the events wait, grouped by watcher,
-    /// until they are sent.
+    /// Groups the newly found events by watcher: moves them from the list `pairs` into the map `set_aside`, where they
+    /// wait until they are sent.
     fn put_aside(&mut self) {
         self.set_aside_len += self.pairs.len();
         for (slot, event) in self.pairs.drain(..) {

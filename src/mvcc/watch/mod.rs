@@ -52,13 +52,16 @@ struct Limits {
     checks: usize,
     /// Once this many bytes of events are buffered, they are sent at the next revision boundary.
     read_bytes: usize,
-    /// Maximum size in bytes of a watch response that is encoded in one call. Also, once this many bytes of events are
-    /// buffered, the `prev_kv` of further events is read only when they are sent.
+    /// Maximum size in bytes of a watch response that is encoded in one call. It also limits the buffer of unsent
+    /// events: once that holds this many bytes, further events are buffered without `prev_kv`, which is read when they
+    /// are sent.
     response_bytes: usize,
-    /// The scale of a batch of (watcher, event) pairs for synced watchers. A batch below twice this size can be sorted
-    /// and sent in one call. At four times this size, a batch ends at the next revision boundary.
+    /// Sets how many events are buffered for synced watchers, counting an event once for each watcher that receives it.
+    /// Fewer than twice this number can be sorted and sent in one call. At four times this number, buffering stops at
+    /// the end of the revision, and the events are sent.
     pairs_at_once: usize,
-    /// Maximum number of (watcher, event) pairs in memory. Beyond this, some watchers have to catch up later.
+    /// Maximum number of buffered events, counting an event once for each watcher that receives it. Beyond this, some
+    /// watchers' events are dropped from memory, and those watchers read them from the store later.
     pairs: usize,
     /// Maximum number of revisions in one response to an unsynced watcher (etcd: `watchBatchMaxRevs`).
     revisions: u32,
@@ -67,7 +70,7 @@ struct Limits {
     /// watchers per scan.
     scans: usize,
     members: usize,
-    /// A watcher that is at least this many revisions behind has its events read on another thread.
+    /// Minimum number of revisions that an unsynced watcher must be behind for its events to be read on another thread.
     far_revisions: i64,
 }
 
@@ -130,9 +133,9 @@ pub trait Sink<S> {
     /// Like [`Sink::events`], for a response that is too large to encode at once. The stream is not ready again until
     /// that response is sent.
     fn long_events(&mut self, to: Recipient<S>, revision: i64, is_late: bool, events: LongEvents);
-    /// Asks to have another thread read the missed events of an unsynced watcher on this stream. If that is possible,
-    /// the implementation calls `order` to create the job, returns true, and later passes the finished job to
-    /// [`WatchHub::take_back`].
+    /// Asks the server to read an unsynced watcher's missed events on another thread. Returns false to decline. To
+    /// accept, the implementation creates the job by calling `_order`, and returns true. It later passes the finished
+    /// job to [`WatchHub::take_back`].
     fn read_elsewhere(&mut self, _stream: S, _order: &dyn Fn() -> Backlog) -> bool {
         false
     }
@@ -149,7 +152,8 @@ pub struct WatcherSlot {
     generation: Generation,
 }
 
-/// Serial number of a watcher. It wraps after four billion watchers, and no stale handle lives that long.
+/// Serial number of a watcher, which lets a handle to a removed watcher be recognised as stale. The number wraps after
+/// four billion watchers, and no stale handle lives that long.
 type Generation = NonZeroU32;
 
 struct Watcher<S> {
@@ -221,9 +225,9 @@ impl<S: Copy> WatchHub<S> {
         self.notified
     }
 
-    /// Registers a watcher. `current` is the revision that its client is told in the creation response. `current` can
-    /// be ahead of the last revision delivered to watchers, because a Raft snapshot is installed before
-    /// [`WatchHub::replaced`] is called.
+    /// Registers a watcher, and returns its handle. `current` is the revision in the creation response to the client. A
+    /// watcher without a start revision gets only later events, even if delivery to other watchers has not reached
+    /// `current`. That happens between installing a Raft snapshot and the call of [`WatchHub::replaced`].
     pub fn create(&mut self, new: NewWatcher<S>, current: i64) -> WatcherSlot {
         let index = self.watchers.vacant_key() as u32;
         let (group, group_index) = self.groups.join(new.range, index);

@@ -15,8 +15,8 @@ use crate::proto::mvccpb::{Event, KeyValue};
 /// The responses that one watcher received, each with its header revision.
 type Sent = Vec<(i64, Vec<Event>)>;
 
-/// A watch response that the test has not recorded as sent yet. It is either too large to encode at once, or queued
-/// behind such a response on the same stream.
+/// A watch response that waits in the test's simulated stream, and does not count as received yet. It is either too
+/// large to encode at once, or queued behind such a response.
 enum Held {
     Events(Vec<Event>),
     Long(LongEvents),
@@ -31,8 +31,8 @@ struct Recorder {
     /// once, and the others are queued behind it.
     held: BTreeMap<u64, Vec<(i64, i64, Held)>>,
     long_total: usize,
-    /// The jobs that wait to read unsynced watchers' events, as another thread would. `None` makes this sink decline
-    /// such jobs. Finished jobs move to `read`.
+    /// Jobs for reading unsynced watchers' missed events, which the test runs later to simulate another thread. `None`
+    /// means that the test declines all such jobs. Finished jobs move to `read`.
     ordered: Option<Vec<Backlog>>,
     read: Vec<Backlog>,
     /// Responses by stream and watch id.
@@ -483,7 +483,7 @@ fn watch_from_compact_revision_sees_delete_at_that_revision() {
 }
 
 #[test]
-fn new_watch_gets_no_events_from_before_its_creation_even_if_delivery_lags() {
+fn new_watch_does_not_receive_older_undelivered_events() {
     for is_replaced in [false, true] {
         let mut bench = Bench::new(3);
         bench.fixture.put("a", "before");
@@ -543,10 +543,10 @@ fn responses_to_an_unsynced_watcher_never_split_a_revision() {
     bench.check_sent(true);
 }
 
-/// Checks that a test detects a compaction that drops the tombstone at the compact revision. Run with `cargo test --lib
-/// mutants`.
+/// Injects a bug that makes compaction drop the tombstone at the compact revision, and checks that a watch test then
+/// fails. Run with `cargo test --lib mutants`.
 #[test]
-fn compaction_mutants_that_drop_a_needed_tombstone_are_detected() {
+fn watch_test_catches_mutants_that_compact_a_needed_tombstone() {
     use crate::mutants::{Mutant, set};
     set(Some(Mutant::CompactionTakesTombstone));
     let outcome =
