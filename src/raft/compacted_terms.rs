@@ -9,9 +9,11 @@ use super::types::{LogIndex, LogPosition, Term};
 
 #[derive(Debug)]
 pub(super) struct Past {
-    /// The terms of compacted entries, run-length encoded: the index and term at which each term begins, oldest first.
-    /// Never empty. The entry at the very first position is gone, and only its term is known; all later entries can
-    /// still be read from disk.
+    /// The terms of the entries that were compacted out of memory. Each element is the index and term at which a term
+    /// begins, oldest first. There is always at least one element.
+    ///
+    /// The entries after the first element's index can still be read from disk. For the entry at that index itself,
+    /// only the term is known.
     runs: VecDeque<LogPosition>,
 }
 
@@ -27,7 +29,8 @@ impl Past {
         }
     }
 
-    /// The term of the compacted entry at `index`, or `None` if `forget` was called with a later index.
+    /// The term of the compacted entry at `index`, or `None` if the entry is so old that its term is no longer
+    /// recorded.
     pub(super) fn term(&self, index: LogIndex) -> Option<Term> {
         let later = self.runs.partition_point(|run| run.index <= index);
         self.runs.get(later.checked_sub(1)?).map(|run| run.term)
@@ -55,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn terms_of_compacted_entries_are_known_until_the_entries_are_deleted_from_disk() {
+    fn compacted_entry_has_a_known_term_until_deleted_from_disk() {
         let terms = [2, 2, 2, 5, 5, 6, 9, 9, 9, 9];
         for forgotten in 3..=13 {
             let mut past = Past::new(at(3, 1));

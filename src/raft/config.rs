@@ -33,8 +33,9 @@ pub struct Config {
     pub uncommitted_bytes_max: usize,
     /// Maximum bytes of committed entries in one `Ready`. A single entry may be larger.
     pub committed_bytes_max: usize,
-    /// Maximum size of the in-memory log up to which `compact` keeps extra entries for a follower that is receiving a
-    /// snapshot. The follower needs the entries after that snapshot in order to catch up.
+    /// Limits how large the in-memory log may grow for the sake of a follower that is receiving a snapshot. That
+    /// follower will need the entries after the snapshot, so compaction keeps them as long as the log is within this
+    /// many bytes.
     pub log_bytes_max: usize,
     /// Maximum number of pending ReadIndex requests.
     pub reads_max: usize,
@@ -94,9 +95,9 @@ pub mod limits {
     /// small entries takes about a millisecond. A larger entry (etcd's default `max-request-bytes` is 1.5 MiB) is
     /// returned on its own.
     pub const COMMITTED_BYTES_MAX: usize = 1 << 20;
-    /// Default maximum size of the in-memory log up to which entries are kept for a follower that is receiving a
-    /// snapshot. It is larger than [`UNCOMMITTED_BYTES_MAX`], so that the follower can then catch up from the log
-    /// without a second snapshot.
+    /// Default limit, in bytes, on how large the in-memory log may grow while it keeps entries for a follower that is
+    /// receiving a snapshot. It is larger than [`UNCOMMITTED_BYTES_MAX`], so that the follower can afterwards catch up
+    /// from the log without a second snapshot.
     pub const LOG_BYTES_MAX: usize = 256 << 20;
     /// Default maximum number of pending ReadIndex requests. It is far more than a member receives in one round trip,
     /// so only a member without a quorum reaches it.

@@ -76,8 +76,8 @@ pub struct Configuration {
     pub learners: NodeSet,
     /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: NodeSet,
-    /// Whether the leader proposes the change that ends the joint configuration by itself, without a call from the
-    /// application.
+    /// Whether the leader automatically proposes to leave this joint configuration. If false, the application must
+    /// propose that.
     pub auto_leave: bool,
 }
 
@@ -241,7 +241,7 @@ pub enum Transition {
     /// Otherwise go through a joint configuration, which the leader ends automatically.
     #[default]
     Auto,
-    /// Use a joint configuration that the leader leaves automatically.
+    /// The change enters a joint configuration, and the leader then automatically proposes to leave it.
     JointImplicit,
     /// Use a joint configuration that stays until a [`ConfChange::leave`] is proposed.
     JointExplicit,

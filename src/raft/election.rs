@@ -23,9 +23,9 @@ pub(super) fn random_timeout(random: &mut Random, election_ticks: u32) -> u32 {
 }
 
 impl Raft {
-    /// Starts an election now, or as soon as this member is allowed to campaign (see `is_promotable`). A delayed
-    /// election is cancelled if this member hears from a leader first. Used by a sole voter at startup, and by a member
-    /// that wants to become leader.
+    /// Starts an election. If this member may not campaign yet, for example because a configuration change is not
+    /// applied, the election starts as soon as it may. Hearing from a leader cancels such a postponed election. Used by
+    /// a sole voter at startup, and by a member that wants to become leader.
     pub fn campaign(&mut self) {
         self.is_campaign_wanted = true;
         self.campaign_if_wanted();
@@ -39,8 +39,9 @@ impl Raft {
         }
     }
 
-    /// Starts an election because the leader of term `ended` has failed. Does nothing if a leader is known, or if an
-    /// election that may still succeed is under way. The regular election timer keeps running either way.
+    /// Starts an election early, because the caller knows that the leader has failed. `ended` is that leader's term.
+    /// Does nothing if this member currently knows a leader, or if an election that may still succeed is under way. The
+    /// regular election timer is never reset by this call.
     pub fn campaign_after(&mut self, ended: Term) {
         let may_succeed = match self.role {
             // This member has voted for another candidate, which may be about to win.
@@ -129,9 +130,9 @@ impl Raft {
         self.record_vote(self.config.id, true);
     }
 
-    /// Sends PreVote requests although this member is not a voter and cannot win; does nothing on a voter. The requests
-    /// tell the voters this member's commit index, and give them a chance to reply that this member was removed from
-    /// the cluster.
+    /// Makes a member that is not a voter send PreVote requests, although it cannot win an election. The requests tell
+    /// the voters this member's commit index, and let them reply that this member was removed from the cluster. Does
+    /// nothing if this member is a voter.
     pub fn ask_in_vain(&mut self) {
         if self.configuration.is_voter(self.config.id) {
             return;

@@ -43,8 +43,8 @@ pub enum ProposeConfChangeError {
     Propose(#[from] ProposeError),
     #[error(transparent)]
     Invalid(#[from] ConfChangeError),
-    /// An earlier configuration change, at or before `index`, may not be applied yet. Only one change may be in
-    /// progress at a time (Raft thesis, section 4.1).
+    /// An earlier configuration change may still be in progress, and only one is allowed at a time (Raft thesis,
+    /// section 4.1). A new change can be proposed once the log is applied up to `index`.
     #[error("a configuration change up to index {index} may not be applied yet")]
     Pending { index: LogIndex },
     /// The leader must first commit an entry of its own term (Ongaro, "bug in single-server membership changes",

@@ -8,15 +8,16 @@ use super::Raft;
 use super::progress::ProgressState;
 use super::types::{LogIndex, NodeId};
 
-/// The replication lag, in ticks, up to which a member always counts as caught up with the leader. One tick allows for
-/// the member's response time, and one for the leader measuring only once per tick.
+/// A follower always counts as caught up with the leader if its replication lag is at most this many ticks. One tick
+/// allows for the follower's response time. The other allows for rounding, because the leader measures only once per
+/// tick.
 const FOLLOWING_TICKS: u32 = 2;
 /// The length, in election timeouts, of the period over which the leader tracks each member's maximum replication lag.
 /// The leader remembers the maximum of the current and of the previous period.
 const MEMORY_ELECTIONS: u32 = 5;
 
-/// Records the leader's last log index at each recent tick. This converts a member's position in the log into a
-/// replication lag in ticks.
+/// The leader's last log index at each recent tick. The leader uses this record to work out how many ticks a follower's
+/// log is behind.
 #[derive(Default)]
 pub(super) struct Timeline {
     ends: VecDeque<LogIndex>,
@@ -33,16 +34,17 @@ impl Timeline {
         self.age = self.age.saturating_add(1);
     }
 
-    /// The replication lag, in ticks, of a member whose log ends at `index`: how long ago the leader appended the next
-    /// entry. 0 if there is no next entry, or if it was appended after the last tick.
+    /// Returns how many ticks a member is behind the leader if its log ends at `index`. That is the age of the first
+    /// entry that the member lacks. Returns 0 if the member lacks no entry, or only entries appended since the last
+    /// tick.
     fn lag(&self, index: LogIndex) -> u32 {
         // The log of a leader only grows, so `ends` is sorted.
         (self.ends.len() - self.ends.partition_point(|end| *end <= index)) as u32
     }
 }
 
-/// A member's highest recent replication lag, in ticks. It is tracked for the current and the previous period of
-/// `MEMORY_ELECTIONS` election timeouts, so that old peaks expire.
+/// The highest replication lag, in ticks, that a member has had recently. Time is divided into periods of several
+/// election timeouts. Only the current and the previous period count, so that old peaks expire.
 #[derive(Default)]
 pub(super) struct MaxLag {
     now: u32,
@@ -93,9 +95,9 @@ impl Raft {
         is_known.then(|| progress.max_lag.lag())
     }
 
-    /// On the leader: whether member `id` is caught up, so that commits would not slow down if they needed its
-    /// acknowledgement. That is the case if its replication lag is at most `FOLLOWING_TICKS`, or at most the age of the
-    /// oldest uncommitted entry.
+    /// On the leader: whether member `id` is caught up, so that waiting for its acknowledgements would not slow down
+    /// commits. A member is caught up if it lags by only a couple of ticks (`FOLLOWING_TICKS`), or by no more than the
+    /// commit index does.
     pub fn is_following(&self, id: NodeId) -> bool {
         let Some(progress) = self.progress.iter().find(|progress| progress.id == id) else {
             // The leader has no `Progress` for itself.
@@ -126,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn peak_replication_lag_is_forgotten_after_two_measurement_periods() {
+    fn old_peaks_in_replication_lag_expire() {
         let mut max_lag = MaxLag::default();
         max_lag.note(7, false);
         max_lag.note(1, true);

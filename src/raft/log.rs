@@ -178,9 +178,9 @@ impl Log {
         self.range(first, last).take_while(within).cloned().collect()
     }
 
-    /// Finds the last entry at which this log could still match another member's log, given that the other log contains
-    /// `position`. That is the last entry whose index and term are both at most those of `position`. Terms never
-    /// decrease along a log, so a binary search finds it.
+    /// Finds the last entry that this log may have in common with another member's log. `position` is an entry in the
+    /// other log. The result is the last local entry whose index and term are both no greater than those of `position`.
+    /// Terms never decrease along a log, so a binary search finds it.
     pub(super) fn last_possible_match(&self, position: LogPosition) -> LogPosition {
         if position.index <= self.start.index {
             // Compacted entries cannot be ruled out. Only a leader gets here, and it uses only the index.
@@ -250,7 +250,8 @@ impl Log {
         self.applied = self.applied.max(self.start.index);
     }
 
-    /// Whether the snapshot that last replaced this log is durable. True if no snapshot has replaced the log.
+    /// Whether the log's starting point is durable. False only while a snapshot from the leader has replaced the log
+    /// and is not yet on disk.
     pub(super) fn is_start_persisted(&self) -> bool {
         self.persisted >= self.start.index
     }
@@ -390,7 +391,8 @@ mod tests {
         LogPosition { index: LogIndex(index), term: Term(term) }
     }
 
-    /// A durable log that starts after index 3, term 1, with entries of the given terms, none of them committed.
+    /// Builds a test log that starts after index 3, term 1, with one entry for each term in `terms`. The entries are
+    /// durable but not committed.
     fn log(terms: &[u64]) -> Log {
         let entries: Vec<Entry> =
             (4..).zip(terms).map(|(index, &term)| entry(index, term)).collect();
@@ -398,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn binary_search_for_where_two_logs_may_match_agrees_with_linear_search() {
+    fn binary_and_linear_search_find_the_same_log_match_point() {
         let mut random = Random::new(5);
         for _ in 0..2000 {
             let mut term = 1;
@@ -421,7 +423,7 @@ mod tests {
     }
 
     #[test]
-    fn disk_write_begun_before_log_truncation_does_not_mark_replacement_entries_durable() {
+    fn finished_write_of_truncated_entries_does_not_mark_new_entries_durable() {
         let mut log = log(&[]);
         for index in 4..=9 {
             log.push(entry(index, 2));

@@ -8,8 +8,8 @@ use super::types::{Entry, LogIndex, LogPosition, NodeId, Term};
 pub struct Message {
     pub from: NodeId,
     pub to: NodeId,
-    /// The sender's term. In a `PreVoteRequest` and a granting `PreVoteResponse`, the term in which the candidate would
-    /// campaign.
+    /// The sender's current term. As an exception, a `PreVoteRequest` and a `PreVoteResponse` that grants the vote
+    /// carry the future term in which the candidate would campaign.
     pub term: Term,
     pub body: Body,
 }
@@ -17,8 +17,8 @@ pub struct Message {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
     /// Asks whether the receiver would vote for the sender (PreVote; Raft thesis, section 9.6). Like all vote messages,
-    /// it also carries the sender's last committed entry, so that the receiver can advance its commit index
-    /// (`learn_commit`).
+    /// it also carries the index and term of the sender's last committed entry, so that the receiver can advance its
+    /// own commit index.
     PreVoteRequest {
         last: LogPosition,
         committed: LogPosition,
@@ -71,8 +71,8 @@ pub enum Body {
     },
     /// Tells the target of a leadership transfer to start an election immediately (thesis, section 3.10).
     TimeoutNow,
-    /// Asks the leader for the index that a linearizable read must wait for. `incarnation` identifies the sender's
-    /// process run, and `context` the read; the response echoes both.
+    /// Asks the leader for the index that a linearizable read must wait for. `context` is the ID of the read.
+    /// `incarnation` is a number that changes with each restart of the sender. The response echoes both.
     ReadIndex {
         incarnation: u64,
         context: u64,

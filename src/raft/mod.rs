@@ -220,8 +220,8 @@ impl Raft {
         })
     }
 
-    /// Advances Raft's clock by one tick. A caller that was delayed catches up with one call per missed tick. While
-    /// catching up, it must pass the received messages to `step` at least once every `election_ticks` calls.
+    /// Advances Raft's clock by one tick. A caller that has missed ticks calls this once for each of them. It must then
+    /// also deliver the waiting peer messages (with `step`) at least once every `election_ticks` ticks.
     pub fn tick(&mut self) {
         self.ticks += 1;
         self.expire_forwarded_reads();

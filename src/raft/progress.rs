@@ -16,8 +16,9 @@ use super::types::{LogIndex, NodeId};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressState {
     Probe {
-        /// Whether the leader has sent an `Append` to find where the follower's log matches its own, and is waiting. It
-        /// sends the next one only after a response to that `Append` or to a heartbeat.
+        /// Whether the leader is waiting for the response to an `Append` that tests where the follower's log matches
+        /// its own. While this is true, the leader sends the follower no further `Append`. A heartbeat response also
+        /// ends the wait.
         sent: bool,
     },
     Replicate,
@@ -41,15 +42,15 @@ pub(super) struct Progress {
     pub(super) heard_ticks: u64,
     /// The highest recent replication lag of this follower, in ticks.
     pub(super) max_lag: MaxLag,
-    /// The highest heartbeat round number that the follower has echoed. A linearizable read completes once a quorum has
-    /// echoed a round that began after the read arrived.
+    /// The highest heartbeat sequence number that the follower has echoed in a response. A linearizable read is
+    /// confirmed once a quorum has echoed a number that was first sent after the read arrived.
     pub(super) confirmed_round: u64,
     /// Set when the follower answers a heartbeat while it still has unacknowledged entries. The leader then sends an
     /// `Append`, even an empty one, to detect whether an earlier `Append` was lost.
     pub(super) needs_append: bool,
-    /// Whether the next heartbeat response may trigger an extra `Append` to this follower. Each periodic heartbeat sets
-    /// this flag, and the trigger clears it. Otherwise the much more frequent heartbeats for reads would each cause an
-    /// `Append`.
+    /// Whether the follower's next heartbeat response may make the leader send an extra `Append`, to detect lost ones.
+    /// The flag limits these extra `Append`s to one per heartbeat interval: each periodic heartbeat sets it, and using
+    /// it clears it. Without the limit, each of the frequent heartbeats for linearizable reads would cause an `Append`.
     pub(super) may_force_append: bool,
 }
 
@@ -124,9 +125,9 @@ impl Progress {
         has_changed
     }
 
-    /// Handles the follower's rejection of an `Append` whose entries followed index `prev`, by lowering the next index
-    /// to send. `hint` is the last index at which the logs could match. Returns false if the rejection is stale and was
-    /// ignored.
+    /// Lowers the next index to send to this follower, after the follower has rejected an `Append`. `prev` is the index
+    /// just before the rejected entries. `hint` is the last index at which the logs could match. Returns false if the
+    /// rejection is outdated and was ignored.
     pub(super) fn reject(&mut self, prev: LogIndex, hint: LogIndex) -> bool {
         // The follower has since acknowledged `prev`, so this rejection was delayed.
         if prev <= self.matched {

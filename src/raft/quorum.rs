@@ -21,8 +21,9 @@ pub(super) fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// The highest number that a majority of `voters` has reached, where `value` gives each voter's number, such as its
-/// match index. Returns `u64::MAX` if there are no voters.
+/// Returns the highest number that a majority of `voters` has reached or exceeded. `value` gives each voter's number.
+/// With match indexes, for example, the result is the highest index stored on a majority. Returns `u64::MAX` if there
+/// are no voters.
 pub(super) fn reached(voters: &NodeSet, value: impl Fn(NodeId) -> u64) -> u64 {
     if voters.is_empty() {
         // Outside a joint configuration `outgoing` is empty, and must not limit the minimum over both halves.

@@ -21,7 +21,8 @@ impl Raft {
     }
 
     /// The term of the log entry at `index`, even if the entry was dropped from memory and is only on disk. The disk
-    /// may also hold replaced entries with the same index; the caller uses this term to pick the right one.
+    /// may also hold outdated entries with the same index, which a later leader has overwritten. The caller uses the
+    /// term to tell the valid entry from those.
     pub fn term_in_past(&self, index: LogIndex) -> Option<Term> {
         self.log.term_in_past(index)
     }
@@ -76,9 +77,11 @@ impl Raft {
         true
     }
 
-    /// On the leader: the log index of the follower that is furthest behind; the entries after it should be kept.
-    /// Ignores followers that have not responded within `silence_ticks`, and followers whose next entries are already
-    /// gone from both memory and disk.
+    /// On the leader: tells the caller which log entries to keep for lagging followers. Returns the last index of the
+    /// follower that is furthest behind; that follower needs all later entries.
+    ///
+    /// A follower is ignored if it has been silent for more than `silence_ticks`, or if the entries that it needs are
+    /// already gone from both memory and disk.
     pub fn oldest_needed(&self, silence_ticks: u64) -> Option<LogIndex> {
         let is_active = |progress: &&Progress| progress.heard_ticks + silence_ticks >= self.ticks;
         let needed = |progress: &Progress| match progress.state {

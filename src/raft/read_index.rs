@@ -26,19 +26,20 @@ pub(super) struct Reads {
     last_context: Option<u64>,
     /// The number of the latest round of heartbeats that the leader sent to confirm its leadership for reads.
     round: u64,
-    /// Reads waiting for the leader's first commit in its term.
+    /// Linearizable reads that a new leader holds back until it has committed an entry in its own term. Before that,
+    /// its commit index may be stale.
     deferred: Vec<ReadRequest>,
-    /// The reads that wait for a quorum to answer their round of heartbeats, oldest round first.
+    /// Linearizable reads that wait for a quorum to confirm the leadership by answering a heartbeat, oldest first.
     pending: VecDeque<Pending>,
-    /// The reads that this follower has forwarded to the leader. Each is the caller's ID for the read (its context),
-    /// and the tick at which the read expires.
+    /// The linearizable reads that this follower has forwarded to the leader. Each pair holds the caller's ID for the
+    /// read, and the tick at which the read times out.
     forwarded: VecDeque<(u64, u64)>,
     pub(super) answered: Vec<ReadState>,
     pub(super) lost: Vec<u64>,
 }
 
-/// Identifies a ReadIndex request by the requesting member, the run of that member's process (`incarnation`), and the
-/// caller's ID for the read (`context`).
+/// Identifies a ReadIndex request. `from` is the requesting member, `incarnation` is a number that changes with each
+/// restart of that member, and `context` is that member's ID for the read.
 #[derive(Clone, Copy)]
 struct ReadRequest {
     from: NodeId,

@@ -46,8 +46,8 @@ pub struct Persist {
     pub hard_state: Option<HardState>,
     /// Entries to append. If the first index is already in the log, that entry and all later ones are replaced.
     pub entries: Vec<Entry>,
-    /// A second hard state, to be written after `entries`. It is set if the commit index covers some of those entries,
-    /// because a commit index must not reach the disk before the entries that it covers.
+    /// A second hard state, which the caller must write after `entries`. It is present if the new commit index points
+    /// into `entries`, because a commit index must not reach the disk before the entry that it points to.
     pub hard_state_behind: Option<HardState>,
 }
 
@@ -73,10 +73,11 @@ pub(super) struct Durability {
     hard_state_in: Token,
     /// The hard state last returned for persisting, or restored from disk.
     hard_state: HardState,
-    /// Forces a `Persist` that saves the commit index, even if there is nothing else to write.
+    /// Whether the caller has asked (with `save_commit`) for the commit index to be written to disk even if there is
+    /// nothing else to write.
     is_commit_wanted: bool,
-    /// Vote messages, and this member's votes for itself, that must wait for a disk write. Each is paired with the
-    /// sequence number (`Token`) of that write, in ascending order.
+    /// The actions that must wait for a disk write: sending a vote message, or counting this member's vote for itself.
+    /// Each action is paired with the sequence number (`Token`) of the write that it waits for, in ascending order.
     held: VecDeque<(Token, Held)>,
 }
 
@@ -169,8 +170,9 @@ impl Raft {
         }
     }
 
-    /// Delays sending a vote message, or counting this member's vote for itself, until the current term and vote are
-    /// durable. If the term or vote has just changed, the same disk write also makes the whole current log durable.
+    /// Postpones an election action until the current term and vote are durable. The action, `held`, is either sending
+    /// a vote message or counting this member's vote for itself. If the term or vote has just changed, the disk write
+    /// that saves them also saves all log entries so far.
     pub(super) fn hold(&mut self, held: Held) {
         // Wait for the write that carries the term and vote, not the newest one, so that later entries add no delay.
         let token = if self.is_hard_state_unhanded() {

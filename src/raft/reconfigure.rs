@@ -64,8 +64,8 @@ impl Raft {
         last.0 - commit.0
     }
 
-    /// Marks the whole log as committed. Only valid if this member was the sole voter for all entries after the commit
-    /// index.
+    /// Marks the whole log as committed, without asking any other member. This is safe only if this member was the sole
+    /// voter when each of the uncommitted entries was appended.
     pub fn commit_all(&mut self) {
         assert_eq!(self.role, Role::Follower, "only valid right after startup");
         self.log.commit_to(self.log.last().index);
@@ -83,8 +83,10 @@ impl Raft {
         index
     }
 
-    /// Moves this member to the next term before entries are committed by force, without a quorum. The forced entries
-    /// then cannot have the same index and term as entries of a lost leader from any term that this member has seen.
+    /// Moves this member to the next term, in preparation for committing entries without a quorum during disaster
+    /// recovery. The lost leader may have written entries that this member never received. With a new term, the
+    /// recovery entries cannot share an index and term with those, provided that this member has seen that leader's
+    /// term.
     pub fn enter_next_term(&mut self) {
         let term = self.term.next();
         self.become_follower(term, None);
@@ -153,12 +155,12 @@ impl Raft {
         self.respond_to_confirmed_reads();
     }
 
-    /// Makes a leader that is no longer a voter step down, once the entry that it appended after applying that change
-    /// is committed.
+    /// Makes a leader that was removed or demoted step down, once that is safe. After applying its own removal or
+    /// demotion, the leader appends one more entry, and it steps down when that entry is committed.
     ///
-    /// A member that has stored this later entry also knows durably that the change is committed. So the remaining
-    /// voters can elect a leader without this member. (In section 4.2.2 of the Raft thesis the leader steps down
-    /// immediately, but there a change takes effect when it is appended, not when it is applied.)
+    /// Every member that has stored the extra entry also knows durably that the configuration change is committed. So
+    /// the remaining voters can elect a leader without this member. (In section 4.2.2 of the Raft thesis the leader
+    /// steps down immediately, but there a change takes effect when it is appended, not when it is applied.)
     pub(super) fn maybe_step_down(&mut self) {
         if self.steps_down_after.is_none_or(|index| index > self.log.commit()) {
             return;

@@ -238,8 +238,8 @@ impl Raft {
 
 // Follower side.
 impl Raft {
-    /// Makes this follower acknowledge the next `Append` even if it carries only a new commit index and no entries.
-    /// Normally that needs no acknowledgement, but an etcd leader expects one.
+    /// Makes this follower acknowledge the next `Append`, even if that message carries only a new commit index and no
+    /// entries. A ringd leader needs no acknowledgement for such a message, but an etcd leader expects one.
     pub fn answer_next_append(&mut self) {
         self.responds_to_next_append = true;
     }

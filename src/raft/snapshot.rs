@@ -11,8 +11,9 @@ use super::status::Mark;
 use super::types::{LogIndex, LogPosition, NodeId};
 
 impl Raft {
-    /// Emits a `Snapshot` message at the current applied index for the follower at `self.progress[slot]`. The caller
-    /// sends the snapshot's data. It may send a newer snapshot instead, if it updates the message to match.
+    /// Starts a snapshot transfer to the follower at `self.progress[slot]`, by emitting a `Snapshot` message for the
+    /// current applied index. The application sends the snapshot's data itself. The application may send a newer
+    /// snapshot instead, if it updates the message to match.
     pub(super) fn send_snapshot(&mut self, slot: usize) {
         let progress = &mut self.progress[slot];
         // Streaming to an inactive member would only waste memory.
@@ -35,8 +36,9 @@ impl Raft {
         self.progress.iter().find(|progress| progress.id == to)?.pending_snapshot()
     }
 
-    /// Tells Raft the index of the snapshot that the caller is actually sending to follower `to`. It may be later than
-    /// the index in Raft's `Snapshot` message. Raft then no longer keeps the entries up to `index` for that follower.
+    /// Tells Raft which snapshot the caller is actually sending to follower `to`: the one at `index`. That snapshot may
+    /// be newer than the one that Raft asked for. The leader then stops keeping the entries up to `index` for that
+    /// follower.
     pub fn snapshot_begun(&mut self, to: NodeId, index: LogIndex) {
         assert!(index <= self.log.applied(), "snapshot index is not applied yet: {index}");
         if let Some(progress) = self.progress_of(to)

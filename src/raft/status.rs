@@ -116,8 +116,8 @@ impl Raft {
         }
     }
 
-    /// Returns each counted rare code branch (`Mark`) with the number of times it has run since startup. Tests use this
-    /// to check their coverage.
+    /// Returns how often each of certain rare branches of the Raft code has run since startup. A `Mark` names one
+    /// branch. Tests use the counts to check their coverage.
     pub fn marks(&self) -> impl Iterator<Item = (Mark, u64)> + '_ {
         Mark::ALL.iter().map(|&mark| (mark, self.marks.0[mark as usize]))
     }

@@ -49,7 +49,7 @@ fn leader() -> Raft {
 }
 
 #[test]
-fn sole_voter_waits_for_disk_before_leading_and_committing() {
+fn sole_voter_leads_and_commits_only_after_its_writes_are_durable() {
     let mut raft = sole_voter();
     assert_eq!(raft.ready(), None);
     raft.campaign();
@@ -143,7 +143,7 @@ fn read_index_rejects_a_request_id_that_does_not_increase() {
 }
 
 #[test]
-fn new_commit_index_causes_no_disk_write_and_is_saved_with_the_next_entries() {
+fn commit_index_is_saved_only_with_the_next_entries() {
     let mut raft = leader();
     raft.propose(Bytes::from_static(b"a")).unwrap();
     let first = raft.ready().unwrap().persist.unwrap();
@@ -231,7 +231,7 @@ fn compaction_drops_only_applied_entries() {
 }
 
 #[test]
-fn restart_applies_committed_entries_and_campaigns_in_next_term() {
+fn restarted_member_applies_committed_entries_and_campaigns_in_next_term() {
     let entry = |index, term| Entry {
         term: Term(term),
         index: LogIndex(index),
@@ -260,7 +260,7 @@ fn restart_applies_committed_entries_and_campaigns_in_next_term() {
 }
 
 #[test]
-fn election_starts_only_after_a_committed_configuration_change_is_applied() {
+fn election_waits_until_committed_configuration_changes_are_applied() {
     let change = ConfChange::of(ChangeStep::AddLearner(NodeId(2)));
     let entry = Entry {
         term: Term(1),
@@ -347,7 +347,7 @@ fn message_with_term_above_maximum_is_rejected() {
 }
 
 #[test]
-fn append_with_a_different_term_for_a_committed_entry_is_an_error() {
+fn append_that_contradicts_a_committed_entry_is_an_error() {
     let entry = |index, term| Entry {
         index: LogIndex(index),
         term: Term(term),

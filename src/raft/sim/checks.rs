@@ -25,8 +25,9 @@ pub(super) struct Checks {
     /// The leader seen in each term. Used to check Raft's Election Safety property: at most one leader per term.
     leaders: HashMap<Term, NodeId>,
     votes: HashMap<(Term, NodeId), NodeId>,
-    /// The content hash and the previous entry's term, for each index and term seen in any log. Used to check Raft's
-    /// Log Matching property: both must be the same on all members.
+    /// Used to check Raft's Log Matching property. Maps the index and term of each entry seen in any log to the hash of
+    /// the entry's content and the term of the preceding entry. Every member that has the entry must agree on both
+    /// values.
     entries: HashMap<LogPosition, (u64, Term)>,
     /// For each leader: its term and its last log entry at the previous check. Used to check Raft's Leader Append-Only
     /// property.
@@ -51,8 +52,8 @@ impl Checks {
         self.states.get(&index).map_or(0, |(digest, _)| *digest)
     }
 
-    /// Checks that the vote, term or entries that an outgoing message vouches for are already durable on the sender's
-    /// disk.
+    /// Checks that a member sends a message only after the state behind it is durable on the member's disk. For
+    /// example, a granted vote must be saved, and so must acknowledged entries.
     pub(super) fn sent(&mut self, message: &Message, disk: &Disk, raft: &Raft) {
         let Message { from, to, term, ref body } = *message;
         let voted_for = match body {
@@ -181,7 +182,8 @@ impl Checks {
     }
 }
 
-/// Whether `raft`'s last committed entry is durable on a quorum of both the old and the new voters.
+/// Whether the last entry that `raft` considers committed is on the disks of a majority of the voters. In a joint
+/// configuration, this must hold for both the old and the new voters.
 fn is_durable(raft: &Raft, configuration: &Configuration, all: &[Member]) -> bool {
     let index = raft.commit_index();
     let Some(term) = raft.term_at(index) else { return true };

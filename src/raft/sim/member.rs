@@ -24,8 +24,8 @@ pub(super) struct Disk {
     pub(super) entries: Vec<Entry>,
     pub(super) state: State,
     pub(super) pending: VecDeque<Persist>,
-    /// Compacted entries that can still be read from this disk, oldest first. The last of them is the entry at position
-    /// `start`.
+    /// Entries that Raft has dropped from memory but that can still be read from this simulated disk, oldest first.
+    /// They directly precede `entries`.
     past: VecDeque<Entry>,
 }
 
@@ -70,9 +70,9 @@ impl Disk {
         Some(persist)
     }
 
-    /// Simulates a torn write: only the first `parts` records of the oldest pending write become durable. A write's
-    /// records are, in order, its first hard state (if any), each entry, and its second hard state. A write with a
-    /// snapshot is never torn.
+    /// Simulates a torn write: only the first `parts` records of the oldest pending write become durable. A write
+    /// consists of these records, in order: an optional hard state, one record per log entry, and an optional second
+    /// hard state. A write with a snapshot is never torn.
     fn complete_partly(&mut self, parts: usize, checks: &Checks) {
         let Some(persist) = self.pending.front_mut() else { return };
         if persist.snapshot.is_some() || parts == 0 {
@@ -86,8 +86,8 @@ impl Disk {
         self.complete_one(checks);
     }
 
-    /// The number of records (hard states and entries) in the pending write at position `kept`, counted from the
-    /// oldest. 0 if there is no such write.
+    /// The number of records (hard states and log entries) in the pending write that follows the `kept` oldest pending
+    /// writes. Returns 0 if there is no such write.
     pub(super) fn parts_after(&self, kept: usize) -> usize {
         let of = |persist: &Persist| {
             let states = [persist.hard_state, persist.hard_state_behind];
@@ -105,7 +105,8 @@ pub(super) struct Member {
     pub(super) raft: Option<Raft>,
     incarnation: u64,
     next_context: u64,
-    /// The pending reads. Each is the read's ID, and the lowest read index that would be linearizable.
+    /// The linearizable reads that this member has started and that have no result yet. Each pair holds the read's ID,
+    /// and the lowest read index that Raft may return without violating linearizability.
     reads: VecDeque<(u64, LogIndex)>,
     config: Config,
     /// Whether this member, as leader, reads compacted entries from its disk for lagging followers instead of sending a
@@ -166,9 +167,9 @@ impl Member {
         self.raft = Some(raft);
     }
 
-    /// Crashes the member. Its `kept` oldest pending writes reach the disk completely, and so do the first `parts`
-    /// records of the next write; the rest is lost. Read IDs restart from zero, to test that Raft copes with IDs reused
-    /// after a restart.
+    /// Crashes the simulated member. Of its pending disk writes, the oldest `kept` complete. The next write is torn
+    /// after `parts` records, and all later writes are lost. Read IDs restart from zero, to test that Raft copes with
+    /// IDs that are reused after a restart.
     pub(super) fn crash(&mut self, kept: usize, parts: usize, checks: &Checks) -> Option<Raft> {
         for _ in 0..kept {
             self.disk.complete_one(checks);

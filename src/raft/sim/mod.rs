@@ -15,8 +15,9 @@ use world::World;
 const STEPS: usize = 5000;
 const SEEDS: u64 = 120;
 
-/// The counted Raft branches (`Mark`s) that a short simulation is not required to reach. The first three are too rare,
-/// and the last cannot happen with correct members. The scripted interaction tests reach every counted branch.
+/// The branches of the Raft code that are exempt from the simulation's coverage check. (A `Mark` names a branch whose
+/// executions are counted.) The first three are too rare for a short simulation, and the last cannot happen with
+/// correct members. Scripted tests cover all four.
 const RARE: [Mark; 4] = [
     Mark::LearnerVoted,
     Mark::CampaignWithUnappliedChange,

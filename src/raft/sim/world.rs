@@ -28,7 +28,8 @@ struct Params {
     burst: u64,
     /// Maximum number of in-flight messages. Excess messages are dropped.
     network_max: usize,
-    /// If true, a partition drops only messages sent after it began; otherwise also those in flight.
+    /// Whether a new network partition still lets through the messages that were already in flight. If false, it drops
+    /// those too.
     cut_spares_old: bool,
     weights: [u64; Action::ALL.len()],
 }
@@ -71,8 +72,8 @@ impl Action {
         Action::Campaign,
     ];
 
-    /// The usual upper bound for this action's weight, which is its relative probability in a simulation run. Some runs
-    /// deliberately exceed the bound.
+    /// The usual maximum weight of this action. Each simulation run draws a random weight for every action, and then
+    /// picks actions in proportion to their weights. Some runs deliberately exceed this maximum.
     fn weight_max(self) -> u64 {
         match self {
             Action::Tick => 600,
@@ -90,8 +91,8 @@ impl Action {
         }
     }
 
-    /// The lower bound for this action's weight, which is its relative probability in a simulation run. Nonzero for
-    /// actions without which the cluster makes no progress.
+    /// The minimum weight of this action. A simulation run picks actions in proportion to their randomly drawn weights.
+    /// The minimum is above zero for the actions that the cluster needs in order to make progress.
     fn weight_min(self) -> u64 {
         match self {
             Action::Tick => 60,
@@ -233,8 +234,8 @@ impl World {
         self.turn_in_time(member_index);
     }
 
-    /// Lets the member process its pending Raft work (`Ready`s), then checks the invariants. Sometimes it randomly
-    /// skips the processing, to simulate a busy caller.
+    /// Lets the member at `member_index` process its pending Raft work (`Ready`s), and then checks the invariants. The
+    /// processing is randomly skipped at times, to simulate a member that is busy.
     fn turn_in_time(&mut self, member_index: usize) {
         let late = self.params.late_ready;
         if !self.chance(late) {
@@ -331,8 +332,11 @@ impl World {
         }
     }
 
-    /// Creates a random network partition. It blocks the messages from the member at `member_index` to `other`, or the
-    /// messages between those two in both directions, or all messages to and from the first member.
+    /// Creates a network partition around the member at `member_index`. One of three kinds is chosen at random:
+    ///
+    /// - the member's messages to `other` are blocked;
+    /// - messages between the member and `other` are blocked in both directions;
+    /// - all messages to and from the member are blocked.
     fn cut_somewhere(&mut self, member_index: usize, other: NodeId) {
         let id = self.members[member_index].id;
         match self.random.below(3) {
