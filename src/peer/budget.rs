@@ -10,12 +10,12 @@ use super::{End, Inbound, Links};
 use crate::node::Node;
 use crate::raft::NodeId;
 
-/// The role of the peer that sends on a connection. The role determines whether the peer's partly received messages
-/// count towards the memory limit for receive buffers.
+/// Who is sending on a peer connection: the leader, another member, or an unknown peer. This decides whether a partly
+/// received message on that connection counts towards the memory limit for receive buffers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Sender {
-    /// The leader. Its messages may be very large, because its log can contain entries above this member's
-    /// `--max-request-bytes`.
+    /// The peer is the current leader. The leader may send very large messages, because its log can contain entries
+    /// larger than this member's `--max-request-bytes`.
     Leader,
     /// A member of the cluster that is not the leader.
     Member,
@@ -28,8 +28,8 @@ pub(super) struct Receiving {
     pub end: End,
     pub bytes: usize,
     pub sender: Sender,
-    /// Whether the message is an HTTP request in etcd's peer protocol. Its sender is then known only from a request
-    /// header, so any number of connections can pretend to come from the same member.
+    /// Whether the partly received message is an HTTP request in etcd's peer protocol. Only an unverified header names
+    /// the sender of an HTTP request, so any number of connections can pretend to come from the same member.
     pub is_request: bool,
     pub is_etcd: bool,
 }
@@ -60,8 +60,9 @@ pub(super) fn receiving(
 
 #[derive(Default)]
 pub(super) struct Budget {
-    /// For each connection with a partly received message: the bytes buffered at the last call of `check`, and the
-    /// sequence number of the call that first saw the message. The sequence number orders the messages by age.
+    /// The size and age of the partly received message on each connection. The `usize` is the number of bytes buffered
+    /// at the last call of `check`. The `u64` is the value of the call counter `checks` when the message was first
+    /// seen, so a lower value means an older message.
     seen: BTreeMap<End, (usize, u64)>,
     checks: u64,
 }
@@ -116,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn receive_memory_limit_closes_oldest_connection_but_spares_normal_member_traffic() {
+    fn oldest_large_sender_is_disconnected_when_receive_buffers_exceed_the_limit() {
         let mut budget = Budget::default();
         let mut all = vec![receiving(1, Sender::Leader, 500), receiving(9, Sender::Unknown, 30)];
         all.extend((100..200).map(|number| receiving(number, Sender::Member, 2)));

@@ -9,8 +9,9 @@ use crate::node::{Claim, PeerMessage};
 pub(super) struct Claims {
     own: Option<Claim>,
     sent: Option<Claim>,
-    /// What the peer last reported about the bootstrap or restore that its log descends from. The report tells apart
-    /// clusters that share a cluster ID. Older ringd releases and etcd send no report, which leaves the default value.
+    /// The peer's last report of where its data comes from: which bootstrap of the cluster, or which restore from a
+    /// backup. It is used to detect members that share a cluster ID but have unrelated logs. Stays at the default value
+    /// for older ringd releases and etcd, which send no report.
     pub theirs: Claim,
 }
 
@@ -19,8 +20,9 @@ impl Claims {
         self.own = Some(claim);
     }
 
-    /// Resets the state for a new connection. This member's report of which cluster its log belongs to (its `Claim`)
-    /// will then be sent again, and the peer's report is forgotten.
+    /// Prepares for a new connection to the peer. On each connection, both members report which bootstrap or backup
+    /// restore of the cluster their data comes from. This call forgets the peer's report, and makes this member send
+    /// its own again.
     pub fn reset(&mut self) {
         *self = Claims { own: self.own, ..Claims::default() };
     }
@@ -29,8 +31,9 @@ impl Claims {
         self.own != self.sent
     }
 
-    /// Appends this member's report of which cluster its log belongs to (its `Claim`) to `out`. Appends nothing if the
-    /// current report was already sent, or if the protocol `version` has no message for it.
+    /// Appends to `out` the message that tells the peer which bootstrap or backup restore of the cluster this member's
+    /// data comes from. Appends nothing if the peer already has the current information, or if the protocol `version`
+    /// lacks that message.
     pub fn take_output(&mut self, version: u16, out: &mut Vec<u8>) {
         if let Some(claim) = self.own.filter(|_| self.has_output()) {
             codec::encode(&PeerMessage::History(claim), version, out);

@@ -85,7 +85,7 @@ const HISTORY: u8 = 33;
 const CHECKSUM: u8 = 34;
 const CHECKSUM_IS: u8 = 35;
 
-/// The first protocol version that supports this message kind.
+/// Returns the first peer protocol version that has messages of type `kind`, or `None` for an unknown type.
 fn since(kind: u8) -> Option<u16> {
     match kind {
         RAFT..=GONE => Some(1),
@@ -100,7 +100,8 @@ pub fn has(version: u16, kind: u8) -> bool {
     since(kind).is_some_and(|since| since <= version)
 }
 
-/// Appends a frame, unless the protocol `version` does not support its kind.
+/// Appends a peer protocol frame of type `kind` to `out`; `write` supplies the frame's body. Appends nothing if the
+/// protocol `version` does not have that frame type.
 fn put(out: &mut Vec<u8>, version: u16, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
     if has(version, kind) {
         frame::put(out, kind, write);
@@ -529,7 +530,7 @@ fn raft_body(body: &mut Bytes) -> Option<Body> {
 }
 
 fn entries(prev: LogIndex, body: &mut Bytes) -> Option<Vec<Entry>> {
-    /// The minimum encoded size of an entry: term, kind and length.
+    /// The minimum size in bytes of a log entry in a peer message: its term, kind and data length, with no data.
     const ENTRY_BYTES_MIN: usize = 13;
     let count = body.try_get_u32_le().ok()? as usize;
     // The count comes from the network, so check it against the bytes received before allocating.

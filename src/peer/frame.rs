@@ -79,8 +79,8 @@ pub struct Frames {
     length_max: usize,
     /// The unread part of the current chunk.
     input: Bytes,
-    /// The bytes received so far of a frame, or of the connection's opening magic bytes, whose rest is in a later input
-    /// chunk.
+    /// The first bytes of a frame that is split across input chunks, kept until the rest arrives. The magic bytes at
+    /// the start of a connection are buffered here too.
     buffered: Vec<u8>,
 }
 

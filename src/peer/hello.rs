@@ -43,8 +43,8 @@ pub const VERSION_MIN: u16 = 1;
 /// The first peer protocol version in which the member that accepted a connection can also send messages on it.
 pub const BIDIRECTIONAL_SINCE: u16 = 2;
 
-/// The first peer protocol version in which members tell each other which bootstrap or restore their logs descend from,
-/// and compare checksums of their applied entries.
+/// The first peer protocol version that has two consistency checks. Members tell each other which bootstrap or backup
+/// restore of the cluster their data comes from, and they compare checksums of their applied entries.
 pub const HISTORY_CLAIMS_SINCE: u16 = 3;
 
 pub const HELLO: u8 = 1;
@@ -68,8 +68,8 @@ pub struct Identity {
 pub struct Roster<'a> {
     pub own: NodeId,
     pub cluster: &'a Cluster,
-    /// Whether the last member removal is durably committed on this member. Only then may a removed member be told that
-    /// it was removed; until then its vote may still be needed.
+    /// Whether this member may tell a removed peer that it was removed. True once the last member removal is durably
+    /// committed on this member. Until then, the removed peer's vote may still be needed.
     pub is_removal_settled: bool,
     /// The oldest peer protocol version that this member accepts. A peer with an older version is refused, because its
     /// release lacks features that the cluster uses.
@@ -88,8 +88,8 @@ pub struct Hello {
     pub lane: Class,
 }
 
-/// Why a handshake was refused. For a mismatch of protocol version, cluster ID or member ID, the variant carries the
-/// refusing member's own value.
+/// Why a member refused a peer's handshake. If the protocol version, cluster ID or member ID did not match, the variant
+/// holds the refusing member's own version or ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Version(u16),
@@ -243,7 +243,8 @@ pub fn read_u64_frame(frame: Frame) -> Result<u64, PeerError> {
 pub struct Query {
     version: u16,
     frames: frame::Frames,
-    /// Set when the query uses etcd's HTTP protocol.
+    /// The decoder for the HTTP response, if this member list query is sent to an etcd member. `None` if the query uses
+    /// ringd's protocol.
     of_etcd: Option<MembersQuery>,
 }
 
@@ -304,9 +305,9 @@ impl Query {
     }
 }
 
-/// Decodes a member list query and returns its protocol version, or a refusal if this build does not support that
-/// version. A version below the cluster's current minimum is still accepted here; that peer is refused later, in its
-/// handshake.
+/// Decodes a peer's request for the member list, and returns the request's protocol version. Fails if this build does
+/// not support that version. A version that this build supports but the cluster no longer allows is accepted here; the
+/// peer is refused later, when it sends a handshake.
 pub fn read_query(frame: Frame) -> Result<u16, Refusal> {
     let mut body = frame.body;
     match (body.try_get_u16_le(), body.is_empty()) {

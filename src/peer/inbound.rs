@@ -37,7 +37,7 @@ enum Stage {
     /// No handshake has been received yet.
     Silent,
     Greeted(Hello),
-    /// The connection closes once `output` is sent.
+    /// The connection ignores further input, and closes once its remaining output is sent.
     Over,
 }
 
@@ -53,8 +53,8 @@ pub enum InboundEvent {
     Question(PeerMessage),
     /// The next chunk of a snapshot from an etcd member, to be written to a file.
     Piece(Bytes),
-    /// A snapshot from an etcd member has arrived completely. The caller passes this metadata to the local node, and
-    /// then tells `Inbound::conclude` whether the node accepted the snapshot.
+    /// A snapshot from an etcd member has arrived completely; the value is its metadata. The caller offers the snapshot
+    /// to the local node, and then calls `Inbound::conclude` to tell the etcd member whether it was accepted.
     State(SnapshotInfo),
 }
 
@@ -97,8 +97,8 @@ impl Inbound {
         self.hello().map(|hello| hello.from).or(of_etcd)
     }
 
-    /// Describes the partly received message on this connection. Returns the number of bytes buffered, the member that
-    /// the peer says it is, and whether the connection uses etcd's protocol.
+    /// Describes the partly received message on this connection. The tuple holds the number of bytes buffered, the
+    /// member ID that the sender has given (if any), and whether the connection uses etcd's protocol.
     pub(super) fn receiving(&self) -> (usize, Option<NodeId>, bool) {
         match self.etcd.as_ref().map(|etcd| etcd.receiving()) {
             Some((bytes, from)) => (bytes, from, true),
@@ -212,8 +212,9 @@ impl Inbound {
         self.hello().filter(|_| self.etcd.is_none())
     }
 
-    /// Whether this inbound connection can carry messages of the priority `class` to member `to`. It can if `to` opened
-    /// it for that class, in a protocol version that allows messages in both directions.
+    /// Whether this member can use this inbound connection to send messages of the priority `class` to member `to`.
+    /// That requires that `to` opened the connection for that priority, and that the protocol version allows messages
+    /// in both directions.
     pub fn leads_to(&self, to: NodeId, class: Class) -> bool {
         self.hello().is_some_and(|hello| {
             (hello.from, hello.lane) == (to, class) && hello.version >= BIDIRECTIONAL_SINCE

@@ -22,7 +22,7 @@ pub struct OutboundId {
     pub attempt: u64,
 }
 
-/// A request to open a connection.
+/// An instruction to the networking code to open a TCP connection to a peer's `url`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Dial {
     pub id: OutboundId,
@@ -32,7 +32,8 @@ pub struct Dial {
     pub choice: u64,
 }
 
-/// A change of connection state, to be logged and reported to the node.
+/// A change in the state of an outbound peer connection, such as coming up or breaking. The caller logs the change and
+/// reports it to the local node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Active {
@@ -58,8 +59,9 @@ pub enum Event {
 struct Link {
     urls: Vec<String>,
     connections: [(Outbound, u64); 3],
-    /// One counter for each of the three connections to this member. It selects the peer URL and the resolved address
-    /// to dial, and advances with each retry, so that all of them are tried in rotation.
+    /// For each of the three connections to this member (one per message priority): a counter that selects which peer
+    /// URL and IP address to dial next. The counter advances with each retry, so that every address is tried in
+    /// rotation.
     choices: [u64; 3],
     /// The URL of the last successful connection to the member.
     reached: Option<String>,
@@ -229,9 +231,9 @@ impl Links {
         outbound.takes_messages().then(|| outbound.version())
     }
 
-    /// Selects which of the three connections to member `to` carries `message`. Normally the message's own priority
-    /// class decides. If `to` is an etcd member, messages that become HTTP requests use the snapshot connection
-    /// (`Class::Bulk`).
+    /// Selects which of the three connections to member `to` (one per message priority) carries `message`. Normally
+    /// that is the connection for the message's own priority. If `to` is an etcd member, a message that must be sent as
+    /// an HTTP request uses the lowest-priority connection (`Class::Bulk`).
     pub fn class_of(&self, to: NodeId, message: &PeerMessage) -> Class {
         let is_request = matches!(
             message,
@@ -262,16 +264,17 @@ impl Links {
         all
     }
 
-    /// Adds `count` to the number of dropped messages for member `to`. Used when a message for that member is sent on
-    /// an inbound connection, and that connection's send queue overflows.
+    /// Adds `count` to the statistic of messages for member `to` that were dropped. The caller uses this to report
+    /// drops that happened elsewhere: in the send queue of an inbound connection from that member.
     pub fn dropped(&mut self, to: NodeId, class: Class, count: u64) {
         if let Some(link) = self.links.get_mut(&to) {
             link.connections[class as usize].0.counters.dropped += count;
         }
     }
 
-    /// Queues a message for member `to` on the connection for the message's priority class. For an etcd member, every
-    /// message goes on the connection for HTTP requests. Messages to unknown members are dropped.
+    /// Queues a message for member `to`, on the outbound connection for the message's priority. If `to` is an etcd
+    /// member, the message is always queued on the connection that carries HTTP requests. A message to an unknown
+    /// member is dropped.
     pub fn send(&mut self, to: NodeId, message: PeerMessage) {
         if let Some(link) = self.links.get_mut(&to) {
             // An etcd member receives only on streams that it has opened. Without one, a message is sent as a request.
@@ -352,8 +355,8 @@ impl Links {
         wanted
     }
 
-    /// Records that a write that was blocked on a full socket has sent more bytes. This counts as a sign of life from
-    /// the peer, and restarts the connection's timeout.
+    /// Restarts the timeout of connection `id`, because its socket was full and has now accepted more bytes. That shows
+    /// that the peer is alive and reading.
     pub fn progressed(&mut self, id: OutboundId, now_us: u64) {
         if let Some(outbound) = self.outbound(id) {
             outbound.progressed(now_us);
@@ -391,8 +394,9 @@ impl Links {
         }
     }
 
-    /// Handles "connection refused" from a member's host. Returns whether the member's process may have exited: the
-    /// same URL was reachable before, and no connection to the member is left.
+    /// Handles a connection attempt that failed with "connection refused". Returns true if this suggests that the
+    /// member's process has exited: the same URL was reachable before, and no other connection to the member is still
+    /// up.
     pub fn refused(&mut self, dial: &Dial, now_us: u64) -> bool {
         self.failed(dial.id, "connection refused", now_us);
         self.links.get(&dial.id.member).is_some_and(|link| {
@@ -474,7 +478,8 @@ impl Links {
         received
     }
 
-    /// Closes the connections that still use etcd's protocol, after a ringd member has replaced an etcd member.
+    /// Closes the outbound connections to `member` that still use etcd's protocol. Called when that member turns out to
+    /// run ringd now instead of etcd.
     fn forget_etcd(&mut self, member: NodeId, now_us: u64) {
         let Some(link) = self.links.get_mut(&member) else { return };
         for ((outbound, attempt), class) in link.connections.iter_mut().zip(CLASSES) {
@@ -512,9 +517,12 @@ impl Links {
         self.closing.drain(..)
     }
 
-    /// Returns a tuple for each other member: its ID; the time in microseconds at which the connection for heartbeats
-    /// and votes to it came up, or `None` while that is down; and the traffic counters, summed over all connections to
-    /// it.
+    /// Returns connection statistics for each other member. Each tuple holds:
+    ///
+    /// - the member's ID;
+    /// - the time, in microseconds, at which the connection that carries heartbeats and votes came up (`None` while it
+    ///   is down);
+    /// - the traffic counters, summed over all outbound connections to the member.
     pub fn members(&self) -> impl Iterator<Item = (NodeId, Option<u64>, Counters)> + '_ {
         self.links.iter().map(|(&id, link)| {
             let since = match link.connections[0].0.state() {

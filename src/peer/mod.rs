@@ -86,9 +86,9 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// If this error is a handshake refusal that names an older protocol version, returns that version to retry with.
-    /// It must be at least `minimum`, and below `greeted`, the version just offered. So each retry uses an older
-    /// version, and the retries terminate.
+    /// Returns the protocol version with which to retry the handshake, if this error is a refusal in which the peer
+    /// named an older version. The named version must be at least `minimum`, and lower than the version that was just
+    /// offered (`greeted`). Each retry thus uses a lower version, so the retries end.
     fn older_version(&self, greeted: u16, minimum: u16) -> Option<u16> {
         match self {
             PeerError::Refused(Refusal::Version(theirs)) => {

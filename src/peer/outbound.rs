@@ -61,8 +61,8 @@ pub struct Outbound {
     pub(super) claims: Claims,
     /// Encoded handshake and ping frames that wait to be sent. They are sent before the messages in `queue`.
     control: Vec<u8>,
-    /// The results of HTTP requests to an etcd member that the local node had not collected when the connection failed.
-    /// They are kept here until `drain_received` is called.
+    /// Messages that report the outcome of HTTP requests to an etcd member. They are saved here when the connection
+    /// fails, so that the local node can still collect them with `drain_received`.
     for_node: Vec<PeerMessage>,
     heard_us: u64,
     ping_due_us: u64,
@@ -141,8 +141,8 @@ impl Outbound {
         self.counters.dropped += self.queue.clear();
     }
 
-    /// Whether this connection should be opened now. Always true, except for the connection that carries HTTP requests
-    /// to an etcd member, which is opened only when requests are queued.
+    /// Whether there is a reason to open this connection now. A connection for HTTP requests to an etcd member is
+    /// needed only while requests are queued. Every other connection is always needed.
     fn is_needed(&self) -> bool {
         self.etcd.as_ref().is_none_or(|etcd| etcd.is_stream() || !self.queue.is_empty())
     }
@@ -258,8 +258,8 @@ impl Outbound {
         }
     }
 
-    /// Records that a write that was blocked on a full socket has sent more bytes, and restarts the ping timeout. This
-    /// is needed because a ping can be stuck behind a large frame, so a healthy peer may send no pong for a long time.
+    /// Restarts the ping timeout, because the socket was full and has now accepted more bytes, which shows that the
+    /// peer is reading. Without this, a healthy connection could time out while its ping waits behind a large frame.
     pub fn progressed(&mut self, now_us: u64) {
         self.heard_us = now_us;
     }

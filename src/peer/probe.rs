@@ -12,8 +12,8 @@ use crate::raft::NodeId;
 
 pub(super) struct Probe {
     pub leader: NodeId,
-    /// The voters that this member reconnects to as a test. If enough of them accept, the network works, so the leader
-    /// must be refusing connections because its process has exited.
+    /// The voters to which this member opens new connections in order to test the network, after the leader has refused
+    /// a connection. If enough of these voters accept, the network works, so the leader's process must have exited.
     witnesses: Vec<NodeId>,
 }
 
@@ -25,9 +25,9 @@ pub(super) enum Verdict {
 }
 
 impl Probe {
-    /// Starts checking whether the leader's process has exited, after its host refused a connection. The check opens
-    /// new connections to the other voters, to rule out a network fault. Returns `None` if the voters that stayed
-    /// connected, together with this member, are not a majority.
+    /// Starts checking whether the leader's process has exited, after the leader's host refused a connection. To rule
+    /// out a network fault, the check opens new connections to the voters that are still connected. Returns `None` if
+    /// those voters and this member are too few to form a majority.
     pub fn begin(links: &mut Links, node: &Node, leader: NodeId, now_us: u64) -> Option<Probe> {
         // A proxy restart breaks the other connections too, so one that is newer than the loss proves nothing.
         let lost_us = links.lost_us(leader);
@@ -69,7 +69,8 @@ impl Probe {
     }
 }
 
-/// Whether `others` voters, plus this member if it is a voter, form a majority of the cluster's voters.
+/// Whether this member and `others` other voters together form a majority of the cluster's voters. This member counts
+/// only if it is a voter itself.
 fn is_majority(node: &Node, others: usize) -> bool {
     others + usize::from(!node.is_learner()) > node.applier.cluster.voters().count() / 2
 }

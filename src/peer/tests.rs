@@ -254,7 +254,7 @@ fn one_of_each() -> Vec<PeerMessage> {
 }
 
 #[test]
-fn partial_frame_yields_nothing_and_truncated_message_is_rejected() {
+fn truncated_messages_are_never_delivered() {
     for message in one_of_each() {
         let stream = stream_of(std::slice::from_ref(&message));
         for cut in 0..stream.len() {
@@ -297,7 +297,7 @@ fn every_bit_flip_in_a_stream_is_detected() {
 /// Feeds random frame bodies directly to the message decoder. A hostile peer can send any body with a valid checksum,
 /// so the decoder cannot rely on checksums.
 #[test]
-fn decoding_random_frame_bodies_never_panics_and_valid_ones_round_trip() {
+fn message_decoder_never_panics_on_random_frame_bodies() {
     let kinds = prop_oneof![3 => 16..33u8, 1 => any::<u8>()];
     let raft = (0..16u8, vec(any::<u8>(), 0..120))
         .prop_map(|(form, rest)| [&[0; 8][..], &[form], &rest].concat());
@@ -440,7 +440,7 @@ fn refused_handshake_reports_the_reason() {
 }
 
 #[test]
-fn refusal_of_unknown_protocol_version_tells_the_peer_the_supported_version() {
+fn unknown_protocol_version_is_answered_with_the_supported_version() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -575,7 +575,7 @@ fn heartbeats_entries_and_snapshots_use_separate_connections() {
 }
 
 #[test]
-fn full_send_queue_drops_the_oldest_heartbeats_but_the_newest_proposals() {
+fn full_send_queue_drops_old_heartbeats_and_refuses_new_proposals() {
     let (mut links, ids) = connected(0);
     let max = QUEUE_MESSAGES_MAX as u64;
     (0..max + 10).for_each(|round| links.send(TO, heartbeat(round)));
@@ -601,7 +601,7 @@ fn full_send_queue_drops_the_oldest_heartbeats_but_the_newest_proposals() {
 }
 
 #[test]
-fn failed_connection_is_retried_with_backoff_and_rotates_through_peer_addresses() {
+fn reconnecting_backs_off_and_tries_each_peer_address() {
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1".to_owned(), "http://b:1".to_owned()];
     links.set_members([(TO, &urls[..])], 0);
@@ -630,7 +630,7 @@ fn failed_connection_is_retried_with_backoff_and_rotates_through_peer_addresses(
 }
 
 #[test]
-fn every_connection_tries_all_addresses_of_its_member() {
+fn each_connection_to_a_peer_tries_all_peer_urls() {
     // Three connections retry in lockstep, so a counter that they share would give each the same address every time.
     let mut links = Links::new(Identity { cluster: 77, member: FROM });
     let urls = ["http://a:1", "http://b:1", "http://c:1"].map(str::to_owned);
@@ -662,7 +662,7 @@ fn connection_does_not_time_out_while_a_slow_write_makes_progress() {
 }
 
 #[test]
-fn unsent_pongs_do_not_pile_up_for_a_peer_that_pings_but_never_reads() {
+fn pongs_do_not_pile_up_when_the_peer_never_reads() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -684,7 +684,7 @@ fn unsent_pongs_do_not_pile_up_for_a_peer_that_pings_but_never_reads() {
 }
 
 #[test]
-fn slow_handshake_times_out_despite_partial_input() {
+fn handshake_times_out_even_while_bytes_trickle_in() {
     let cluster = cluster();
     let roster = Roster {
         own: TO,
@@ -752,7 +752,7 @@ fn ping_measures_round_trip_and_silent_connection_times_out() {
 }
 
 #[test]
-fn removed_member_is_disconnected_and_new_url_is_dialled_immediately() {
+fn connections_follow_member_list_changes_immediately() {
     let (mut links, ids) = connected(0);
     links.set_members([], 0);
     assert_eq!(links.drain_closing().collect::<Vec<_>>(), ids);
@@ -774,7 +774,7 @@ fn removed_member_is_disconnected_and_new_url_is_dialled_immediately() {
 }
 
 #[test]
-fn outbound_connection_is_up_after_the_handshake_and_idle_again_after_a_failure() {
+fn outbound_connection_is_usable_from_handshake_until_failure() {
     let mut lane = Outbound::new(hello(Class::Urgent), 0);
     assert_eq!(lane.state(), State::Idle { retry_us: 0 });
     assert!(lane.dial(0) && !lane.dial(0));
@@ -798,8 +798,9 @@ fn outbound_connection_is_up_after_the_handshake_and_idle_again_after_a_failure(
     assert_eq!(lane.counters.dropped, 1);
 }
 
-/// Sets up a connection in protocol `version`, and sends the messages in `said` from the side that accepted it to the
-/// side that opened it. Returns the accepting side and the messages that arrived.
+/// Tests sending on an inbound connection: sets up a connection in protocol `version`, and has the member that accepted
+/// it send the messages in `said`. Returns that member's end of the connection, and the messages that the dialling
+/// member received.
 fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
     let cluster = cluster();
     let roster = Roster {

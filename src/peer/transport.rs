@@ -28,9 +28,10 @@ pub enum Effect {
     /// The caller must open a connection, and report the result by calling `Transport::connected`, `Transport::refused`
     /// or `Transport::lost`.
     Dial(Dial),
-    /// Close the socket at once.
+    /// The caller must close this connection's socket at once.
     Close(End),
-    /// Close the socket gracefully, after the peer has read everything that was sent.
+    /// The caller must close this connection's socket gracefully, so that the peer can still read everything that was
+    /// sent.
     Finish(End),
     /// Pass this message from the given member to the local node.
     Message(NodeId, PeerMessage),
@@ -64,16 +65,17 @@ pub struct Transport {
     next_warning_us: u64,
     /// The earliest time at which the next warning about a refused handshake may be logged (a rate limit).
     refusal_log_us: u64,
-    /// The log index of the last member removal that the transport has handled, by closing the inbound connections from
-    /// removed members.
+    /// The log index of the last member removal for which the connections from the removed member have already been
+    /// closed.
     ended_after: LogIndex,
     /// The oldest peer protocol version that the cluster allowed at the last `tick`. When it changes, inbound
     /// connections with an older version are closed.
     minimum: u16,
-    /// The running check of whether the leader's process has exited, if there is one.
+    /// The state of the check whether the leader's process has exited. A check starts when the leader's host refuses a
+    /// connection. `None` while no check is running.
     probe: Option<Probe>,
-    /// Which bootstrap or restore this member's log descends from, as last announced on the peer connections. If the
-    /// node's current value differs, the new value is announced before any further message is sent.
+    /// The origin of this member's data (which bootstrap or backup restore of the cluster), as last announced to the
+    /// peers. If the origin changes, the new value is announced before any further message is sent.
     claimed: History,
 }
 
@@ -153,8 +155,8 @@ impl Transport {
         }
     }
 
-    /// Evaluates the running check of whether the leader's process has exited. If the process has exited, tells `node`
-    /// and returns true.
+    /// Continues the check whether the leader's process has exited, if a refused connection has started one. If the
+    /// check shows that the process has exited, tells `node` and returns true.
     fn evaluate_probe(&mut self, node: &mut Node, now_us: u64) -> bool {
         let Some(probe) = &mut self.probe else { return false };
         let (leader, verdict) = (probe.leader, probe.judge(&self.links, node));
@@ -174,8 +176,8 @@ impl Transport {
         self.accepted.values().any(|it| it.sender() == Some(member))
     }
 
-    /// Passes the results of HTTP requests to etcd members, both responses and failures, to the local node. Call it
-    /// after sending messages.
+    /// Collects the outcomes of the HTTP requests that this member has sent to etcd members, both responses and
+    /// failures, and passes them to the local node. Call it after sending messages.
     pub fn collect_responses(&mut self, node: &Node) {
         for (from, message) in self.links.take_received() {
             self.take(node, from, message);
@@ -210,8 +212,8 @@ impl Transport {
         self.links.send(to, message);
     }
 
-    /// If `message` is the local node's acceptance or rejection of a snapshot that an etcd member uploaded, answers
-    /// that upload's HTTP request and returns true.
+    /// Sends the HTTP response to an etcd member's snapshot upload, if `message` says that the local node has accepted
+    /// or rejected that snapshot. Returns whether a response was sent.
     fn conclude(&mut self, message: &PeerMessage) -> bool {
         let (transfer, is_taken) = match message {
             PeerMessage::Snapshot(SnapshotMessage::Complete { transfer }) => (transfer, true),
@@ -257,8 +259,8 @@ impl Transport {
         }
     }
 
-    /// Records that a write that was blocked on a full socket has sent more bytes. On an outbound connection this
-    /// counts as a sign of life from the peer, and restarts the timeout.
+    /// Reports that the socket of connection `end` was full and has now accepted more bytes. That shows that the peer
+    /// is reading, so an outbound connection restarts its timeout.
     pub fn progressed(&mut self, end: End, now_us: u64) {
         if let End::Dialled(id) = end {
             self.links.progressed(id, now_us);
@@ -330,9 +332,11 @@ impl Transport {
 
     // Receiving.
 
-    /// Processes bytes received on the connection `end`, and closes the connection if they are invalid. `hint` is the
-    /// caller's guess at the cause, such as TLS on a plaintext port; it is logged instead of the decoding error if the
-    /// sender is unknown. `wall_ms` is the Unix time.
+    /// Processes bytes received on the peer connection `end`, and closes the connection if they are invalid. `wall_ms`
+    /// is the Unix time.
+    ///
+    /// `hint` is an optional explanation for invalid bytes, such as "TLS on a plaintext port". If the sender is
+    /// unknown, the hint is logged instead of the decoding error.
     pub fn receive(
         &mut self,
         node: &mut Node,
@@ -469,9 +473,11 @@ impl Transport {
         received
     }
 
-    /// Passes a message to the local node, unless the sender's log is unrelated to this member's because it descends
-    /// from another bootstrap or restore of the cluster. `claim` holds what the sender last reported about that on this
-    /// connection; a `History` message updates it.
+    /// Passes a peer's message to the local node, unless the two members have unrelated logs. The logs are unrelated if
+    /// they come from different bootstraps or backup restores of the cluster.
+    ///
+    /// `claim` stores the peer's last report of where its log comes from. If `message` is a new report, it replaces
+    /// `claim` and is not passed on.
     fn deliver_if_same_history(
         &mut self,
         node: &mut Node,
@@ -534,7 +540,8 @@ impl Transport {
         }
     }
 
-    /// Logs connection events and reports them to the node. Returns whether there were any.
+    /// Logs the pending changes of outbound connections, such as one coming up or breaking, and reports them to the
+    /// local node. Returns whether there were any changes.
     fn report(&mut self, node: &mut Node) -> bool {
         let events: Vec<Event> = self.links.drain_events().collect();
         if events.is_empty() {

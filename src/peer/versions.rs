@@ -68,7 +68,7 @@ fn kinds(stream: Vec<u8>) -> Vec<u8> {
 }
 
 #[test]
-fn handshake_falls_back_to_older_version_at_the_same_address() {
+fn handshake_is_retried_with_the_peers_older_protocol_version() {
     let urls = ["http://a:1", "http://b:1", "http://c:1"].map(str::to_owned);
     let mut links = links(&urls);
     let first = dialled(&mut links, 0);
@@ -151,7 +151,7 @@ fn member_query_works_across_protocol_versions() {
 }
 
 #[test]
-fn peer_with_too_old_protocol_version_is_refused_on_inbound_and_outbound_connections() {
+fn outdated_protocol_version_is_refused_in_both_directions() {
     // The old release dials this member.
     let cluster = cluster();
     let mut inbound = Inbound::new(0);
@@ -188,7 +188,7 @@ fn peer_with_too_old_protocol_version_is_refused_on_inbound_and_outbound_connect
 }
 
 #[test]
-fn peer_that_keeps_demanding_a_different_protocol_version_causes_no_reconnect_loop() {
+fn protocol_version_negotiation_cannot_loop_forever() {
     let mut links = links(&["http://a:1".to_owned()]);
     let mut dials = 0;
     for _ in 0..100 {

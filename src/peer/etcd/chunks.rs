@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 pub struct ChunkReader {
     /// The unread part of the current chunk.
     input: Bytes,
-    /// The bytes received so far of a field whose rest is in a later input chunk.
+    /// The first bytes of a field that is split across input chunks, kept until the rest of the field arrives.
     buffered: BytesMut,
 }
 

@@ -23,12 +23,12 @@ use crate::node::{PeerMessage, Refusal, SnapshotMessage};
 use crate::peer::{Hello, PeerError};
 use crate::version::{MIN_CLUSTER_VERSION, VERSION};
 
-/// The name of an HTTP header that ringd adds to the requests that it sends to etcd members. If a ringd member has
-/// replaced the etcd member, it sees this header and closes the connection, so that the sender reconnects with ringd's
-/// own protocol.
+/// The name of an HTTP header that marks a request in etcd's peer protocol as sent by ringd. It matters when the
+/// receiving etcd member has meanwhile been replaced by ringd. The new receiver sees the header and closes the
+/// connection, and the sender then reconnects with ringd's own protocol.
 pub const RINGD_HEADER: &str = "X-Ringd";
 
-/// The HTTP request that was sent to the etcd member and has no response yet.
+/// The kind and details of the HTTP request that this member has sent to an etcd member and that has no response yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pending {
     Renewal {
@@ -63,10 +63,11 @@ pub struct RequestClient {
     /// the next `tick` sets it to the current time.
     since_us: Option<u64>,
     header_parser: HeaderParser,
-    /// Status and body of the response being read.
+    /// The status code and the body decoder of the HTTP response that is being received, if any.
     response: Option<(u16, Body)>,
     content: BytesMut,
-    /// The etcd member's HTTP responses, converted to ringd peer messages that the local node has not collected yet.
+    /// The etcd member's HTTP responses, converted to ringd peer messages. They wait here until `drain_to` collects
+    /// them.
     for_node: Vec<PeerMessage>,
     report_us: u64,
     /// Set when a newer snapshot transfer has replaced the one being uploaded. The connection must then be closed,
@@ -74,8 +75,8 @@ pub struct RequestClient {
     is_aborted: bool,
 }
 
-/// What an HTTP request to an etcd member needs to know about the two members: the sender's peer URLs and the
-/// receiver's version.
+/// The details that are needed to build an HTTP request to an etcd member: this member's peer URLs, and the etcd
+/// member's version.
 #[derive(Clone, Debug, Default)]
 pub struct Ends {
     /// This member's peer URLs, comma-separated. An etcd member that does not have this member in its member list yet
@@ -94,8 +95,8 @@ struct HashKv {
 }
 
 impl RequestClient {
-    /// Whether `put` can accept another message now. It can if no HTTP request is pending, or if the pending request is
-    /// a snapshot upload that needs more chunks.
+    /// Whether this HTTP client is ready for another outgoing peer message. It is ready if no request is pending, or if
+    /// the pending request is a snapshot upload that needs more chunks.
     pub fn takes_more(&self) -> bool {
         match self.pending {
             None => true,
@@ -341,8 +342,8 @@ impl RequestClient {
     }
 }
 
-/// Appends an HTTP request line and the standard headers of etcd's peer protocol to `out`. `fields` are additional
-/// headers; one is skipped if its value is empty or contains a control character.
+/// Appends an HTTP request line and the standard headers of etcd's peer protocol to `out`. `fields` lists additional
+/// headers. An additional header is left out if its value is empty or contains a control character.
 pub fn put_request(
     hello: &Hello,
     method: &str,

@@ -8,7 +8,8 @@ use crate::membership::{Cluster, Member};
 use crate::peer::Roster;
 use crate::version::VERSION;
 
-/// The facts about this member that it needs in order to answer HTTP requests from etcd members.
+/// The parts of the local member's state that are needed to answer HTTP requests from etcd members, such as the cluster
+/// version and the current revision.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalState<'a> {
     /// The cluster version, or empty if it is not known yet.
@@ -43,7 +44,8 @@ pub fn members(cluster: &Cluster) -> Page {
     (200, JSON, format!("[{}]\n", records.join(",")).into_bytes())
 }
 
-/// Returns the response to a GET request for `path`.
+/// Returns the HTTP response to an etcd member's GET request for `path`, such as `/members` or `/version`. An unknown
+/// path gets a 404.
 pub fn page(path: &str, roster: Roster<'_>) -> Page {
     let LocalState { cluster_version, is_downgrading, has_leader, wall_ms, .. } = roster.told;
     let json = |content: String| (200, JSON, content.into_bytes());

@@ -122,10 +122,10 @@ pub struct Chunks {
 
 #[derive(Debug, PartialEq, Eq)]
 enum ChunkState {
-    /// Reading the line with the chunk size.
+    /// The decoder of a chunked HTTP body is reading the line that gives the next chunk's size.
     Length,
     Data(u64),
-    /// Reading the line ending after a chunk's data.
+    /// The decoder of a chunked HTTP body is reading the line ending that follows a chunk's data.
     DataEnd,
     Trailer,
     End,
@@ -157,7 +157,8 @@ impl Body {
         }
     }
 
-    /// Returns the next chunk of content, or `None` if the input is exhausted or the body has ended.
+    /// Consumes bytes from `input` and returns the next part of the HTTP body's content. Returns `None` if more input
+    /// is needed or the body has ended.
     pub fn next(&mut self, input: &mut Bytes) -> Result<Option<Bytes>, Malformed> {
         let some = |chunk: Bytes| (!chunk.is_empty()).then_some(chunk);
         match self {

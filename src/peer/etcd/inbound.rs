@@ -40,7 +40,7 @@ pub struct EtcdInbound {
     /// The sender named in the current request's headers.
     requester: Option<NodeId>,
     cluster: u64,
-    /// The major and minor version of the peer that opened the stream.
+    /// The (major, minor) version of the etcd member that opened a Raft stream on this connection.
     release: (u16, u16),
     /// The time at which the next keep-alive heartbeat must be sent, if the peer has opened a Raft stream on this
     /// connection.
@@ -59,7 +59,8 @@ enum Stage {
         bytes_max: usize,
     },
     Stream(Stream),
-    /// Receiving a snapshot: first a Raft message with the metadata, then the data.
+    /// An etcd member is uploading a snapshot. The request body holds a Raft message with the snapshot's metadata,
+    /// followed by the snapshot's data.
     State {
         body: Body,
         head: BytesMut,
@@ -70,7 +71,7 @@ enum Stage {
     AwaitingSnapshotResult,
     /// An HTTP request was passed to the local node, and the connection waits for the node's response.
     AwaitingNode(PendingRequest),
-    /// The connection closes once its output is sent.
+    /// The connection handles no further requests, and closes once its remaining output is sent.
     Over,
 }
 
@@ -268,8 +269,9 @@ impl EtcdInbound {
         }
     }
 
-    /// Does the periodic work of this connection. On a Raft stream, it sends a keep-alive heartbeat when one is due.
-    /// For a pending HTTP request, it sends the response once the request has completed or timed out.
+    /// Does the periodic work of this connection from an etcd member, and appends any output to `out`. If the
+    /// connection carries a Raft stream, sends a keep-alive heartbeat when one is due. If an HTTP request is waiting
+    /// and has now completed or timed out, sends the response.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster, out: &mut Vec<u8>) {
         if let Stage::AwaitingNode(pending) = &mut self.stage
             && let Some(page) = pending.tick(now_us, cluster)
@@ -380,9 +382,9 @@ impl EtcdInbound {
     }
 }
 
-/// Parses the snapshot metadata from the Raft message that begins the body of a snapshot upload. Moves bytes from
-/// `chunk` to `head` until that message is complete, and returns `None` until then. The bytes that remain in `chunk`
-/// are snapshot data.
+/// Parses the snapshot metadata at the start of an etcd member's snapshot upload. The metadata is in a Raft message
+/// that may span several received chunks, so its bytes are moved from `chunk` to the buffer `head`. Returns `None`
+/// until the whole message has arrived. Any bytes left in `chunk` afterwards are snapshot data.
 fn snapshot_metadata_of(
     head: &mut BytesMut,
     chunk: &mut Bytes,
@@ -427,7 +429,9 @@ fn snapshot_metadata_of(
     Ok(Some(SnapshotInfo { from, meta, cluster: known.cluster }))
 }
 
-/// Checks version and cluster ID headers, as etcd does for each stream and message. Returns the sender's version.
+/// Checks the headers of an etcd member's HTTP request, as etcd does for each Raft stream and message: the versions
+/// must be compatible and the cluster ID must match. Returns the sender's (major, minor) version, or the HTTP error
+/// response to send.
 fn check(fields: &Headers, roster: Roster<'_>) -> Result<(u16, u16), Page> {
     let incompatible = || endpoints::text(412, "incompatible version");
     let release = release(fields).ok_or_else(incompatible)?;
@@ -448,8 +452,9 @@ pub fn release(fields: &Headers) -> Option<(u16, u16)> {
     minor_of(fields.get("X-Server-Version")?)
 }
 
-/// Builds the messages that tell the local node about the etcd member that sent these headers: its version, and which
-/// request checks that version omits, if any.
+/// Builds the messages that tell the local node which etcd version a peer runs, given the peer's HTTP headers. Some
+/// older etcd versions skip certain permission or quota checks when they apply a request. For those versions, a second
+/// message lists the skipped checks.
 pub(super) fn version_messages(
     release: (u16, u16),
     fields: &Headers,

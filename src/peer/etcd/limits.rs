@@ -38,20 +38,20 @@ pub const HEARTBEAT_MS: u64 = 1_600;
 /// Response timeout for snapshot uploads and HashKV requests, both of which may cover many gigabytes.
 pub const RESPONSE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 
-/// Response timeout for HTTP requests to an etcd member, except snapshot uploads and HashKV. It is short because a
-/// request blocks those queued behind it. etcd uses the same timeout.
+/// How long this member waits for an etcd member's HTTP response, except for snapshot uploads and HashKV requests. The
+/// timeout is short because an unanswered request blocks the requests queued behind it. etcd uses the same timeout.
 pub const SHORT_RESPONSE_TIMEOUT_MS: u64 = 7_000;
 
-/// Interval between progress reports to the local node while an etcd member processes a snapshot that this member has
-/// uploaded. The reports show that the transfer is still alive.
+/// While this member waits for an etcd member to process an uploaded snapshot, the connection reports progress to the
+/// local node at this interval. The reports keep the node from treating the transfer as stalled.
 pub const REPORT_MS: u64 = 1_000;
 
-/// Maximum body size of an incoming HTTP request, except for Raft messages and snapshots from this cluster. Equals
-/// etcd's limit for lease requests.
+/// Maximum body size of an HTTP request on the peer port. The limit does not apply to Raft messages and snapshots that
+/// members of this cluster send. etcd has the same limit for lease requests.
 pub const REQUEST_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum time that an etcd member's HTTP request waits for the local node's answer. The request then gets a timeout
-/// response. etcd retries for 7 s in total.
+/// Maximum time that this member takes to answer an HTTP request from an etcd member. If no result is ready by then, it
+/// sends a timeout response. The etcd member keeps retrying its request for 7 s in total.
 pub const REQUEST_TIMEOUT_MS: u64 = 3_000;
 
 /// Idle timeout of an inbound connection from an etcd member: it is closed after this long without a request. etcd

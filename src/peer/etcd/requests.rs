@@ -17,12 +17,13 @@ use crate::node::{PeerMessage, Refusal, change_entry};
 use crate::peer::Roster;
 use crate::raft::{EntryKind, NodeId, Term};
 
-/// The placeholder sender ID under which HTTP requests from etcd members are passed to the local node. The node
-/// addresses its responses to this ID.
+/// A placeholder member ID that stands for "the etcd member that sent an HTTP request". Lease, HashKV and learner
+/// promotion requests reach the local node with this sender ID, and the node sends its responses to this ID.
 pub const ASKER: NodeId = NodeId(0);
 
-/// How many low bits of a request's `context` hold the ID of the connection on which it arrived. The `context` is the
-/// `u64` that matches the local node's response to the request; its high bits count the requests on the connection.
+/// The number of low bits in a request ID that hold the ID of the connection on which the etcd member's request
+/// arrived. The high bits count the requests on that connection. The local node's response repeats the request ID (as
+/// `context`), so the response can be routed to the right connection.
 const CONNECTION_BITS: u32 = 40;
 
 /// Looks up the keys attached to a lease. Returns `None` if the store is corrupt.
@@ -51,8 +52,12 @@ struct HashRequest {
     revision: i64,
 }
 
-/// Parses an etcd member's lease, HashKV or learner promotion request into a message for the local node. Returns
-/// `Some(Err(response))` if the request fails at once, and `None` if it is none of these requests.
+/// Converts an etcd member's HTTP request for a lease, HashKV or learner promotion into a message for the local node.
+/// Returns:
+///
+/// - `None` if the request is for something else;
+/// - `Some(Err(response))` if the request fails at once with that HTTP response;
+/// - otherwise, a record of the pending request and the message.
 pub fn read(
     request: &Request,
     number: u64,
@@ -193,8 +198,9 @@ impl PendingRequest {
         }
     }
 
-    /// Returns the HTTP response for this pending request if it has timed out, or if it is a learner promotion and
-    /// `cluster` now lists the learner as a voter. Otherwise returns `None`.
+    /// Checks whether this pending request can be answered now, and if so returns the HTTP response. A request to
+    /// promote a learner succeeds once `cluster` lists that member as a voter. Any request that has waited too long
+    /// gets a timeout response.
     pub fn tick(&mut self, now_us: u64, cluster: &Cluster) -> Option<Page> {
         if let Kind::Promotion { id } = self.kind
             && cluster.member(id).is_some_and(|member| !member.is_learner)

@@ -37,8 +37,8 @@ const ENTRIES: u8 = 1;
 const WHOLE: u8 = 2;
 
 impl Stream {
-    /// Maps one of ringd's message priority classes to the etcd Raft stream that carries those messages. Returns `None`
-    /// for the class of snapshots, which etcd sends as separate HTTP requests.
+    /// Returns the etcd Raft stream that carries messages of the priority `class`. Returns `None` for the priority of
+    /// snapshots, because etcd sends snapshots as separate HTTP requests.
     pub fn of(class: Class) -> Option<Stream> {
         match class {
             Class::Urgent => Some(Stream::Message),
@@ -93,7 +93,7 @@ enum Next {
     Commit,
 }
 
-/// Decodes the Raft messages of one stream.
+/// Decodes the Raft messages that an etcd member sends on one of its long-lived HTTP streams.
 #[derive(Debug)]
 pub struct Reader {
     stream: Stream,
@@ -101,8 +101,8 @@ pub struct Reader {
     next: Next,
     entries: Vec<Entry>,
     entry_bytes: usize,
-    /// The term of the previous append on this stream. etcd's compact append format omits the term and the index, so
-    /// the decoder takes them from this field and from `index`.
+    /// The term of the previous append message (`MsgApp`) on this stream. etcd may omit the term and index from an
+    /// append that continues the previous one; the decoder then takes the term from this field.
     term: u64,
     index: u64,
 }
@@ -120,7 +120,8 @@ impl Reader {
         }
     }
 
-    /// Returns the field with which each encoded message begins on the given kind of stream.
+    /// Returns the decoder's state at the start of a message: it expects a length on etcd's `message` stream, and a
+    /// type byte on etcd's `msgapp` stream.
     fn first(stream: Stream) -> Next {
         match stream {
             Stream::Message => Next::Length,

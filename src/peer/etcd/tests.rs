@@ -148,7 +148,7 @@ fn proposals_and_read_index_requests_carry_no_term() {
 }
 
 #[test]
-fn append_in_compact_format_takes_term_and_index_from_the_previous_append() {
+fn append_without_term_and_index_continues_the_previous_append() {
     let first = RaftBody::Append { prev: at(7, 3), commit: LogIndex(6), entries: vec![normal(8)] };
     let first = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body: first });
     let mut bytes = streamed(Stream::MsgApp, &first);
@@ -179,7 +179,7 @@ fn append_in_compact_format_takes_term_and_index_from_the_previous_append() {
 /// Checks the encoding of etcd's stream keep-alive ("link heartbeat"), and that the decoder does not pass it on as a
 /// Raft message. The expected bytes are those that etcd 3.7 and 3.6 send.
 #[test]
-fn stream_keep_alive_is_encoded_as_in_etcd_and_is_not_passed_to_raft() {
+fn keep_alive_message_matches_etcd_and_never_reaches_raft() {
     let mut out = Vec::new();
     Stream::Message.put_heartbeat(&mut out);
     assert_eq!(out, [0, 0, 0, 0, 0, 0, 0, 2, 8, 8]);
@@ -236,7 +236,7 @@ fn ask(request: &[u8]) -> (String, Vec<InboundEvent>) {
 }
 
 #[test]
-fn request_to_open_a_raft_stream_gets_the_same_http_status_as_from_etcd() {
+fn raft_stream_requests_get_etcd_compatible_status_codes() {
     let same = ("X-Raft-To", "b2");
     for (path, lane) in [("message", Class::Urgent), ("msgapp", Class::Data)] {
         let (response, arrived) = ask(&head(&format!("GET /raft/stream/{path}/a1"), same));
@@ -290,7 +290,7 @@ fn posted(message: &RaftMessage, chunked: bool) -> Vec<u8> {
 }
 
 #[test]
-fn posted_raft_messages_are_accepted_on_a_reused_connection() {
+fn one_connection_can_post_several_raft_messages() {
     let body = RaftBody::AppendAccepted { matched: LogIndex(9) };
     let message = PeerMessage::Raft(Message { from: FROM, to: TO, term: Term(3), body });
     let sent = translate::send(FROM, TO, (3, 7), &message).unwrap();
@@ -314,7 +314,7 @@ fn posted_raft_messages_are_accepted_on_a_reused_connection() {
 }
 
 #[test]
-fn get_endpoints_serve_members_and_versions() {
+fn http_get_returns_the_member_list_and_versions() {
     let page = |path: &str| {
         let (response, _) = ask(&head(&format!("GET {path}"), ("Accept", "*/*")));
         let (head, content) = response.split_once("\r\n\r\n").expect("a head");
@@ -615,7 +615,7 @@ fn oversized_headers_and_chunk_lines_are_rejected() {
 }
 
 #[test]
-fn large_request_from_non_member_is_rejected_and_connection_close_header_is_honoured() {
+fn connection_closes_on_oversized_requests_or_when_the_client_asks() {
     let cluster = cluster();
     let serve = |request: Vec<u8>| {
         let mut served = EtcdInbound::default();

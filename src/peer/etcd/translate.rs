@@ -19,8 +19,8 @@ use crate::raft::{Body, Entry, LogIndex, LogPosition, Message, NodeId, Term};
 /// The value of `context` with which etcd marks a vote request as part of a leadership transfer.
 const TRANSFER: &[u8] = b"CampaignTransfer";
 
-/// The `incarnation` given to ReadIndex messages from etcd members. ringd uses that field to tell the runs of a process
-/// apart; etcd's messages do not have it.
+/// The value used for the `incarnation` field when a ReadIndex message from an etcd member is converted to ringd's
+/// format. In ringd, that field changes with each restart of the sender. etcd's messages have no equivalent.
 const ETCD_INCARNATION: u64 = 0;
 
 /// Converts a Raft message from the etcd member `from` to ringd's peer messages, and appends them to `into`. Ignores
@@ -82,8 +82,9 @@ pub fn receive(
     Ok(())
 }
 
-/// Decodes the `context` bytes of an etcd heartbeat as a number, which identifies the round of heartbeats that confirms
-/// linearizable reads. The context is empty while no read is pending; that decodes as 0.
+/// Decodes the `context` bytes of an etcd heartbeat as a sequence number. The leader uses that number to match
+/// heartbeat responses to the linearizable reads that they confirm. The context is empty while no read is pending, and
+/// then decodes as 0.
 fn round_of(context: &[u8]) -> Result<u64, Malformed> {
     match context {
         [] => Ok(0),
