@@ -29,8 +29,9 @@ const ADD_LEARNER: i32 = 3;
 /// accepts them so that it can replicate them to 3.5 members.
 const LAST_WITH_V2: (u16, u16) = (3, 6);
 
-/// The method names in requests of etcd's old v2 API. If protobuf field 2 of an entry's data is one of these names, the
-/// data is a bare v2 request, not wrapped in an `InternalRaftRequest`.
+/// The HTTP-style method names that a request of etcd's old v2 API can have. They serve to recognize log entries that
+/// hold a v2 request directly, without an `InternalRaftRequest` around it: in such an entry, protobuf field 2 is one of
+/// these names.
 const OLD_METHODS: &[&[u8]] = &[b"PUT", b"POST", b"DELETE", b"QGET", b"SYNC", b"GET", b"HEAD"];
 
 /// The error for a log entry that cannot be converted, because it is not in a format that etcd writes.
@@ -71,9 +72,9 @@ pub fn take_over(entry: &messages::Entry, cluster: &mut Cluster) -> Result<Entry
 
 /// Converts a log entry received from an etcd member to ringd's format.
 ///
-/// This function does not know the current members, so a converted membership change may give an existing member the
-/// wrong role (voter or learner). That is harmless: the code that applies the entry takes the role from the member
-/// list.
+/// This function does not know the current members. If the entry is a membership change, the result may therefore
+/// describe a learner as a voter or the reverse. That is harmless, because the code that applies the entry looks up the
+/// member's role in the member list.
 pub fn receive(entry: &messages::Entry) -> Result<Entry, Unreadable> {
     take_over(entry, &mut Cluster::default())
 }
@@ -88,8 +89,8 @@ pub fn proposal(entry: &messages::Entry) -> Result<(u64, Entry), Unreadable> {
     Ok((id, received))
 }
 
-/// Whether an entry may change the member list or the cluster version. etcd up to 3.5 does not keep these two in its
-/// database.
+/// Whether this etcd log entry may change the member list or the cluster version. etcd up to 3.5 keeps neither in its
+/// bbolt database, so an import of etcd's data must recover them from the log.
 pub fn is_of_members(entry: &messages::Entry) -> bool {
     let data = entry.data.as_deref().unwrap_or_default();
     entry.kind == CONF_CHANGE

@@ -22,7 +22,7 @@ pub enum SnapError {
     Members,
 }
 
-/// The members and cluster version as of a log index.
+/// An etcd cluster's member list and cluster version, as they were after the log entry at `index`.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     /// The members. The cluster ID is left unset, because etcd stores it in the write-ahead log, not with the members.
@@ -32,7 +32,8 @@ pub struct Known {
     pub index: u64,
 }
 
-/// Everything that ringd needs from a `.snap` file.
+/// What ringd reads from one of etcd's `.snap` files: the member list and cluster version, which members are learners,
+/// and the keys that clients stored through the v2 API.
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     pub known: Known,
@@ -59,8 +60,8 @@ impl Node {
         self.children.as_ref()?.get(name)
     }
 
-    /// Adds the paths of all keys below this node of etcd's v2 key tree to `keys`. `path` is the path of this node. The
-    /// recursion is bounded, because the JSON parser limits the depth of the tree.
+    /// Adds the full path of every key under this node of etcd's v2 store to `keys`. `path` is the node's own path. The
+    /// recursion cannot overflow the stack, because the JSON parser has already limited the depth of the tree.
     fn collect_keys(&self, path: &str, keys: &mut V2Keys) {
         match &self.children {
             None => drop(keys.0.insert(path.to_owned())),

@@ -179,7 +179,7 @@ pub struct LeaseState {
     pub keys: Vec<Vec<u8>>,
 }
 
-/// The wrapper around lease TimeToLive requests and responses between members.
+/// The outer protobuf message in which etcd members send each other a lease TimeToLive request or its response.
 #[derive(Clone, PartialEq, Message)]
 pub struct LeaseInternal {
     #[prost(bytes = "bytes", required, tag = "1")]
@@ -192,8 +192,8 @@ pub struct LeaseInternal {
 pub struct OldRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The request method, such as `PUT`. It is declared as bytes so that an `InternalRaftRequest` also decodes as this
-    /// type: there, field 2 holds a whole nested v2 request instead of a string.
+    /// The method of the v2 request, such as `PUT`. The type is bytes, not a string, so that an `InternalRaftRequest`
+    /// can also be decoded as this struct. In that case, this field holds the whole encoded v2 request.
     #[prost(bytes = "vec", tag = "2")]
     pub method: Vec<u8>,
     #[prost(bytes = "vec", tag = "3")]

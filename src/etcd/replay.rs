@@ -54,8 +54,9 @@ pub(crate) struct Members {
     pub warnings: Vec<String>,
 }
 
-/// Builds a member list that agrees with Raft's configuration. `roles` decides who is a member and who is a learner.
-/// Names and URLs come from etcd's member records in `records`, or from `others` if a member is missing there.
+/// Builds an etcd cluster's member list so that it agrees with Raft's configuration, given as `roles`. `roles` decides
+/// who is a member and who is a learner. Each member's name and URLs are looked up in the member list `records`, and
+/// failing that in the fallback list `others`.
 pub(crate) fn reconcile(
     roles: &Roles,
     records: &Cluster,
@@ -90,8 +91,8 @@ pub(crate) fn reconcile(
 /// What etcd's bbolt database says about the members, as of the last log entry applied to it.
 pub(crate) struct Database<'a> {
     pub members: &'a Cluster,
-    /// Whether etcd validates membership changes against the member records in its database. etcd up to 3.5 validates
-    /// them against its v2 store instead.
+    /// Whether the member records in this database are the ones against which etcd validates membership changes. False
+    /// for etcd up to 3.5, which uses the records in its v2 store instead.
     pub is_authority: bool,
     /// The Raft configuration (voters and learners) stored in the database. etcd 3.5 and later write it with each
     /// accepted membership change. After a restore from a backup, it describes the old cluster until the next

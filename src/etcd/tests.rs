@@ -146,7 +146,7 @@ fn membership_changes_round_trip_through_etcd_format() {
 
 /// Decodes a membership change that adds a member. The change's JSON context is exactly what etcd 3.7 writes.
 #[test]
-fn change_that_adds_a_member_is_decoded_from_etcd_json() {
+fn member_addition_is_decoded_from_etcd_json() {
     let context = br#"{"id":7,"peerURLs":["http://a:1"],"isLearner":true,"isPromote":false}"#;
     let change =
         messages::ConfChange { id: 3, kind: 3, node_id: 7, context: Some(context.to_vec()) };
@@ -159,7 +159,7 @@ fn change_that_adds_a_member_is_decoded_from_etcd_json() {
 }
 
 #[test]
-fn importing_etcd_entries_keeps_v3_requests_and_converts_v2_requests() {
+fn import_keeps_v3_requests_and_converts_v2_requests() {
     let mut cluster = Cluster::restore(1, [member(1, false)]);
     let put = PutRequest { key: "k".into(), value: "v".into(), ..Default::default() };
     let request = InternalRaftRequest { put: Some(put), ..Default::default() }.encode_to_vec();

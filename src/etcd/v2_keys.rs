@@ -12,7 +12,8 @@ use super::messages::Entry;
 /// The directory in etcd's v2 key tree under which all keys written by clients are stored.
 pub(super) const ROOT: &str = "/1";
 
-/// The fields of an etcd v2 request that are needed to tell whether it creates a key or certainly deletes one.
+/// The fields of an etcd v2 API request that show which key it writes or deletes, and whether a delete is conditional
+/// or recursive.
 #[derive(Message)]
 struct Request {
     #[prost(bytes = "vec", tag = "2")]
@@ -31,7 +32,8 @@ struct Request {
 pub(crate) struct V2Keys(pub(super) BTreeSet<String>);
 
 impl V2Keys {
-    /// Adds or removes the keys that a log entry writes or deletes through etcd's v2 API. Ignores all other entries.
+    /// Updates this set of keys stored through etcd's v2 API with one log entry: a v2 write adds its key, and a v2
+    /// delete removes keys. All other entries are ignored.
     pub fn apply(&mut self, entry: &Entry) {
         let Some(request) = entries::v2_request_in::<Request>(entry) else { return };
         let path = String::from_utf8_lossy(&request.path);
