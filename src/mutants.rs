@@ -22,14 +22,14 @@ pub enum Mutant {
     /// Injected bug: the store modifies a page in place while a reader, or the checkpoint being written, still uses
     /// that page. This affects both writes and page moves.
     ChangePinnedPages,
-    /// Injected bug: the applied index is not saved in the same store transaction as the applied data, but in a later
-    /// one.
+    /// Injected bug: the store saves the index of the last applied log entry in a later transaction than that entry's
+    /// changes, instead of in the same transaction.
     IndexInItsOwnCommit,
     /// Injected bug: the write-ahead log drops entries as soon as they are applied in memory, without waiting until the
     /// store has made them durable.
     LogCutBehindMemory,
-    /// Injected bug: a failed disk operation is treated as successful. The bug is in the test fixture of `node`,
-    /// because the production I/O code does not run on a simulated disk.
+    /// Injected bug: a failed disk operation is treated as successful. This bug is injected into the test code that
+    /// drives the simulated disk, because the production I/O code does not run on that disk.
     FailedIsDone,
     /// Injected bug: an MVCC compaction also removes a tombstone at exactly the compaction revision.
     CompactionTakesTombstone,
@@ -50,8 +50,9 @@ pub enum Mutant {
     ProgressBeforeEvents,
     /// Injected bug: a watch that starts at a future revision also receives earlier events.
     FutureWatchGetsAll,
-    /// Injected bug: an election `Observe` call keeps the table index of its watcher after cancelling that watcher.
-    /// Cancelling the index again then removes an unrelated watcher that has reused it.
+    /// Injected bug: an election `Observe` call cancels its watcher but keeps the watcher's ID (a reusable table
+    /// index). When the call later cancels that ID again, it removes an unrelated watcher that has received the same
+    /// ID.
     CancelTakesSuccessor,
     /// Injected bug: a read is never retried after its ReadIndex request to the leader was lost.
     ReadNeverEnds,
@@ -62,8 +63,8 @@ pub enum Mutant {
     KeepAliveLost,
     /// Injected bug: a lost proposal is retried even though the client's call was cancelled or has timed out.
     AbandonedWriteRepeated,
-    /// Injected bug: the cleanup after a cancelled Lock or Campaign call deletes the lock key, although a later call
-    /// now holds the lock with that key.
+    /// Injected bug: a client cancels a Lock or Campaign call, and a later call acquires the lock with the same key.
+    /// The cleanup of the cancelled call then still deletes that key, which releases the lock.
     CleanupUndoesAcquisition,
     /// Injected bug: members with the same cluster ID accept each other's messages even though their logs are
     /// unrelated, as after the cluster was bootstrapped again or restored from a backup.

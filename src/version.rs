@@ -19,8 +19,8 @@ pub const RINGD_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// All cluster feature levels, each with the first ringd release that supports it.
 ///
 /// A feature level is the version of the rules for applying log entries, and is part of the replicated state. All
-/// members must apply an entry identically, so a release may change an entry's effect only under a new level. Level 1
-/// is the behaviour of commit 0a01d17.
+/// members must apply an entry identically, so a release that changes an entry's effect must introduce a new level.
+/// Level 1 is the behaviour of git commit 0a01d17.
 pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0")];
 
 /// The highest cluster feature level (version of the rules for applying log entries) that this release supports.
@@ -30,9 +30,9 @@ pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
 /// effect.
 pub const LEASE_CHECKPOINTS: u16 = 2;
 
-/// The first cluster feature level (version of the rules for applying log entries) at which values may be stored in
-/// chunks. The first ringd release cannot read chunked values, but a cluster at this level can no longer run that
-/// release.
+/// The first cluster feature level (version of the rules for applying log entries) at which the store may split a value
+/// into chunks. The first ringd release cannot read split values. That is safe, because that release cannot run in a
+/// cluster at this level.
 pub const CHUNKED_RECORDS: u16 = 2;
 
 /// Parses the major and minor number of an etcd version.
@@ -55,8 +55,9 @@ pub fn release_of(level: u16) -> Option<&'static str> {
     LEVELS.iter().find(|(known, _)| *known == level).map(|(_, release)| *release)
 }
 
-/// The oldest peer protocol version that members may use in a cluster at feature level `level`. This excludes no usable
-/// member: every ringd release that supports the level also supports this protocol version.
+/// Returns the oldest peer protocol version that members may use once the cluster has reached feature level `level`
+/// (the version of the rules for applying log entries). Every ringd release that supports the level also supports the
+/// returned protocol version, so the limit locks out no usable member.
 pub fn peer_protocol_min(level: u16) -> u16 {
     if level < 2 { 1 } else { 2 }
 }
@@ -77,7 +78,7 @@ pub fn text() -> String {
     )
 }
 
-/// Go's name of an architecture.
+/// Converts Rust's name of a CPU architecture to Go's name, as etcd prints it.
 fn go_arch(rust: &str) -> &str {
     match rust {
         "x86_64" => "amd64",
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn feature_levels_are_consecutive_with_increasing_releases() {
+    fn each_feature_level_comes_from_a_newer_release() {
         let numbers = |release: &str| -> Vec<u32> {
             release.split('.').map(|number| number.parse().unwrap()).collect()
         };
