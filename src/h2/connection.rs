@@ -20,8 +20,11 @@ use super::send::Output;
 use super::settings::{self, PeerSettings};
 use super::streams::Streams;
 
-/// Something that the client did on a stream. A stream ID is valid until its `Reset` event or until both sides have
-/// ended the stream; after that, calls with the ID do nothing.
+/// An event that the HTTP/2 connection reports to the application: a part of a request has arrived, or a stream was
+/// reset.
+///
+/// The event's stream ID stays valid until the stream is reset or both sides have ended it. After that, methods that
+/// are called with the ID do nothing.
 #[derive(Debug)]
 pub enum Event {
     /// The headers of a new request. `end_stream` is set if the request has no body.
@@ -43,8 +46,8 @@ pub(super) enum Phase {
     /// Waiting for the SETTINGS frame that must follow the preface.
     FirstSettings,
     Running,
-    /// A connection error has occurred, and no more input is processed. The client has until the time `linger_until_ms`
-    /// to read the remaining output, which is then dropped.
+    /// A connection error has occurred, and no more input is processed. The client gets a limited time to read the
+    /// remaining output, such as the GOAWAY; then that output is dropped.
     Dead(Fatal),
 }
 
@@ -56,8 +59,8 @@ pub struct Connection {
     pub(super) is_paced: bool,
     pub(super) phase: Phase,
     pub(super) now_ms: u64,
-    /// The time, in milliseconds, that the caller first passed to this connection. The timeouts for the client's
-    /// preface and for its SETTINGS acknowledgement count from this time.
+    /// The time, in milliseconds, at which this connection's timers started. It is the first `now_ms` that the caller
+    /// passed to a method. The timeouts for the client's preface and SETTINGS acknowledgement count from here.
     started_ms: Option<u64>,
     /// The bytes received so far of an incomplete frame.
     pub(super) partial: Vec<u8>,
@@ -88,8 +91,8 @@ pub struct Connection {
 }
 
 impl Connection {
-    /// Creates a connection and queues the server's preface. The connection's timers start when the caller first passes
-    /// the current time to one of its methods; until then [`Connection::next_timeout`] returns 0.
+    /// Creates the server side of an HTTP/2 connection, and queues the server's preface. Timers start at the first call
+    /// of a method that takes the current time. Until then, [`Connection::next_timeout`] returns 0, which means "now".
     pub fn new(limits: Limits) -> Connection {
         let mut output = Output::default();
         output.control(|out| settings::write_preface(&limits, out));
@@ -218,9 +221,9 @@ impl Connection {
         is_over && self.output.is_empty()
     }
 
-    /// Whether the caller should keep reading from the socket. False only while too much output is waiting because the
-    /// client does not read it. DATA that is blocked by flow control does not count as waiting output, because the
-    /// WINDOW_UPDATE frames that unblock it must be read.
+    /// Whether the caller should keep reading from the socket. Returns false, as backpressure, while too much output is
+    /// waiting for the client to read it. DATA that is blocked by flow control does not count towards that limit,
+    /// because the server must keep reading to receive the WINDOW_UPDATE that unblocks it.
     pub fn wants_input(&self) -> bool {
         self.output.control_bytes() <= self.limits.control_queue_bytes_pause
             && self.output.len() <= self.limits.output_bytes_pause

@@ -2,8 +2,8 @@
 
 use super::limits::Rate;
 
-/// The amount that one event adds to a leaky bucket. Buckets count in thousandths of an event, so that the little that
-/// leaks out in a few milliseconds is not rounded to zero.
+/// The fixed-point scale of the leaky-bucket rate limiters: one event, such as a stream reset, adds this many units to
+/// a bucket. With whole events as the unit, the amount that leaks out in a few milliseconds would round to zero.
 const SCALE: u64 = 1_000;
 
 #[derive(Debug, Default, Clone, Copy)]

@@ -42,8 +42,10 @@ impl SendWindow {
     }
 }
 
-/// The receive side of flow control. `open` is how many bytes the peer may still send; `owed` is how many were consumed
-/// but not yet returned in a WINDOW_UPDATE. Invariant: `open + owed + bytes held by the application == size`.
+/// An HTTP/2 receive window. `open` is the number of bytes that the peer may still send. `owed` is the number of bytes
+/// that the application has consumed but that no WINDOW_UPDATE has credited yet.
+///
+/// Invariant: `open + owed + bytes received but not yet consumed == size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReceiveWindow {
     open: u32,
@@ -62,7 +64,8 @@ impl ReceiveWindow {
         Ok(())
     }
 
-    /// Marks bytes as consumed. Returns the increment for a WINDOW_UPDATE once half the window has been consumed.
+    /// Records that the application has consumed `bytes` received bytes. Once these add up to half the window, returns
+    /// their total, which the caller must send in a WINDOW_UPDATE.
     #[inline]
     pub fn consume(&mut self, bytes: u32) -> Option<u32> {
         self.owed += bytes;

@@ -39,20 +39,23 @@ struct CachedBlock {
     head: Arc<RequestHeaders>,
 }
 
-/// One field of a header block, with the ID of its HPACK table entry, or `None` for a literal.
+/// One decoded header field, preceded by the ID of the HPACK table entry that it came from. The ID is `None` if the
+/// field was sent as a literal.
 type Slot = (Option<FieldId>, Field);
 
 #[derive(Debug)]
 struct Pattern {
-    /// The fields of the cached header block, in order. A field from the HPACK table matches by the ID of its table
-    /// entry. A literal field is a placeholder that matches any regular literal; its stored name and value are ignored.
+    /// The sequence of fields that a request's header block must have to match this cache entry. A field with an HPACK
+    /// table entry ID matches only the same table entry. A field without an ID stands for a header that varies between
+    /// requests, such as `grpc-timeout`. It matches any ordinary header that is sent as a literal, whatever its name
+    /// and value.
     slots: Box<[Slot]>,
     common: Arc<CommonHeaders>,
 }
 
 impl HeaderCache {
-    /// Returns the cached headers for the encoded `block`, if the HPACK dynamic table has not changed since they were
-    /// decoded. `generation` is the table's current change counter.
+    /// Looks up the HPACK-encoded header `block` in the cache, and returns its decoded headers. `generation` counts the
+    /// changes to the HPACK dynamic table; a block that was cached before the latest change is not returned.
     #[inline]
     pub fn find(&self, generation: u64, block: &[u8]) -> Option<Arc<RequestHeaders>> {
         self.blocks
@@ -61,8 +64,9 @@ impl HeaderCache {
             .map(|cached| Arc::clone(&cached.head))
     }
 
-    /// Caches `head` as the decoded form of `block`, if the block is short enough and was also offered recently. Call
-    /// this only if decoding `block` did not change the HPACK dynamic table.
+    /// Caches `head` as the decoded form of the HPACK-encoded `block`. To keep one-off blocks out, a block is cached
+    /// only when it is passed here a second time within a few requests. Long blocks are never cached. Call this only if
+    /// decoding `block` did not change the HPACK dynamic table.
     pub fn offer(&mut self, generation: u64, block: &[u8], head: &Arc<RequestHeaders>) {
         if block.len() > CACHED_BLOCK_BYTES_MAX || !self.seen.check_and_insert((generation, block))
         {
@@ -76,8 +80,9 @@ impl HeaderCache {
         }
     }
 
-    /// Returns a collector for the fields of a header block that `find` did not have. The collector compares the fields
-    /// with the cached patterns, which are field sequences that earlier requests have repeated.
+    /// Starts collecting the decoded fields of a header block whose bytes are not in the cache. The returned collector
+    /// checks whether earlier requests had the same sequence of fields, so that this request can share their decoded
+    /// headers.
     pub fn fields(&mut self) -> BlockFields<'_> {
         BlockFields {
             cache: self,
@@ -87,8 +92,11 @@ impl HeaderCache {
         }
     }
 
-    /// Searches the cached field sequences (patterns) for one that starts with the same `len` fields as the pattern at
-    /// index `begins_like`, and whose remaining fields satisfy `goes_on`. Returns its index.
+    /// Finds another cached sequence of header fields (a pattern) to compare a request with, after the current pattern
+    /// has stopped matching. Returns the index of the pattern found.
+    ///
+    /// `begins_like` is the index of the current pattern, of which the first `len` fields did match. The pattern found
+    /// starts with the same `len` fields, and `goes_on` returns true for the rest of its fields.
     fn find_pattern(
         &self,
         begins_like: usize,
@@ -105,8 +113,9 @@ impl HeaderCache {
     }
 }
 
-/// Collects the decoded fields of one header block, and compares them with the cached patterns (field sequences that
-/// earlier requests have repeated). A request that matches a pattern shares that pattern's decoded headers.
+/// Collects the decoded fields of one header block, and builds the request's headers from them. If the cache has the
+/// same sequence of fields from earlier requests, the new request shares the cached headers instead of building its own
+/// copy.
 #[derive(Debug)]
 pub(super) struct BlockFields<'c> {
     cache: &'c mut HeaderCache,
@@ -118,9 +127,10 @@ pub(super) struct BlockFields<'c> {
 
 #[derive(Debug)]
 enum Progress {
-    /// The fields decoded so far match the first `len` fields of the cached field sequence at index `pattern`.
+    /// The header block being decoded matches a cache entry so far. `pattern` is the index of that entry, and `len` is
+    /// the number of header fields that have matched.
     Fits { pattern: usize, len: usize },
-    /// The block matches no cached field sequence. Holds all fields decoded so far.
+    /// The header block being decoded matches no cache entry. Holds all header fields decoded so far.
     New(Vec<Slot>),
 }
 
@@ -200,8 +210,9 @@ impl BlockFields<'_> {
         Ok(head)
     }
 
-    /// Stops comparing this header block with the cached field sequences, because none matches. Rebuilds the list of
-    /// the fields decoded so far from the part that did match, so that later fields can be appended to it.
+    /// Gives up matching the current header block against the cache, because no cache entry has the same fields. While
+    /// an entry still matched, the decoded fields were not collected in a list, so this builds that list from the
+    /// entry.
     #[cold]
     fn leave_pattern(&mut self) {
         let Progress::Fits { pattern, len } = self.progress else { return };
@@ -219,8 +230,8 @@ impl BlockFields<'_> {
     }
 }
 
-/// Hashes of recently seen header blocks and field sequences, newest first. The cache uses them to store only what it
-/// sees for the second time.
+/// Hashes of the header blocks and header field sequences that were recently seen, newest first. The header cache
+/// stores a block or sequence only if its hash is already here, so that one-off headers do not fill the cache.
 #[derive(Debug, Default)]
 struct SeenHashes(VecDeque<u64>);
 
@@ -238,7 +249,8 @@ impl SeenHashes {
     }
 }
 
-/// Adds `item` to a list of at most `len_max` items. A full list overwrites its oldest item.
+/// Adds `item` to `list`, which is used as a ring buffer of at most `len_max` items. If the list is full, overwrites
+/// the oldest item, which is at index `next`.
 fn keep<T>(list: &mut Vec<T>, next: &mut usize, len_max: usize, item: T) {
     if list.len() < len_max {
         return list.push(item);

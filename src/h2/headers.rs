@@ -21,7 +21,8 @@ pub struct RequestHeaders {
 
 pub(super) type OwnFields = SmallVec<[(Bytes, Bytes); 1]>;
 
-/// The headers that many requests of a connection share.
+/// The request headers that a client repeats from request to request, such as `:method` and `:path`. Requests on one
+/// connection share a single copy of them.
 #[derive(Debug)]
 pub struct CommonHeaders {
     pub method: Bytes,
@@ -31,8 +32,9 @@ pub struct CommonHeaders {
     /// The value of `:authority`, or of `host` if that is missing. May be empty.
     pub authority: Bytes,
     pub content_length: Option<u64>,
-    /// A number that the request router may store here, so that later requests with the same shared headers need no
-    /// second lookup. The number must depend only on method and path, because other headers may differ.
+    /// A cache for the result of routing, so that later requests that share these headers need no route lookup. The
+    /// request router chooses the number. It must depend only on method and path, because the requests may differ in
+    /// other headers.
     pub memo: OnceLock<usize>,
     fields: Vec<(Bytes, Bytes)>,
 }

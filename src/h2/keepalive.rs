@@ -2,10 +2,10 @@
 
 use super::limits::Limits;
 
-/// Enforces the minimum interval between client pings. A ping that comes too early counts as a strike.
+/// Enforces the minimum interval between client pings, by counting the pings that come too early (strikes).
 ///
-/// A client that measures the bandwidth-delay product pings whenever it receives data. To allow that, the first ping
-/// after the server has sent HEADERS or DATA is always accepted and resets the strikes.
+/// The first ping after the server has sent HEADERS or DATA is always accepted, and resets that count. This allows for
+/// clients that ping whenever they receive data, to measure the bandwidth-delay product.
 #[derive(Debug, Default)]
 pub(super) struct PingPolicy {
     last_ping_ms: Option<u64>,
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn sending_a_response_resets_the_count_of_too_frequent_pings() {
+    fn early_pings_are_forgiven_after_the_server_sends_a_response() {
         let mut policy = PingPolicy::default();
         let limits = Limits::default();
         for round in 0..100 {

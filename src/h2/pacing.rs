@@ -42,9 +42,9 @@ impl Connection {
         }
     }
 
-    /// Sends SETTINGS to change the initial receive window of all streams (RFC 9113, 6.9.2): to 4 KiB if `is_narrow` is
-    /// set, and otherwise back to 65,535 bytes. Does nothing unless the connection starts its streams with small
-    /// windows.
+    /// Shrinks or restores the initial receive window of all streams, to limit the memory that waiting requests use.
+    /// Sends SETTINGS (RFC 9113, 6.9.2) with a window of 4 KiB if `is_narrow` is true, and of 65,535 bytes otherwise.
+    /// Does nothing on a connection whose streams get their full window from the start.
     pub(crate) fn narrow_windows(&mut self, is_narrow: bool) {
         // Nothing may follow the GOAWAY of a connection error.
         if self.is_paced && !matches!(self.phase, Phase::Dead(_)) {

@@ -40,19 +40,19 @@ enum Closed {
     /// The stream was closed so long ago that the connection no longer remembers how. Frames on it are ignored, because
     /// a client with many concurrent calls can send the end of a request long after the response.
     Forgotten,
-    /// Never opened: the client has since used a higher stream ID.
+    /// The client never opened this stream, and no longer can, because it has already used a higher stream ID.
     Skipped,
 }
 
-/// Recently closed streams. Each way of closing has its own ring buffer, so that on a busy connection the normally
-/// ended streams do not evict the few that were reset.
+/// The IDs of recently closed streams, in three ring buffers: reset by the server, reset by the client, and ended
+/// normally. The buffers are separate so that the many normally ended streams do not evict the few that were reset.
 #[derive(Debug, Default)]
 pub(super) struct ClosedStreams {
     reset_here: Ring<RESET_STREAMS_REMEMBERED>,
     reset_by_peer: Ring<CLOSED_STREAMS_REMEMBERED>,
     ended: Ring<CLOSED_STREAMS_REMEMBERED>,
-    /// The highest stream ID that has been dropped from the lists of recently closed streams. For an unlisted stream up
-    /// to this ID, it is no longer known how it was closed.
+    /// The highest stream ID that has been evicted from the lists of recently closed streams. A stream up to this ID
+    /// that is in none of the lists is closed, but the connection no longer knows how it was closed.
     forgotten: StreamId,
     /// The number of END_STREAM flags that the client may still send on closed streams: one for each stream that the
     /// server closed while the client was still sending its request.
@@ -152,7 +152,8 @@ impl Connection {
         Ok(len)
     }
 
-    /// Continues the frame that the previous input left incomplete. Returns the number of bytes consumed from `input`.
+    /// Appends bytes from `input` to the partly received frame, if there is one, and processes that frame once it is
+    /// complete. Returns the number of bytes consumed.
     fn complete_partial(&mut self, input: &[u8], at: usize) -> Result<usize, Fatal> {
         if self.partial.is_empty() {
             return Ok(0);

@@ -21,7 +21,8 @@ use super::limits::{
 use super::stream::{Ending, Signal, State, Stream};
 use super::vectored::Sink;
 
-/// Data to send. It is copied if it is small and can be sent immediately, and otherwise queued as `Bytes`.
+/// Response body bytes, in any of the forms that `send_data` accepts. A small payload that can be sent at once is
+/// copied into the output buffer. Any other payload is converted to `Bytes` and queued.
 pub trait Payload {
     fn as_slice(&self) -> &[u8];
     fn into_bytes(self) -> Bytes;
@@ -94,8 +95,8 @@ impl Output {
         *self = Output::default();
     }
 
-    /// Returns the output buffer, to append frames to. Unlike frames appended with `control`, they do not count against
-    /// the limit on unsent control frames.
+    /// Returns the output buffer, so that the caller can append frames. These frames do not count against the limit on
+    /// unsent control frames; use `control` for frames that must count.
     pub fn buffer(&mut self) -> &mut Vec<u8> {
         &mut self.buffer
     }
@@ -274,8 +275,8 @@ impl Connection {
         !self.output.is_empty() || has_data
     }
 
-    /// Appends at most `max` bytes of output to `out`. A `max` below 10, the size of the smallest frame with data, is
-    /// raised to 10.
+    /// Moves up to `max` bytes of pending output to `out`. If `max` is below 10, the limit is 10 bytes, so that a frame
+    /// header and one byte of data fit.
     pub fn take_output(&mut self, max: usize, out: &mut impl Sink) {
         let start = out.len();
         let end = start.saturating_add(max.max(HEADER_LEN + 1));

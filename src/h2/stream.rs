@@ -51,8 +51,8 @@ pub enum State {
     Closed,
 }
 
-/// The kinds of frame that change a stream's state in the diagram of RFC 9113, 5.1. The diagram's "ES" is `Headers` or
-/// `Data` with the END_STREAM flag.
+/// A kind of frame that can change a stream's state, as in the state diagram of RFC 9113, 5.1. END_STREAM ("ES" in the
+/// diagram) has no variant, because it is a flag of a `Headers` or `Data` frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Signal {
     Headers,

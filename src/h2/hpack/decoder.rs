@@ -9,8 +9,8 @@ use super::huffman;
 use super::table::{ENTRY_OVERHEAD, FieldId, Table};
 use crate::h2::field::Field;
 
-/// Maximum capacity, in bytes, that the buffer for Huffman-decoded strings keeps between header blocks. A larger buffer
-/// is freed.
+/// Maximum capacity, in bytes, that the decoder's buffer for Huffman-decoded strings may retain after a header block is
+/// decoded. A larger buffer is freed.
 const SCRATCH_BYTES_KEPT: usize = 4_096;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub enum DecodeError {
     MisplacedSizeUpdate,
     /// A table size update exceeds the allowed maximum.
     SizeUpdateTooLarge,
-    /// The header list is over four times the size limit, so decoding was abandoned.
+    /// The decoded headers exceed four times their size limit, so the decoder gave up on the block.
     ListTooLong,
 }
 
@@ -39,7 +39,7 @@ pub enum Decoded<'t> {
     Literal(Field),
 }
 
-/// Totals for a decoded block.
+/// The result of decoding an HPACK header block: the total size of its decoded fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Summary {
     /// Size of the header list as RFC 9113, 6.5.2 defines it: names, values, and 32 bytes per field.
@@ -69,9 +69,11 @@ impl Decoder {
         &self.table
     }
 
-    /// Decodes a whole block, calling `emit` for each field until the list size exceeds `list_bytes_max`. The remaining
-    /// fields are decoded only to keep the dynamic table in sync, and the summary reports the full size. A list of over
-    /// four times the limit is an error.
+    /// Decodes a whole HPACK header block, and calls `emit` for each field. Returns the total size of the decoded
+    /// fields.
+    ///
+    /// Once that size exceeds `list_bytes_max`, `emit` is no longer called, but decoding continues to keep the dynamic
+    /// table in sync. Once it exceeds four times `list_bytes_max`, decoding fails.
     pub fn decode(
         &mut self,
         mut block: &[u8],

@@ -31,12 +31,14 @@ struct Tables {
     codes: [u32; 257],
     /// All symbols, sorted by the length of their Huffman code and then by symbol value.
     sorted: [u16; 257],
-    /// Index in `sorted` of the first symbol of each code length.
+    /// For each Huffman code length in bits, the index at which the symbols with that length start in `sorted`, the
+    /// list of all symbols ordered by code length.
     offset: [u16; 31],
     /// For each code length in bits, the smallest Huffman code of that length, aligned to the least significant bit.
     first: [u32; 31],
-    /// For each code length in bits, the largest Huffman code of that length plus one, shifted left to fill 30 bits. A
-    /// length that has no codes repeats the value of the previous length.
+    /// Thresholds for finding the length of the next Huffman code: it is the smallest `n` for which the next 30 input
+    /// bits are less than `bound[n]`. `bound[n]` is one more than the largest `n`-bit code, shifted left to fill 30
+    /// bits. If no code has `n` bits, it equals `bound[n - 1]`.
     bound: [u32; 31],
     /// Lookup table for short Huffman codes, indexed by the next nine input bits. An entry is
     /// `symbol << 8 | code length`, or 0 if the code has more than nine bits.

@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn dynamic_table_evicts_oldest_and_newest_has_index_62() {
+    fn dynamic_table_inserts_at_index_62_and_evicts_the_oldest_entry() {
         let mut table = Table::default();
         assert!(table.set_capacity(3 * (ENTRY_OVERHEAD + 2)));
         for name in ["a", "b", "c", "d"] {

@@ -96,7 +96,7 @@ fn malformed_header_blocks_fail_with_the_matching_decode_error() {
 }
 
 #[test]
-fn header_list_is_truncated_above_the_size_limit_and_rejected_above_four_times_the_limit() {
+fn oversized_header_lists_are_truncated_and_huge_ones_rejected() {
     let mut block = Vec::new();
     for _ in 0..10 {
         encode_field(b"name", b"value", &mut block);
@@ -131,8 +131,12 @@ fn encoder_does_not_use_dynamic_table() {
 #[derive(Debug, Clone)]
 struct Choice {
     pair: Pair,
-    /// Selects the HPACK representation. 0: an index if the table has the field, and otherwise the same as 1. 1: a
-    /// literal with incremental indexing. 2: a literal without indexing. 3: a never-indexed literal.
+    /// The HPACK representation in which the test encodes this field:
+    ///
+    /// - 0: indexed if the table has the field, and otherwise a literal with incremental indexing
+    /// - 1: a literal with incremental indexing
+    /// - 2: a literal without indexing
+    /// - 3: a never-indexed literal
     form: u8,
     with_name_index: bool,
     with_huffman: bool,

@@ -211,7 +211,7 @@ fn literal(name: &str, value: &str) -> Vec<u8> {
 }
 
 #[test]
-fn header_cache_does_not_bypass_validation_of_literals() {
+fn invalid_header_is_rejected_even_if_similar_headers_are_cached() {
     let begin = [0x83, 0x86, 0x84];
     let refused = |connection: &mut Connection, stream, block: Vec<u8>| {
         let headers = frame(Kind::Headers, EH | ES, stream, &block);
@@ -278,7 +278,7 @@ fn header_cache_stays_correct_under_eviction() {
 }
 
 #[test]
-fn headers_keep_order_and_authority_falls_back_to_host() {
+fn headers_keep_their_order_and_host_replaces_a_missing_authority() {
     let mut connection = started(Limits::default(), &[]);
     let block = encode_block(&[
         (b":method", b"POST"),

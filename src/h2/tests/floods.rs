@@ -88,7 +88,7 @@ fn flood_of_stream_errors_ends_the_connection() {
 }
 
 #[test]
-fn streams_over_the_limit_are_refused_and_too_many_refusals_end_the_connection() {
+fn repeatedly_exceeding_the_stream_limit_ends_the_connection() {
     let limits = Limits { concurrent_streams_max: 10, ..Limits::default() };
     let mut connection = started(limits, &[]);
     let outcome = flood(&mut connection, 10_000, |round| request(2 * round + 1, ES));
@@ -249,7 +249,7 @@ fn too_many_unread_settings_acks_end_the_connection() {
 }
 
 #[test]
-fn settings_acks_that_the_client_reads_do_not_hit_the_queue_limit() {
+fn connection_stays_open_if_the_client_reads_its_settings_acks() {
     let limits = Limits { settings: Rate { burst: u32::MAX, per_second: 0 }, ..Limits::default() };
     let mut connection = started(limits, &[]);
     for _ in 0..10_000 {

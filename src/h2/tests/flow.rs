@@ -228,8 +228,8 @@ fn exceeding_connection_window_is_a_connection_error() {
     assert_eq!(fatal.code, ErrorCode::FLOW_CONTROL_ERROR);
 }
 
-/// Opens `stream`, pauses it with `hold`, and sends DATA until its receive window is used up. Returns the frames that
-/// the server sent meanwhile.
+/// Opens `stream`, tells the server to withhold window updates for it (`hold`), and sends DATA until the stream's
+/// receive window is used up. Returns the frames that the server sent meanwhile.
 fn fill_held(connection: &mut Connection, stream: u32) -> Vec<Frame> {
     connection.receive(Bytes::from(request(stream, 0)), 0).unwrap();
     connection.hold(StreamId(stream));
@@ -252,7 +252,7 @@ fn paused_stream_gets_no_window_update_until_it_is_resumed() {
 }
 
 #[test]
-fn closing_paused_stream_returns_its_bytes_to_connection_window() {
+fn closing_a_paused_stream_restores_the_connection_window() {
     let mut connection = started(Limits::default(), &[]);
     for stream in [1, 3, 5, 7, 9, 11, 13, 15] {
         assert_eq!(fill_held(&mut connection, stream), []);

@@ -63,7 +63,7 @@ fn wild_frame(random: &mut Random, newest: u32) -> Vec<u8> {
     }
 }
 
-/// Generates a random client frame. It is well formed, except in one of 150 calls, which return an arbitrary frame.
+/// Generates a random client frame. Most are well formed; about one in 150 is arbitrary and probably invalid.
 fn any_frame(random: &mut Random, newest: &mut u32) -> Vec<u8> {
     if random.below(150) == 0 {
         return wild_frame(random, *newest);
@@ -106,7 +106,8 @@ fn any_frame(random: &mut Random, newest: &mut u32) -> Vec<u8> {
     }
 }
 
-/// Responds to events with a random sequence of valid API calls.
+/// Acts as a random application: takes the connection's events, then makes a few valid calls on random open streams,
+/// such as sending data.
 fn answer(connection: &mut Connection, random: &mut Random, open: &mut Vec<StreamId>) {
     let block = encode_block(&[(b":status", b"200"), (b"x", &[b'x'; 50])]);
     while let Some(event) = connection.poll_event() {

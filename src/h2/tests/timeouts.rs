@@ -66,7 +66,7 @@ fn idle_client_is_pinged_and_kept_while_it_responds() {
 }
 
 #[test]
-fn timeout_call_before_deadline_does_nothing() {
+fn checking_timers_before_their_deadline_does_nothing() {
     let mut connection = started(Limits::default(), &[]);
     connection.timeout(1);
     connection.timeout(7_199_999);
