@@ -39,8 +39,8 @@ pub struct Decoder {
     max_message_bytes: usize,
     /// Input that has not been parsed yet.
     rest: Bytes,
-    /// Capacity in bytes of the buffer for unparsed input (`rest`), if the decoder has allocated that buffer itself. 0
-    /// while `rest` is a slice of the caller's input.
+    /// Capacity in bytes of the buffer that holds the unparsed input. It is 0 while that input is still a slice of the
+    /// caller's buffer, which the decoder did not allocate.
     rest_capacity: usize,
     /// The bytes received so far of an incomplete prefix or message.
     partial: Vec<u8>,
@@ -48,12 +48,13 @@ pub struct Decoder {
     message: Option<Prefix>,
     /// Whether gzip-compressed messages are accepted.
     accepts_gzip: bool,
-    /// The number of buffered bytes that the last call to `count_buffered` reported.
+    /// The decoder's memory use, in bytes, at the last call of `count_buffered`. The next call reports the change since
+    /// then.
     counted: usize,
 }
 
-/// A decoder's buffered bytes at the previous call of `count_buffered` and at the current one. The caller uses the
-/// difference to update a total over many streams.
+/// The bytes that a gRPC message decoder had buffered when it was last asked (`before`), and has buffered now (`now`).
+/// The caller adds the difference to its total for all streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counted {
     pub before: usize,
@@ -86,8 +87,8 @@ impl Decoder {
         Decoder { accepts_gzip: true, ..Decoder::new(max_message_bytes) }
     }
 
-    /// Adds the next chunk of data. Afterwards, either call [`Decoder::next_message`] until it returns `None`, or call
-    /// [`Decoder::set_aside`].
+    /// Gives the decoder the next chunk of a stream's DATA. Afterwards, either call [`Decoder::next_message`] until it
+    /// returns `None`, or call [`Decoder::set_aside`] to postpone parsing.
     #[inline]
     pub fn push(&mut self, data: Bytes) {
         if self.rest.is_empty() {
@@ -103,8 +104,8 @@ impl Decoder {
         self.rest = joined.freeze();
     }
 
-    /// Prepares the unparsed data for being parsed later. Copies the data, at most once, because a slice of the
-    /// caller's input buffer would keep that whole buffer alive.
+    /// Copies the unparsed input into the decoder's own buffer, unless it is there already. Call this when parsing is
+    /// postponed: otherwise the decoder would keep the caller's whole input buffer alive.
     pub fn set_aside(&mut self) {
         // A nonzero capacity means that `rest` already has its own allocation.
         if self.rest_capacity == 0 && !self.rest.is_empty() {
@@ -141,13 +142,14 @@ impl Decoder {
         Ok(Some(message))
     }
 
-    /// Whether the length prefix of a message has arrived, but not yet the whole message. This selects the error text
-    /// for a stream that ends now: grpc-go reports "unexpected EOF" if this is true, and "EOF" otherwise.
+    /// Whether the decoder has received the length prefix of a message but not yet the whole message. If the stream
+    /// ends in this state, grpc-go's error text is "unexpected EOF" instead of "EOF".
     pub fn is_within_message(&self) -> bool {
         self.message.is_some()
     }
 
-    /// The length that the prefix of the partly received message declares. `None` until a complete prefix has arrived.
+    /// Returns the length in bytes of the partly received gRPC message, as its length prefix declares it. `None` until
+    /// a complete prefix has arrived.
     pub(crate) fn announced_bytes(&self) -> Option<usize> {
         self.message.map(|message| message.len)
     }
@@ -163,7 +165,8 @@ impl Decoder {
         self.partial.capacity() + rest
     }
 
-    /// Returns the previous and the current `buffered_bytes`, so that the caller can keep a total over many streams.
+    /// Returns the decoder's memory use in bytes at the previous call of this method and now. The caller adds the
+    /// difference to its total for all streams.
     #[inline]
     pub fn count_buffered(&mut self) -> Counted {
         let now = self.buffered_bytes();
