@@ -27,7 +27,8 @@ pub struct Issued {
     pub serial: u64,
 }
 
-/// The contents of a certificate to issue. Every certificate is valid for both client and server authentication.
+/// Describes a certificate that a test wants the test CA to issue. Every issued certificate is valid for both client
+/// and server authentication.
 #[derive(Clone, Copy, Debug)]
 pub struct Order<'a> {
     pub common_name: &'a str,

@@ -209,8 +209,9 @@ impl Search<'_> {
         false
     }
 
-    /// Whether `authority` is a valid CA certificate for this chain. `below` is the number of intermediate certificates
-    /// between it and the leaf, which must not exceed its path length constraint.
+    /// Whether the CA certificate `authority` may act as an issuer in the chain being verified. `below` is the number
+    /// of intermediate certificates between `authority` and the leaf; that number must not exceed the CA's path length
+    /// constraint.
     fn may_sign(&self, authority: &X509Certificate<'_>, below: usize) -> bool {
         let constraints = authority.basic_constraints().ok().flatten();
         let is_authority = constraints.is_some_and(|found| {
@@ -288,8 +289,8 @@ fn content(der: &[u8]) -> Option<&[u8]> {
 
 /// Re-encodes an `AlgorithmIdentifier` without its outer SEQUENCE header, for comparison with rustls's identifiers.
 fn identifier(algorithm: &AlgorithmIdentifier<'_>) -> Option<Vec<u8>> {
-    /// The smallest length that DER encodes in more than one byte. The identifiers of all supported algorithms are
-    /// shorter.
+    /// Exclusive upper bound, in bytes, on the length of a DER element that this function encodes. Below it, DER writes
+    /// the length as a single byte. The identifiers of all supported algorithms fit.
     const SHORT: usize = 0x80;
     let mut out = Vec::new();
     let mut element = |tag: u8, data: &[u8]| {

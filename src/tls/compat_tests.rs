@@ -43,7 +43,7 @@ fn x509_v1_client_certificate_is_accepted() {
 }
 
 #[test]
-fn x509_v1_server_certificate_error_mentions_subject_alt_name() {
+fn error_for_x509_v1_server_certificate_mentions_subject_alt_name() {
     let mut authority = Authority::new("ca");
     let old = authority.issue_version_1(&Order::new("localhost", &[]));
     let server = plain(&files(Some(&old), None));
@@ -127,7 +127,7 @@ fn client_offering_only_p521_can_connect() {
 }
 
 #[test]
-fn pem_files_may_have_byte_order_marks_and_malformed_ones_get_a_helpful_error() {
+fn pem_loading_ignores_byte_order_marks_and_explains_malformed_files() {
     let mut authority = Authority::new("ca");
     let own = authority.issue(&Order::new("server", &["localhost"]));
     let marked = |text: &str| format!("\u{feff}{text}");

@@ -61,8 +61,8 @@ pub struct Material {
     /// The rustls configuration for incoming connections. `None` if no certificate is configured.
     pub server: Option<Arc<ServerConfig>>,
     pub client: Arc<ClientConfig>,
-    /// One entry per certificate file: what the file is used for, and the earliest expiry time among its certificates,
-    /// in Unix seconds.
+    /// The expiry time of each certificate file, in Unix seconds, paired with what the file is used for. For a file
+    /// with several certificates, it is the earliest of their expiry times.
     pub ends: Vec<(Role, i64)>,
 }
 

@@ -70,7 +70,8 @@ impl ActiveKeyExchange for Exchange {
     }
 }
 
-/// Verifies ECDSA P-521 signatures with one hash function.
+/// A signature verification algorithm for rustls: ECDSA on the P-521 curve, combined with one hash function such as
+/// SHA-256.
 #[derive(Debug)]
 struct Signed {
     id: AlgorithmIdentifier,
@@ -157,8 +158,8 @@ mod tests {
         b9";
     const SHARED: &str = "010cfc5f8cbc5b2778a165a1fcda35e7b1a9753b87e0024a7b8963e1d01c8250b897fdc163d06be5d8ba7ea1\
         8019471f4880aa15025ba62058a593c7a1e2eeb93187";
-    /// The message of the test signatures in `SIGNED`. They were made with `openssl dgst -sign`, one per hash function,
-    /// using the test key `OWN`.
+    /// The text that was signed to make the test signatures. Each signature was made with `openssl dgst -sign`, the
+    /// P-521 test key, and a different hash function.
     const MESSAGE: &[u8] = b"signed by openssl";
     const SIGNED: [(&Signed, &str); 3] = [
         (

@@ -10,8 +10,8 @@ pub type Stamp = Option<(u64, u64, i128)>;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     Wait,
-    /// The TLS files have changed, and the caller must read them now. It must then call [`Reload::took`] if they
-    /// loaded, or [`Reload::refused`] if they did not.
+    /// The TLS files have changed, and the caller must load them now. The caller must then report success with
+    /// [`Reload::took`] or failure with [`Reload::refused`].
     Read,
 }
 
@@ -38,8 +38,9 @@ impl Reload {
         if is_quiet && is_new { Step::Read } else { Step::Wait }
     }
 
-    /// Records that the TLS files were reloaded successfully. `after` is their metadata from just after the read. If it
-    /// shows that the files changed during the read, they will be read again.
+    /// Records that the TLS files were reloaded successfully. `after` is the files' metadata (inode, size, modification
+    /// time) from just after they were read. If the files changed while they were being read, they will be reloaded
+    /// again.
     pub fn took(&mut self, after: Vec<Stamp>) {
         // Record the stamps from before the read. If `after` differs, the files then still count as changed.
         self.taken = self.seen.clone();
@@ -72,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn change_during_reload_triggers_another_reload() {
+    fn file_change_during_reload_triggers_another_reload() {
         let mut reload = Reload::new(at(1));
         reload.look(at(2));
         assert_eq!(reload.look(at(2)), Step::Read);
@@ -81,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn failed_reload_is_retried_only_after_next_change() {
+    fn failed_reload_is_retried_only_after_the_files_change_again() {
         let mut reload = Reload::new(at(1));
         reload.look(at(2));
         assert_eq!(reload.look(at(2)), Step::Read);

@@ -252,7 +252,7 @@ fn auto_tls_members_accept_self_signed_certificates() {
 }
 
 #[test]
-fn certificate_listed_in_ca_file_is_still_checked_for_host_and_key_usage() {
+fn directly_trusted_certificate_still_needs_the_right_host_and_key_usage() {
     let hosts = ["localhost".to_owned()];
     // The validity period must include the present, because rustls checks it against the wall clock.
     let made = self_signed(&hosts, 100, 1_600_000_000).unwrap();

@@ -113,8 +113,8 @@ fn is_for_host(der: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), Er
     verify_server_name(&ParsedCertificate::try_from(der)?, host)
 }
 
-/// The certificates that are trusted. Each is accepted both as the root of a chain and as the remote side's own
-/// certificate.
+/// The CA certificates that the remote side is verified against. A remote certificate is trusted if it chains to one of
+/// them, or if it is itself listed in the CA file.
 #[derive(Clone, Debug)]
 pub struct Trusted {
     pub roots: Arc<RootCertStore>,
