@@ -84,7 +84,8 @@ impl Value<'_> {
     }
 }
 
-/// Decodes the fields of a message, each with its index in `known`. Unknown fields are skipped.
+/// Decodes the fields of the protobuf message `bytes`. `known` lists the fields that the message type defines. Returns
+/// each value with the index of its field in `known`, and skips unknown fields.
 fn fields<'a>(known: &[Field], mut bytes: &'a [u8]) -> Result<Vec<(usize, Value<'a>)>, Malformed> {
     let mut found = Vec::new();
     while bytes.has_remaining() {

@@ -23,8 +23,8 @@ use scan::Values;
 pub struct Requests {
     method: &'static Method,
     values: Values,
-    /// Whether the request message has been returned, for a method that takes only one. The rest of the HTTP body is
-    /// then ignored.
+    /// Whether the single request message of the call has already been decoded, so that the rest of the HTTP body is
+    /// ignored. Always false for a method that takes a stream of requests.
     is_done: bool,
     ended: bool,
 }

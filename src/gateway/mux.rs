@@ -35,8 +35,8 @@ fn clean(path: &str) -> String {
 
 /// Decodes the percent escapes in a URL path. Returns `None` if an escape is malformed.
 ///
-/// If the first segment contains an escaped slash (`%2F`), the path is returned undecoded, so that it matches no
-/// handler. The first segment selects the handler, and an escaped slash must not end that segment.
+/// A path with an escaped slash (`%2F`) in its first segment is returned undecoded, so that it matches no HTTP handler.
+/// Decoding would split that segment in two, and the first part could select the wrong handler.
 pub fn unescaped(path: &str) -> Option<String> {
     if !path.contains('%') {
         return Some(path.to_owned());

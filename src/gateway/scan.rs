@@ -44,7 +44,8 @@ enum Step {
     Continue,
     /// The byte just scanned is the last byte of the top-level JSON value.
     Ends,
-    /// The byte just scanned is not part of the top-level JSON value: that value was a number, which ended just before.
+    /// The top-level JSON value ended one byte before the byte just scanned. This happens with a number, whose end is
+    /// known only from the byte that follows it.
     Ended,
 }
 

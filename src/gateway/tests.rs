@@ -102,7 +102,7 @@ fn request_errors_match_protojson() {
 }
 
 #[test]
-fn request_stream_yields_one_message_per_json_value() {
+fn each_json_value_in_a_streamed_body_becomes_one_request() {
     let mut requests = Requests::new(method("/v3/lease/keepalive"));
     requests.push(br#"{"ID":1}{"I"#);
     assert_eq!(requests.next_message().unwrap(), Some(vec![8, 1]));
@@ -114,7 +114,7 @@ fn request_stream_yields_one_message_per_json_value() {
 }
 
 #[test]
-fn json_responses_use_proto_field_names_and_order_and_omit_zero_values() {
+fn json_responses_follow_the_proto_schema_and_omit_zero_values() {
     let header =
         Some(ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 2, raft_term: 0 });
     let kv = KeyValue {
@@ -162,7 +162,7 @@ fn json_responses_use_proto_field_names_and_order_and_omit_zero_values() {
 }
 
 #[test]
-fn member_list_json_keeps_the_capitals_in_field_names_such_as_id() {
+fn member_list_json_keeps_uppercase_field_names() {
     let member = crate::proto::etcdserverpb::Member {
         id: 1,
         peer_urls: vec!["http://a:1".into(), "http://b:2".into()],
