@@ -144,7 +144,7 @@ fn schemas() -> impl Iterator<Item = descriptor::File> {
 }
 
 #[test]
-fn every_message_enum_and_method_has_the_names_and_numbers_of_etcd() {
+fn protobuf_schema_has_the_same_names_and_numbers_as_etcd() {
     let mut ours = Vec::new();
     for file in schemas() {
         if file.package.starts_with("google.") || file.package.starts_with("grpc.") {
@@ -238,7 +238,7 @@ fn internal_raft_request_embeds_put_request_as_field_4() {
 }
 
 #[test]
-fn internal_raft_request_high_field_numbers_match_etcd() {
+fn high_field_numbers_of_internal_raft_request_match_etcd() {
     // downgrade_version_test = 9900 { ver "3" }; authenticate = 1012 {}.
     let bytes: &[u8] = b"\xa2\x3f\x00\xe2\xea\x04\x03\x0a\x013";
     let entry = pb::InternalRaftRequest::decode(bytes).unwrap();

@@ -10,8 +10,8 @@ use super::etcdserverpb::{
     Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 
-/// Maximum nesting depth of transactions, including the outermost. Chosen to exceed etcd's default limit while using
-/// only a small part of a thread's stack.
+/// Maximum nesting depth of transactions, including the outermost. It exceeds the depth that etcd accepts by default
+/// (128, from `--max-txn-ops`), yet decoding this deep uses only a small part of a thread's stack.
 pub const TXN_DEPTH_MAX: usize = 160;
 
 /// The bytes are not a valid `TxnRequest`, or are nested too deeply.
@@ -71,8 +71,9 @@ fn decode_op(mut rest: Bytes, depth: usize) -> Result<RequestOp, Malformed> {
     Ok(RequestOp { request })
 }
 
-/// Consumes the next protobuf field of `rest`. A field with a number up to `known` must be a nested message, and its
-/// number and bytes are returned. A field with a higher number is skipped, and gives `None`.
+/// Consumes the next protobuf field of `rest`, and returns the field's number and bytes. `known` is the highest field
+/// number that the message type defines, and all fields up to it must be nested messages. A field with a higher number
+/// is skipped, and the result is `None`.
 fn take_field(rest: &mut Bytes, known: u32) -> Result<Option<(u32, Bytes)>, Malformed> {
     let (field, wire_type) = decode_key(rest)?;
     if field > known {
