@@ -5,8 +5,8 @@
 pub(super) const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// Receive window of the whole connection.
 pub(super) const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// The client sends a WINDOW_UPDATE once it has received `window size >> WINDOW_CREDIT_SHIFT` bytes, which is a quarter
-/// of the window.
+/// Sets how often the client sends a WINDOW_UPDATE: whenever it has received `window size >> WINDOW_CREDIT_SHIFT`
+/// bytes. A shift of 2 means after each quarter of the window.
 pub(super) const WINDOW_CREDIT_SHIFT: u32 = 2;
 /// Initial window size in RFC 9113, before any SETTINGS or WINDOW_UPDATE.
 pub(super) const WINDOW_BYTES_DEFAULT: u32 = 65_535;

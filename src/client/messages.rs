@@ -10,7 +10,7 @@ pub enum Want {
     Nothing,
 }
 
-/// Reason for rejecting a message.
+/// The reason why the client cannot accept a gRPC response message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unreadable {
     Compressed,
@@ -27,7 +27,8 @@ pub struct Messages {
 }
 
 impl Messages {
-    /// Consumes `data` and calls `emit` for each complete message, in order.
+    /// Splits `data`, the next bytes of a response body, into gRPC messages. Calls `emit` for each complete message, in
+    /// order.
     #[inline]
     pub fn push(
         &mut self,

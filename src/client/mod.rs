@@ -47,7 +47,7 @@ const SETTINGS_ENABLE_PUSH: u16 = 2;
 const SETTINGS_MAX_CONCURRENT_STREAMS: u16 = 3;
 const SETTINGS_INITIAL_WINDOW_SIZE: u16 = 4;
 const STREAM_ID_MAX: u32 = (1 << 31) - 1;
-/// An output buffer that has grown beyond this size is freed once it is empty.
+/// Maximum capacity, in bytes, that a connection's output buffer keeps once it is empty. A larger buffer is freed.
 const OUTPUT_BYTES_KEPT: usize = 1 << 20;
 
 /// An event on a stream. `token` is the identifier that the caller chose when opening the stream.
@@ -223,8 +223,9 @@ impl Connection {
         }
     }
 
-    /// Starts a call that sends the single request `message`. `token` identifies the call in events. Call this only if
-    /// `is_ready` is true and `is_ending` is false.
+    /// Starts a gRPC call that sends the single request `message`. `token` is an ID of the caller's choice, which the
+    /// call's events carry. The connection must have received the server's SETTINGS (`is_ready`), and must not be
+    /// shutting down (`is_ending`).
     pub fn open(&mut self, method: Method, message: &[u8], want: Want, token: u32) {
         let key = self.open_stream(method, want, token);
         self.send(key, message, true);
@@ -277,7 +278,8 @@ impl Connection {
         self.header_encoder.set_timeout_ms(timeout_ms);
     }
 
-    /// Cancels the call whose handle `open_stream` returned as `key`. No `Event::End` is reported for the call.
+    /// Cancels a gRPC call with RST_STREAM. `key` is the handle that `open_stream` returned. The caller gets no
+    /// `Event::End` for the cancelled call.
     pub fn cancel(&mut self, key: usize) {
         let Some(id) = self.streams.get(key).map(|stream| stream.id) else { return };
         frame::write_rst_stream(StreamId(id), ErrorCode::CANCEL, &mut self.output);
@@ -631,7 +633,8 @@ fn complete(partial: &mut Vec<u8>, length: usize, input: &mut &[u8]) -> bool {
     partial.len() >= length
 }
 
-/// Length of the frame that starts `octets`, including its header. If the header is incomplete, returns `HEADER_LEN`.
+/// Returns the length of the HTTP/2 frame at the start of `octets`, including the frame header. If `octets` is shorter
+/// than a frame header, returns the length of a frame header.
 fn frame_len(octets: &[u8]) -> Result<usize, Broken> {
     match FrameHeader::parse(octets) {
         None => Ok(HEADER_LEN),

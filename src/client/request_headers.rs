@@ -22,7 +22,8 @@ const LITERAL_CONTENT_TYPE: u8 = 0x5f;
 const LITERAL_USER_AGENT: u8 = 0x7a;
 const LITERAL_NEW_NAME: u8 = 0x40;
 const FIRST_DYNAMIC_INDEX: usize = 62;
-/// Number of fields that every request has besides method, scheme and path.
+/// Number of header fields that every request has besides `:method`, `:scheme` and `:path`. They are `:authority`,
+/// `content-type`, `te` and `user-agent`.
 const COMMON: usize = 4;
 
 const USER_AGENT: &str = concat!("ringd/", env!("CARGO_PKG_VERSION"));
@@ -36,10 +37,11 @@ pub struct RequestHeaderEncoder {
     timeout_ms: Option<u32>,
     /// Number of entries added to the dynamic table so far.
     entries: usize,
-    /// For each gRPC method, which dynamic table entry holds its `:path`, counted from 0 in order of insertion. `None`
-    /// until the path has been added to the table.
+    /// For each gRPC method, the HPACK dynamic table entry that holds the method's `:path`. Entries are numbered from 0
+    /// in order of insertion. `None` if the path is not in the table yet.
     paths: [Option<usize>; METHODS],
-    /// Whether the dynamic table is used. False if the server's table is smaller than the default size.
+    /// Whether request headers are encoded with the HPACK dynamic table. False if the table is too small for all method
+    /// paths and common headers, or if the server has lowered the table's size.
     indexes: bool,
     needs_table_update: bool,
 }

@@ -144,7 +144,7 @@ fn headers(fields: &[(&[u8], &[u8])], flags: u8) -> Vec<u8> {
 }
 
 #[test]
-fn call_outcome_reflects_grpc_status_http_status_reset_or_malformed_response() {
+fn failed_calls_report_why_they_failed() {
     let ok: &[(&[u8], &[u8])] = &[(b":status", b"200")];
     let status = |code: u32, text: &str| Outcome::Status(code, text.to_owned());
     let only = |fields: &[(&[u8], &[u8])]| headers(fields, flags::END_STREAM);
@@ -215,7 +215,7 @@ fn calls_that_the_server_accepted_before_goaway_still_complete() {
 }
 
 #[test]
-fn client_acknowledges_ping_and_settings_frames_unless_they_are_acks() {
+fn client_acknowledges_pings_and_settings_but_not_acks() {
     let mut client = started();
     receive(&mut client, &frame_of(Kind::Ping, 0, 0, b"12345678")).unwrap();
     assert_eq!(client.output(), frame_of(Kind::Ping, flags::ACK, 0, b"12345678"));
