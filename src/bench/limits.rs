@@ -26,12 +26,13 @@ pub(super) const PREFILL_BYTES_PER_TXN: usize = 512 << 10;
 pub(super) const RECONNECT_PAUSE_NS: u64 = 100_000_000;
 /// Timeout for establishing all connections at the start of a run.
 pub(super) const CONNECT_TIMEOUT_NS: u64 = 10_000_000_000;
-/// How long a run waits for its last requests, measured from the latest response. It also limits how long a run with
-/// `--rate` may go on sending overdue requests after its planned end.
+/// Maximum time that a benchmark run waits for the next response after it has sent its last request. A run with
+/// `--rate` also uses this time as a grace period: it keeps sending overdue requests for at most this long after its
+/// planned end.
 pub(super) const DRAIN_TIMEOUT_NS: u64 = 10_000_000_000;
 
-/// The largest latency that a histogram records: one hour. The smallest is a nanosecond, and the precision is three
-/// significant digits.
+/// The largest latency that the benchmark's histograms record: one hour. They record latencies from one nanosecond up,
+/// with three significant digits.
 pub(super) const LATENCY_NS_MAX: u64 = 3_600_000_000_000;
 pub(super) const LATENCY_DIGITS: u8 = 3;
 /// Maximum number of seconds for which a run keeps per-second statistics. Later results are added to the last entry.

@@ -84,11 +84,11 @@ Examples:
     after_help = EPILOGUE
 )]
 pub struct Options {
-    /// What to ask of the server, see above
+    /// Workload to run: one of the shapes listed above
     #[arg(value_enum, value_name = "SHAPE", hide_possible_values = true)]
     pub shape: Shape,
 
-    /// Servers, with commas between them
+    /// Server addresses, separated by commas
     #[arg(
         long,
         value_delimiter = ',',
@@ -97,19 +97,19 @@ pub struct Options {
         help_heading = "Server"
     )]
     pub endpoints: Vec<String>,
-    /// CA file for the servers [default: the system's CAs]
+    /// CA file for verifying the servers [default: the system's CAs]
     #[arg(long, value_name = "FILE", help_heading = "Server")]
     pub cacert: Option<PathBuf>,
-    /// Client certificate
+    /// Client certificate file for TLS
     #[arg(long, value_name = "FILE", requires = "key", help_heading = "Server")]
     pub cert: Option<PathBuf>,
-    /// Private key of the certificate
+    /// Private key file of the client certificate
     #[arg(long, value_name = "FILE", requires = "cert", help_heading = "Server")]
     pub key: Option<PathBuf>,
     /// Do not verify the servers' certificates
     #[arg(long, alias = "insecure-skip-tls-verify", help_heading = "Server")]
     pub insecure: bool,
-    /// Connections
+    /// Number of connections to open
     #[arg(
         long,
         short,
@@ -119,26 +119,26 @@ pub struct Options {
         help_heading = "Server"
     )]
     pub connections: usize,
-    /// Requests in flight on each connection
+    /// Maximum requests in flight per connection
     #[arg(long, short, default_value_t = 20, value_name = "N", help_heading = "Server")]
     pub streams: usize,
-    /// NAME:PASSWORD, where the server requires a user
+    /// Authenticate as this user, given as NAME:PASSWORD
     #[arg(long, value_name = "USER", help_heading = "Server")]
     pub user: Option<String>,
-    /// Connect anew for each request; that time counts
+    /// Open a new connection per request; latency includes connecting
     #[arg(long, help_heading = "Server")]
     pub reconnect: bool,
 
-    /// Requests per second, answered or not [default: closed loop]
+    /// Requests per second, regardless of responses [default: closed loop]
     #[arg(long, short, value_name = "PER_SECOND", help_heading = "Load")]
     rate: Option<f64>,
-    /// End after this many requests [default: --duration]
+    /// Stop after this many requests [default: stop after --duration]
     #[arg(long, short = 'n', value_name = "N", conflicts_with = "duration", help_heading = "Load")]
     pub total: Option<u64>,
     /// How long to measure [default: 10s]
     #[arg(long, short, value_parser = nanoseconds, value_name = "TIME", help_heading = "Load")]
     duration: Option<u64>,
-    /// How long to load before measuring
+    /// How long to send requests before measuring starts
     #[arg(
         long,
         short,
@@ -148,20 +148,20 @@ pub struct Options {
         help_heading = "Load"
     )]
     pub warmup: u64,
-    /// Same seed, same requests
+    /// Random seed; the same seed gives the same requests
     #[arg(long, default_value_t = 1, value_name = "N", help_heading = "Load")]
     pub seed: u64,
 
     /// Put this many keys, in order, before anything is measured
     #[arg(long, default_value_t = 0, value_name = "N", help_heading = "Keys")]
     pub prefill: u64,
-    /// Different keys [default: the prefill, or 10000]
+    /// Number of distinct keys to use [default: --prefill, or 10000]
     #[arg(long, alias = "key-space-size", value_name = "N", help_heading = "Keys")]
     keys: Option<u64>,
-    /// Octets of a key: the prefix, and a number
+    /// Size of each key in bytes, including --prefix
     #[arg(long, default_value_t = 16, value_name = "BYTES", help_heading = "Keys")]
     pub key_size: usize,
-    /// Octets of a value
+    /// Size of each value in bytes
     #[arg(
         long,
         alias = "val-size",
@@ -173,59 +173,59 @@ pub struct Options {
     /// Prefix of all keys
     #[arg(long, default_value = "bench/", value_name = "TEXT", help_heading = "Keys")]
     pub prefix: String,
-    /// Keys one after the other, not at random
+    /// Use the keys in ascending order instead of at random
     #[arg(long, alias = "sequential-keys", help_heading = "Keys")]
     pub sequential: bool,
 
-    /// Read without asking the other members
+    /// Send serializable reads instead of linearizable ones
     #[arg(long, help_heading = "Reads (range, mixed)")]
     pub serializable: bool,
-    /// Lists of up to this many keys, from a key on; 0 is all keys (range)
+    /// List up to this many keys per request; 0 lists all keys (range workload)
     #[arg(long, value_name = "N", help_heading = "Reads (range, mixed)")]
     pub limit: Option<u64>,
-    /// Count all keys (range)
+    /// Request only the number of keys (range workload)
     #[arg(long, conflicts_with = "limit", help_heading = "Reads (range, mixed)")]
     pub count_only: bool,
-    /// Lists without values (range)
+    /// List keys without their values (range workload)
     #[arg(long, requires = "limit", help_heading = "Reads (range, mixed)")]
     pub keys_only: bool,
-    /// Lists by RangeStream, which etcd has from 3.7 on (range)
+    /// List keys with the RangeStream RPC of etcd 3.7+ (range workload)
     #[arg(long, requires = "limit", help_heading = "Reads (range, mixed)")]
     pub range_stream: bool,
-    /// How many requests of a hundred are reads (mixed)
+    /// Percentage of requests that are reads (mixed workload)
     #[arg(long, default_value_t = 80, value_name = "N", help_heading = "Reads (range, mixed)")]
     pub read_percent: u64,
 
-    /// Puts of a transaction (txn) [default: 4]
+    /// Number of puts per transaction (txn workload) [default: 4]
     #[arg(long, value_name = "N", help_heading = "Transactions (txn)")]
     ops: Option<u64>,
 
-    /// Watchers [default: 1000; of each resource of kubernetes: 3]
+    /// Number of watchers [default: 1000; kubernetes: 3 per resource type]
     #[arg(long, value_name = "N", help_heading = WATCHES)]
     watchers: Option<u64>,
-    /// Streams that the watchers share (watch) [default: the connections]
+    /// Number of gRPC watch streams (watch workload) [default: --connections]
     #[arg(long, value_name = "N", help_heading = WATCHES)]
     watch_streams: Option<usize>,
-    /// Events with the value before (watch)
+    /// Request the previous value with each watch event (watch workload)
     #[arg(long, help_heading = WATCHES)]
     pub prev_kv: bool,
-    /// Hold the watchers and put nothing (watch)
+    /// Keep the watchers open, but send no puts (watch workload)
     #[arg(long, help_heading = WATCHES)]
     pub idle: bool,
-    /// Keep-alives of a lease before it is revoked (lease)
+    /// Keep-alives to send per lease before revoking it (lease)
     #[arg(long, default_value_t = 10, value_name = "N", help_heading = WATCHES)]
     pub keep_alives: u64,
-    /// Nodes, with a lease each; --keys are pods (kubernetes)
+    /// Number of Kubernetes nodes; --keys sets the pod count
     #[arg(long, default_value_t = 1_000, value_name = "N", help_heading = WATCHES)]
     pub nodes: u64,
-    /// Objects of a page of a list (kubernetes)
+    /// Maximum objects per page when listing pods (kubernetes)
     #[arg(long, default_value_t = 500, value_name = "N", help_heading = WATCHES)]
     pub page_limit: u64,
 
-    /// Write the result as JSON; - is the standard output, instead of the table
+    /// Write the result to this JSON file; with -, print JSON instead of the table
     #[arg(long, value_name = "FILE", help_heading = "Result")]
     pub json: Option<PathBuf>,
-    /// Draw the distribution of the latencies
+    /// Write a plot of the latency distribution to this SVG file
     #[arg(long, value_name = "FILE", help_heading = "Result")]
     pub svg: Option<PathBuf>,
     /// Show no progress
@@ -235,7 +235,7 @@ pub struct Options {
     #[arg(long, short, action = clap::ArgAction::HelpShort, help_heading = "Result")]
     help: Option<bool>,
 
-    /// The parsed `endpoints`.
+    /// The servers to send requests to, parsed from `--endpoints`.
     #[arg(skip)]
     pub places: Vec<Endpoint>,
     /// Auth token, set once the user has authenticated.
@@ -410,7 +410,7 @@ mod tests {
     }
 
     #[test]
-    fn default_options_give_a_runnable_load() {
+    fn omitted_options_get_their_default_values() {
         let put = options("put");
         assert_eq!((put.shape, put.connections, put.streams), (Shape::Put, 10, 20));
         assert_eq!((put.until(), put.warmup), (Until::Duration(DURATION_DEFAULT_NS), 0));

@@ -57,7 +57,8 @@ impl Schedule {
         self.measured_from_ns
     }
 
-    /// Returns the next request if it is due, and counts it as sent. Call this only if another request can be sent now.
+    /// Returns the timing of the next benchmark request if that request is due, and counts it as sent. Call this only
+    /// when a connection has room for another request.
     #[inline]
     pub fn take(&mut self, now_ns: u64) -> Option<Due> {
         let start_ns = self.next_start_ns(now_ns);
@@ -71,8 +72,8 @@ impl Schedule {
         Some(Due { start_ns, is_measured })
     }
 
-    /// Whether `take` has returned the last request of the run. With a fixed rate, this stays false after the end time
-    /// while overdue requests remain.
+    /// Whether the benchmark run has no more requests to send. With `--rate`, this stays false after the run's end time
+    /// as long as overdue requests remain.
     pub fn is_over(&self, now_ns: u64) -> bool {
         self.ends_before(self.next_start_ns(now_ns))
     }
@@ -83,7 +84,8 @@ impl Schedule {
         self.rate_per_second.map(|_| self.next_start_ns(0))
     }
 
-    /// End time of the load, if it is limited by a duration.
+    /// The time at which the benchmark stops sending requests. `None` if the run is limited by a number of requests
+    /// instead of a duration.
     pub fn end_ns(&self) -> Option<u64> {
         match self.until {
             Until::Duration(duration_ns) => Some(self.measured_from_ns + duration_ns),
@@ -128,7 +130,7 @@ mod tests {
     const MS: u64 = 1_000_000;
 
     #[test]
-    fn without_a_rate_a_request_is_always_due_until_the_duration_ends() {
+    fn without_a_rate_requests_are_sent_immediately_until_the_run_ends() {
         let mut schedule = Schedule::new(None, 100, 50, Until::Duration(200));
         assert_eq!(schedule.take(100), Some(Due { start_ns: 100, is_measured: false }));
         assert_eq!(schedule.take(150), Some(Due { start_ns: 150, is_measured: true }));

@@ -21,7 +21,7 @@ pub struct Stats {
     pub timeline: Vec<Second>,
 }
 
-/// Latencies of one kind of operation.
+/// The name and the latency histogram of one kind of benchmark operation, such as put or range.
 #[derive(Debug)]
 pub struct Tally {
     pub name: &'static str,
@@ -131,7 +131,7 @@ pub fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_NS_MAX, LATENCY_DIGITS).expect("bounds that are in order")
 }
 
-/// Returns the error code and message to report for an outcome.
+/// Returns the error code and the message under which the benchmark report lists a gRPC call that ended with `outcome`.
 pub fn describe(outcome: &Outcome) -> (String, String) {
     match outcome {
         Outcome::Ok => ("OK".to_owned(), String::new()),
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_counts_requests_in_the_second_they_end() {
+    fn per_second_statistics_count_requests_by_completion_time() {
         let mut stats = Stats::new(&["get"]);
         stats.start_ns = 10 * NS_PER_SECOND;
         stats.done(0, 10 * NS_PER_SECOND, 10 * NS_PER_SECOND + 7);

@@ -33,7 +33,8 @@ pub fn number(field: u32, value: i64, out: &mut Vec<u8>) {
     }
 }
 
-/// Writes an integer member of a `oneof`, which must be present even if it is zero.
+/// Writes an integer field that belongs to a protobuf `oneof`. Unlike an ordinary field, it is written even if it is
+/// zero.
 #[inline]
 pub fn member(field: u32, value: i64, out: &mut Vec<u8>) {
     tag(field, VARINT, out);

@@ -27,13 +27,14 @@ use super::schedule::Schedule;
 use super::stats::{Stats, describe};
 use super::work::{self, Reaction, Request, RequestContext, Via, Workload};
 
-/// Index of a connection.
+/// Identifies one of the load generator's connections to the servers, by its index in the list of connections.
 pub type LinkId = usize;
 
 /// The gRPC status code NOT_FOUND.
 const NOT_FOUND: u32 = 5;
-/// The first of the call IDs (tokens) that identify long-lived streams, such as watches. A smaller ID belongs to a
-/// unary request, and is that request's index in `slots`.
+/// The lowest call ID that is used for a long-lived stream, such as a watch. The load generator gives each gRPC call an
+/// ID, which response events carry. An ID below this constant belongs to a unary request, and is an index into the
+/// table of requests in flight.
 const LONG_STREAMS: u32 = 1 << 31;
 
 #[derive(Debug)]
@@ -71,8 +72,8 @@ enum LongStreamState {
     Open(usize),
 }
 
-/// All state of a benchmark run that response events update. It is separate from the connections, so that it can be
-/// changed while a connection is mutably borrowed.
+/// The state of a benchmark run that changes when responses arrive, such as the statistics and the requests in flight.
+/// The connections are stored elsewhere, so that this state can be changed while a connection is mutably borrowed.
 struct RunState {
     options: Options,
     work: Box<dyn Workload>,
@@ -80,8 +81,8 @@ struct RunState {
     phase: Phase,
     slots: Vec<Option<InFlight>>,
     in_flight: usize,
-    /// Time of the latest response while the run waits for its last requests. Each such response extends the deadline
-    /// of that wait, and this field is then reset to `None`.
+    /// Time of the latest response during the final phase of the run, which only waits for outstanding responses. The
+    /// engine takes this value, leaving `None`, to restart the timeout of that phase.
     drained_ns: Option<u64>,
     free: VecDeque<usize>,
     long: Vec<LongStreamState>,
@@ -153,8 +154,8 @@ impl Engine {
         places[link % places.len()].authority()
     }
 
-    /// Returns a connection that is due to be dialled. The caller must then call [`Engine::connected`] or
-    /// [`Engine::lost`].
+    /// Returns the index of a connection that the caller must open now, if any. The caller must report the result with
+    /// [`Engine::connected`] or [`Engine::lost`].
     pub fn wants_connection(&mut self, now_ns: u64) -> Option<LinkId> {
         if matches!(self.core.phase, Phase::Drain | Phase::Done) {
             return None;
@@ -334,7 +335,8 @@ impl Engine {
         Report::new(&self.core.options, &self.core.stats, self.unsent, self.lost, bytes)
     }
 
-    /// Data for the progress line: the phase, the numbers of completed and failed requests, and the latency so far.
+    /// Returns the data for the progress line of `ringd bench`: the name of the current phase, the number of completed
+    /// requests, the number of failed requests, and the latency so far.
     pub fn progress(&self) -> (&'static str, u64, u64, Latency) {
         let stats = &self.core.stats;
         let phase = match self.core.phase {
@@ -405,7 +407,7 @@ impl Engine {
         }
     }
 
-    /// Starts the requests that are due, as long as a connection is below its limit of requests in flight.
+    /// Sends the benchmark requests that are due, until every connection has its maximum number of requests in flight.
     fn fill(&mut self, now_ns: u64) {
         let core = &mut self.core;
         while let Some(&slot) = core.free.front() {
@@ -589,8 +591,8 @@ impl RunState {
         }
     }
 
-    /// Counts the requests without a response and the undelivered watch events as errors. Called at the end of the run,
-    /// when it stops waiting for them.
+    /// Ends the wait for outstanding responses at the end of a benchmark run. Each unanswered request and each
+    /// undelivered watch event is counted as an error.
     fn give_up(&mut self, now_ns: u64) {
         let waiting = self.slots.iter().flatten().filter(|in_flight| in_flight.is_measured);
         let count = waiting.count() as u64;

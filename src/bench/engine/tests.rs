@@ -8,7 +8,7 @@ use crate::h2::{self, Limits, StreamId};
 
 const MS: u64 = 1_000_000;
 
-/// The server side of one connection. It holds requests until the test tells it to respond.
+/// The fake server's end of one connection. It keeps requests unanswered until the test tells it to respond.
 struct Peer {
     connection: h2::Connection,
     held: Vec<StreamId>,
@@ -52,7 +52,8 @@ impl World {
         World { engine: Engine::new(*options, 0), peers, now_ns: 0 }
     }
 
-    /// Opens connections, then exchanges bytes until neither side has output left.
+    /// Opens the connections that the load generator asks for. Then passes bytes between the load generator and the
+    /// fake servers until neither has output left.
     fn turn(&mut self) {
         while let Some(link) = self.engine.wants_connection(self.now_ns) {
             self.peers[link] = Some(Peer::new());
@@ -89,7 +90,8 @@ impl World {
         }
     }
 
-    /// Runs for `ms` milliseconds. If `answers` is set, the server responds to each request after 1 ms.
+    /// Runs the benchmark for `ms` simulated milliseconds. If `answers` is true, the fake server responds to each
+    /// request after 1 ms; otherwise it does not respond.
     fn run(&mut self, ms: u64, answers: bool) {
         for _ in 0..ms {
             self.turn();
@@ -132,7 +134,7 @@ fn open_loop_latency_includes_server_stalls() {
 }
 
 #[test]
-fn closed_loop_keeps_maximum_requests_in_flight_and_measures_only_after_warm_up() {
+fn closed_loop_keeps_connections_full_and_excludes_the_warm_up() {
     let mut world = World::new("range -c 3 -s 5 -d 100ms -w 50ms");
     world.turn();
     assert_eq!(world.held(), 15);
@@ -156,7 +158,7 @@ fn total_option_measures_exactly_that_many_requests() {
 }
 
 #[test]
-fn the_key_space_is_filled_before_anything_is_measured() {
+fn prefill_writes_all_keys_before_measuring_starts() {
     let mut world = World::new("range -n 10 -c 1 -s 2 --prefill 350");
     world.turn();
     // Two of the four transactions of up to 100 keys.
@@ -223,7 +225,7 @@ fn after_goaway_the_client_awaits_pending_responses_and_then_reconnects() {
 }
 
 #[test]
-fn requests_without_a_response_fail_after_a_timeout_at_the_end_of_the_run() {
+fn unanswered_requests_time_out_at_the_end_of_the_run() {
     let mut world = World::new("put -d 10ms -c 1 -s 2");
     world.run(20, false);
     assert_eq!(world.engine.outcome(), None);
@@ -235,7 +237,7 @@ fn requests_without_a_response_fail_after_a_timeout_at_the_end_of_the_run() {
 }
 
 #[test]
-fn each_response_extends_the_wait_for_the_last_requests_of_a_run() {
+fn each_response_restarts_the_timeout_for_outstanding_requests() {
     let mut world = World::new("put -n 3 -c 3 -s 1");
     world.run(2, false);
     for link in 0..3 {
@@ -273,7 +275,7 @@ fn stopped_run_reports_partial_results() {
 }
 
 #[test]
-fn reconnect_option_connects_per_request_and_includes_connecting_in_latency() {
+fn reconnect_option_includes_connection_setup_in_each_latency() {
     let mut world = World::new("put -c 3 -s 1 -n 30 --reconnect");
     let mut dialled = 0;
     for _ in 0..200 {

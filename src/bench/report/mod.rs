@@ -14,8 +14,8 @@ use super::work::DELIVERY;
 pub use plot::{Curve, plot};
 pub use table::table;
 
-/// Resolution of the reported latency distribution: this many points from the 0th to the 50th percentile, as many from
-/// the 50th to the 75th, from the 75th to the 87.5th, and so on. Enough for a smooth curve.
+/// The number of points that the reported latency distribution has in each percentile interval. The intervals halve in
+/// width towards the tail: 0 to 50 %, 50 to 75 %, 75 to 87.5 %, and so on. This many points give a smooth curve.
 const QUANTILES_PER_HALVING: u32 = 4;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -8,8 +8,8 @@ use super::{Request, RequestContext, Via};
 use crate::client::{Method, Want};
 use crate::proto::prefix_end;
 
-/// The buffer of random bytes from which values are taken is this many bytes longer than one value. Each value is a
-/// slice of that buffer at a random offset, so it is incompressible but costs only a copy.
+/// The number of bytes by which the benchmark's buffer of random data is longer than one value. Each value to put is
+/// copied from a random offset in that buffer, so values vary and are incompressible, yet are cheap to generate.
 const POOL_EXTRA_BYTES: usize = 64 << 10;
 
 /// The keys that a benchmark uses. Each key is a common prefix followed by a decimal number of fixed width.
@@ -58,7 +58,7 @@ impl KeySpace {
         &self.prefix
     }
 
-    /// The range end that covers all keys with the prefix.
+    /// Returns the `range_end` of a range request that covers all of the benchmark's keys, which share one prefix.
     pub fn end(&self) -> Vec<u8> {
         prefix_end(&self.prefix).into()
     }
@@ -125,8 +125,8 @@ impl Prefill {
         Prefill { next: 0, end: count, per_txn: (fit as u64).clamp(1, PREFILL_KEYS_PER_TXN) }
     }
 
-    /// Encodes the next transaction of puts, or returns `None` once all keys are written. The `tag` field of the
-    /// returned request is the number of the first key that it puts.
+    /// Encodes the next transaction that creates initial keys for the benchmark. Returns `None` once all keys are
+    /// written. The `tag` field of the returned request holds the index of the transaction's first key.
     pub fn next(
         &mut self,
         draw: RequestContext<'_>,

@@ -44,11 +44,11 @@ const DELIVERED: usize = 7;
 
 /// Size in bytes of a Kubernetes node lease (`coordination/v1.Lease`) in protobuf, including its metadata.
 const LEASE_BYTES: usize = 400;
-/// Limits how many pods are absent at once. If more than one in this many pods is currently deleted, the workload
-/// recreates a pod instead of deleting another.
+/// Limits the share of simulated pods that are deleted at any one time to about 1 / `PODS_PER_MISSING`. Above that
+/// share, the workload recreates a deleted pod instead of deleting another.
 const PODS_PER_MISSING: usize = 10;
-/// Maximum number of random picks to find an object that exists and has no write in flight. If all picks fail, the
-/// workload sends a read instead of a write.
+/// Maximum number of random attempts to pick a pod or lease to write. An attempt fails if the picked object does not
+/// exist or already has a write in flight. If all attempts fail, the workload sends a read instead.
 const TRIES: usize = 8;
 const PROGRESS_INTERVAL_NS: u64 = 100_000_000;
 /// An encoded `WatchRequest` with an empty `progress_request` (field 3).
@@ -79,7 +79,8 @@ struct Resource {
     objects: Vec<Object>,
     prefill: Prefill,
     values: Values,
-    /// Number of acknowledged changes. Each one produces an event for every watcher.
+    /// Number of writes to objects of this Kubernetes type that the server has acknowledged. Each watcher of the type
+    /// must receive one event per write.
     changes: u64,
 }
 
@@ -180,10 +181,15 @@ impl Kubernetes {
         Kind::Get
     }
 
-    /// Picks the object for a write of the given `kind`. Returns the kind of write to send, the index of the object's
-    /// type (leases or pods), and the object's index. A pod deletion becomes a creation if too many pods are absent,
-    /// and a creation becomes an update if none is. Returns `None` if no existing object without a write in flight is
-    /// found.
+    /// Picks the pod or node lease that the next write changes.
+    ///
+    /// Returns the kind of write to send, the index of the resource type (leases or pods), and the index of the object.
+    /// The returned kind can differ from the requested `kind`:
+    ///
+    /// - A pod deletion becomes a creation if too many pods are already deleted.
+    /// - A pod creation becomes an update if no pod is deleted.
+    ///
+    /// Returns `None` if the random search finds only objects that are deleted or already being written.
     fn draw_change(&mut self, kind: Kind, random: &mut Random) -> Option<(Kind, usize, usize)> {
         let pods = self.resources[PODS].objects.len();
         let kind = match kind {
@@ -338,8 +344,9 @@ fn request(method: Method, kind: Kind, want: Want) -> Request {
     Request { via: Via::Unary(method), operation: kind as usize, want, tag: kind as u64 }
 }
 
-/// The bit of `Request::tag` that is set in the transactions that create the initial objects. The other bits say
-/// whether the objects are pods or leases, and hold the number of the first object.
+/// A flag bit that marks a request as one of the transactions that create the initial pods and leases. It is set in
+/// `Request::tag`, a value that the workload gets back with the response. The tag's other bits say whether the
+/// transaction creates pods or leases, and hold the index of its first object.
 const PREFILL: u64 = 1 << 62;
 const PREFILL_PODS: u64 = 1 << 61;
 

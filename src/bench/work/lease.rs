@@ -52,8 +52,9 @@ impl Workload for Leases {
         None
     }
 
-    /// Encodes the next request in the cycle of grant, keep-alives and revoke for the lease at index `slot`. Protobuf
-    /// field 1 is the TTL in a grant, and the lease ID in a keep-alive or revoke.
+    /// Encodes the next request for the lease at index `slot`. Each lease is granted, kept alive several times,
+    /// revoked, and then granted anew. The request has only protobuf field 1: the TTL for a grant, and otherwise the
+    /// lease ID.
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request {
         let lease = &mut self.leases[slot];
         let (via, operation, number) = match lease.id {

@@ -20,8 +20,8 @@ pub use watch::STAMP_BYTES;
 /// the other measured operations, a delivery is not a request.
 pub const DELIVERY: &str = "delivery";
 
-/// Identifies one of the benchmark's concurrent senders (slots), each of which has at most one request in flight. The
-/// index also determines which connection the sender uses.
+/// The index of one of the benchmark's concurrent request senders. Each sender has at most one request in flight, and
+/// always uses the same connection.
 pub type SlotId = usize;
 
 /// The inputs and the output buffer for encoding one request.
@@ -62,11 +62,14 @@ pub struct LongStream {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reaction {
     Nothing,
-    /// The stream message is a response that reports success. Holds the index of the sender whose request it completes.
+    /// The message received on the stream is a successful response to a request, such as a lease keep-alive. Holds the
+    /// index of the concurrent sender that sent the request.
     Completes(SlotId),
-    /// The stream message is a response that reports failure. Holds the index of the sender whose request it completes.
+    /// The message received on the stream says that a request, such as a lease keep-alive, has failed. Holds the index
+    /// of the concurrent sender that sent the request.
     Fails(SlotId),
-    /// The engine must send this encoded message on the stream from which the handled message came.
+    /// The workload replies to a message that it has received on a stream. Holds the encoded reply, which the benchmark
+    /// engine must send on the same stream.
     Send(Vec<u8>),
 }
 
@@ -74,14 +77,15 @@ pub trait Workload {
     /// Names of the measured operations.
     fn operations(&self) -> &'static [&'static str];
 
-    /// Builds the next of the requests that create the initial keys before the measurement. Returns `None` when there
-    /// are no more. If one of these requests fails, the run ends.
+    /// Builds the next request of the preparation phase, which creates the initial keys before measuring starts.
+    /// Returns `None` when no keys are left to create. If a request of this phase fails, the run ends.
     fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request>;
 
     /// Builds the next request of the measured load. `slot` identifies which of the concurrent senders will send it.
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request;
 
-    /// Handles a response message, if the request asked for it with `Want::Message`.
+    /// Handles the encoded response to a benchmark request. It is called only for requests that were built with
+    /// `Want::Message`, which asks for the content of the response.
     fn handle_response(
         &mut self,
         _slot: SlotId,
@@ -91,7 +95,8 @@ pub trait Workload {
         Ok(())
     }
 
-    /// Called when the request of the sender `slot` has ended, successfully or not.
+    /// Tells the workload that a request has ended, successfully or not. `slot` identifies which of the benchmark's
+    /// concurrent senders sent the request.
     fn finished(&mut self, _slot: SlotId, _tag: u64, _is_ok: bool) {}
 
     /// Returns the streaming calls that must stay open for the whole run. The engine opens them once the initial keys
@@ -120,8 +125,8 @@ pub trait Workload {
         true
     }
 
-    /// If a periodic message, such as a watch progress request, is due, encodes it and returns the index of the
-    /// long-lived stream to send it on.
+    /// Lets the workload send a periodic message, such as a watch progress request. If one is due, encodes it into
+    /// `message` and returns the index of the stream to send it on.
     fn timer(&mut self, _now_ns: u64, _message: &mut Vec<u8>) -> Option<usize> {
         None
     }

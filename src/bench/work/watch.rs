@@ -27,8 +27,8 @@ pub struct Watch {
     delivered: u64,
 }
 
-/// How many watchers one watch stream should have, and how many the server has created so far. They are created one at
-/// a time.
+/// The progress of creating the watchers of one gRPC watch stream: how many are wanted, and how many the server has
+/// created so far. The benchmark creates them one at a time.
 #[derive(Clone, Copy, Debug, Default)]
 struct Progress {
     wanted: u64,
@@ -94,7 +94,8 @@ pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
     }
 }
 
-/// Summary of a `WatchResponse`.
+/// What the benchmark needs from a `WatchResponse`: whether the watch was created or cancelled, and the number of
+/// events.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WatchSummary {
     pub is_created: bool,
