@@ -29,15 +29,16 @@ struct Given {
 /// The resolved value of every flag in `FLAGS`.
 pub struct Settings {
     given: Vec<Given>,
-    /// The feature gates that were set through the `--experimental-*` flags of older etcd versions. Maps a gate's name
-    /// to where it was set and whether it is enabled.
+    /// The feature gates that the user has set through `--experimental-*` flags of older etcd versions. The key is the
+    /// gate's name. The value says where the flag was given, and whether it enables the gate.
     former_gates: BTreeMap<&'static str, (Source, bool)>,
     pub warnings: Vec<String>,
     /// Whether the settings come from a configuration file.
     pub is_file: bool,
 }
 
-/// The action that the command line requests. `ETCD_*` variables are applied as flags only if the action is `Run`.
+/// What the command line asks the program to do: run the server, read a configuration file, or print the version or the
+/// help. `ETCD_*` variables count as flags only for `Run`.
 pub enum Action {
     Run(Settings),
     /// Read all settings from the configuration file at this path.
@@ -46,7 +47,8 @@ pub enum Action {
     Help,
 }
 
-/// `ETCD_*` environment variables that are not flags but that etcd knows, so they cause no warning.
+/// `ETCD_*` environment variables that etcd uses although they correspond to no flag. ringd does not warn about them as
+/// unknown variables.
 const OTHER_VARIABLES: &[&str] = &["ETCD_UNSUPPORTED_ARCH", "ETCD_VERSION"];
 
 pub fn read(
@@ -300,8 +302,9 @@ impl Settings {
 }
 
 impl Spelling {
-    /// Returns the type of value that the flag `FLAGS[at]` takes when it is given under this name. An old flag that a
-    /// feature gate has replaced always takes a boolean.
+    /// Returns the type of value that a flag takes. `self` says whether the user wrote the flag's current name or an
+    /// old one, and `at` is the flag's index in the table of all flags. An old flag that has become a feature gate
+    /// always takes a boolean.
     pub fn kind(self, at: usize) -> Kind {
         match self {
             Spelling::Gate(_) => Kind::Bool,

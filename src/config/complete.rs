@@ -31,7 +31,8 @@ fn supported() -> impl Iterator<Item = (&'static Flag, Group, &'static str)> {
     })
 }
 
-/// Generates the completion script for `shell`. It also completes the arguments of the subcommands in `described`.
+/// Generates the shell completion script for `ringd`. `described` holds the clap definitions of subcommands, so that
+/// the script can complete their arguments too.
 pub fn completion(shell: &str, described: Vec<Command>) -> Result<String, UsageError> {
     let Some(known) = shell.parse::<Shell>().ok().filter(|_| SHELLS.contains(&shell)) else {
         return Err(err(format!("completion for {shell:?}: must be one of {}", SHELLS.join(", "))));

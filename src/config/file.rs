@@ -10,8 +10,11 @@ use super::value::Kind;
 use super::yaml::{self, Node};
 use super::{UsageError, err};
 
-/// The settings that the YAML file has inside nested maps. Each entry holds the keys that lead to the map (separated by
-/// spaces), the setting's key in that map, and the equivalent command-line flag.
+/// Maps the nested settings of the YAML configuration file to command-line flags. Each tuple holds:
+///
+/// 1. the name of the enclosing YAML map (for deeper nesting, all enclosing names, separated by spaces),
+/// 2. the setting's key in that map,
+/// 3. the name of the equivalent flag.
 pub const NESTED: &[(&str, &str, &str)] = &[
     ("client-transport-security", "cert-file", "cert-file"),
     ("client-transport-security", "key-file", "key-file"),
@@ -90,8 +93,8 @@ pub fn read(name: &str, text: &str) -> Result<Settings, UsageError> {
     Ok(settings)
 }
 
-/// Applies the entries of a nested YAML map to `settings`. `map` holds the keys that lead to that map, separated by
-/// spaces.
+/// Applies the entries of a nested YAML map, such as `client-transport-security`, to `settings`. `map` is the name of
+/// that map, preceded by the names of any enclosing maps and separated by spaces.
 fn nested(
     settings: &mut Settings,
     name: &str,
@@ -119,8 +122,8 @@ fn nested(
     Ok(())
 }
 
-/// Whether the key path `inner` equals the key path `known` or is a prefix of it. A key path is the sequence of YAML
-/// keys that leads to a nested map, separated by spaces.
+/// Whether the YAML map `inner` is the map `known` or encloses it. Each argument names a map by the keys that lead to
+/// it from the top of the file, separated by spaces: `a` encloses `a b`.
 fn is_map_of(known: &str, inner: &str) -> bool {
     let (start, rest) = known.split_at_checked(inner.len()).unwrap_or_default();
     start.eq_ignore_ascii_case(inner)
@@ -153,7 +156,8 @@ fn set(
     }
 }
 
-/// Converts a YAML value to its command-line form. Returns `Some(None)` for null, and `None` if it cannot be converted.
+/// Converts a YAML value to the text that the equivalent command-line flag would take. Returns `Some(None)` if the
+/// value is YAML's null. Returns `None` if no flag could take the value, as with a map.
 fn text_of(kind: Kind, value: &Node) -> Option<Option<String>> {
     let of_number = |number: &str| match kind {
         // etcd reads a plain number in a file as nanoseconds, but the flag syntax requires a unit.

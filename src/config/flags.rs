@@ -760,7 +760,8 @@ pub const FLAGS: &[Flag] = {
     ]
 };
 
-/// Looks up a flag by name. Returns its index in `FLAGS`, and whether the name is current or an old spelling.
+/// Looks up a flag by name. Returns the flag's index in the table `FLAGS`, and whether `name` is the flag's current
+/// name or one from an older etcd version.
 pub fn find(name: &str) -> Option<(usize, Spelling)> {
     let position = |name: &str| FLAGS.iter().position(|f| f.name == name);
     if let Some(at) = position(name) {

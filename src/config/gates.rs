@@ -35,7 +35,8 @@ struct Gate {
     default: bool,
     /// The flag that controlled this feature up to etcd 3.6; empty if there was none.
     former_flag: &'static str,
-    /// Accessor for the gate's field in [`Gates`]. `None` if the gate has no effect.
+    /// Returns the field of [`Gates`] that stores whether this feature gate is enabled. `None` if ringd accepts the
+    /// gate but ignores it.
     field: Option<fn(&mut Gates) -> &mut bool>,
 }
 

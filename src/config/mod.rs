@@ -59,8 +59,8 @@ const REQUEST_RECOMMENDED_BYTES: u64 = 10 * 1024 * 1024;
 
 /// Upper bound of `--ringd-defrag-threshold-percent`. Waiting until more than 90 % of the file is unused is pointless.
 const DEFRAG_THRESHOLD_MAX_PERCENT: u64 = 90;
-/// Upper bound of `--ringd-threads`. A single thread owns the member's state, and it cannot produce enough work for
-/// anywhere near this many threads.
+/// Upper bound of `--ringd-threads`. More threads would be idle: they all depend on the one thread that owns the
+/// member's state, and that thread cannot keep nearly this many busy.
 const THREADS_MAX: u64 = 64;
 /// The default lifetime of a JWT, as in etcd.
 const JWT_TTL_DEFAULT: &str = "5m";
@@ -537,9 +537,11 @@ impl Config {
         Ok(cluster.into_iter().map(|(name, urls)| (name, texts(urls))).collect())
     }
 
-    /// Advertises `host`, the machine's IP address, in place of the default `localhost` client and peer URLs. A URL is
-    /// replaced only if the first corresponding listen URL covers all interfaces, and it gets that listen URL's port.
-    /// Returns whether a URL changed.
+    /// Replaces the default advertised URLs, which name `localhost`, with URLs that name `host`, the machine's IP
+    /// address. Returns whether a URL changed.
+    ///
+    /// The client URL and the peer URL are handled separately. Each is replaced only if the first listen URL of its
+    /// kind has a wildcard address such as `0.0.0.0`. The new URL takes its port from that listen URL.
     pub fn advertise_host(&mut self, host: IpAddr) -> bool {
         let instead_of = |default: &str, listen: &[Url], advertised: &[Url]| {
             let Address::Tcp { host: listens_on, port } = &listen.first()?.address else {
@@ -899,9 +901,12 @@ fn discovery(s: &Settings, warnings: &mut Vec<String>) -> Result<Option<Discover
     }))
 }
 
-/// Returns the value of `--initial-cluster`, or its default, as in etcd. If the flag is unset and the member has a
-/// custom `--name`, the result lists only this member with its `advertised` peer URLs. If the name is `default`, the
-/// flag's built-in default is returned, even if the member advertises another peer URL.
+/// Returns the value to use for `--initial-cluster`, by etcd's rules:
+///
+/// - If the flag is set, its value.
+/// - Otherwise, if the member's name is `default`, the flag's built-in default, even if the member advertises a
+///   different peer URL.
+/// - Otherwise, a cluster of only this member, with its `advertised` peer URLs.
 fn initial_cluster(s: &Settings, name: &str, advertised: &[Url]) -> String {
     const FLAG: &str = "initial-cluster";
     if s.is_set(FLAG) || name == "default" {

@@ -9,8 +9,8 @@ use crate::tls::{Policy, Version, read_suites, read_version};
 /// The TLS settings for either client traffic or peer traffic.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Security {
-    /// Paths of the certificate and its key for incoming connections. Outgoing connections use them too, unless
-    /// `client_certificate` is set.
+    /// Paths of the certificate file and the private key file that this member presents on incoming connections. It
+    /// presents them on outgoing connections too, unless `client_certificate` is set.
     pub certificate: Option<(PathBuf, PathBuf)>,
     pub client_certificate: Option<(PathBuf, PathBuf)>,
     pub trusted_ca_file: Option<PathBuf>,
@@ -20,8 +20,8 @@ pub struct Security {
     pub auto: bool,
     pub allowed_cns: Vec<String>,
     pub allowed_hostnames: Vec<String>,
-    /// Whether to skip the check that the certificate of an incoming peer connection names the connection's source
-    /// address.
+    /// Whether to accept an incoming peer connection even if its source IP address does not match the subject
+    /// alternative names (SANs) in its certificate.
     pub skip_client_san_verification: bool,
 }
 

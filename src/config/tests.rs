@@ -85,7 +85,7 @@ fn thread_count_defaults_to_one_and_is_bounded() {
 }
 
 #[test]
-fn flags_accept_one_or_two_dashes_and_a_value_after_a_space_or_equals_sign() {
+fn flags_accept_the_syntax_of_the_go_flag_package() {
     for args in [
         &["--name", "m1"][..],
         &["--name=m1"],
@@ -734,7 +734,7 @@ fn unimplemented_feature_gates_are_accepted_and_unknown_ones_rejected() {
 }
 
 #[test]
-fn name_flag_without_initial_cluster_flag_gives_a_single_member_cluster() {
+fn initial_cluster_defaults_to_only_this_member() {
     let c = config(&["--name=m1", "--initial-advertise-peer-urls=http://b:2,http://a:1"]);
     assert_eq!(c.initial_cluster, "m1=http://a:1,m1=http://b:2");
     let urls = vec!["http://a:1".to_owned(), "http://b:2".to_owned()];
@@ -852,7 +852,7 @@ fn from_file(text: &str) -> Result<Config, UsageError> {
 }
 
 #[test]
-fn config_file_replaces_all_flags_and_environment() {
+fn flags_and_environment_are_ignored_when_a_config_file_is_given() {
     for asked in [
         parse(&["--config-file", "a.yaml", "--name", "ignored"]),
         parse_env(&[], &[("ETCD_CONFIG_FILE", "a.yaml"), ("ETCD_NAME", "ignored")]),
@@ -916,7 +916,7 @@ fn config_file_sets_allowed_certificate_names_for_clients_and_peers() {
 }
 
 #[test]
-fn warning_for_unknown_yaml_map_names_the_map_not_its_keys() {
+fn unknown_yaml_section_is_reported_without_its_keys() {
     let c = from_file("discovery-config: {cli: {endpoints: a}}").unwrap();
     let named = |key: &str| c.warnings.iter().any(|line| line.contains(key));
     assert!(named("\"discovery-config: cli\"") && !named("endpoints"), "{:?}", c.warnings);

@@ -18,7 +18,8 @@ pub enum Kind {
     /// A comma-separated list of URLs, possibly empty.
     Urls,
     OneOf(&'static [&'static str]),
-    /// A text value with a list of known words. Other text is accepted too, but has no meaning of its own.
+    /// The flag takes any text, but only the listed words have a meaning, such as `basic` and `extensive` for
+    /// `--metrics`.
     Words(&'static [&'static str]),
 }
 

@@ -159,7 +159,8 @@ fn put(entries: &mut Vec<(String, Node)>, key: String, value: Node) {
     entries.push((key, value));
 }
 
-/// Applies a merge key (`<<`), whose value is a map or a list of maps. For duplicate keys, the first entry wins.
+/// Adds the entries from a YAML merge key (`<<`) to `merged`. `value` is a map or a list of maps. A key that is already
+/// in `merged` keeps its value.
 fn merge(merged: &mut Vec<(String, Node)>, value: Node) -> Result<(), &'static str> {
     match value {
         Node::Map(entries) => {
