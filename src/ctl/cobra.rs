@@ -26,8 +26,8 @@ pub fn read(name: &str, command: Command, args: Vec<OsString>) -> Result<Read, F
     matches(name, &command, &args)
 }
 
-/// Runs clap on `args`, and converts its errors to etcdctl's messages. `args` must have been rewritten by [`prepare`],
-/// and `command` must have been configured by [`adapt`].
+/// Parses `args` with clap, and converts clap's errors to etcdctl's messages. To get etcdctl's syntax, first pass
+/// `args` through [`prepare`] and `command` through [`adapt`].
 pub fn matches(name: &str, command: &Command, args: &[OsString]) -> Result<Read, Failure> {
     let all = [OsString::from(name)].into_iter().chain(args.iter().cloned());
     match command.clone().try_get_matches_from(all) {
@@ -124,8 +124,8 @@ pub(crate) fn split_commands(
     (path.split_off(1), rest)
 }
 
-/// Whether `arg` is an option that takes the next argument as its value. An option that no command in `path` defines is
-/// assumed to take a value.
+/// Whether `arg` is an option that takes the next argument as its value. `path` holds the command and the subcommands
+/// whose options are searched. An unknown option is assumed to take a value.
 pub(crate) fn takes_next(path: &[&Command], arg: &OsString) -> bool {
     let is_bare = match arg.as_encoded_bytes() {
         b"--" | b"--help" | b"-h" => false,
@@ -136,7 +136,7 @@ pub(crate) fn takes_next(path: &[&Command], arg: &OsString) -> bool {
     is_bare && find_option(path, arg).is_none_or(needs_value)
 }
 
-/// Whether `arg` is a flag without a value in `command` or in any of its subcommands.
+/// Whether `arg` is an option that takes no value, according to `command` or to any of its subcommands.
 fn is_switch_in(command: &Command, arg: &OsString) -> bool {
     !takes_next(&[command], arg) || command.get_subcommands().any(|sub| is_switch_in(sub, arg))
 }

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn https_endpoint_of_a_plain_server_gets_the_hint_to_use_http() {
+    fn tls_error_from_a_plaintext_server_suggests_using_http() {
         let error = "tls: first record does not look like a TLS handshake: plaintext was sent to a TLS port";
         assert!(after(error).unwrap().contains("write http://"));
     }

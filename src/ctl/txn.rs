@@ -59,7 +59,7 @@ pub fn compare(line: &str) -> Result<pb::Compare, Failure> {
     })
 }
 
-/// Lines that ask for something: the same commands as elsewhere.
+/// A get, put or del operation on one input line of a transaction.
 #[derive(Debug, Parser)]
 #[command(no_binary_name = true, disable_help_flag = true, infer_subcommands = true)]
 enum Line {

@@ -13,7 +13,7 @@ use crate::proto::prefix_end;
 
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub enum Auth {
-    /// Require authentication; the user root must exist
+    /// Enable authentication; the user "root" must already exist
     Enable,
     /// Stop requiring authentication
     Disable,
@@ -58,7 +58,7 @@ pub enum User {
 
 #[derive(Clone, Debug, Args)]
 pub struct Interactive {
-    /// Ask for the password twice; if false, read it from the first word of standard input
+    /// Prompt twice for the password; if false, read it from standard input
     #[arg(
         long,
         num_args = 0..=1,
@@ -74,7 +74,7 @@ pub struct Interactive {
 
 #[derive(Clone, Debug, Args)]
 pub struct UserAdd {
-    /// USER or USER:PASSWORD
+    /// Name of the new user, as USER or USER:PASSWORD
     #[arg(value_name = "USER")]
     pub args: Vec<String>,
     #[command(flatten)]
@@ -82,7 +82,7 @@ pub struct UserAdd {
     /// Password of the user
     #[arg(long, value_name = "PASSWORD", default_value = "")]
     pub new_user_password: String,
-    /// Create the user without a password; it authenticates with the common name of a certificate
+    /// Create a user who has no password and authenticates by a certificate's common name
     #[arg(long)]
     pub no_password: bool,
 }
@@ -91,7 +91,7 @@ pub struct UserAdd {
 pub struct UserGet {
     #[arg(value_name = "USER")]
     pub args: Vec<String>,
-    /// Also show the permissions of these roles
+    /// Also show the permissions of the user's roles
     #[arg(long)]
     pub detail: bool,
 }
@@ -126,10 +126,10 @@ pub enum Role {
 
 #[derive(Clone, Debug, Args)]
 pub struct RoleAndKey {
-    /// All keys that begin with KEY
+    /// Apply the permission to all keys that begin with KEY
     #[arg(long)]
     pub prefix: bool,
-    /// All keys from KEY on
+    /// Apply the permission to all keys greater than or equal to KEY
     #[arg(long)]
     pub from_key: bool,
 }
@@ -178,8 +178,8 @@ fn too_few() -> Failure {
 }
 
 impl Revoke {
-    /// Validates the arguments of `role revoke-permission`. Returns the role, the key as the user typed it, the key to
-    /// send to the server, and the range end to send.
+    /// Validates the arguments of `role revoke-permission`. Returns the role name, the KEY argument as typed, and the
+    /// start and end of the key range to send to the server.
     pub fn check(&self) -> Result<(String, Bytes, Bytes, Bytes), Failure> {
         let (role, keys) = match &self.args[..] {
             [role, keys @ ..] if !keys.is_empty() => (role, keys),

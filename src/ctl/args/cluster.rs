@@ -9,7 +9,7 @@ use crate::ctl::number;
 
 #[derive(Clone, Debug, Args)]
 pub struct Cluster {
-    /// Ask all members of the cluster, not only those of --endpoints
+    /// Contact all members of the cluster, not only those in --endpoints
     #[arg(long, global = true)]
     pub cluster: bool,
 }
@@ -28,7 +28,7 @@ pub enum Lease {
         #[arg(value_name = "LEASE")]
         args: Vec<String>,
     },
-    /// Renew a lease until this command ends
+    /// Keep renewing a lease until interrupted
     KeepAlive {
         /// Lease ID in hexadecimal
         #[arg(value_name = "LEASE")]
@@ -48,14 +48,14 @@ pub struct TimeToLive {
     /// Lease ID in hexadecimal
     #[arg(value_name = "LEASE")]
     pub args: Vec<String>,
-    /// Also show its keys
+    /// Also show the keys attached to the lease
     #[arg(long)]
     pub keys: bool,
 }
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Member {
-    /// Add a member; start it afterwards
+    /// Add a member to the cluster; start the new member's server afterwards
     Add(MemberAdd),
     /// Remove a member
     Remove {
@@ -131,7 +131,7 @@ impl MemberUpdate {
 
 #[derive(Clone, Debug, Args)]
 pub struct MemberList {
-    /// l: the newest list of the cluster; s: the list that the asked member has
+    /// Consistency of the read: l for linearizable, s for serializable
     #[arg(long, value_name = "l|s", default_value = "l")]
     pub consistency: String,
 }
@@ -142,7 +142,7 @@ pub enum Endpoint {
     Health,
     /// Show version, size, leader, indices and errors of each endpoint
     Status,
-    /// Show the hash of each endpoint's history
+    /// Show a hash of each endpoint's keys and values, including old revisions
     Hashkv(HashKv),
 }
 
@@ -168,7 +168,7 @@ pub enum Downgrade {
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
     },
-    /// Start a downgrade: let members of this version join
+    /// Start a downgrade, so that members of the older target version may join
     Enable {
         #[arg(value_name = "VERSION")]
         args: Vec<String>,
@@ -179,7 +179,7 @@ pub enum Downgrade {
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Snapshot {
-    /// Save the data of one member to a file, or with - to the standard output
+    /// Save a snapshot of one member's data to a file; - means standard output
     Save {
         #[arg(value_name = "FILE")]
         args: Vec<OsString>,

@@ -13,8 +13,8 @@ use crate::ctl::failure::Failure;
 /// Default for `--command-timeout`.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const ENV_PREFIX: &str = "ETCDCTL_";
-/// `ETCDCTL_*` environment variables that match no global option but cause no warning. Examples are the API version of
-/// old etcdctl releases and the key range for `watch`.
+/// `ETCDCTL_*` environment variables that are valid although they correspond to no global option. `ringd ctl` does not
+/// warn about them as unknown variables.
 const ENV_OTHERS: [&str; 4] =
     ["ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END", ENV_CLUSTER];
 /// The environment variable that sets `--cluster`, an option of the `endpoint` commands only.
@@ -55,16 +55,16 @@ pub struct Global {
     /// Time limit for connecting to one endpoint; 0s means none
     #[arg(long, global = true, hide = true, value_parser = duration, default_value = "2s", value_name = "TIME")]
     pub dial_timeout: Duration,
-    /// Idle time after which a connection is checked with a ping, at least 10s
+    /// Idle time before a keepalive ping is sent; values below 10s count as 10s
     #[arg(long, global = true, hide = true, value_parser = duration, default_value = "2s", value_name = "TIME")]
     pub keepalive_time: Duration,
     /// Time limit for the answer to such a ping
     #[arg(long, global = true, hide = true, value_parser = duration, default_value = "6s", value_name = "TIME")]
     pub keepalive_timeout: Duration,
-    /// Largest request that is sent; 0 means 2 MiB
+    /// Maximum size of a request in bytes; 0 means 2 MiB
     #[arg(long, global = true, hide = true, default_value = "0", value_name = "BYTES")]
     pub max_request_bytes: usize,
-    /// Largest response that is accepted; 0 means 2 GiB
+    /// Maximum size of a response in bytes; 0 means 2 GiB
     #[arg(long, global = true, hide = true, default_value = "0", value_name = "BYTES")]
     pub max_recv_bytes: usize,
 
@@ -74,10 +74,10 @@ pub struct Global {
     /// Client certificate file
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     pub cert: Option<OsString>,
-    /// File with the private key of the certificate
+    /// Private key file of the client certificate
     #[arg(long, global = true, hide = true, value_name = "FILE")]
     pub key: Option<OsString>,
-    /// Use no TLS for endpoints without a scheme, unless certificates are given
+    /// Connect without TLS if an endpoint has no scheme and no certificate is given
     #[arg(
         long,
         global = true,
@@ -95,17 +95,17 @@ pub struct Global {
     #[arg(long, global = true, hide = true)]
     pub insecure_skip_tls_verify: bool,
 
-    /// NAME or NAME:PASSWORD; without a password, the command asks for it
+    /// Authenticate as NAME or NAME:PASSWORD; a missing password is prompted for
     #[arg(long, global = true, hide = true, default_value = "", value_name = "USER")]
     pub user: String,
     /// Password of the user
     #[arg(long, global = true, hide = true, default_value = "", value_name = "PASSWORD")]
     pub password: String,
-    /// A JSON Web Token, instead of user and password
+    /// JSON Web Token to authenticate with, instead of a user and password
     #[arg(long, global = true, hide = true, default_value = "", value_name = "TOKEN")]
     pub auth_jwt_token: String,
 
-    /// Domain whose SRV records name the endpoints
+    /// Domain whose DNS SRV records list the endpoints
     #[arg(
         long,
         short = 'd',
@@ -118,7 +118,7 @@ pub struct Global {
     /// Suffix of the service name in these records
     #[arg(long, global = true, hide = true, default_value = "", value_name = "NAME")]
     pub discovery_srv_name: String,
-    /// Accept endpoints without TLS from these records
+    /// Accept non-TLS endpoints from the DNS SRV lookup of --discovery-srv
     #[arg(
         long,
         global = true,

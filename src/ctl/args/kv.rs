@@ -23,34 +23,34 @@ const NO_RANGE_END: &str =
 pub struct Get {
     #[arg(hide = true)]
     pub args: Vec<OsString>,
-    /// All keys that begin with KEY
+    /// Read all keys that begin with KEY
     #[arg(long)]
     pub prefix: bool,
-    /// All keys from KEY on
+    /// Read all keys greater than or equal to KEY
     #[arg(long)]
     pub from_key: bool,
-    /// At most this many keys
+    /// Return at most this many keys
     #[arg(long, value_name = "N", default_value_t = 0, hide_default_value = true)]
     pub limit: i64,
-    /// State at this revision instead of the newest
+    /// Read the keys as of this revision instead of the latest
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub rev: i64,
-    /// ASCEND or DESCEND
+    /// Sort order of the results: ASCEND or DESCEND
     #[arg(long, value_name = "ORDER", default_value = "")]
     pub order: String,
-    /// CREATE, KEY, MODIFY, VALUE or VERSION
+    /// Field to sort the results by: CREATE, KEY, MODIFY, VALUE or VERSION
     #[arg(long, value_name = "TARGET", default_value = "")]
     pub sort_by: String,
-    /// Leave out values
+    /// Show only the keys, without their values
     #[arg(long)]
     pub keys_only: bool,
     /// Show only the number of keys (with --write-out=fields)
     #[arg(long)]
     pub count_only: bool,
-    /// Leave out keys (with --write-out=simple)
+    /// Show only the values, without their keys (with --write-out=simple)
     #[arg(long)]
     pub print_value_only: bool,
-    /// l: the newest state of the cluster; s: what the asked member knows, without asking others
+    /// Consistency of the read: l for linearizable, s for serializable
     #[arg(long, value_name = "l|s", default_value = "l")]
     pub consistency: String,
     /// Only keys that were created at this revision or later
@@ -65,7 +65,7 @@ pub struct Get {
     /// Only keys that were last written at this revision or before
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub max_mod_rev: i64,
-    /// Request a long list in pieces (servers from 3.7 on)
+    /// Receive the result in chunks, with the RangeStream RPC (etcd 3.7 and later)
     #[arg(long)]
     pub stream: bool,
 }
@@ -148,10 +148,10 @@ pub struct Put {
     /// Show the previous value
     #[arg(long)]
     pub prev_kv: bool,
-    /// Keep the value
+    /// Keep the key's current value instead of writing a new one
     #[arg(long)]
     pub ignore_value: bool,
-    /// Keep the lease
+    /// Keep the key attached to its current lease
     #[arg(long)]
     pub ignore_lease: bool,
 }
@@ -196,16 +196,16 @@ impl Put {
 pub struct Del {
     #[arg(hide = true)]
     pub args: Vec<OsString>,
-    /// All keys that begin with KEY
+    /// Delete all keys that begin with KEY
     #[arg(long)]
     pub prefix: bool,
-    /// All keys from KEY on
+    /// Delete all keys greater than or equal to KEY
     #[arg(long)]
     pub from_key: bool,
-    /// With RANGE_END: do not wait two seconds before the keys are deleted
+    /// Delete from KEY to RANGE_END at once, without the warning and two-second delay
     #[arg(long)]
     pub range: bool,
-    /// Show what was deleted
+    /// Show the deleted keys and their values
     #[arg(long)]
     pub prev_kv: bool,
 }
@@ -243,7 +243,7 @@ impl Del {
 pub struct Txn {
     #[arg(hide = true)]
     pub args: Vec<OsString>,
-    /// Say what is expected next
+    /// Print a prompt before reading each part of the transaction
     #[arg(long, short)]
     pub interactive: bool,
 }
@@ -268,29 +268,30 @@ pub struct Watch {
     pub args: Vec<OsString>,
     #[arg(last = true, hide = true)]
     pub exec: Vec<OsString>,
-    /// All keys that begin with KEY
+    /// Watch all keys that begin with KEY
     #[arg(long)]
     pub prefix: bool,
-    /// Begin with the changes of this revision
+    /// Start watching from this revision
     #[arg(long, value_name = "REVISION", default_value_t = 0, hide_default_value = true)]
     pub rev: i64,
     /// Show the value before each change
     #[arg(long)]
     pub prev_kv: bool,
-    /// Tell from time to time up to which revision all changes have been shown
+    /// Request periodic progress notifications, which report the current revision
     #[arg(long)]
     pub progress_notify: bool,
-    /// Read lines from the standard input: watch [OPTIONS] KEY [RANGE_END], and progress
+    /// Read commands from standard input: "watch [OPTIONS] KEY [RANGE_END]" or "progress"
     #[arg(long, short)]
     pub interactive: bool,
-    /// Whether the command line ends with `--` and no command after it.
+    /// Whether the command line ends with `--`. That is an error, because `--` must be followed by a program to run for
+    /// each watch event.
     #[arg(skip)]
     pub ends_with_separator: bool,
 }
 
 impl Watch {
-    /// Builds the request that creates the watch. `env` holds the values of `ETCDCTL_WATCH_KEY` and
-    /// `ETCDCTL_WATCH_RANGE_END`, as far as they are set.
+    /// Builds the request that creates the watch. `env` holds the key and range end from `ETCDCTL_WATCH_KEY` and
+    /// `ETCDCTL_WATCH_RANGE_END`, if set. They are used when the command line has no key.
     pub fn request(&self, env: &[OsString]) -> Result<pb::WatchCreateRequest, Failure> {
         let bad = |why: &str| Failure::arguments(format!("bad number of arguments{why}"));
         if self.ends_with_separator {
@@ -326,7 +327,7 @@ impl Watch {
 pub struct Compaction {
     #[arg(value_name = "REVISION")]
     pub args: Vec<String>,
-    /// Wait until the history is deleted
+    /// Wait until the compacted revisions are physically removed
     #[arg(long)]
     pub physical: bool,
 }

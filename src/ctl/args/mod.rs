@@ -43,67 +43,67 @@ pub enum Invocation {
     Put(Put),
     /// Delete a key or a range of keys
     Del(Del),
-    /// Read and write several keys in one step, if conditions hold
+    /// Run a transaction: compare keys, then read and write atomically
     Txn(Txn),
     /// Show changes of keys as they happen
     Watch(Watch),
-    /// Forget the history of all keys before a revision
+    /// Discard the history of all keys before a revision
     Compaction(Compaction),
-    /// Leases: keys that vanish unless somebody keeps them alive
+    /// Manage leases, which delete their keys unless renewed in time
     #[command(subcommand)]
     Lease(Lease),
 
-    /// Members of the cluster
+    /// Add, remove, update or list cluster members
     #[command(subcommand)]
     Member(Member),
-    /// Health and state of single endpoints
+    /// Show the health, status or data hash of each endpoint
     Endpoint {
         #[command(flatten)]
         cluster: Cluster,
         #[command(subcommand)]
         command: Endpoint,
     },
-    /// Alarms that stop writes
+    /// List or disarm alarms, such as NOSPACE
     #[command(subcommand)]
     Alarm(Alarm),
-    /// Give free space in the members' files back to the file system
+    /// Defragment the members' database files to free disk space
     #[command(after_help = "With --data-dir DIR, it works on a stopped member, as in etcdutl.")]
     Defrag(Cluster),
     /// Hand leadership to another member
     MoveLeader {
-        /// Its id, in hexadecimal
+        /// ID of the member that is to become leader, in hexadecimal
         #[arg(value_name = "MEMBER_ID")]
         args: Vec<String>,
     },
-    /// Prepare the cluster for members of an older version
+    /// Manage a downgrade of the cluster to an older version
     #[command(subcommand)]
     Downgrade(Downgrade),
-    /// Backups
+    /// Save, inspect or restore a snapshot of the data
     #[command(
         subcommand,
         after_help = "'snapshot restore' and 'snapshot status' work as in etcdutl."
     )]
     Snapshot(Snapshot),
 
-    /// Hold a lock until a command, or this one, ends
+    /// Acquire a named lock, and optionally run a command while holding it
     Lock(Lock),
-    /// Take part in an election, or watch who leads
+    /// Campaign in a named election, or observe its leader
     Elect(Elect),
 
-    /// Require users to authenticate, or not
+    /// Enable or disable authentication, or show its status
     #[command(subcommand)]
     Auth(Auth),
-    /// Users
+    /// Manage users and their roles
     #[command(subcommand)]
     User(User),
-    /// Roles: rights on keys, for users
+    /// Manage roles and their permissions on keys
     #[command(subcommand)]
     Role(Role),
 
-    /// Measure the cluster
+    /// Test the cluster's performance or memory use under load
     #[command(subcommand)]
     Check(Check),
-    /// Copy keys to another cluster, and go on copying what changes
+    /// Copy keys to another cluster, then keep copying their changes
     MakeMirror(MakeMirror),
     /// Print completions for a shell
     Completion {

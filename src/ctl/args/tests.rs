@@ -121,7 +121,7 @@ fn get_builds_key_ranges_and_rejects_bad_options() {
 }
 
 #[test]
-fn watch_takes_its_keys_from_args_or_env_and_accepts_a_command_to_run() {
+fn watch_parses_its_key_range_and_the_command_to_run() {
     let watch = |line: &str| match asked(line).command {
         Invocation::Watch(watch) => watch,
         other => panic!("{other:?}"),

@@ -16,7 +16,7 @@ use crate::ctl::failure::Failure;
 pub struct Lock {
     #[arg(hide = true)]
     pub args: Vec<OsString>,
-    /// Time after which the lock of a killed holder ends, in seconds
+    /// Seconds until the lock is released if this process is killed
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     pub ttl: i64,
 }
@@ -26,7 +26,7 @@ pub struct Lock {
 pub struct Elect {
     #[arg(hide = true)]
     pub args: Vec<OsString>,
-    /// Show only the leader
+    /// Observe the election's leader instead of campaigning
     #[arg(long, short)]
     pub listen: bool,
 }
@@ -36,16 +36,16 @@ pub struct Elect {
 pub struct MakeMirror {
     #[arg(hide = true)]
     pub args: Vec<String>,
-    /// Only keys with this prefix
+    /// Copy only the keys with this prefix
     #[arg(long, value_name = "TEXT", default_value = "", help_heading = "Keys")]
     pub prefix: OsString,
-    /// Prefix of the keys at the destination [default: the same]
+    /// Prefix that replaces --prefix in the copied keys [default: unchanged]
     #[arg(long, value_name = "TEXT", default_value = "", help_heading = "Keys")]
     pub dest_prefix: OsString,
-    /// Remove the prefix at the destination
+    /// Remove --prefix from the keys written to the destination
     #[arg(long, help_heading = "Keys")]
     pub no_dest_prefix: bool,
-    /// Copy no keys, only changes from this revision on
+    /// Skip the initial copy of the keys; copy only changes from this revision on
     #[arg(
         long,
         value_name = "REVISION",
@@ -57,16 +57,16 @@ pub struct MakeMirror {
     /// Maximum number of writes in one transaction at the destination
     #[arg(long, value_name = "N", default_value_t = 128, help_heading = "Keys")]
     pub max_txn_ops: usize,
-    /// CA file for verifying the destination
+    /// CA file for verifying the destination cluster's servers
     #[arg(long, value_name = "FILE", help_heading = "Destination")]
     pub dest_cacert: Option<OsString>,
-    /// Client certificate
+    /// Client certificate file for the destination cluster
     #[arg(long, value_name = "FILE", help_heading = "Destination")]
     pub dest_cert: Option<OsString>,
-    /// Private key of the certificate
+    /// Private key file of --dest-cert
     #[arg(long, value_name = "FILE", help_heading = "Destination")]
     pub dest_key: Option<OsString>,
-    /// Use no TLS for a destination without a scheme, unless certificates are given
+    /// Connect without TLS if the destination has no scheme and no certificate is given
     #[arg(
         long,
         num_args = 0..=1,
@@ -79,17 +79,17 @@ pub struct MakeMirror {
         help_heading = "Destination"
     )]
     pub dest_insecure_transport: bool,
-    /// NAME or NAME:PASSWORD; without a password, the command asks for it
+    /// Destination user, as NAME or NAME:PASSWORD; a missing password is prompted for
     #[arg(long, value_name = "USER", default_value = "", help_heading = "Destination")]
     pub dest_user: String,
-    /// Password of the user
+    /// Password of --dest-user
     #[arg(long, value_name = "PASSWORD", default_value = "", help_heading = "Destination")]
     pub dest_password: String,
 }
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Check {
-    /// Write at a steady rate for a minute, and judge how long it took
+    /// Write at a steady rate for a minute, and check throughput and latency
     Perf(Load),
     /// Write many keys, and show how much memory the server takes for them
     Datascale(Load),
@@ -97,16 +97,16 @@ pub enum Check {
 
 #[derive(Clone, Debug, Args)]
 pub struct Load {
-    /// Load: s, m, l or xl
+    /// Size of the test load: s, m, l or xl
     #[arg(long, value_name = "LOAD", default_value = "s")]
     pub load: String,
-    /// Prefix of the test keys; no such keys may exist
+    /// Prefix of the keys that the test writes; no existing key may have it
     #[arg(long, value_name = "TEXT")]
     pub prefix: Option<String>,
-    /// Compact the history afterwards
+    /// Compact the key history after the test
     #[arg(long)]
     pub auto_compact: bool,
-    /// Defragment the members afterwards
+    /// Defragment the members after the test
     #[arg(long)]
     pub auto_defrag: bool,
 }

@@ -129,7 +129,8 @@ impl Fields<'_> {
         self.field("RaftTerm", header.raft_term);
     }
 
-    /// Prints a key-value pair. `before` is the prefix of the field names.
+    /// Prints the fields of a key-value pair, one per line. `before` is put in front of each field name: `Prev` turns
+    /// `Key` into `PrevKey`.
     fn kv(&mut self, before: &str, kv: &mvccpb::KeyValue) {
         self.text(&format!("{before}Key"), &kv.key);
         self.field(&format!("{before}CreateRevision"), kv.create_revision);

@@ -90,7 +90,8 @@ pub enum CommandResult<'a> {
 pub struct Health {
     pub endpoint: String,
     pub is_healthy: bool,
-    /// How long the request took, as Go writes a duration; empty if there was no connection.
+    /// How long the health check took, formatted like a Go duration (`1.5ms`). Empty if connecting to the endpoint
+    /// failed.
     pub took: String,
     /// Error message, or empty on success.
     pub error: String,
