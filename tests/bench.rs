@@ -124,7 +124,7 @@ fn bench_sends_the_same_mix_of_requests_for_the_same_seed() {
 }
 
 #[test]
-fn bench_writes_the_table_and_the_json_and_svg_files() {
+fn bench_reports_its_results_as_table_json_and_svg() {
     let server = Server::start(Kind::Ringd, &[]);
     let folder = tempfile::TempDir::new().unwrap();
     let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();

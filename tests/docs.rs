@@ -125,7 +125,7 @@ fn configuration_page_matches_the_flags() {
 }
 
 #[test]
-fn every_test_named_by_a_guarantee_exists() {
+fn guarantee_documents_name_only_tests_that_exist() {
     let mut functions = BTreeSet::new();
     for folder in ["src", "tests", "wal"] {
         functions_below(&root().join(folder), &mut functions);
@@ -165,7 +165,7 @@ fn functions_below(folder: &Path, functions: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn clients_page_matches_the_tested_examples() {
+fn code_in_clients_md_matches_the_example_files() {
     const PAGE: &str = "docs/CLIENTS.md";
     let mut document = read(PAGE);
     let files: Vec<_> = shown_files(&document).into_iter().map(|(file, _)| file).collect();
@@ -467,7 +467,7 @@ mod helper_tests {
     use super::*;
 
     #[test]
-    fn constant_expressions_evaluate_as_in_rust() {
+    fn docs_checker_evaluates_rust_constant_expressions() {
         let lookup = |name: &str| (name == "PAGE").then_some(Value::Number(8192));
         for (text, value) in [
             ("4096", 4096),
@@ -488,7 +488,7 @@ mod helper_tests {
     }
 
     #[test]
-    fn documented_constant_that_is_changed_or_missing_in_the_code_is_detected() {
+    fn docs_checker_detects_changed_or_missing_constants() {
         let files: BTreeMap<&str, &str> = BTreeMap::from([
             ("a.rs", "/// Doc.\npub const A: usize = 2 * B;\nconst C: [u8; 2] = *b\"xy\";"),
             ("wal/src/limits.rs", "pub(crate) const B: u64 = 1 << 4;"),

@@ -207,7 +207,7 @@ fn all_source_files_follow_the_style_rules() {
 }
 
 #[test]
-fn every_top_level_module_is_listed_in_the_table_of_allowed_imports() {
+fn every_top_level_module_has_a_rule_for_what_it_may_import() {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     for entry in fs::read_dir(src).unwrap() {
         let name = entry.unwrap().file_name().to_string_lossy().into_owned();
@@ -217,7 +217,7 @@ fn every_top_level_module_is_listed_in_the_table_of_allowed_imports() {
 }
 
 #[test]
-fn every_module_of_the_io_layer_is_listed_in_the_table_of_allowed_imports() {
+fn every_module_in_src_shell_has_a_rule_for_what_it_may_import() {
     let shell = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/shell");
     for entry in fs::read_dir(shell).unwrap() {
         let name = entry.unwrap().file_name().to_string_lossy().into_owned();
@@ -230,7 +230,7 @@ fn every_module_of_the_io_layer_is_listed_in_the_table_of_allowed_imports() {
 }
 
 #[test]
-fn import_tables_have_no_cycle() {
+fn import_rules_allow_no_cycle_between_modules() {
     assert_eq!(find_cycle(EDGES), None);
     assert_eq!(find_cycle(SHELL_EDGES), None);
 }
@@ -706,7 +706,7 @@ mod planted {
     }
 
     #[test]
-    fn forbidden_import_between_modules_of_the_io_layer_is_detected() {
+    fn lint_detects_forbidden_imports_between_modules_in_src_shell() {
         let wrong = "shell/disk may not name shell/commands";
         for code in [
             "use crate::shell::commands::out;",
@@ -727,13 +727,13 @@ mod planted {
     }
 
     #[test]
-    fn cycle_in_an_import_table_is_detected() {
+    fn lint_detects_import_rules_that_allow_a_dependency_cycle() {
         assert_eq!(find_cycle(&[("a", &["b"]), ("b", &["c"]), ("c", &["b"])]), Some("b"));
         assert_eq!(find_cycle(&[("a", &["b", "c"]), ("b", &["c"]), ("c", &[])]), None);
     }
 
     #[test]
-    fn only_the_io_layer_may_use_files_sockets_and_clocks() {
+    fn lint_rejects_io_and_clock_access_outside_src_shell() {
         for code in [
             "use glommio::net::TcpStream;",
             "use glommio;",
@@ -823,7 +823,7 @@ mod planted {
     }
 
     #[test]
-    fn violation_is_reported_with_file_and_line() {
+    fn style_violation_is_reported_with_file_and_line() {
         let code = "//! Head.\n/* a\nb */ const S: &str = \"\n\n\";\nuse crate::rpc;\n";
         let faults: Vec<_> = check("src/h2/mod.rs", code).iter().map(Fault::to_string).collect();
         assert_eq!(faults, ["src/h2/mod.rs:6: `crate::rpc`: h2 may not name rpc"]);

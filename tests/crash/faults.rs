@@ -157,7 +157,7 @@ fn history_stays_linearizable_with_faulty_links_and_paused_members() {
 const CUT_OFF_TRIES: usize = 5;
 
 #[test]
-fn a_member_that_was_cut_off_comes_back_without_a_new_term() {
+fn partitioned_follower_rejoins_without_a_new_term() {
     // Each attempt needs a new cluster, because the history check assumes an empty store.
     let is_unnoticed = |_| {
         let cluster = Cluster::start(3, ARGS);

@@ -79,7 +79,7 @@ fn expect_mutual_rejection(cluster: &Cluster, odd: usize, cause: &str) {
 }
 
 #[test]
-fn two_wiped_members_do_not_overwrite_data_of_third() {
+fn member_keeps_its_data_if_both_other_members_are_wiped() {
     let mut cluster = Cluster::start_direct(3, FAST);
     write(&cluster, 2, 5);
     let before = revision(&cluster, 2);
@@ -110,7 +110,7 @@ fn member_restored_from_backup_does_not_join_wiped_members() {
 }
 
 #[test]
-fn members_restored_one_by_one_form_cluster_separate_from_old_members() {
+fn restored_members_form_a_separate_cluster_without_unrestored_members() {
     let dir = TempDir::new().expect("a temporary directory");
     let (mut cluster, backup) = cluster_with_backup(&dir);
     // In the second round, the old members were themselves restored from the same backup.

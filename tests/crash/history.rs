@@ -156,7 +156,7 @@ mod checker {
     }
 
     #[test]
-    fn longest_write_pause_ignores_reads() {
+    fn longest_gap_between_writes_is_measured_ignoring_reads() {
         let history = history(vec![put(0, 10, 1, 2), read(11, 12, 1, 2), put(20, 30, 2, 3)]);
         assert_eq!(history.longest_pause_us(5, 35), 20);
         assert_eq!(history.longest_pause_us(30, 70), 40);

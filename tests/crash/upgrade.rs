@@ -228,8 +228,8 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
 
 /// A leader of 0.1.0 drops a proposal whose ID is lower than the IDs that it remembers from the same member.
 #[test]
-fn writes_through_member_succeed_after_its_rollback() {
-    let test = "writes_through_member_succeed_after_its_rollback";
+fn member_serves_writes_after_rollback_to_older_release() {
+    let test = "member_serves_writes_after_rollback_to_older_release";
     let Some(releases) = releases_or_skip(test) else { return };
     for release in &releases {
         block_on(async {
@@ -270,8 +270,8 @@ fn rollback_from_release_0_2_to_0_1_works_after_restarting_other_members() {
 }
 
 #[test]
-fn release_0_1_rejects_store_with_chunked_values() {
-    let Some(release) = release_or_skip("release_0_1_rejects_store_with_chunked_values") else {
+fn release_0_1_rejects_store_with_newer_format() {
+    let Some(release) = release_or_skip("release_0_1_rejects_store_with_newer_format") else {
         return;
     };
     let mut cluster = Cluster::start(1, &[]);

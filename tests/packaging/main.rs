@@ -61,7 +61,7 @@ fn cargo_package_includes_the_files_needed_to_build() {
 }
 
 #[test]
-fn image_tags_in_the_documents_name_both_versions() {
+fn documented_image_tags_contain_the_etcd_and_ringd_versions() {
     let tag = format!("{}-ringd.{}", ringd::version::VERSION, env!("CARGO_PKG_VERSION"));
     for name in ["KUBEADM.md", "INSTALL.md"] {
         let text = std::fs::read_to_string(Path::new(ROOT).join("docs").join(name)).expect(name);
@@ -74,7 +74,7 @@ fn image_tags_in_the_documents_name_both_versions() {
 }
 
 #[test]
-fn manifests_name_the_image_of_this_version() {
+fn kubeadm_manifests_use_the_image_of_the_current_version() {
     let image = format!("image: ringd:{}", env!("CARGO_PKG_VERSION"));
     for name in ["kubeadm-etcd.yaml", "kubeadm-patches/etcd.yaml"] {
         let text =

@@ -31,7 +31,7 @@ fn number() -> u32 {
 }
 
 #[test]
-fn on_disk_bytes_match_golden_file_of_format_version() {
+fn on_disk_format_matches_its_golden_file() {
     let file = format!("tests/releases/format-{}.txt", number());
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
     let written = [log(), pages(), records(), chunks()].concat();

@@ -238,17 +238,17 @@ fn releases() -> Vec<PathBuf> {
 }
 
 #[test]
-fn opens_data_of_stopped_member_from_earlier_releases() {
+fn ringd_opens_data_left_by_cleanly_stopped_earlier_releases() {
     releases().iter().for_each(|release| STOPPED.check(release));
 }
 
 #[test]
-fn opens_data_of_killed_member_from_earlier_releases() {
+fn ringd_opens_data_left_by_crashed_older_releases() {
     releases().iter().for_each(|release| KILLED.check(release));
 }
 
 #[test]
-fn opens_data_of_cluster_with_lagging_member_from_earlier_releases() {
+fn cluster_with_lagging_member_starts_from_data_of_earlier_releases() {
     releases().iter().for_each(|release| LAGGING.check(release));
 }
 
@@ -256,7 +256,7 @@ fn opens_data_of_cluster_with_lagging_member_from_earlier_releases() {
 const MAKE: &str = "RINGD_RELEASE_FOLDER";
 
 #[test]
-fn current_build_can_create_release_archives() {
+fn current_build_can_create_data_samples_for_upgrade_tests() {
     if let Some(folder) = std::env::var_os(MAKE) {
         let folder = PathBuf::from(folder);
         fs::create_dir_all(&folder).expect("a folder");

@@ -436,7 +436,7 @@ pub mod tests {
     }
 
     #[test]
-    fn checker_detects_a_committed_entry_whose_predecessor_has_the_wrong_term() {
+    fn checker_detects_a_term_mismatch_with_the_previous_committed_entry() {
         let mut committed_history = CommittedHistory::new(1, 2);
         committed_history.logged(2, 3, normal(Bytes::new(), 1)).unwrap();
         committed_history.commit(2, 3).unwrap();
@@ -454,7 +454,7 @@ pub mod tests {
     }
 
     #[test]
-    fn model_applies_entries_in_log_order_even_if_commits_are_reported_out_of_order() {
+    fn checker_applies_commits_in_log_order_not_arrival_order() {
         let mut committed_history = CommittedHistory::new(1, 2);
         committed_history.commit(3, 1).unwrap();
         committed_history.logged(3, 1, normal(put(2, "k", "b"), 1)).unwrap();

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_early_expiry_even_if_the_lease_id_was_granted_again() {
+    fn checker_detects_early_expiry_of_a_lease_whose_id_is_reused() {
         let mut leases = Leases::new(0);
         let first = LeaseChange { id: 1, proposal: 7, granted_s: Some(5) };
         leases.committed(first, true, S).unwrap();

@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn checker_detects_a_proposal_retried_after_its_call_ended() {
+    fn checker_detects_a_proposal_retried_after_the_client_call_ended() {
         let mut proposals = two_calls();
         proposals.closed(1, 100).unwrap();
         proposals.attempted(7, 100).unwrap();

@@ -31,7 +31,7 @@ fn busy(seed: u64, members: u64) -> World {
 }
 
 #[test]
-fn a_proxy_restart_causes_no_election_and_no_client_error() {
+fn restarting_a_proxy_between_members_causes_no_election_or_client_error() {
     for members in [3, 5] {
         let mut world = busy(1, members);
         let mut random = Concern::Faults.random(1, 1);
@@ -58,7 +58,7 @@ fn a_proxy_restart_causes_no_election_and_no_client_error() {
 }
 
 #[test]
-fn a_crashed_leader_is_replaced_fast_even_after_a_peer_proxy_has_restarted() {
+fn failover_stays_fast_after_a_proxy_between_members_restarts() {
     for members in [3, 5] {
         let mut world = busy(2, members);
         for crash in 0..10 {
@@ -76,7 +76,7 @@ fn a_crashed_leader_is_replaced_fast_even_after_a_peer_proxy_has_restarted() {
 }
 
 #[test]
-fn a_crashed_leader_is_replaced_fast_just_after_a_follower_has_restarted() {
+fn failover_stays_fast_just_after_a_follower_restarts() {
     let mut world = busy(3, 3);
     for crash in 0..10 {
         let (term, leader) = world.invariants.last_leader().expect("a leader");

@@ -179,7 +179,7 @@ fn member_partitioned_for_an_hour_rejoins_without_disruption() {
 }
 
 #[test]
-fn one_seed() {
+fn simulation_replays_one_seed_given_in_the_environment() {
     let Some(seed) = setting("SIM_SEED") else { return };
     let started = Instant::now();
     let mut report = Report::default();
@@ -192,7 +192,7 @@ fn one_seed() {
 /// Runs seeds until `SIM_MINUTES` of real time or `SIM_DAYS` of simulated time have passed, whichever comes first.
 /// Processes with different values of `SIM_PART` run different seeds.
 #[test]
-fn for_hours() {
+fn simulation_runs_random_seeds_for_hours_on_request() {
     let (minutes, days) = (setting::<f64>("SIM_MINUTES"), setting::<f64>("SIM_DAYS"));
     if minutes.is_none() && days.is_none() {
         return;

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn header_revision_may_exceed_the_last_event_sent_to_a_lagging_watcher() {
+    fn lagging_watcher_may_get_a_header_revision_newer_than_its_events() {
         let mut model = model();
         (0..FAR_REVISIONS).for_each(|_| _ = model.put(&put_op("c", "2")));
         let mut watch = Watch::new(all(false), 2);

@@ -83,7 +83,7 @@ fn with_change(path: &Path, change: impl FnOnce(&mut Vec<u8>), look: impl FnOnce
 }
 
 #[test]
-fn check_reports_corruption_with_file_and_offset() {
+fn check_command_prints_file_and_offset_of_corruption() {
     let mut server = Server::start(Kind::Ringd, &[]);
     let (code, text) = outcome(&server.data_dir());
     assert_eq!(code, Some(2), "{text}");
@@ -164,7 +164,7 @@ fn check_reports_corruption_with_file_and_offset() {
 }
 
 #[test]
-fn check_rejects_etcd_or_missing_directory_with_one_error_line() {
+fn check_command_refuses_etcd_data_directory_or_missing_directory() {
     let home = TempDir::new().expect("a temporary directory");
     let etcd = home.path().join("etcd");
     fs::create_dir_all(etcd.join("member/snap")).expect("a directory");

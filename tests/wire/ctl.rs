@@ -81,7 +81,7 @@ fn ctl_watch_resumes_after_member_restart() {
 }
 
 #[test]
-fn ctl_lock_passes_to_next_waiter_and_returns_command_exit_code() {
+fn ctl_lock_waits_for_lock_and_returns_exit_code_of_the_command() {
     let server = Server::start(Kind::Ringd, &SERVER);
     let at = server.endpoint();
     let mut first = Running::start(&at, &["lock", "l"]);

@@ -206,7 +206,7 @@ fn idle_connections_use_little_memory_and_do_not_block_others() {
 }
 
 #[test]
-fn rejected_connections_left_open_by_clients_do_not_exhaust_file_descriptors() {
+fn lingering_rejected_connections_do_not_exhaust_file_descriptors() {
     const LIMIT: usize = 500;
     let limited = |command: &mut Command| {
         let limit = || {

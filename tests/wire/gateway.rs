@@ -269,7 +269,7 @@ fn gateway_streams_backup_in_chunks() {
 }
 
 #[test]
-fn gateway_flag_host_whitelist_and_cors_are_enforced() {
+fn server_obeys_flags_for_gateway_host_whitelist_and_cors() {
     let server = Server::start(Kind::Ringd, &["--enable-grpc-gateway=false"]);
     assert!(post(server.client, "/v3/kv/range", "{}").starts_with("404 "));
     let args = ["--host-whitelist=localhost,good.example", "--cors=http://page:80"];

@@ -178,7 +178,7 @@ fn invalid_backup_is_rejected_with_specific_reason() {
 }
 
 #[test]
-fn directory_with_only_lost_and_found_counts_as_empty() {
+fn lost_and_found_directory_does_not_block_restore_or_export() {
     let (_server, shell) = Shell::with_backup();
     shell.run("mkdir -p {data,other,wal,exported}/lost+found");
     shell.run("etcdutl snapshot restore snapshot.db --data-dir other --wal-dir wal");

@@ -363,7 +363,7 @@ const CALLS_AT_A_TIME: usize = 2_000;
 /// `etcd-client` ends each request with a separate empty DATA frame. With many concurrent calls, that frame arrives
 /// after the server has responded.
 #[test]
-fn a_busy_connection_completes_every_call() {
+fn all_concurrent_calls_succeed_on_one_busy_connection() {
     let calls = std::env::var("RINGD_LIBRARY_CALLS").ok().and_then(|calls| calls.parse().ok());
     let each = calls.unwrap_or(CALLS).div_ceil(CALLS_AT_A_TIME);
     on_each(|kind, mut client| async move {

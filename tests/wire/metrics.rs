@@ -135,7 +135,7 @@ fn wait_for_metric(server: &Server, line: &str) {
 }
 
 #[test]
-fn watch_send_loop_durations_are_recorded() {
+fn metrics_report_time_spent_sending_watch_responses() {
     let server = Server::start(Kind::Ringd, &["--watch-progress-notify-interval=100ms"]);
     block_on(async {
         let client = Client::connect(server.client).await;

@@ -309,7 +309,7 @@ fn expect_one_line(server: &Server, call: &str) {
 }
 
 #[test]
-fn member_works_without_optional_syscalls_and_logs_each_once() {
+fn member_works_when_optional_syscalls_are_blocked_and_logs_each_once() {
     let calls = ["mincore", "madvise", "fallocate", "sync_file_range", "ioctl", "getrusage"];
     let after_crash = "fadvise64";
     let prepare = confined(&[&calls[..], &[after_crash]].concat());
@@ -324,7 +324,7 @@ fn member_works_without_optional_syscalls_and_logs_each_once() {
 }
 
 #[test]
-fn pages_are_assumed_resident_if_mincore_is_blocked() {
+fn mapped_pages_count_as_resident_when_mincore_is_blocked() {
     let file = tempfile::tempfile().unwrap();
     file.set_len(1 << 20).unwrap();
     let map = Map::open(&file, 1 << 20).unwrap();

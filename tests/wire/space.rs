@@ -254,7 +254,7 @@ fn with_two_segments(disk: &Disk) -> Server {
 }
 
 #[test]
-fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
+fn full_disk_raises_no_alarm_while_wal_segments_can_be_reused() {
     let Some(disk) = Disk::mount() else {
         let why = "this user may not mount a small file system";
         return skip_unprivileged("a full disk", &["mount"], why);
@@ -272,7 +272,7 @@ fn on_a_full_disk_the_log_reuses_its_segments_without_an_alarm() {
 
 /// Writing to blocks that are shared with a reflink copy needs free space. Only the older segment can provide it.
 #[test]
-fn log_write_to_reflinked_segment_succeeds_on_full_disk() {
+fn puts_succeed_on_full_disk_if_wal_segment_has_reflink_copy() {
     let Some(disk) = Disk::make("xfs", 512) else {
         return skip_unprivileged("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
     };

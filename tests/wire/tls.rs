@@ -408,7 +408,7 @@ fn auto_tls_certificate_is_reused_after_restart() {
 }
 
 #[test]
-fn changed_tls_files_are_reloaded_only_as_consistent_set() {
+fn changed_tls_files_are_loaded_only_if_key_and_certificate_match() {
     let mut pki = Pki::new();
     pki.issue("server", &Order::new("server", &["127.0.0.1"]));
     let old_client = pki.issue("client", &Order::new("client", &[]));

@@ -51,7 +51,7 @@ fn revision(response: &pb::WatchResponse) -> i64 {
 }
 
 #[test]
-fn watch_ids_are_assigned_and_rejected_like_in_etcd() {
+fn server_assigns_watch_ids_and_refuses_duplicates() {
     for kind in kinds() {
         let server = Server::start(kind, &[]);
         block_on(async {
@@ -317,7 +317,7 @@ fn stalled_watcher_does_not_block_writes_or_other_watchers() {
 }
 
 #[test]
-fn unsynced_watcher_gets_batches_of_1000_with_current_revision_in_header() {
+fn lagging_watcher_receives_events_in_batches_of_1000() {
     for kind in kinds() {
         let server = Server::start(kind, &["--unsafe-no-fsync"]);
         block_on(async {

@@ -83,7 +83,7 @@ fn log_events(program: Option<&Path>) {
 }
 
 #[test]
-fn etcd_itself_logs_the_messages_expected_from_ringd() {
+fn expected_log_messages_match_what_etcd_logs() {
     etcd(NEWEST).inspect(|etcd| log_events(Some(etcd)));
 }
 
@@ -93,7 +93,7 @@ fn ringd_logs_same_messages_as_etcd() {
 }
 
 #[test]
-fn only_removed_member_exits_with_fatal_log_level() {
+fn fatal_log_level_is_used_only_when_member_is_removed() {
     let Some(etcd) = etcd(V3_5) else { return };
     let fatal = r#""level":"fatal""#;
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
@@ -137,7 +137,7 @@ fn rejected_connection_logs_remote_address_even_after_tcp_reset() {
 }
 
 #[test]
-fn peer_connection_meant_for_replaced_member_is_not_logged_as_ignored() {
+fn peer_dialing_replaced_member_is_logged_as_id_mismatch() {
     let Some(_) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::start_direct(3, &[NO_WAITING]);
     cluster.kill(2);

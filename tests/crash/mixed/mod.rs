@@ -46,17 +46,17 @@ macro_rules! with_each_release {
             use crate::mixed::{NEWEST, V3_5, V3_6, etcd};
 
             #[test]
-            fn etcd_3_7() {
+            fn scenario_passes_with_etcd_3_7() {
                 etcd(NEWEST).inspect(|etcd| super::$test(etcd));
             }
 
             #[test]
-            fn etcd_3_6() {
+            fn scenario_passes_with_etcd_3_6() {
                 etcd(V3_6).inspect(|etcd| super::$test(etcd));
             }
 
             #[test]
-            fn etcd_3_5() {
+            fn scenario_passes_with_etcd_3_5() {
                 etcd(V3_5).inspect(|etcd| super::$test(etcd));
             }
         }

@@ -91,7 +91,7 @@ fn learners_rejected_by_etcd_stay_rejected_after_migration(etcd: &Path) {
 }
 
 #[test]
-fn learners_allowed_by_max_learners_flag_survive_migration() {
+fn cluster_with_two_learners_keeps_them_during_migration() {
     let Some(etcd) = etcd(V3_6) else { return };
     let mut cluster = Cluster::stopped(1, &[NO_WAITING, "--max-learners=2"]).run_by(&etcd);
     let added = [(); 3].map(|()| cluster.add_absent_learner().is_ok());
@@ -131,7 +131,7 @@ fn etcd_snapshot_with_updated_learner_url_is_installed(etcd: &Path) {
 }
 
 #[test]
-fn adopt_drops_stale_members_left_by_etcd_3_4_restore() {
+fn migration_drops_stale_members_left_by_an_etcd_3_4_restore() {
     let (Some(v3_4), Some(v3_5), Some(v3_6)) = (etcd(V3_4), etcd(V3_5), etcd(V3_6)) else { return };
     let lost = Cluster::stopped(3, &[]).run_by(&v3_4);
     lost.ctl(0, &["put", "k", "before"]);
@@ -157,7 +157,7 @@ fn adopt_drops_stale_members_left_by_etcd_3_4_restore() {
 }
 
 #[test]
-fn per_member_password_salts_of_etcd_3_4_raise_no_corrupt_alarm() {
+fn differently_salted_passwords_of_etcd_3_4_cause_no_corrupt_alarm() {
     let (Some(v3_4), Some(v3_5)) = (etcd(V3_4), etcd(V3_5)) else { return };
     let mut cluster = Cluster::stopped(3, &["--bcrypt-cost=4"]).run_by(&v3_4);
     cluster.ctl(0, &["user", "add", "root:secret"]);
@@ -230,7 +230,7 @@ fn hashkv_matches_etcd_after_restore_with_bumped_revision() {
 }
 
 #[test]
-fn no_corrupt_alarm_if_older_ringd_imported_etcd_data_with_bumped_revision() {
+fn revision_bump_imported_by_an_older_ringd_raises_no_corrupt_alarm() {
     let earlier = crate::upgrade::binary_or_skip("a dropped record of a bump", "822dbac");
     let (Some(etcd), Some(earlier)) = (etcd(NEWEST), earlier) else { return };
     let mut cluster = bumped(&etcd, &[]);

@@ -56,7 +56,7 @@ fn etcd_does_not_delete_the_log_directory_of_ringd(etcd: &Path) {
 }
 
 #[test]
-fn wal_dir_inside_data_directory_works_after_adoption() {
+fn migration_handles_wal_dir_inside_data_directory() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for relative in ["member/wal", "member/log/", "log"] {
         let (mut cluster, flag) = with_log_in(&etcd, relative);
@@ -72,7 +72,7 @@ fn wal_dir_inside_data_directory_works_after_adoption() {
 }
 
 #[test]
-fn adopt_rejects_stale_log_in_default_wal_dir() {
+fn migration_rejects_wal_older_than_database() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
     cluster.shut_down(0);
@@ -98,7 +98,7 @@ fn adopt_rejects_stale_log_in_default_wal_dir() {
 }
 
 #[test]
-fn adopt_ignores_snap_file_not_referenced_by_log() {
+fn migration_ignores_snap_files_not_recorded_in_the_wal() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut other = Cluster::stopped(1, &["--snapshot-count=20"]).run_by(&etcd);
     other.fill(0, 4, 30, 10);
@@ -129,7 +129,7 @@ fn v2_request(cluster: &Cluster, method: &str, path: &str) -> bool {
 }
 
 #[test]
-fn adopt_drops_v2_keys_only_with_explicit_flag() {
+fn migration_drops_v2_keys_only_with_an_explicit_flag() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::stopped(1, &["--snapshot-count=20"]);
     cluster.members[0].own_args.push("--enable-v2".to_owned());
@@ -156,7 +156,7 @@ fn adopt_drops_v2_keys_only_with_explicit_flag() {
 }
 
 #[test]
-fn wal_dir_flag_is_optional_for_converting_etcd_log_in_default_location() {
+fn migration_from_etcd_does_not_need_wal_dir_flag_for_default_location() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for is_named_to_adopt in [true, false] {
         let (mut cluster, flag) = with_log_in(&etcd, "member/wal");
@@ -170,7 +170,7 @@ fn wal_dir_flag_is_optional_for_converting_etcd_log_in_default_location() {
 }
 
 #[test]
-fn wal_dir_behind_symlinked_member_directory_works_after_adoption() {
+fn migration_from_etcd_supports_wal_dir_in_symlinked_member_directory() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let mut cluster = Cluster::stopped(1, &[]);
     let real = cluster.data_dir(0).with_file_name("real");

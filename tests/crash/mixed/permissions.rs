@@ -208,7 +208,7 @@ fn expect_secret_everywhere(cluster: &Cluster) {
 }
 
 #[test]
-fn permissions_are_enforced_under_nospace_after_etcd_3_5_restarts() {
+fn restarting_etcd_3_5_during_nospace_alarm_does_not_disable_auth() {
     let Some(etcd) = etcd(V3_5) else { return };
     let mut cluster = Cluster::mixed(&etcd, &["--bcrypt-cost=4"]);
     protect(&cluster);

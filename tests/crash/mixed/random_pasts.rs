@@ -294,7 +294,7 @@ fn run(seed: u64, programs: &[PathBuf]) {
 }
 
 #[test]
-fn etcd_clusters_with_random_history_migrate_and_roll_back() {
+fn randomly_generated_etcd_clusters_migrate_to_ringd_and_back() {
     let programs: Option<Vec<PathBuf>> = [V3_4, V3_5, V3_6, NEWEST].into_iter().map(etcd).collect();
     let Some(programs) = programs else { return };
     let first = rounds("RINGD_PASTS_SEED", 0);

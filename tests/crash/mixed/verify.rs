@@ -32,7 +32,7 @@ fn verify_passes_on_mixed_cluster_before_and_after_compaction(etcd: &Path) {
 }
 
 #[test]
-fn verify_fails_if_members_have_different_data() {
+fn migrate_verify_fails_if_members_have_different_data() {
     let Some(etcd) = etcd(NEWEST) else { return };
     let cluster = Cluster::stopped(2, &[]);
     for (at, value) in ["one", "other"].into_iter().enumerate() {
@@ -57,7 +57,7 @@ fn verify_passes_with_auth_and_learner(etcd: &Path) {
 }
 
 #[test]
-fn verify_fails_if_member_has_extra_revisions() {
+fn migrate_verify_fails_if_a_member_has_extra_revisions() {
     let Some(etcd) = etcd(NEWEST) else { return };
     for ahead in 0..2 {
         let cluster = Cluster::stopped(2, &[]);
@@ -73,7 +73,7 @@ fn verify_fails_if_member_has_extra_revisions() {
 }
 
 #[test]
-fn verify_fails_for_two_voters_and_unpromoted_learner() {
+fn migrate_verify_fails_if_a_learner_is_not_yet_promoted() {
     let mut cluster = Cluster::start_direct(2, &[]);
     let learner = cluster.add_learner(0, super::RINGD);
     cluster.run(learner);

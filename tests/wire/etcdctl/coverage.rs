@@ -33,7 +33,7 @@ const VARIABLES: [(&str, &str); 4] = [
 ];
 
 #[test]
-fn scripts_cover_every_etcdctl_command_and_option() {
+fn test_scripts_exercise_every_etcdctl_command_and_option() {
     let Some(etcdctl) = tool("etcdctl") else {
         return skip("etcdctl's help", "no etcdctl (tests/tools/build makes it, and needs Go)");
     };

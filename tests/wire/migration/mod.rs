@@ -85,8 +85,8 @@ fn summary(seen: &ClientView) -> String {
 }
 
 #[test]
-fn etcd_data_survives_adopt_then_export() {
-    if etcd_or_skip("etcd_data_survives_adopt_then_export").is_none() {
+fn etcd_data_is_unchanged_after_conversion_to_ringd_and_back() {
+    if etcd_or_skip("etcd_data_is_unchanged_after_conversion_to_ringd_and_back").is_none() {
         return;
     }
     for seed in seeds() {
@@ -111,8 +111,8 @@ fn etcd_data_survives_adopt_then_export() {
 }
 
 #[test]
-fn ringd_data_survives_export_then_adopt() {
-    if etcd_or_skip("ringd_data_survives_export_then_adopt").is_none() {
+fn ringd_data_is_unchanged_after_conversion_to_etcd_and_back() {
+    if etcd_or_skip("ringd_data_is_unchanged_after_conversion_to_etcd_and_back").is_none() {
         return;
     }
     for seed in seeds() {
@@ -130,8 +130,8 @@ fn ringd_data_survives_export_then_adopt() {
 }
 
 #[test]
-fn adopt_flag_converts_etcd_data_at_startup_and_keeps_originals() {
-    if etcd_or_skip("adopt_flag_converts_etcd_data_at_startup_and_keeps_originals").is_none() {
+fn startup_flag_converts_etcd_data_and_keeps_original_files() {
+    if etcd_or_skip("startup_flag_converts_etcd_data_and_keeps_original_files").is_none() {
         return;
     }
     let home = TempDir::new().expect("a temporary directory");
@@ -170,8 +170,8 @@ fn adopt_flag_converts_etcd_data_at_startup_and_keeps_originals() {
 }
 
 #[test]
-fn adopt_rejects_corrupt_or_in_use_etcd_directory() {
-    if etcd_or_skip("adopt_rejects_corrupt_or_in_use_etcd_directory").is_none() {
+fn migration_rejects_an_etcd_directory_that_is_corrupted_or_in_use() {
+    if etcd_or_skip("migration_rejects_an_etcd_directory_that_is_corrupted_or_in_use").is_none() {
         return;
     }
     let home = TempDir::new().expect("a temporary directory");

@@ -39,9 +39,9 @@ fn hashkv_of_backup_matches_live_member() {
 }
 
 #[test]
-fn utl_prints_same_hashes_and_errors_as_etcdutl() {
+fn offline_commands_print_same_results_as_etcdutl() {
     let Some(etcdutl) = tool("etcdutl") else {
-        return skip("utl_prints_same_hashes_and_errors_as_etcdutl", NO_ETCDUTL);
+        return skip("offline_commands_print_same_results_as_etcdutl", NO_ETCDUTL);
     };
     let home = TempDir::new().expect("a temporary directory");
     let (file, seen) = backup(Kind::Ringd, 24, home.path());
@@ -162,7 +162,7 @@ fn offline_defrag_shrinks_store_without_data_loss() {
 }
 
 #[test]
-fn utl_generates_shell_completions() {
+fn etcdutl_replacement_generates_completion_scripts() {
     for shell in ["bash", "zsh", "fish", "powershell"] {
         let script = done(&["utl", "completion", shell]);
         for word in ["etcdutl", "hashkv", "defrag", "snapshot"] {

@@ -77,7 +77,7 @@ fn make(name: &str) {
 }
 
 #[test]
-fn etcd_3_5_and_3_6_data_directories_are_adopted() {
+fn ringd_imports_data_directories_from_etcd_3_5_and_3_6() {
     if let Ok(name) = std::env::var("RINGD_ETCD_ARCHIVE") {
         make(&name);
     }

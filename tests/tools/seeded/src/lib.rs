@@ -81,14 +81,14 @@ mod tests {
     use super::Random;
 
     #[test]
-    fn sequence_is_that_of_splitmix64() {
+    fn generator_produces_the_splitmix64_sequence() {
         let mut random = Random::new(0);
         let first = [random.next_u64(), random.next_u64()];
         assert_eq!(first, [0xe220_a839_7b1d_cdaf, 0x6e78_9e6a_a1b9_65f4]);
     }
 
     #[test]
-    fn weighted_never_picks_a_zero_weight() {
+    fn weighted_choice_never_picks_an_option_with_zero_weight() {
         let (mut random, mut counts) = (Random::new(1), [0; 4]);
         (0..1_000).for_each(|_| counts[random.weighted(&[0, 1, 0, 9])] += 1);
         assert!(counts[0] + counts[2] == 0 && counts[1] > 0 && counts[3] > 800, "{counts:?}");

@@ -91,7 +91,7 @@ fn dsync_write_becomes_durable_only_on_completion() {
 }
 
 #[test]
-fn file_operations_respect_disk_capacity_and_survive_a_crash_once_durable() {
+fn disk_enforces_its_capacity_and_a_crash_undoes_unsynced_truncation() {
     let mut fixture = Fixture::new();
     fixture.disk.space = Some(10 * SECTOR as u64);
     let grow = |sectors: u64| Op::Grow { file: A, bytes: sectors * SECTOR as u64 };
@@ -109,7 +109,7 @@ fn file_operations_respect_disk_capacity_and_survive_a_crash_once_durable() {
 }
 
 #[test]
-fn recycled_file_keeps_its_old_content() {
+fn new_file_that_reuses_a_deleted_file_has_its_old_content() {
     let mut fixture = Fixture::new();
     fixture.disk.spares_max = 1;
     fixture.run(write(1, &[7], true));
@@ -123,7 +123,7 @@ fn recycled_file_keeps_its_old_content() {
 }
 
 #[test]
-fn injected_io_error_hits_only_the_chosen_operation_or_all_from_it_on() {
+fn injected_io_error_is_either_one_time_or_permanent() {
     for for_ever in [false, true] {
         let mut fixture = Fixture::new();
         fixture.disk.fail(Some(Fault { at: 2, for_ever }));
@@ -161,7 +161,7 @@ fn data_lost_by_a_failed_sync_stays_readable_until_restart() {
 }
 
 #[test]
-fn mirror_callback_receives_every_change_to_the_readable_file_content() {
+fn registered_callback_sees_every_change_to_a_file() {
     let mirror = Rc::new(std::cell::RefCell::new(vec![0xff; 8 * SECTOR]));
     let mut fixture = Fixture::new();
     let target = mirror.clone();
@@ -179,7 +179,7 @@ fn mirror_callback_receives_every_change_to_the_readable_file_content() {
 }
 
 #[test]
-fn conflicting_concurrent_operations_panic() {
+fn disk_panics_if_a_write_overlaps_another_write_or_a_sync() {
     let bad: [(Op, Op); 3] = [
         (write(0, &[1, 1], true), write(1, &[2], true)),
         (write(0, &[1], false), Op::Sync { file: A }),
