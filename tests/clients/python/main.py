@@ -82,9 +82,13 @@ def locks(clients):
 
     def work(client):
         for _ in range(5):
-            with client.lock("py", ttl=10):
-                value, _ = client.get("py/counter")
-                client.put("py/counter", str(int(value) + 1))
+            # `with lock` would enter its block even if `acquire` times out. That happens when the
+            # holder releases before the library has started to watch the key.
+            lock = client.lock("py", ttl=60)
+            expect(any(lock.acquire(timeout=1) for _ in range(60)), "the lock within a minute")
+            value, _ = client.get("py/counter")
+            client.put("py/counter", str(int(value) + 1))
+            expect(lock.release(), "a lock that was still held")
 
     threads = [threading.Thread(target=work, args=(client,)) for client in clients]
     for thread in threads:
