@@ -270,6 +270,9 @@ fn learner_with_updated_url_is_promoted_on_all_members(etcd: &Path) {
         // start.
         if leader == 0 {
             cluster.replace(1);
+            // The leader may have stepped down without its only other voter, and etcd would then drop the update.
+            eventually("a write with both voters", || cluster.try_ctl(0, &["put", "k", "v"]));
+            cluster.move_leader(0);
         }
         assert_eq!(cluster.call(0, "Cluster/MemberUpdate", &update).code(), 0);
         if leader == 0 {
