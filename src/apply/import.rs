@@ -201,8 +201,11 @@ impl Import {
 }
 
 impl Origin {
-    /// Records one key-value pair of an etcd backend if it holds the applied index or term, a member, or a version.
-    /// Other pairs are ignored.
+    /// Collects metadata about the etcd member whose backend file is being imported. Call it with each key-value pair
+    /// of that file. It copies the following into `self`, and ignores all other pairs:
+    /// - The applied Raft index and term.
+    /// - The cluster's members, and the IDs of removed members.
+    /// - etcd's storage version, the cluster version, and the target version of a running downgrade.
     pub fn entry(&mut self, bucket: &[u8], key: &[u8], value: &[u8]) -> Result<(), ImportError> {
         let text = || String::from_utf8_lossy(value).into_owned();
         match (bucket, key) {
