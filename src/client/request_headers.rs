@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_request_headers_take_seven_bytes() {
+    fn hpack_compresses_repeated_request_headers_to_seven_bytes() {
         let mut encoder = RequestHeaderEncoder::new("localhost:2379");
         let mut first = Vec::new();
         encoder.write(Method::Txn, &mut first);
