@@ -192,8 +192,11 @@ pub struct LeaseInternal {
 pub struct OldRequest {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The method of the v2 request, such as `PUT`. The type is bytes, not a string, so that an `InternalRaftRequest`
-    /// can also be decoded as this struct. In that case, this field holds the whole encoded v2 request.
+    /// The method of the v2 request, such as `PUT`, or else a whole encoded v2 request.
+    ///
+    /// A log entry holds a v2 request either directly, or wrapped in an `InternalRaftRequest`, under the same field
+    /// number as this field. Nothing marks which form it is. So the caller decodes both forms as this struct, and
+    /// checks whether this field is a method name. The type is bytes because a wrapped request need not be valid UTF-8.
     #[prost(bytes = "vec", tag = "2")]
     pub method: Vec<u8>,
     #[prost(bytes = "vec", tag = "3")]
