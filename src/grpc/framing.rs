@@ -53,8 +53,9 @@ pub struct Decoder {
     counted: usize,
 }
 
-/// The bytes that a gRPC message decoder had buffered when it was last asked (`before`), and has buffered now (`now`).
-/// The caller adds the difference to its total for all streams.
+/// Lets a connection keep a running total of the memory that its streams' gRPC message decoders use.
+/// [`Decoder::count_buffered`] returns this for one decoder: `now` is the bytes that the decoder uses now, and `before`
+/// is the bytes that it used at the previous call. The connection adds `now - before` to its total.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counted {
     pub before: usize,
