@@ -18,9 +18,11 @@ pub(crate) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
     store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
 }
 
-/// The revision of the empty record that etcd writes for a restore with `--bump-revision`. ringd stores only this
-/// revision, so hashes and exports must add the record at the right position to match etcd. `None` if there is no such
-/// record, or once it has been added.
+/// A record that a running KV hash or export has yet to add to its output, identified by its revision.
+///
+/// When etcd restores a backup with `--bump-revision`, it writes an empty record at the new revision. ringd's store has
+/// no such record, so a hash or export must add it, in revision order, to match etcd. Holds `None` if there is no
+/// record to add, or once it has been added.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Bump(Option<Revision>);
 

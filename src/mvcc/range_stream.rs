@@ -102,8 +102,9 @@ impl RangeStream {
 }
 
 impl RangeStream {
-    /// Continues counting the keys that the stream does not send, for the `count` in its last message. Each call does
-    /// bounded work, because all those keys may have to be scanned. Returns `Chunk::Last` once the count is known.
+    /// Computes the `count` for the last message of a RangeStream. That total includes keys that are not sent, because
+    /// they are beyond the request's `limit` or the request is `count_only`. Counting them may need a long scan, so
+    /// each call does a bounded part of the work. Returns `Chunk::Last` once the total is known, and `None` until then.
     fn count(&mut self, reader: &Reader<'_>, revision: i64) -> Result<Option<Chunk>, MvccError> {
         // Check on every call, because a compaction may have passed the stream's revision meanwhile.
         let at = reader.resolve(self.request.revision)?;

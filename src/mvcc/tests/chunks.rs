@@ -47,7 +47,7 @@ fn chunked_records_reassemble_to_the_original_bytes() {
 }
 
 #[test]
-fn compaction_removes_value_chunks() {
+fn compaction_frees_the_chunks_of_deleted_large_values() {
     let mut fixture = filled(5_000, 50, true);
     let revision = fixture.delete("key/000000000001", "key0");
     fixture.compact(revision).unwrap();

@@ -20,9 +20,10 @@ use crate::mvcc::revision::Revision;
 /// revision. If every usable scan is further behind, the watcher starts a new scan, unless too many are running.
 const NEAR_REVISIONS: i64 = 10_000;
 
-/// Maximum size in bytes of a response that is sent to an unsynced watcher even if its stream's send buffer is full.
-/// Buffering so little is cheaper than reading the events again. `SMALL_TOGETHER_BYTES` limits the total size of such
-/// responses.
+/// Maximum size in bytes of a watch response that may be added to a full send buffer. When an unsynced watcher's stream
+/// has a full send buffer, the events just read for that watcher are normally dropped, and read again later. A response
+/// up to this size is buffered anyway, because that is cheaper than the second read. `SMALL_TOGETHER_BYTES` limits the
+/// total size of these extra responses.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
 const SMALL_TOGETHER_BYTES: usize = 32 << 20;
 
