@@ -1,9 +1,10 @@
 //! Lets other parts of a member follow the applied entries, and hold back the log while they lag.
 //!
-//! A consumer reads entries in index order, on the leader or on a follower. Recent entries come from memory, and older
-//! ones from the log segments (`read_back.rs`). The segments are kept until the consumer releases them, within the same
-//! limits as for a lagging member: clients must never wait for a consumer. If the log drops entries all the same, or a
-//! snapshot replaces them, the consumer gets [`Compacted`] and must start again from the store.
+//! A consumer reads entries in index order, on the leader or on a follower; watchers are not consumers, because they
+//! read the store and not the log. Recent entries come from memory, and older ones from the log segments
+//! (`read_back.rs`). The segments are kept until the consumer releases them, within the same limits as for a lagging
+//! member: clients must never wait for a consumer. If the log drops entries all the same, or a snapshot replaces them,
+//! the consumer gets [`Compacted`] and must start again from the store.
 //!
 //! Consumers are not persisted. After a restart, only the entries that recovery has loaded into memory can be read.
 

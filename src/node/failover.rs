@@ -9,8 +9,9 @@
 use super::Node;
 use crate::raft::{NodeId, Term};
 
-/// Sets the spacing of election attempts after the leader's process has exited: the voters campaign one after another,
-/// this many per heartbeat interval. By default they are 20 ms apart, enough for two round trips and two log writes.
+/// The heartbeat interval is divided by this number to get the delay between two voters' election attempts. The delay
+/// applies after the leader's process has exited: the voters then campaign one after another, to avoid a split vote. By
+/// default the delay is 20 ms, enough for two round trips and two log writes.
 const STEPS_PER_HEARTBEAT: u64 = 5;
 
 pub(super) struct Failover {

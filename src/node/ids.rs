@@ -40,9 +40,13 @@ pub struct ClockId {
     pub wait_ms: u64,
 }
 
-/// Whether a member should derive its first proposal ID from the wall clock, for compatibility with ringd 0.1.0. True
-/// only at cluster feature level 1, where members may still run 0.1.0. False if another member's ID has the same low 16
-/// bits, because the two members would then generate the same proposal IDs.
+/// Whether a member should derive its first proposal ID from the wall clock. A leader that runs ringd 0.1.0 silently
+/// drops a member's proposals if their IDs are lower than before that member's restart. 0.1.0 itself starts its IDs
+/// from the clock, so using the clock keeps the IDs increasing even if the member is downgraded to 0.1.0.
+///
+/// Returns true if both of these hold:
+/// - The cluster feature level is 1, so members may still run 0.1.0.
+/// - No other member's ID has the same low 16 bits. Two such members would generate the same proposal IDs.
 pub(super) fn needs_clock(member_id: u64, cluster: &Cluster, level: u16) -> bool {
     // The shift keeps the 16 bits of a member ID that go into a proposal ID.
     let is_twin = |id: u64| id != member_id && id << COUNT_BITS == member_id << COUNT_BITS;

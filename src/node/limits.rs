@@ -56,8 +56,8 @@ pub const FORWARDED_ATTEMPTS_YIELDING: u64 = 2;
 /// of Raft's limit on uncommitted bytes to small writes.
 pub const BACKLOG_RETRIED_BYTES_MAX: usize = 48 << 20;
 
-/// Bytes of the limit on dirty store pages that are reserved for small proposals; large proposals cannot use them. The
-/// reserve is enough for a few hundred puts.
+/// The part of the store's dirty-page limit that only small proposals may use, in bytes. It is enough for a few hundred
+/// puts.
 pub const DIRTY_RESERVE_BYTES: usize = 4 << 20;
 
 /// Maximum bytes of the entry for a membership change. A valid change has only a few URLs, and decoding its JSON can

@@ -284,7 +284,8 @@ impl Node {
         self.is_heard_since(id, self.now_ms)
     }
 
-    /// Whether a member has been heard from continuously since `since_ms`.
+    /// Whether messages from member `id` have kept arriving from the time `since_ms` until now, with no gap longer than
+    /// one election timeout. Always true if `id` is this member.
     pub fn is_heard_since(&self, id: NodeId, since_ms: u64) -> bool {
         id == self.raft.id()
             || self.heard.iter().any(|heard| {
