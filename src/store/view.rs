@@ -132,9 +132,9 @@ impl<'a> View<'a> {
         Ok(Some(node))
     }
 
-    /// Counts the entries before `key` that have the `counted` flag. The flag marks the entries that counts of key
-    /// ranges include, such as etcd's live keys. Takes logarithmic time, because inner nodes store the count for each
-    /// subtree.
+    /// Returns the number of entries that sort before `key` and have the `counted` flag. The writer of an entry sets
+    /// that flag to include the entry in this number, as is done for etcd's live keys. Takes logarithmic time, because
+    /// each inner node stores the number of flagged entries in each of its subtrees.
     pub fn rank(self, tree: Tree, key: &[u8]) -> Result<u64, Corruption> {
         let root = self.root(tree);
         if root.is_empty() {
