@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn regranted_lease_id_counts_as_a_new_lease() {
+    fn checker_tracks_two_leases_with_the_same_id_separately() {
         let mut leases = Leases::new(0);
         grant(&mut leases, 5, 0);
         end(&mut leases, false, 6 * S).unwrap();
