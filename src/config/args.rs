@@ -47,7 +47,7 @@ pub enum Action {
     Help,
 }
 
-/// `ETCD_*` environment variables that etcd uses although they correspond to no flag. ringd does not warn about them as
+/// `ETCD_*` environment variables that set no flag, but that etcd treats specially. ringd does not warn about them as
 /// unknown variables.
 const OTHER_VARIABLES: &[&str] = &["ETCD_UNSUPPORTED_ARCH", "ETCD_VERSION"];
 

@@ -89,8 +89,8 @@ pub fn proposal(entry: &messages::Entry) -> Result<(u64, Entry), Unreadable> {
     Ok((id, received))
 }
 
-/// Whether this etcd log entry may change the member list or the cluster version. etcd up to 3.5 keeps neither in its
-/// bbolt database, so an import of etcd's data must recover them from the log.
+/// Whether this etcd log entry may change the member list or the cluster version. For etcd up to 3.5, the copies of
+/// both in its bbolt database are not authoritative, so an import of etcd's data must recover them from the log.
 pub fn is_of_members(entry: &messages::Entry) -> bool {
     let data = entry.data.as_deref().unwrap_or_default();
     entry.kind == CONF_CHANGE

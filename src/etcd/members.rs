@@ -105,7 +105,7 @@ pub fn of_tree(tree: &[u8], index: u64) -> Result<Known, SnapError> {
 
 fn root_of(tree: &[u8]) -> Result<Node, SnapError> {
     if tree.is_empty() {
-        // etcd 3.7 needs no v2 store, so a snapshot may come without one.
+        // etcd 3.7 still writes a v2 store, but does not read it. So a snapshot without one is accepted.
         return Ok(Node::default());
     }
     serde_json::from_slice(tree).map(|tree: Tree| tree.root).map_err(|_| SnapError::Members)
@@ -151,7 +151,7 @@ pub fn tree(cluster: &Cluster, version: &str) -> Vec<u8> {
         "0": node("/0", "", Some(of_cluster)),
         "1": node("/1", "", Some(json!({}))),
     });
-    // These fields are unused here, but belong to the smallest store that etcd 3.6 accepts.
+    // ringd does not use these fields. They give the JSON the shape of a store that etcd has saved.
     let queue = json!({ "Events": [null], "Size": 0, "Front": 0, "Back": 0, "Capacity": 1 });
     let history = json!({ "Queue": queue, "StartIndex": 0, "LastIndex": 0 });
     let tree = json!({

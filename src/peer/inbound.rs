@@ -63,8 +63,8 @@ pub enum InboundEvent {
 pub struct SnapshotInfo {
     pub from: NodeId,
     pub meta: SnapshotMeta,
-    /// The cluster's members as of the snapshot. They are passed separately, because the database file of etcd up to
-    /// 3.5 does not contain them.
+    /// The cluster's members as of the snapshot. They are passed separately, because etcd up to 3.5 relies on the list
+    /// in its v2 store, and not on the copy in its database file.
     pub cluster: Cluster,
 }
 

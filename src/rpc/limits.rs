@@ -22,7 +22,7 @@ pub const FIRST_BYTES_TIMEOUT_MS: u64 = 10_000;
 pub const CONNECTION_TIMEOUT_SCAN_MS: u64 = 1_000;
 
 /// Maximum unsent output of one stream (Watch, RangeStream, a large Range). At the limit, the server produces no more
-/// of the response until the client reads. Chosen as twice the default HTTP/2 window of a Go client.
+/// of the response until the client reads. It is eight times the initial HTTP/2 window of a grpc-go client (64 KiB).
 pub const STREAM_OUTPUT_MAX_BYTES: usize = 512 << 10;
 
 /// Soft limit on the unsent output of one connection. Above the limit, each stream may queue only one HTTP/2 frame.

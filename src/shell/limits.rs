@@ -118,8 +118,8 @@ pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Maximum duration of a graceful shutdown, in milliseconds. It keeps ringd's promise to exit within 1.5 s of a signal.
 pub const STOP_GRACE_MS: u64 = 1_000;
 
-/// Maximum time that a member removed from the cluster waits, before it exits, for its I/O worker threads to send their
-/// last responses.
+/// Maximum time that a member waits for its I/O worker threads to send their last responses, when it exits without a
+/// graceful shutdown, as after its removal from the cluster.
 pub const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Maximum number of concurrent disk operations on the store file. The store itself currently issues fewer. This is a

@@ -4,7 +4,7 @@
 /// `O_DIRECT` requires for offset, length and memory on common disks (512 to 4096 bytes).
 pub const BLOCK_BYTES: usize = 4096;
 
-/// Default size in bytes of a WAL segment file; the same as etcd's.
+/// Default size in bytes of a WAL segment file; close to etcd's 64,000,000 bytes.
 pub const SEGMENT_BYTES_DEFAULT: u64 = 64 << 20;
 
 /// Minimum segment size: two blocks, the least that can hold two batches.

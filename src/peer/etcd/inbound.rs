@@ -414,7 +414,7 @@ fn snapshot_metadata_of(
         return Err(endpoints::text(412, "to field mismatch"));
     }
     let tree = snapshot.data.unwrap_or_default();
-    // etcd up to 3.5 keeps its members in this v2 store instead of the database.
+    // For etcd up to 3.5, the members in this v2 store are authoritative, and not those in the database.
     let known = members::of_tree(&tree, metadata.index).map_err(|_| unreadable())?;
     let ids = |ids: Vec<u64>| ids.into_iter().map(NodeId);
     let configuration = Configuration {

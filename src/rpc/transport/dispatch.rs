@@ -161,7 +161,7 @@ impl Server {
         let Some(connection) = self.connections.get(id) else { return };
         let is_http = connection.is_http(&head, &CallFields::of(&head));
         let moved = mux::moved(&String::from_utf8_lossy(&head.path));
-        // As in Go's `ServeMux`, the path of a CONNECT request is not redirected.
+        // A CONNECT request is never redirected. Go's `ServeMux` does not clean its path either.
         let plain = match moved.filter(|_| is_http && head.method.as_ref() != b"CONNECT") {
             Some(location) => {
                 request.path = location;

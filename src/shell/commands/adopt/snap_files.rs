@@ -16,7 +16,7 @@ use crate::etcd::replay;
 ///
 /// - `recorded`: the committed snapshots that the WAL mentions, oldest first.
 /// - `entries`: the index range of the contiguous entries at the end of the WAL.
-/// - `needs_records`: whether the member list is stored only in the `.snap` files, as in etcd 3.5 and older.
+/// - `needs_records`: whether the authoritative member list is the one in the `.snap` files, as in etcd 3.5 and older.
 pub fn choose(
     dir: &Path,
     recorded: &[Position],

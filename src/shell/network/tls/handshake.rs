@@ -148,8 +148,8 @@ impl Handshakes {
     }
 }
 
-/// The error text for a connection that the other side closed during the TLS handshake, worded as in Go. etcd does not
-/// log this error.
+/// The error text for a connection that the other side closed during the TLS handshake, worded as in Go. etcd logs this
+/// error only at debug level.
 const EOF: &str = "EOF";
 
 async fn write_all(socket: &Socket, data: &[u8]) -> io::Result<()> {
