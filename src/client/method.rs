@@ -63,13 +63,6 @@ methods! {
     RoleDelete => "/etcdserverpb.Auth/RoleDelete",
     RoleGrantPermission => "/etcdserverpb.Auth/RoleGrantPermission",
     RoleRevokePermission => "/etcdserverpb.Auth/RoleRevokePermission",
-    Lock => "/v3lockpb.Lock/Lock",
-    Unlock => "/v3lockpb.Lock/Unlock",
-    Campaign => "/v3electionpb.Election/Campaign",
-    Proclaim => "/v3electionpb.Election/Proclaim",
-    Leader => "/v3electionpb.Election/Leader",
-    Observe => "/v3electionpb.Election/Observe",
-    Resign => "/v3electionpb.Election/Resign",
 }
 
 impl Method {

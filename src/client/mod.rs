@@ -234,6 +234,20 @@ impl Connection {
     /// Starts a streaming call. `token` is an ID of the caller's choice, which the call's events carry. Returns a
     /// handle to pass to [`Connection::send`], valid until the stream ends.
     pub fn open_stream(&mut self, method: Method, want: Want, token: u32) -> usize {
+        self.open_with(want, token, |encoder, block| encoder.write(method, block))
+    }
+
+    /// Like [`Connection::open_stream`], for an RPC that [`Method`] does not list, such as `/v3lockpb.Lock/Lock`.
+    pub fn open_path(&mut self, path: &str, want: Want, token: u32) -> usize {
+        self.open_with(want, token, |encoder, block| encoder.write_path(path, block))
+    }
+
+    fn open_with(
+        &mut self,
+        want: Want,
+        token: u32,
+        write_headers: impl FnOnce(&mut RequestHeaderEncoder, &mut Vec<u8>),
+    ) -> usize {
         let id = self.next_id;
         // Client streams have odd IDs. Once they run out, `is_ending` tells the caller to reconnect.
         self.next_id = id.saturating_add(2);
@@ -256,7 +270,7 @@ impl Connection {
             stream: StreamId(id),
         };
         header.write(&mut self.output);
-        self.header_encoder.write(method, &mut self.output);
+        write_headers(&mut self.header_encoder, &mut self.output);
         let length = self.output.len() - start - HEADER_LEN;
         // The block's length is known only now, so patch it into the frame header.
         self.output[start..start + 3].copy_from_slice(&(length as u32).to_be_bytes()[1..]);

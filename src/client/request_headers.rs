@@ -90,6 +90,17 @@ impl RequestHeaderEncoder {
 
     pub fn write(&mut self, method: Method, block: &mut Vec<u8>) {
         self.write_common(method, block);
+        self.write_metadata(block);
+    }
+
+    /// Writes the header block for any gRPC path. It neither uses nor changes the HPACK dynamic table, which has room
+    /// only for the paths of `Method`.
+    pub fn write_path(&mut self, path: &str, block: &mut Vec<u8>) {
+        self.write_unindexed(path, block);
+        self.write_metadata(block);
+    }
+
+    fn write_metadata(&self, block: &mut Vec<u8>) {
         // These fields are never indexed: new values would add entries, and eventually evict others.
         if let Some(timeout_ms) = self.timeout_ms {
             hpack::encode_field(b"grpc-timeout", format!("{timeout_ms}m").as_bytes(), block);
@@ -102,19 +113,22 @@ impl RequestHeaderEncoder {
         }
     }
 
+    fn write_unindexed(&mut self, path: &str, block: &mut Vec<u8>) {
+        // The first block after a lowered limit must begin with a size update (RFC 7541, 4.2).
+        if std::mem::take(&mut self.needs_table_update) {
+            block.push(hpack::NO_DYNAMIC_TABLE);
+        }
+        block.extend([METHOD_POST, SCHEME_HTTP]);
+        hpack::encode_field(b":path", path.as_bytes(), block);
+        hpack::encode_field(b":authority", self.authority.as_bytes(), block);
+        hpack::encode_field(b"content-type", b"application/grpc", block);
+        hpack::encode_field(b"te", b"trailers", block);
+        hpack::encode_field(b"user-agent", USER_AGENT.as_bytes(), block);
+    }
+
     fn write_common(&mut self, method: Method, block: &mut Vec<u8>) {
         if !self.indexes {
-            // The first block after a lowered limit must begin with a size update (RFC 7541, 4.2).
-            if std::mem::take(&mut self.needs_table_update) {
-                block.push(hpack::NO_DYNAMIC_TABLE);
-            }
-            block.extend([METHOD_POST, SCHEME_HTTP]);
-            hpack::encode_field(b":path", method.path().as_bytes(), block);
-            hpack::encode_field(b":authority", self.authority.as_bytes(), block);
-            hpack::encode_field(b"content-type", b"application/grpc", block);
-            hpack::encode_field(b"te", b"trailers", block);
-            hpack::encode_field(b"user-agent", USER_AGENT.as_bytes(), block);
-            return;
+            return self.write_unindexed(method.path(), block);
         }
         block.extend([METHOD_POST, SCHEME_HTTP]);
         // The first request fixes the table's layout: authority, that request's path, and the other common fields.

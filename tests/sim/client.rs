@@ -111,7 +111,7 @@ pub struct Client {
     pub failed_at: Option<u64>,
     /// The client's last write (request ID, gRPC method, encoded request), for as long as the client does not know
     /// whether it took effect. The client may send it again.
-    unanswered: Option<(OpId, Method, Vec<u8>)>,
+    unanswered: Option<(OpId, &'static str, Vec<u8>)>,
     pub watches: Vec<Watching>,
     next_watch: i64,
     leases: Vec<i64>,
@@ -322,7 +322,7 @@ impl Client {
                 let (key, value) = (client.key(params), client.value(params));
                 PutRequest { key, value, ..PutRequest::default() }.encode_to_vec()
             };
-            return self.propose(Method::Put, put, now_us);
+            return self.propose(Method::Put.path(), put, now_us);
         }
         if let Some((_, method, request)) = self.unanswered.take()
             && self.random.permille(params.retries)
@@ -336,13 +336,13 @@ impl Client {
         }
         match self.random.weighted(&params.requests) {
             0 => self.propose(
-                Method::Put,
+                Method::Put.path(),
                 |client| client.put(params, committed_history).encode_to_vec(),
                 now_us,
             ),
             1 => {
                 let delete = |client: &mut Client| client.delete(params).encode_to_vec();
-                self.propose(Method::DeleteRange, delete, now_us)
+                self.propose(Method::DeleteRange.path(), delete, now_us)
             }
             2 => self.transact(params, committed_history, now_us),
             3 => self.range(params, committed_history, now_us),
@@ -355,7 +355,7 @@ impl Client {
                     };
                     CompactionRequest { revision, physical: false }.encode_to_vec()
                 };
-                self.propose(Method::Compact, compact, now_us)
+                self.propose(Method::Compact.path(), compact, now_us)
             }
             5 => self.grant(params, committed_history, now_us),
             6 => self.revoke(now_us),
@@ -375,9 +375,11 @@ impl Client {
                 let serializable = ringd::mvcc::is_serializable(&txn);
                 return Ask::Read(self.op(now_us), Read::Txn(txn), serializable);
             }
-            Request::RequestTxn(txn) => (Method::Txn, txn.encode_to_vec()),
-            Request::RequestPut(put) => (Method::Put, put.encode_to_vec()),
-            Request::RequestDeleteRange(delete) => (Method::DeleteRange, delete.encode_to_vec()),
+            Request::RequestTxn(txn) => (Method::Txn.path(), txn.encode_to_vec()),
+            Request::RequestPut(put) => (Method::Put.path(), put.encode_to_vec()),
+            Request::RequestDeleteRange(delete) => {
+                (Method::DeleteRange.path(), delete.encode_to_vec())
+            }
         };
         self.propose(method, |_| request, now_us)
     }
@@ -393,13 +395,15 @@ impl Client {
 
     fn propose(
         &mut self,
-        method: Method,
+        method: &'static str,
         request: impl FnOnce(&mut Client) -> Vec<u8>,
         now_us: u64,
     ) -> Ask {
         let op = self.op(now_us);
         let request = request(self);
-        if let Some(in_flight) = self.in_flight.as_mut().filter(|_| method == Method::LeaseGrant) {
+        if let Some(in_flight) =
+            self.in_flight.as_mut().filter(|_| method == Method::LeaseGrant.path())
+        {
             let grant = LeaseGrantRequest::decode(&request[..]).expect("it was just encoded");
             in_flight.grants = Some((grant.id, grant.ttl));
         }
@@ -595,7 +599,7 @@ impl Client {
         };
         let id = id.unwrap_or(fresh);
         let ask = self.propose(
-            Method::LeaseGrant,
+            Method::LeaseGrant.path(),
             |_| LeaseGrantRequest { id, ttl }.encode_to_vec(),
             now_us,
         );
@@ -609,7 +613,7 @@ impl Client {
     fn revoke(&mut self, now_us: u64) -> Ask {
         let id = self.leases.pop().unwrap_or(0x7777);
         let request = LeaseRevokeRequest { id }.encode_to_vec();
-        self.propose(Method::LeaseRevoke, |_| request, now_us)
+        self.propose(Method::LeaseRevoke.path(), |_| request, now_us)
     }
 
     fn renew(&mut self, now_us: u64) -> Ask {
@@ -632,7 +636,7 @@ impl Client {
         let (member_id, alarm) = *committed_history.model.alarms.first().expect("an alarm");
         let action = AlarmAction::Deactivate as i32;
         let request = AlarmRequest { action, member_id, alarm };
-        self.propose(Method::Alarm, |_| request.encode_to_vec(), now_us)
+        self.propose(Method::Alarm.path(), |_| request.encode_to_vec(), now_us)
     }
 
     fn watch(&mut self, params: &Params, committed_history: &CommittedHistory) -> Ask {

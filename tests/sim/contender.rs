@@ -12,6 +12,13 @@ use ringd::proto::v3lockpb::{LockRequest, UnlockRequest};
 
 use crate::random::Random;
 
+const LOCK_PATH: &str = "/v3lockpb.Lock/Lock";
+const UNLOCK_PATH: &str = "/v3lockpb.Lock/Unlock";
+const CAMPAIGN_PATH: &str = "/v3electionpb.Election/Campaign";
+const PROCLAIM_PATH: &str = "/v3electionpb.Election/Proclaim";
+const LEADER_PATH: &str = "/v3electionpb.Election/Leader";
+const RESIGN_PATH: &str = "/v3electionpb.Election/Resign";
+
 /// Name of the lock that the simulated clients compete for. Its keys sort before the keys that key-value clients use,
 /// so their range deletes never remove a lock key.
 pub const LOCK: &str = "a";
@@ -68,17 +75,17 @@ impl Contender {
         {
             self.lose_lease(id);
             if random.one_in(2) {
-                return call(Step::Revoke, Method::LeaseRevoke, &LeaseRevokeRequest { id });
+                return call(Step::Revoke, Method::LeaseRevoke.path(), &LeaseRevokeRequest { id });
             }
         }
         let Some(lease) = self.lease else {
             let request = LeaseGrantRequest { id: unique, ttl: random.between(3, 6) as i64 };
-            return call(Step::Grant(unique), Method::LeaseGrant, &request);
+            return call(Step::Grant(unique), Method::LeaseGrant.path(), &request);
         };
         let Some(key) = self.key.clone() else { return self.acquire(lease, random) };
         if self.name == LOCK {
             let request = UnlockRequest { key: key.key.clone() };
-            return call(Step::Release(key), Method::Unlock, &request);
+            return call(Step::Release(key), UNLOCK_PATH, &request);
         }
         if conduct == Conduct::Staying {
             return ask_for_leader();
@@ -87,10 +94,10 @@ impl Contender {
         if !self.is_releasing && random.one_in(2) {
             let value = Bytes::from(unique.to_string());
             let request = ProclaimRequest { leader, value: value.clone() };
-            return call(Step::Proclaim(key, value), Method::Proclaim, &request);
+            return call(Step::Proclaim(key, value), PROCLAIM_PATH, &request);
         }
         self.is_releasing = true;
-        call(Step::Release(key), Method::Resign, &ResignRequest { leader })
+        call(Step::Release(key), RESIGN_PATH, &ResignRequest { leader })
     }
 
     fn acquire(&self, lease: i64, random: &mut Random) -> Call {
@@ -98,11 +105,11 @@ impl Contender {
         let key = format!("{}/{lease:x}", self.name).into();
         let step = Step::Acquire(LeaderKey { name: name.clone(), key, rev: 0, lease });
         if self.name == LOCK {
-            return call(step, Method::Lock, &LockRequest { name, lease });
+            return call(step, LOCK_PATH, &LockRequest { name, lease });
         }
         // A retry may or may not change the value.
         let value = random.pick(&["x", "y"]).into();
-        call(step, Method::Campaign, &CampaignRequest { name, lease, value })
+        call(step, CAMPAIGN_PATH, &CampaignRequest { name, lease, value })
     }
 
     pub fn acquired(&mut self, key: LeaderKey, now_us: u64) {
@@ -124,14 +131,14 @@ impl Contender {
 
 pub struct Call {
     pub step: Step,
-    pub method: Method,
+    pub method: &'static str,
     pub request: Vec<u8>,
 }
 
-fn call(step: Step, method: Method, request: &impl Message) -> Call {
+fn call(step: Step, method: &'static str, request: &impl Message) -> Call {
     Call { step, method, request: request.encode_to_vec() }
 }
 
 pub fn ask_for_leader() -> Call {
-    call(Step::Leader, Method::Leader, &LeaderRequest { name: ELECTION.into() })
+    call(Step::Leader, LEADER_PATH, &LeaderRequest { name: ELECTION.into() })
 }

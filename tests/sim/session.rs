@@ -26,7 +26,7 @@ const OBSERVE: u32 = 4;
 #[derive(Clone, Debug)]
 pub enum Ask {
     /// A write, or a unary call of the Lock and Election services: request ID, gRPC method and encoded request.
-    Write(OpId, Method, Vec<u8>),
+    Write(OpId, &'static str, Vec<u8>),
     /// A range request or a read-only transaction. The `bool` is true if the read is serializable.
     Read(OpId, Read, bool),
     Renew(OpId, i64),
@@ -126,8 +126,12 @@ impl Session {
                     .insert(self.next_stream_id, Signal::Write(op, Fingerprint::of(&message)));
                 (op, method, message)
             }
-            Ask::Read(op, Read::Range(request), _) => (op, Method::Range, request.encode_to_vec()),
-            Ask::Read(op, Read::Txn(request), _) => (op, Method::Txn, request.encode_to_vec()),
+            Ask::Read(op, Read::Range(request), _) => {
+                (op, Method::Range.path(), request.encode_to_vec())
+            }
+            Ask::Read(op, Read::Txn(request), _) => {
+                (op, Method::Txn.path(), request.encode_to_vec())
+            }
             Ask::Renew(op, id) => {
                 self.renewals.push_back(op);
                 return self.send(RENEWALS, Method::LeaseKeepAlive, &LeaseKeepAliveRequest { id });
@@ -137,7 +141,7 @@ impl Session {
                 return self.send(WATCHES, Method::Watch, &request);
             }
             Ask::Observe => {
-                let key = self.open(Method::Observe, OBSERVE);
+                let key = self.open("/v3electionpb.Election/Observe", OBSERVE);
                 let request = LeaderRequest { name: ELECTION.into() };
                 return self.h2.send(key, &request.encode_to_vec(), true);
             }
@@ -150,13 +154,17 @@ impl Session {
         self.calls.insert(token, Call { op, key, answer: None });
     }
 
-    fn open(&mut self, method: Method, token: u32) -> usize {
+    fn open(&mut self, path: &str, token: u32) -> usize {
         self.next_stream_id += 2;
-        self.h2.open_stream(method, Want::Message, token)
+        match Method::ALL.iter().find(|method| method.path() == path) {
+            Some(method) => self.h2.open_stream(*method, Want::Message, token),
+            None => self.h2.open_path(path, Want::Message, token),
+        }
     }
 
     fn send(&mut self, token: u32, method: Method, message: &impl Message) {
-        let key = self.streams.get(&token).copied().unwrap_or_else(|| self.open(method, token));
+        let key =
+            self.streams.get(&token).copied().unwrap_or_else(|| self.open(method.path(), token));
         self.streams.insert(token, key);
         self.h2.send(key, &message.encode_to_vec(), false);
     }
