@@ -47,8 +47,8 @@ pub struct Import {
     content: u32,
 }
 
-/// What an etcd backend file says about the member that wrote it: its applied index, its cluster's members, and its
-/// versions.
+/// The source member of an etcd backend file, as the file describes it: its applied index, its cluster's members,
+/// and its versions.
 #[derive(Clone, Debug, Default)]
 pub struct Origin {
     /// Index and term of the last applied entry. etcd up to 3.4 does not store the term.

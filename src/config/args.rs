@@ -37,7 +37,7 @@ pub struct Settings {
     pub is_file: bool,
 }
 
-/// What the command line asks the program to do: run the server, read a configuration file, or print the version or the
+/// The action that the command line selects: run the server, read a configuration file, or print the version or the
 /// help. `ETCD_*` variables count as flags only for `Run`.
 pub enum Action {
     Run(Settings),

@@ -193,7 +193,7 @@ fn old_request(data: &[u8]) -> Option<OldRequest> {
     OldRequest::decode(outer.method.as_slice()).ok()
 }
 
-/// What a request of etcd's old v2 API changes in the cluster: either a member's name and client URLs, or the cluster
+/// The effect of a request of etcd's old v2 API: it changes either a member's name and client URLs, or the cluster
 /// version.
 enum V2Effect {
     Attributes(u64, Attributes),

@@ -58,7 +58,7 @@ pub struct LongStream {
     pub connection: usize,
 }
 
-/// What the benchmark engine must do after the workload has handled a message from a long-lived stream.
+/// The benchmark engine's next action after the workload has handled a message from a long-lived stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reaction {
     Nothing,

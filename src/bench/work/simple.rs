@@ -73,7 +73,7 @@ impl Workload for Put {
     }
 }
 
-/// What a range request asks for: one key, a list of keys, or the number of keys.
+/// The scope of a range request: one key, a list of keys, or the number of keys.
 #[derive(Clone, Copy)]
 enum Extent {
     Key,

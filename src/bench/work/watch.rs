@@ -94,8 +94,8 @@ pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
     }
 }
 
-/// What the benchmark needs from a `WatchResponse`: whether the watch was created or cancelled, and the number of
-/// events.
+/// The parts of a `WatchResponse` that the benchmark uses: whether the watch was created or cancelled, and
+/// the number of events.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct WatchSummary {
     pub is_created: bool,
