@@ -8,10 +8,6 @@ use super::{Request, RequestContext, Via};
 use crate::client::{Method, Want};
 use crate::proto::prefix_end;
 
-/// The number of bytes by which the benchmark's buffer of random data is longer than one value. Each value to put is
-/// copied from a random offset in that buffer, so values vary and are incompressible, yet are cheap to generate.
-const POOL_EXTRA_BYTES: usize = 64 << 10;
-
 /// The keys that a benchmark uses. Each key is a common prefix followed by a decimal number of fixed width.
 #[derive(Clone, Debug)]
 pub struct KeySpace {
@@ -78,27 +74,26 @@ pub fn decimal(mut number: u64, digits: usize, out: &mut Vec<u8>) {
     }
 }
 
+/// Generates values that do not compress. Each value consists of new random bytes, so it also has nothing in common with
+/// earlier values of its key.
 #[derive(Clone, Debug)]
 pub struct Values {
-    pool: Vec<u8>,
+    /// The most recent value, rounded up to whole words.
+    words: Vec<[u8; 8]>,
     size: usize,
 }
 
 impl Values {
-    pub fn new(size: usize, seed: u64) -> Values {
-        // Invert the seed, so that the pool does not repeat the numbers that choose the keys.
-        let mut random = Random::new(!seed);
-        let mut pool = Vec::with_capacity(size + POOL_EXTRA_BYTES + 8);
-        while pool.len() < size + POOL_EXTRA_BYTES {
-            pool.extend_from_slice(&random.next().to_le_bytes());
-        }
-        Values { pool, size }
+    pub fn new(size: usize) -> Values {
+        Values { words: vec![[0; 8]; size.div_ceil(8)], size }
     }
 
     #[inline]
-    pub fn draw(&self, random: &mut Random) -> &[u8] {
-        let at = random.below(POOL_EXTRA_BYTES as u64) as usize;
-        &self.pool[at..at + self.size]
+    pub fn draw(&mut self, random: &mut Random) -> &[u8] {
+        // The value has its own generator, so that its size does not affect which keys are chosen.
+        let mut random = Random::new(random.next());
+        self.words.fill_with(|| random.next().to_le_bytes());
+        &self.words.as_flattened()[..self.size]
     }
 }
 
@@ -127,22 +122,20 @@ impl Prefill {
 
     /// Encodes the next transaction that creates initial keys for the benchmark. Returns `None` once all keys are
     /// written. The `tag` field of the returned request holds the index of the transaction's first key.
+    ///
+    /// `write_put` gets the index of a key, and appends the put of that key with [`put_op`].
     pub fn next(
         &mut self,
         draw: RequestContext<'_>,
-        values: &Values,
-        write_key: impl Fn(u64, &mut Vec<u8>),
+        mut write_put: impl FnMut(u64, &mut Random, &mut Vec<u8>),
     ) -> Option<Request> {
         let first = self.next;
         self.next = self.end.min(first + self.per_txn);
         if first == self.next {
             return None;
         }
-        let mut key = Vec::new();
         for number in first..self.next {
-            key.clear();
-            write_key(number, &mut key);
-            put_op(&key, values.draw(draw.random), draw.message);
+            write_put(number, draw.random, draw.message);
         }
         let via = Via::Unary(Method::Txn);
         Some(Request { via, operation: 0, want: Want::Nothing, tag: first })
@@ -179,10 +172,21 @@ mod tests {
     }
 
     #[test]
+    fn values_share_no_bytes_that_compression_could_use() {
+        let (mut values, mut random) = (Values::new(9_001), Random::new(1));
+        let mut seen = std::collections::BTreeSet::new();
+        for _ in 0..10 {
+            let value = values.draw(&mut random);
+            assert_eq!(value.len(), 9_001);
+            assert!(value.windows(6).all(|window| seen.insert(window.to_vec())));
+        }
+    }
+
+    #[test]
     fn prefill_puts_every_key_once_within_etcd_request_limits() {
         for (count, value_bytes, txns) in [(0u64, 10, 0), (1, 10, 1), (250, 10, 3), (7, 1 << 20, 7)]
         {
-            let values = Values::new(value_bytes, 1);
+            let mut values = Values::new(value_bytes);
             let mut prefill = Prefill::new(count, 16, value_bytes);
             let mut keys = Vec::new();
             for nth in 0.. {
@@ -190,7 +194,10 @@ mod tests {
                 let mut random = Random::new(nth);
                 let draw =
                     RequestContext { random: &mut random, start_ns: 0, message: &mut message };
-                if prefill.next(draw, &values, |number, out| decimal(number, 4, out)).is_none() {
+                let request = prefill.next(draw, |number, random, out| {
+                    put_op(format!("{number:04}").as_bytes(), values.draw(random), out);
+                });
+                if request.is_none() {
                     assert_eq!(nth, txns);
                     break;
                 }

@@ -13,7 +13,7 @@ use super::super::options::Options;
 use super::super::random::Random;
 use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
-use super::keys::{Prefill, Values, decimal, put};
+use super::keys::{Prefill, Values, decimal, put, put_op};
 use super::watch::{create_request, read_response, stamp};
 use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
@@ -125,7 +125,7 @@ impl Resource {
         Resource {
             objects: vec![Object::default(); count as usize],
             prefill: Prefill::new(count, prefix.len() + NUMBER_DIGITS, value_bytes),
-            values: Values::new(value_bytes, options.seed),
+            values: Values::new(value_bytes),
             changes: 0,
             prefix,
         }
@@ -357,15 +357,15 @@ impl Workload for Kubernetes {
 
     fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
         for (resource, mark) in self.resources.iter_mut().zip([0, PREFILL_PODS]) {
-            let prefix = resource.prefix.clone();
             let draw = RequestContext {
                 random: draw.random,
                 start_ns: draw.start_ns,
                 message: &mut *draw.message,
             };
-            let request = resource.prefill.next(draw, &resource.values, |number, out| {
-                out.extend_from_slice(&prefix);
-                decimal(number, NUMBER_DIGITS, out);
+            let request = resource.prefill.next(draw, |number, random, out| {
+                self.key.clone_from(&resource.prefix);
+                decimal(number, NUMBER_DIGITS, &mut self.key);
+                put_op(&self.key, resource.values.draw(random), out);
             });
             if let Some(request) = request {
                 let tag = PREFILL | mark | request.tag;

@@ -20,15 +20,18 @@ impl KeyValues {
     pub fn new(options: &Options) -> KeyValues {
         KeyValues {
             keys: KeySpace::new(options),
-            values: Values::new(options.value_size, options.seed),
+            values: Values::new(options.value_size),
             prefill: Prefill::new(options.prefill, options.key_size, options.value_size),
             key: Vec::new(),
         }
     }
 
     pub fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request> {
-        let keys = &self.keys;
-        self.prefill.next(draw, &self.values, |number, out| keys.write(number, out))
+        self.prefill.next(draw, |number, random, out| {
+            self.key.clear();
+            self.keys.write(number, &mut self.key);
+            keys::put_op(&self.key, self.values.draw(random), out);
+        })
     }
 
     #[inline]
