@@ -1,7 +1,8 @@
 //! Generates puts with `h2load`, nghttp2's load generator, as an independent check of `ringd bench`.
 //!
 //! `h2load` repeats one encoded `PutRequest`. It does not understand gRPC statuses, so the key's version is checked
-//! afterwards to confirm that the puts succeeded.
+//! afterwards to confirm that the puts succeeded. All puts have the same random value, which is too small for ringd to
+//! store as a difference.
 
 use std::fs;
 use std::path::Path;
@@ -11,6 +12,8 @@ use hdrhistogram::Histogram;
 use prost::Message;
 use ringd::bench::{Latency, Operation, Report};
 use ringd::proto::etcdserverpb::PutRequest;
+
+use crate::data;
 
 const PROGRAM: &str = "h2load";
 const KEY: &str = "bench/h2load";
@@ -30,8 +33,11 @@ pub fn run(
 ) -> Result<Report, String> {
     let failed = |why: String| format!("{PROGRAM} {}: {why}", words.join(" "));
     let (body, log) = (folder.join("h2load.body"), folder.join("h2load.log"));
-    let put =
-        PutRequest { key: KEY.into(), value: vec![b'v'; VALUE_BYTES].into(), ..Default::default() };
+    let put = PutRequest {
+        key: KEY.into(),
+        value: data::value(0, VALUE_BYTES).into(),
+        ..Default::default()
+    };
     let put = put.encode_to_vec();
     let frame = [&[0][..], &(put.len() as u32).to_be_bytes(), &put].concat();
     fs::write(&body, frame).map_err(|error| failed(error.to_string()))?;

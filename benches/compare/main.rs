@@ -12,6 +12,9 @@
 //!
 //! A missed target is reported, but does not fail the run.
 
+#[allow(dead_code)]
+#[path = "../common/data.rs"]
+mod data;
 mod deployment;
 mod docs;
 mod h2load;

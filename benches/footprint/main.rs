@@ -77,9 +77,8 @@ fn space(dir: &Path) {
         fixture.put(key, value(number, VALUE_BYTES));
     }
     let mut random = Random::new(1);
-    for _ in 0..KEYS / 5 {
-        let number = random.below(KEYS);
-        fixture.put(key(number), value(number, VALUE_BYTES));
+    for update in 0..KEYS / 5 {
+        fixture.put(key(random.below(KEYS)), value(KEYS + update, VALUE_BYTES));
     }
     println!("space: {KEYS} keys with values of {VALUE_BYTES} bytes, {} MiB raw", raw >> 20);
     report(&fixture, "history and all", raw);

@@ -7,6 +7,9 @@
 #[path = "../../tests/wire/client.rs"]
 mod client;
 #[allow(dead_code)]
+#[path = "../common/data.rs"]
+mod data;
+#[allow(dead_code)]
 #[path = "../../tests/wire/ports.rs"]
 mod ports;
 #[path = "../../tests/wire/proc.rs"]

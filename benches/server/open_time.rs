@@ -8,11 +8,10 @@ use std::time::{Duration, Instant};
 
 use ringd::proto::etcdserverpb as pb;
 
-use crate::block_on;
 use crate::client::Client;
 use crate::heap::{self, Peak};
-use crate::proc;
 use crate::server::{Kind, Server};
+use crate::{block_on, data, proc};
 
 const KEYS: [usize; 3] = [1_000, 100_000, 1_000_000];
 const VALUE_BYTES: usize = 100;
@@ -155,7 +154,7 @@ fn puts(first: usize, end: usize) -> pb::TxnRequest {
     let puts = (first..end).map(|key| {
         let put = pb::PutRequest {
             key: format!("key/{key:010}").into(),
-            value: vec![b'x'; VALUE_BYTES].into(),
+            value: data::value(key as u64, VALUE_BYTES).into(),
             ..Default::default()
         };
         pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }

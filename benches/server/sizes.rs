@@ -2,9 +2,9 @@
 
 use ringd::proto::etcdserverpb as pb;
 
-use crate::block_on;
 use crate::client::Client;
 use crate::server::{Kind, Server};
+use crate::{block_on, data};
 
 const SIZES: [usize; 15] = [
     100, 300, 700, 1_000, 1_150, 1_350, 1_600, 2_000, 3_000, 4_000, 5_000, 6_000, 9_000, 12_000,
@@ -36,7 +36,7 @@ async fn growth(server: &Server, size: usize) -> usize {
         let put = |at: usize| pb::RequestOp {
             request: Some(pb::request_op::Request::RequestPut(pb::PutRequest {
                 key: format!("{size:05}/{txn:08}{at:02}").into(),
-                value: vec![7; size].into(),
+                value: data::value((size << 20 | (txn * PUTS_PER_TXN + at)) as u64, size).into(),
                 ..Default::default()
             })),
         };

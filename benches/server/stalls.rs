@@ -13,7 +13,7 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::server::{Kind, Server};
-use crate::{block_on, drain, put_all};
+use crate::{block_on, data, drain, put_all};
 
 const KEYS: u64 = 1_000_000;
 const RUNS: u64 = 3;
@@ -135,7 +135,7 @@ async fn fill(server: &Server, keys: u64) {
         put_all(&client, puts).await;
     }
     for key in 0..LARGE_VALUES {
-        let put = put(format!("large/{key}"), vec![key as u8; LARGE_VALUE_BYTES], 0);
+        let put = put(format!("large/{key}"), data::value(key, LARGE_VALUE_BYTES), 0);
         let _: pb::PutResponse = client.call("/etcdserverpb.KV/Put", &put).await.message();
     }
 }
