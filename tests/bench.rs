@@ -8,7 +8,8 @@ mod ports;
 #[path = "wire/server.rs"]
 mod server;
 
-use std::process::{Command, Output};
+use std::io::Write;
+use std::process::{Command, Output, Stdio};
 
 use ringd::bench::Report;
 use ringd::tls::authority::{Authority, Order};
@@ -84,6 +85,85 @@ fn each_bench_workload_runs_without_errors() {
         // Delete events have no value, and so no timestamp from which to measure a latency.
         let stamped = changes - count(&report, "pod delete");
         assert_eq!(count(&report, "delivery"), 3 * stamped, "{report:#?}");
+    }
+}
+
+/// Encodes a file of writes. It has 20 pods with five versions each, the deletion of pod 0, and one other key.
+fn recorded_writes() -> Vec<u8> {
+    let mut file = Vec::new();
+    let mut record = |key: &str, value: Option<String>| {
+        file.extend((key.len() as u32).to_le_bytes());
+        file.extend(value.as_ref().map_or(u32::MAX, |value| value.len() as u32).to_le_bytes());
+        file.extend(key.bytes().chain(value.unwrap_or_default().bytes()));
+    };
+    for pod in 0..20 {
+        for version in 1..=5 {
+            record(&format!("/registry/pods/{pod}"), Some(format!("recorded pod, v{version}")));
+        }
+    }
+    record("/registry/pods/0", None);
+    record("/registry/services/a", Some("service".to_owned()));
+    file
+}
+
+/// Returns the values of all keys that begin with `prefix`.
+fn values(server: &Server, prefix: &str) -> Vec<String> {
+    let output = Command::new(env!("CARGO_BIN_EXE_ringd"))
+        .args(["ctl", "--endpoints", &server.endpoint(), "get", "--prefix", prefix])
+        .arg("--print-value-only")
+        .output()
+        .expect("the program starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn replay_leaves_each_key_with_its_last_recorded_value() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, recorded_writes()).unwrap();
+    let path = file.path().to_str().unwrap();
+    for kind in kinds() {
+        let server = Server::start(kind, &[]);
+        let report = loaded(&server, "replay", &[path]);
+        assert_eq!((count(&report, "put"), count(&report, "delete")), (101, 1));
+        let expected = [&["recorded pod, v5"; 19][..], &["service"]].concat();
+        assert_eq!(values(&server, "bench/"), expected);
+        let pods = [path, "--only-prefix", "/registry/pods/", "--prefix", "pods/", "-n", "303"];
+        assert_eq!(loaded(&server, "replay", &pods).requests, 303);
+        assert_eq!(values(&server, "pods/"), ["recorded pod, v5"; 3 * 19]);
+    }
+}
+
+#[test]
+fn kubernetes_workload_takes_its_pods_from_recorded_writes() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, recorded_writes()).unwrap();
+    let server = Server::start(Kind::Ringd, &[]);
+    let args = ["-n", "1000", "--nodes", "50", "--keys", "50", "--values"];
+    let report =
+        loaded(&server, "kubernetes", &[&args[..], &[file.path().to_str().unwrap()]].concat());
+    assert!(count(&report, "pod update") > 0 && count(&report, "delivery") > 0);
+    // A timestamp replaces the first eight bytes of each value.
+    let pods = values(&server, "bench/registry/pods/").concat();
+    assert!(pods.matches(" pod, v").count() >= 30 && pods.contains(" pod, v3"), "{pods}");
+}
+
+#[test]
+fn replay_rejects_truncated_or_compressed_input() {
+    let (endpoint, file) = (ports::free_ports()[0].to_string(), recorded_writes());
+    let cases = [(&file[..file.len() - 1], "truncated"), (b"\xfd7zXZ\0\0\x04", "xz -dc")];
+    for (input, reason) in cases {
+        let mut child = Command::new(env!("CARGO_BIN_EXE_ringd"))
+            .args(["bench", "replay", "-", "--endpoints", &endpoint])
+            .stdin(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("the program starts");
+        child.stdin.take().unwrap().write_all(input).unwrap();
+        let output = child.wait_with_output().unwrap();
+        let line = String::from_utf8(output.stderr).unwrap();
+        assert_eq!(output.status.code(), Some(1), "{line}");
+        assert!(line.starts_with("ringd bench: standard input") && line.contains(reason), "{line}");
     }
 }
 

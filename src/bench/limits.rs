@@ -21,6 +21,9 @@ pub(super) const PREFILL_KEYS_PER_TXN: u64 = 100;
 /// Maximum size in bytes of one of the transactions that create the keys before a run (`--prefill`), unless a single
 /// put is larger. It is below etcd's default `--max-request-bytes` of 1.5 MiB.
 pub(super) const PREFILL_BYTES_PER_TXN: usize = 512 << 10;
+/// Maximum number of writes that `ringd bench replay` holds back because an earlier write to their key has not ended.
+/// It bounds the memory for a file that writes few keys very often.
+pub(super) const REPLAY_WAITING_MAX: usize = 100_000;
 
 /// Delay before a failed or lost connection is retried.
 pub(super) const RECONNECT_PAUSE_NS: u64 = 100_000_000;

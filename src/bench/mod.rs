@@ -1,7 +1,8 @@
 //! The load generator behind `ringd bench`. Its sockets and clock are in `shell::commands::bench`.
 //!
-//! `options` parses the command line, `work` builds the requests, `schedule` decides when to send them, `stats` records
-//! the results, `engine` drives all of these, and `report` formats the results.
+//! `options` parses the command line, `writes` parses a file of recorded writes, `work` builds the requests, `schedule`
+//! decides when to send them, `stats` records the results, `engine` drives all of these, and `report` formats the
+//! results.
 //!
 //! Invariants:
 //! - The same options and seed produce the same requests, given the same order of slots.
@@ -22,6 +23,7 @@ mod schedule;
 mod stats;
 mod wire;
 mod work;
+mod writes;
 
 pub use compat::*;
 pub use engine::{Engine, LinkId};

@@ -1,20 +1,28 @@
 //! The command line of `ringd bench`.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
+use bytes::Bytes;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use clap::error::ErrorKind;
-use clap::{Parser, ValueEnum};
+use clap::{CommandFactory, FromArgMatches, Parser, ValueEnum};
 
 use super::limits::{
     CONNECTIONS_MAX, KEYS_MAX, SLOTS_MAX, STREAMS_MAX, VALUE_BYTES_MAX, WATCHERS_MAX,
 };
 use super::schedule::Until;
-use super::work::STAMP_BYTES;
+use super::work::{PODS_PREFIX, STAMP_BYTES, versions};
+use super::writes::{self, Write};
 use crate::client::Endpoint;
 use crate::config::{Address, read_duration};
 
 const DURATION_DEFAULT_NS: u64 = 10_000_000_000;
+/// The name of the workload that replays a file. It is [`Shape::Put`] with a file, because a new variant of that public
+/// enum would break existing programs.
+const REPLAY: &str = "replay";
+const RECORDED: &str = "Recorded writes (replay, kubernetes)";
 const WATCHES: &str = "Watches, leases, kubernetes";
 /// Default number of puts per second in the `watch` workload. Without a fixed rate, the benchmark would only measure
 /// how many events are queued.
@@ -62,7 +70,8 @@ Shapes:
   mixed       reads and puts of single keys
   watch       watchers of all keys, and puts: how long events are on their way
   lease       leases are granted, kept alive, revoked
-  kubernetes  what Kubernetes API servers ask: guarded updates, lists in pages, watches";
+  kubernetes  what Kubernetes API servers ask: guarded updates, lists in pages, watches
+  replay      the puts and deletions recorded in FILE; - is standard input";
 
 const EPILOGUE: &str = "\
 Without --rate every stream asks again as soon as it has its answer (closed loop). With --rate
@@ -72,12 +81,13 @@ of the server shows in full.
 Examples:
   ringd bench put --value-size 256 --duration 30s
   ringd bench range --prefill 100000 --rate 20000 --json result.json --svg latency.svg
-  ringd bench range --count-only --prefill 1000000 --total 100 -c 1 -s 1";
+  ringd bench range --count-only --prefill 1000000 --total 100 -c 1 -s 1
+  xz -dc writes.xz | ringd bench replay - --only-prefix /registry/pods/ --duration 30s";
 
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "ringd bench",
-    override_usage = "ringd bench SHAPE [options]",
+    override_usage = "ringd bench SHAPE [options]\n       ringd bench replay FILE [options]",
     disable_version_flag = true,
     disable_help_flag = true,
     about = ABOUT,
@@ -85,8 +95,11 @@ Examples:
 )]
 pub struct Options {
     /// Workload to run: one of the shapes listed above
-    #[arg(value_enum, value_name = "SHAPE", hide_possible_values = true)]
+    #[arg(value_parser = shape_parser(), value_name = "SHAPE", hide_possible_values = true)]
     pub shape: Shape,
+    /// File to replay: once, or repeatedly until --total or --duration is reached
+    #[arg(value_name = "FILE", required_if_eq("shape", REPLAY), conflicts_with = "prefill")]
+    file: Option<PathBuf>,
 
     /// Server addresses, separated by commas
     #[arg(
@@ -222,6 +235,13 @@ pub struct Options {
     #[arg(long, default_value_t = 500, value_name = "N", help_heading = WATCHES)]
     pub page_limit: u64,
 
+    /// Replay only the keys that begin with this text
+    #[arg(long, value_name = "TEXT", requires = "file", help_heading = RECORDED)]
+    only_prefix: Option<String>,
+    /// Take the pods and their updates from this file of writes (kubernetes)
+    #[arg(long, value_name = "FILE", conflicts_with = "value_size", help_heading = RECORDED)]
+    values: Option<PathBuf>,
+
     /// Write the result to this JSON file; with -, print JSON instead of the table
     #[arg(long, value_name = "FILE", help_heading = "Result")]
     pub json: Option<PathBuf>,
@@ -241,13 +261,18 @@ pub struct Options {
     /// Auth token, set once the user has authenticated.
     #[arg(skip)]
     pub token: Option<String>,
+    /// The recorded writes that the workload uses, set once their file has been read.
+    #[arg(skip)]
+    pub(super) writes: Option<Arc<[Write]>>,
 }
 
 impl Options {
     pub fn until(&self) -> Until {
-        match (self.total, self.duration) {
-            (Some(total), _) => Until::Total(total),
-            (None, duration) => Until::Duration(duration.unwrap_or(DURATION_DEFAULT_NS)),
+        let replayed = self.file.as_ref().and(self.writes.as_ref());
+        match (self.total, self.duration, replayed) {
+            (Some(total), ..) => Until::Total(total),
+            (None, None, Some(writes)) => Until::Total(writes.len() as u64),
+            (None, duration, _) => Until::Duration(duration.unwrap_or(DURATION_DEFAULT_NS)),
         }
     }
 
@@ -278,6 +303,34 @@ impl Options {
 
     pub fn slots(&self) -> usize {
         self.connections * self.streams
+    }
+
+    pub(super) fn workload_name(&self) -> &'static str {
+        if self.file.is_some() { REPLAY } else { self.shape.name() }
+    }
+
+    /// Returns the path of the file of recorded writes, if the workload needs one.
+    pub(crate) fn writes_path(&self) -> Option<&Path> {
+        self.file.as_deref().or(self.values.as_deref())
+    }
+
+    /// Parses and keeps the content of the file at [`Options::writes_path`]. An error is a sentence that lacks its
+    /// subject, the file's name.
+    pub(crate) fn set_writes(&mut self, file: Bytes) -> Result<(), String> {
+        let is_for_pods = self.values.is_some();
+        let prefix = if is_for_pods { Some(PODS_PREFIX) } else { self.only_prefix.as_deref() };
+        let writes = writes::parse(file, prefix.unwrap_or(""))?;
+        if is_for_pods && versions(&writes).is_empty() {
+            return Err(format!("has no updates of keys that begin with {PODS_PREFIX}"));
+        }
+        // The report shows the mean size of the values, and for a replay the number of keys in the file.
+        let sizes = writes.iter().filter_map(|write| write.value.as_ref().map(Bytes::len));
+        self.value_size = sizes.clone().sum::<usize>() / sizes.count().max(1);
+        if !is_for_pods {
+            self.keys = writes.iter().map(|write| write.key_id as u64 + 1).max();
+        }
+        self.writes = Some(writes.into());
+        Ok(())
     }
 
     fn check(&self) -> Result<(), String> {
@@ -331,7 +384,7 @@ impl Options {
         // Keys are numbered from 0, and a narrower key would cut off digits and repeat keys.
         let digits = (self.keys().max(self.prefill) - 1).to_string().len();
         let least = self.prefix.len() + digits;
-        if self.key_size < least {
+        if self.key_size < least && self.file.is_none() {
             return Err(format!(
                 "--key-size {}: the prefix {:?} and a number of {digits} digits need {least}",
                 self.key_size, self.prefix
@@ -341,7 +394,7 @@ impl Options {
         if self.reconnect {
             let has_streams = matches!(self.shape, Shape::Watch | Shape::Lease | Shape::Kubernetes);
             if has_streams || self.streams != 1 {
-                let shape = self.shape.name();
+                let shape = self.workload_name();
                 return Err(format!(
                     "--reconnect: needs --streams 1, and a shape without long streams, not {shape}"
                 ));
@@ -349,7 +402,10 @@ impl Options {
         }
         let is_list = self.limit.is_some() || self.count_only;
         if is_list && self.shape != Shape::Range {
-            return Err(format!("--limit and --count-only: not for {}", self.shape.name()));
+            return Err(format!("--limit and --count-only: not for {}", self.workload_name()));
+        }
+        if self.values.is_some() && self.shape != Shape::Kubernetes {
+            return Err(format!("--values: not for {}", self.workload_name()));
         }
         Ok(())
     }
@@ -366,6 +422,11 @@ fn places(options: &Options) -> Result<Vec<Endpoint>, String> {
     options.endpoints.iter().map(place).collect()
 }
 
+fn shape_parser() -> impl TypedValueParser<Value = Shape> {
+    let names = Shape::value_variants().iter().map(|shape| shape.name()).chain([REPLAY]);
+    PossibleValuesParser::new(names).map(|name| Shape::from_str(&name, false).unwrap_or(Shape::Put))
+}
+
 fn nanoseconds(text: &str) -> Result<u64, String> {
     let ns = read_duration(text)?;
     u64::try_from(ns).map_err(|_| "must not be negative".to_owned())
@@ -374,13 +435,19 @@ fn nanoseconds(text: &str) -> Result<u64, String> {
 /// Parses the arguments that follow `bench`. An error is a single line.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, String> {
     let args = [OsString::from("ringd bench")].into_iter().chain(args);
-    let mut options = match Options::try_parse_from(args) {
-        Ok(options) => options,
+    let matches = match Options::command().try_get_matches_from(args) {
+        Ok(matches) => matches,
         Err(error) if error.kind() == ErrorKind::DisplayHelp => {
             return Ok(Invocation::Help(error.to_string()));
         }
         Err(error) => return Err(one_line(&error.to_string())),
     };
+    let mut options =
+        Options::from_arg_matches(&matches).map_err(|error| one_line(&error.to_string()))?;
+    let is_replay = matches.get_raw("shape").into_iter().flatten().any(|name| name == REPLAY);
+    if let Some(file) = options.file.as_ref().filter(|_| !is_replay) {
+        return Err(format!("ringd bench: unexpected argument '{}' found", file.display()));
+    }
     let places = options.check().and_then(|()| places(&options));
     options.places = places.map_err(|rule| format!("ringd bench: {rule}"))?;
     Ok(Invocation::Run(Box::new(options)))
@@ -463,6 +530,12 @@ mod tests {
             ("txn --ops 0", "--ops"),
             ("watch --value-size 7", "--value-size 7"),
             ("watch --watchers 0", "--watchers 0"),
+            ("replay", "FILE"),
+            ("replay a --prefill 5", "--prefill"),
+            ("replay a --values b", "not for replay"),
+            ("put a", "unexpected argument 'a'"),
+            ("put --only-prefix a", "FILE"),
+            ("kubernetes --values a --value-size 9", "--value-size"),
         ];
         for (line, named) in lines {
             let complaint = asked(line).unwrap_err();
@@ -475,7 +548,7 @@ mod tests {
     #[test]
     fn help_lists_all_workloads_and_option_groups() {
         let Ok(Invocation::Help(help)) = asked("--help") else { panic!() };
-        let shapes = ["put", "range", "txn", "mixed", "watch", "lease", "kubernetes"];
+        let shapes = ["put", "range", "txn", "mixed", "watch", "lease", "kubernetes", "replay"];
         for word in shapes.into_iter().chain(["Server:", "Load:", "Keys:", "Result:"]) {
             assert!(help.contains(word), "{word} is missing:\n{help}");
         }

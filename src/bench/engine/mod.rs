@@ -117,6 +117,7 @@ impl Engine {
         let links = (0..options.connections).map(|_| Link::Down { retry_at_ns: now_ns }).collect();
         // A placeholder: `begin_load` replaces it once the start time is known.
         let schedule = Schedule::new(None, now_ns, 0, options.until());
+        let lacks_writes = options.writes_path().is_some() && options.writes.is_none();
         let core = RunState {
             stats: Stats::new(work.operations()),
             phase: Phase::Connect,
@@ -126,7 +127,7 @@ impl Engine {
             free: VecDeque::with_capacity(options.slots()),
             long: vec![LongStreamState::Closed; work.streams().len()],
             outbox: Vec::new(),
-            failure: None,
+            failure: lacks_writes.then(|| "the file of writes has not been read".to_owned()),
             work,
             options,
         };
@@ -269,9 +270,9 @@ impl Engine {
         let mut at = |ns: Option<u64>| next = next.into_iter().chain(ns).min();
         match core.phase {
             Phase::Load => {
-                // Without a free slot, an overdue request would make the caller spin. The next response wakes it
+                // An overdue request that cannot be sent yet would make the caller spin. The next response wakes it
                 // instead.
-                if !core.free.is_empty() && !core.work.is_passive() {
+                if !core.free.is_empty() && !core.work.is_passive() && core.work.has_request() {
                     at(self.schedule.next_due_ns());
                 }
                 at(self.schedule.end_ns());
@@ -423,6 +424,7 @@ impl Engine {
             let (start_ns, is_measured) = match core.phase {
                 Phase::Prepare => (now_ns, false),
                 Phase::Load if self.is_stopped || core.work.is_passive() => return,
+                Phase::Load if !core.work.has_request() => return,
                 Phase::Load => match self.schedule.take(now_ns) {
                     // In a closed loop the latency includes the dial. An open loop already counts from the due time.
                     Some(due) if core.options.reconnect && core.options.rate().is_none() => {

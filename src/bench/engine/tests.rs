@@ -296,3 +296,18 @@ fn reconnect_option_includes_connection_setup_in_each_latency() {
     // The latency includes connecting, except for the first connections, which were opened before the load.
     assert!(report.latency.p50 >= 5_000.0, "{:?}", report.latency);
 }
+
+#[test]
+fn open_loop_replay_waits_for_a_busy_key_without_spinning() {
+    let line = "replay - -c 1 -s 4 --rate 1000";
+    let Ok(Invocation::Run(mut options)) = parse(line.split(' ').map(Into::into)) else { panic!() };
+    assert!(matches!(Engine::new(*options.clone(), 0).outcome(), Some(Err(_))), "no file yet");
+    options.set_writes(crate::bench::writes::encode("a=1 a=2 b=3 a")).unwrap();
+    let mut world = World { engine: Engine::new(*options, 0), peers: vec![None], now_ns: 0 };
+    world.run(10, false);
+    assert_eq!(world.held(), 2);
+    assert!(world.engine.next_deadline_ns().is_none_or(|at_ns| at_ns > world.now_ns));
+    world.run(10, true);
+    let report = world.report();
+    assert_eq!((&report.shape[..], report.requests, report.unsent), ("replay", 4, 0));
+}

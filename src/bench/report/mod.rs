@@ -143,7 +143,7 @@ impl Report {
         // Watch deliveries are not requests, and would multiply the throughput by the number of watchers.
         let all = stats.merged(Some(DELIVERY));
         Report {
-            shape: options.shape.name().to_owned(),
+            shape: options.workload_name().to_owned(),
             endpoints: options.endpoints.clone(),
             connections: options.connections,
             streams: options.streams,

@@ -88,6 +88,10 @@ impl Values {
         Values { words: vec![[0; 8]; size.div_ceil(8)], size }
     }
 
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
     #[inline]
     pub fn draw(&mut self, random: &mut Random) -> &[u8] {
         // The value has its own generator, so that its size does not affect which keys are chosen.

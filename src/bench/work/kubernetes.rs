@@ -14,6 +14,7 @@ use super::super::random::Random;
 use super::super::stats::Stats;
 use super::super::wire::{self, Fields, Malformed, Value};
 use super::keys::{Prefill, Values, decimal, put, put_op};
+use super::pods::PodVersions;
 use super::watch::{create_request, read_response, stamp};
 use super::{DELIVERY, LongStream, Reaction, Request, RequestContext, SlotId, Via, Workload};
 use crate::client::{Method, Want};
@@ -78,10 +79,29 @@ struct Resource {
     prefix: Vec<u8>,
     objects: Vec<Object>,
     prefill: Prefill,
-    values: Values,
+    values: Source,
     /// Number of writes to objects of this Kubernetes type that the server has acknowledged. Each watcher of the type
     /// must receive one event per write.
     changes: u64,
+}
+
+/// The source of the values of one type of Kubernetes objects.
+enum Source {
+    Random(Values),
+    Recorded(PodVersions),
+}
+
+impl Source {
+    /// Returns the value for the next write of `object`. `is_new` says whether that write creates the object.
+    fn draw(&mut self, object: usize, is_new: bool, random: &mut Random) -> &[u8] {
+        match self {
+            Source::Random(values) => values.draw(random),
+            Source::Recorded(pods) => match is_new {
+                true => pods.create(object),
+                false => pods.update(object),
+            },
+        }
+    }
 }
 
 /// Where a paginated list of pods continues: the list's revision and the first key of its next page.
@@ -120,12 +140,16 @@ pub struct Kubernetes {
 }
 
 impl Resource {
-    fn new(options: &Options, path: &str, count: u64, value_bytes: usize) -> Resource {
+    fn new(options: &Options, path: &str, count: u64, values: Source) -> Resource {
+        let value_bytes = match &values {
+            Source::Random(values) => values.size(),
+            Source::Recorded(pods) => pods.created_bytes_max(),
+        };
         let prefix = format!("{}registry/{path}/", options.prefix).into_bytes();
         Resource {
             objects: vec![Object::default(); count as usize],
             prefill: Prefill::new(count, prefix.len() + NUMBER_DIGITS, value_bytes),
-            values: Values::new(value_bytes),
+            values,
             changes: 0,
             prefix,
         }
@@ -152,10 +176,15 @@ impl Kubernetes {
             method: Method::Watch,
             connection: stream % options.connections,
         });
+        let leases = Source::Random(Values::new(LEASE_BYTES));
+        let pods = match &options.writes {
+            Some(writes) => Source::Recorded(PodVersions::new(writes, options.keys() as usize)),
+            None => Source::Random(Values::new(options.value_size)),
+        };
         Kubernetes {
             resources: [
-                Resource::new(options, "leases/kube-node-lease", options.nodes, LEASE_BYTES),
-                Resource::new(options, "pods/default", options.keys(), options.value_size),
+                Resource::new(options, "leases/kube-node-lease", options.nodes, leases),
+                Resource::new(options, "pods/default", options.keys(), pods),
             ],
             missing_pods: Vec::new(),
             pages: vec![Page::default(); options.slots()],
@@ -237,7 +266,8 @@ impl Kubernetes {
             // `mod_revision` is in a oneof, so it is encoded even if it is 0, which means "does not exist".
             wire::member(6, of.objects[object].revision, out);
         });
-        stamp(&mut self.value, draw.start_ns, of.values.draw(draw.random));
+        let value = of.values.draw(object, kind == Kind::PodCreate, draw.random);
+        stamp(&mut self.value, draw.start_ns, value);
         let value = &self.value;
         wire::nested(2, out, |out| match kind {
             Kind::PodDelete => wire::nested(3, out, |out| wire::bytes(1, key, out)),
@@ -365,7 +395,7 @@ impl Workload for Kubernetes {
             let request = resource.prefill.next(draw, |number, random, out| {
                 self.key.clone_from(&resource.prefix);
                 decimal(number, NUMBER_DIGITS, &mut self.key);
-                put_op(&self.key, resource.values.draw(random), out);
+                put_op(&self.key, resource.values.draw(number as usize, true, random), out);
             });
             if let Some(request) = request {
                 let tag = PREFILL | mark | request.tag;

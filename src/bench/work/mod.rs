@@ -6,6 +6,8 @@
 mod keys;
 mod kubernetes;
 mod lease;
+mod pods;
+mod replay;
 mod simple;
 mod watch;
 
@@ -14,6 +16,7 @@ use super::random::Random;
 use super::stats::Stats;
 use super::wire::Malformed;
 use crate::client::{Method, Want};
+pub use pods::{PODS_PREFIX, versions};
 pub use watch::STAMP_BYTES;
 
 /// The name under which the report lists watch latency: the time from a put until a watcher receives its event. Unlike
@@ -80,6 +83,11 @@ pub trait Workload {
     /// Builds the next request of the preparation phase, which creates the initial keys before measuring starts.
     /// Returns `None` when no keys are left to create. If a request of this phase fails, the run ends.
     fn prepare(&mut self, draw: RequestContext<'_>) -> Option<Request>;
+
+    /// Whether [`Workload::next`] can build a request now. If not, a request in flight must end first.
+    fn has_request(&self) -> bool {
+        true
+    }
 
     /// Builds the next request of the measured load. `slot` identifies which of the concurrent senders will send it.
     fn next(&mut self, slot: SlotId, draw: RequestContext<'_>) -> Request;
@@ -148,7 +156,10 @@ pub trait Workload {
 
 pub fn of(options: &Options) -> Box<dyn Workload> {
     match options.shape {
-        Shape::Put => Box::new(simple::Put::new(options)),
+        Shape::Put => match &options.writes {
+            Some(writes) => Box::new(replay::Replay::new(options, writes.clone())),
+            None => Box::new(simple::Put::new(options)),
+        },
         Shape::Range => Box::new(simple::Range::new(options)),
         Shape::Txn => Box::new(simple::Txn::new(options)),
         Shape::Mixed => Box::new(simple::Mixed::new(options)),

@@ -83,12 +83,12 @@ pub fn create_request(
     });
 }
 
-/// Builds the value of a put: copies `random` into `value`, then overwrites the first eight bytes with the time
+/// Builds the value of a put: copies `content` into `value`, then overwrites the first eight bytes with the time
 /// `start_ns`, from which a watcher computes the event's latency.
 #[inline]
-pub fn stamp(value: &mut Vec<u8>, start_ns: u64, random: &[u8]) {
+pub fn stamp(value: &mut Vec<u8>, start_ns: u64, content: &[u8]) {
     value.clear();
-    value.extend_from_slice(random);
+    value.extend_from_slice(content);
     if let Some(head) = value.first_chunk_mut::<STAMP_BYTES>() {
         *head = start_ns.to_le_bytes();
     }

@@ -16,6 +16,7 @@ use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use rustls::ClientConfig;
 
+use super::input::read_writes;
 use crate::bench::{Engine, LinkId, Options, READ_BYTES, Report};
 use crate::client::Endpoint;
 use crate::config::Address;
@@ -70,7 +71,8 @@ struct Driver {
     dirty: Vec<LinkId>,
 }
 
-pub fn drive(options: Options, shows_progress: bool) -> Result<Report, String> {
+pub fn drive(mut options: Options, shows_progress: bool) -> Result<Report, String> {
+    read_writes(&mut options)?;
     let places = options.places.iter().map(resolve).collect::<Result<_, _>>()?;
     let tls = files(&options).read(&options.places)?;
     let stop = Arc::new(AtomicBool::new(false));

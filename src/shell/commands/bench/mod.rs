@@ -2,6 +2,7 @@
 //! clock and files.
 
 pub mod driver;
+mod input;
 
 use std::ffi::OsString;
 use std::io::IsTerminal;
