@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
+use crate::cloud_disk::CloudDisk;
 use crate::ports::free_ports;
 use crate::{process, tls};
 
@@ -26,6 +27,8 @@ pub struct Plan<'a> {
     pub tls: Option<&'a tls::Files>,
     /// CPU to pin the server to.
     pub cpu: Option<usize>,
+    /// The cgroup that limits the servers' disk.
+    pub cloud_disk: Option<&'a CloudDisk>,
     /// Parent directory of all data. It must be on a real disk.
     pub folder: &'a Path,
 }
@@ -54,6 +57,9 @@ impl Deployment {
             .map(|(number, ports)| Member::start(plan, &format!("m{number}"), *ports, &cluster));
         let mut members = members.collect::<Result<Vec<_>, _>>()?;
         members.iter_mut().try_for_each(Member::wait)?;
+        if let Some(disk) = plan.cloud_disk {
+            members.iter().try_for_each(|member| disk.add(member.child.id()))?;
+        }
         Ok(Deployment { members })
     }
 
@@ -65,6 +71,10 @@ impl Deployment {
 
     pub fn cpu_seconds(&self) -> f64 {
         self.members.iter().map(|member| process::cpu_seconds(member.child.id())).sum()
+    }
+
+    pub fn main_thread_cpu_seconds(&self) -> f64 {
+        self.members.iter().map(|member| process::main_thread_cpu_seconds(member.child.id())).sum()
     }
 
     pub fn heap_bytes(&self) -> u64 {

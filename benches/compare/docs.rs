@@ -1,8 +1,8 @@
 //! `--docs`: runs the comparisons that the documentation shows, and rewrites their tables.
 //!
 //! The results go between two markers in `docs/BENCHMARKS.md`, and a selection goes into README.md. `--docs NAME`
-//! measures one section again and keeps the others. With `--quick` both pages stay unchanged, and the tables are
-//! written only to the report folder.
+//! measures one section again and keeps the others. A section also stays as it is if one of its shapes cannot run. With
+//! `--quick` both pages stay unchanged, and the tables are written only to the report folder.
 
 use std::fmt::Write;
 use std::fs;
@@ -12,22 +12,38 @@ use std::process::Command;
 use crate::options::Options;
 use crate::report::{Comparison, digits, show};
 use crate::run;
-use crate::shapes::{self, Metric};
+use crate::shapes::{self, Metric, Shape};
 
 const PAGE: (&str, &str) = ("docs/BENCHMARKS.md", "<!-- results -->\n");
 const README: (&str, &str) = ("README.md", "<!-- results in short -->\n");
 const END: &str = "<!-- end of results -->";
 
+const THROUGHPUT_HEAD: &str = "requests per second";
+const SPACE_HEAD: &str = "space in MiB";
+
+const REALISTIC_NOTE: &str = "The cloud disk is limited to 125 MiB/s and 3,000 writes/s. Writes use 10 x 20. \
+    [PERFORMANCE.md](PERFORMANCE.md#compare-with-large-values)\ndescribes these loads.\n\n";
+
+/// The main result of a row, which decides the tables that show the row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// Maximum throughput. The table of costs shows the row too.
+    Throughput,
+    /// Latency, CPU and memory only.
+    Costs,
+    /// The size of the database.
+    Space,
+}
+
 struct Row {
     shape: &'static str,
     label: &'static str,
-    /// Whether the row measures maximum throughput, as opposed to behaviour at a fixed rate.
-    is_throughput: bool,
+    kind: Kind,
     is_in_readme: bool,
 }
 
 const fn row(shape: &'static str, label: &'static str) -> Row {
-    Row { shape, label, is_throughput: true, is_in_readme: false }
+    Row { shape, label, kind: Kind::Throughput, is_in_readme: false }
 }
 
 const fn headline(shape: &'static str, label: &'static str) -> Row {
@@ -35,7 +51,7 @@ const fn headline(shape: &'static str, label: &'static str) -> Row {
 }
 
 const fn at_rate(shape: &'static str, label: &'static str) -> Row {
-    Row { is_throughput: false, ..row(shape, label) }
+    Row { kind: Kind::Costs, ..row(shape, label) }
 }
 
 struct Set {
@@ -74,6 +90,23 @@ const SETS: &[Set] = &[
         rows: &[headline("put-10x20", "writes of 256 B to three members, 10 x 20")],
     },
 ];
+
+const REALISTIC: &[Set] = &[Set {
+    members: 1,
+    tls: false,
+    rows: &[
+        headline("pods-cloud-disk", "updates of real pods, cloud disk"),
+        headline("put-9k-cloud-disk", "writes of 9 KB that do not compress, cloud disk"),
+        headline("pods-fast-disk", "updates of real pods, fast disk"),
+        headline("put-9k-fast-disk", "writes of 9 KB that do not compress, fast disk"),
+        headline("kubernetes-pods", "load of Kubernetes API servers with real pods, 10 x 5"),
+        Row { kind: Kind::Costs, ..row("kubernetes-pods-2-threads", "the same with two threads") },
+        Row {
+            kind: Kind::Space,
+            ..headline("space-history", "recorded writes of Kubernetes, with history")
+        },
+    ],
+}];
 
 const RATES: &[Set] = &[Set {
     members: 1,
@@ -117,9 +150,28 @@ const THREADS: &[Set] = &[
     },
 ];
 
+/// The columns of the table of costs.
+const COSTS: &[(Metric, &str)] = &[
+    (Metric::P50, "median latency"),
+    (Metric::P99, "99th percentile"),
+    (Metric::Cpu, "CPU per request"),
+    (Metric::Heap, "peak heap"),
+];
+
+/// The columns of the table of costs for the shapes with large values.
+const REALISTIC_COSTS: &[(Metric, &str)] = &[
+    (Metric::P99, "99th percentile"),
+    (Metric::P999, "99.9th percentile"),
+    (Metric::Cpu, "CPU per request"),
+    (Metric::MainCpu, "of that in ringd's main thread"),
+    (Metric::Written, "written per request"),
+    (Metric::Heap, "peak heap"),
+];
+
 /// The sections, with their names and titles.
-const COMPARED: [(&str, &str, &[Set]); 4] = [
+const COMPARED: [(&str, &str, &[Set]); 5] = [
     ("requests", "Requests at full speed", SETS),
+    (shapes::REALISTIC, "Real Kubernetes objects and large values", REALISTIC),
     ("rates", "Memory and latency at equal request rates", RATES),
     ("runtimes", "io_uring beside epoll", RUNTIMES),
     ("threads", "Two threads beside one", THREADS),
@@ -134,27 +186,54 @@ pub fn names() -> impl Iterator<Item = &'static str> {
 pub fn update(options: &Options, wanted: &[String]) -> Result<(), String> {
     let is_wanted = |name: &str| wanted.is_empty() || wanted.iter().any(|of| of == name);
     let mut sections = Vec::new();
+    fs::create_dir_all(&options.out).map_err(|error| error.to_string())?;
     for (name, title, sets) in COMPARED.into_iter().filter(|(name, ..)| is_wanted(name)) {
         let options =
             Options { runtimes: name == "runtimes", threads: name == "threads", ..options.clone() };
-        let (short, text) = compare(&options, name, sets)?;
-        sections.push((title, text));
-        if name != "requests" {
-            continue;
-        }
-        write(&options.out.join("short.md"), &short)?;
-        if !options.quick {
-            replace(README, |_| short.clone())?;
+        let skipped = sets.iter().flat_map(shapes_of).find_map(|shape| {
+            run::reason_to_skip(&options, &shape).map(|reason| (shape.name, reason))
+        });
+        match skipped {
+            Some((shape, reason)) => println!("{name} is skipped because of {shape}: {reason}"),
+            None => sections.push((title, compare(&options, name, sets)?)),
         }
     }
-    fs::create_dir_all(&options.out).map_err(|error| error.to_string())?;
-    let file = options.out.join("results.md");
-    write(&file, &merge("", &sections))?;
+    let (file, results) = (options.out.join("results.md"), merge("", &sections));
+    write(&file, &results)?;
+    write(&options.out.join("short.md"), &short(&results))?;
     if !options.quick {
-        replace(PAGE, |old| merge(old, &sections))?;
+        let results = replace(PAGE, |old| merge(old, &sections))?;
+        replace(README, |_| short(&results))?;
     }
     println!("The results are in {}", file.display());
     Ok(())
+}
+
+fn shapes_of(set: &Set) -> Vec<Shape> {
+    let is_wanted = |shape: &Shape| set.rows.iter().any(|row| row.shape == shape.name);
+    shapes::all(set.tls).into_iter().filter(is_wanted).collect()
+}
+
+/// Selects the tables for README.md from the results of all sections. Rows that have no result yet are left out.
+fn short(results: &str) -> String {
+    let rows = COMPARED.iter().flat_map(|(.., sets)| *sets).flat_map(|set| set.rows);
+    let mut out = String::new();
+    for (kind, head) in [(Kind::Throughput, THROUGHPUT_HEAD), (Kind::Space, SPACE_HEAD)] {
+        let rows = rows.clone().filter(|row| row.is_in_readme && row.kind == kind);
+        // The table of costs repeats the labels, but it comes later in its section.
+        let lines = rows.filter_map(|row| {
+            let start = format!("| {} |", label(row));
+            results.lines().find(|line| line.starts_with(&start))
+        });
+        let lines: String = lines.flat_map(|line| [line, "\n"]).collect();
+        out.push_str(&table(&factor_head(head, "ringd", "etcd"), &lines));
+    }
+    out
+}
+
+/// The label of a row in its first table.
+fn label(row: &Row) -> String {
+    if row.kind == Kind::Space { format!("{}: in use", row.label) } else { row.label.to_owned() }
 }
 
 /// Merges new sections into the results. Each replaces the section with the same title, or is appended.
@@ -172,50 +251,70 @@ fn merge(old: &str, new: &[(&str, String)]) -> String {
     sections.collect::<Vec<_>>().join("\n")
 }
 
-/// Compares the two servers. Returns the table for README.md and the text of the section.
-fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<(String, String), String> {
+/// Compares the two servers. Returns the text of the section.
+fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String> {
     let [first, second] = options.subjects().map(|subject| subject.name.replace('-', " "));
-    let mut throughput = format!(
-        "| requests per second | {first} | {second} | factor (lowest to highest) |\n|---|---|---|---|\n"
-    );
-    let mut costs = format!(
-        "| {first} / {second} | median latency | 99th percentile | CPU per request | peak heap |\n|---|---|---|---|---|\n"
-    );
-    let mut short = throughput.clone();
+    let is_realistic = name == shapes::REALISTIC;
+    let columns = if is_realistic { REALISTIC_COSTS } else { COSTS };
+    let (mut throughput, mut costs, mut space) = (String::new(), String::new(), String::new());
     for set in sets {
         let folder = format!("{name}-{}{}", set.members, if set.tls { "-tls" } else { "" });
         let out = options.out.join(folder);
         let options = Options { members: set.members, tls: set.tls, out, ..options.clone() };
-        let wanted = |name: &str| set.rows.iter().any(|row| row.shape == name);
-        let shapes: Vec<_> =
-            shapes::all(set.tls).into_iter().filter(|shape| wanted(shape.name)).collect();
+        let shapes = shapes_of(set);
         let done = run::compare(&options, &shapes)?;
         for row in set.rows {
             let Some(comparison) = done.iter().find(|of| of.shape.name == row.shape) else {
                 continue;
             };
-            if row.is_throughput {
-                let line = throughput_row(row.label, comparison);
-                throughput.push_str(&line);
-                short.push_str(if row.is_in_readme { &line } else { "" });
+            if row.kind == Kind::Space {
+                space.push_str(&factor_row(&label(row), comparison, Metric::DbSizeInUse));
+                let label = format!("{}: database file", row.label);
+                space.push_str(&factor_row(&label, comparison, Metric::DbSize));
+                continue;
             }
-            costs.push_str(&cost_row(row.label, comparison));
+            if row.kind == Kind::Throughput {
+                throughput.push_str(&factor_row(row.label, comparison, Metric::Throughput));
+            }
+            costs.push_str(&cost_row(row.label, comparison, columns));
         }
     }
-    let has_throughput = sets.iter().flat_map(|set| set.rows).any(|row| row.is_throughput);
-    let throughput = if has_throughput { throughput + "\n" } else { String::new() };
+    let mut command = format!("cargo bench --bench compare -- --pairs {}", options.pairs);
+    if let Some(seconds) = options.seconds {
+        let _ = write!(command, " --seconds {seconds}");
+    }
+    if let Some(file) = options.writes.as_deref().and_then(Path::file_name).filter(|_| is_realistic)
+    {
+        let _ = write!(command, " --writes {}", file.display());
+    }
+    let heads: String = columns.iter().map(|(_, head)| format!(" {head} |")).collect();
     let etcd = output(&options.etcd.to_string_lossy(), &["--version"]).unwrap_or_default();
-    let text = format!(
-        "{}{}. Medians of {} runs.\n\n{throughput}{costs}",
-        origin(&format!("cargo bench --bench compare -- --pairs {} --docs {name}", options.pairs)),
+    Ok(format!(
+        "{}{}. Medians of {} runs.\n\n{}{}{}{}",
+        origin(&format!("{command} --docs {name}")),
         etcd.lines()
             .next()
             .filter(|_| second == "etcd")
             .unwrap_or_default()
             .replace("etcd Version:", ". etcd"),
         if options.quick { 1 } else { options.pairs },
-    );
-    Ok((short, text))
+        if is_realistic { REALISTIC_NOTE } else { "" },
+        table(&factor_head(THROUGHPUT_HEAD, &first, &second), &throughput),
+        table(&format!("| {first} / {second} |{heads}"), &costs),
+        table(&factor_head(SPACE_HEAD, &first, &second), &space),
+    ))
+}
+
+/// Joins a table's head and rows, and adds an empty line. Returns nothing if there are no rows.
+fn table(head: &str, rows: &str) -> String {
+    if rows.is_empty() {
+        return String::new();
+    }
+    format!("{head}\n|{}\n{rows}\n", "---|".repeat(head.matches('|').count() - 1))
+}
+
+fn factor_head(what: &str, first: &str, second: &str) -> String {
+    format!("| {what} | {first} | {second} | factor (lowest to highest) |")
 }
 
 /// Describes the command, commit and machine of a measurement.
@@ -236,33 +335,36 @@ fn origin(command: &str) -> String {
     )
 }
 
-fn throughput_row(label: &str, comparison: &Comparison<'_>) -> String {
-    let rate = |subject| show(Metric::Throughput, comparison.median(subject, Metric::Throughput));
-    let mut ratios = comparison.ratios(Metric::Throughput);
+fn factor_row(label: &str, comparison: &Comparison<'_>, metric: Metric) -> String {
+    let of = |subject| show(metric, comparison.median(subject, metric));
+    let mut ratios = comparison.ratios(metric);
     ratios.sort_by(f64::total_cmp);
     let [lowest, .., highest] = &ratios[..] else {
         let only = ratios.first().copied().unwrap_or(f64::NAN);
-        return format!("| {label} | {} | {} | {}x |\n", rate(0), rate(1), digits(only));
+        return format!("| {label} | {} | {} | {}x |\n", of(0), of(1), digits(only));
     };
     format!(
         "| {label} | {} | {} | {}x ({} to {}) |\n",
-        rate(0),
-        rate(1),
-        digits(comparison.ratio(Metric::Throughput)),
+        of(0),
+        of(1),
+        digits(comparison.ratio(metric)),
         digits(*lowest),
         digits(*highest)
     )
 }
 
-fn cost_row(label: &str, comparison: &Comparison<'_>) -> String {
+fn cost_row(label: &str, comparison: &Comparison<'_>, columns: &[(Metric, &str)]) -> String {
     let mut out = format!("| {label} |");
-    for metric in [Metric::P50, Metric::P99, Metric::Cpu, Metric::Heap] {
+    for &(metric, _) in columns {
         let of = |subject| match (metric, comparison.median(subject, metric)) {
             (Metric::Heap, bytes) => format!("{} MiB", show(metric, bytes)),
+            (Metric::Written, bytes) => format!("{} KB", show(metric, bytes)),
             (_, us) if us < 1_000.0 => format!("{} us", digits(us)),
             (_, us) => format!("{} ms", digits(us / 1e3)),
         };
-        let _ = write!(out, " {} / {} |", of(0), of(1));
+        // etcd's main thread has no special role.
+        let subjects = if metric == Metric::MainCpu { 1 } else { comparison.runs.len() };
+        let _ = write!(out, " {} |", (0..subjects).map(of).collect::<Vec<_>>().join(" / "));
     }
     out.push('\n');
     out
@@ -281,14 +383,16 @@ fn output(program: &str, args: &[&str]) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Replaces the text between the markers of a page.
-fn replace((page, start): (&str, &str), new: impl Fn(&str) -> String) -> Result<(), String> {
+/// Replaces the text between the markers of a page, and returns the new text.
+fn replace((page, start): (&str, &str), new: impl Fn(&str) -> String) -> Result<String, String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(page);
     let old = fs::read_to_string(&path).map_err(|error| format!("{page}: {error}"))?;
     let marks = || format!("{page} lacks {} or {END}", start.trim());
     let (before, rest) = old.split_once(start).ok_or_else(marks)?;
     let (results, after) = rest.split_once(END).ok_or_else(marks)?;
-    write(&path, &format!("{before}{start}\n{}\n\n{END}{after}", new(results).trim()))
+    let results = new(results);
+    write(&path, &format!("{before}{start}\n{}\n\n{END}{after}", results.trim()))?;
+    Ok(results)
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {

@@ -8,14 +8,19 @@
 //! `--members 3` runs each server as a local three-member cluster, which has separate targets. `--runtimes` compares
 //! ringd on io_uring with ringd on epoll, and `--threads` compares two threads with one.
 //!
+//! `--only realistic` selects the shapes with large values. Some of them need `--writes FILE`, and some need permission
+//! to create a cgroup. A shape is skipped if it lacks what it needs.
+//!
 //! `--docs` rewrites the tables in the documentation. `--docs rates threads` measures only those two sections.
 //!
 //! A missed target is reported, but does not fail the run.
 
+mod cloud_disk;
 #[allow(dead_code)]
 #[path = "../common/data.rs"]
 mod data;
 mod deployment;
+mod device;
 mod docs;
 mod h2load;
 mod options;
@@ -27,11 +32,13 @@ mod report;
 mod run;
 mod shapes;
 mod tls;
+mod writes;
 
 use std::process::ExitCode;
 
 use clap::Parser;
 use options::Options;
+use shapes::REALISTIC;
 
 fn main() -> ExitCode {
     // Cargo adds its own `--bench`.
@@ -44,14 +51,14 @@ fn main() -> ExitCode {
         1 => shapes::all(options.tls),
         _ => shapes::of_clusters(options.tls),
     };
-    let mut shapes: Vec<_> = all.into_iter().filter(|shape| options.wants(shape.name)).collect();
+    let mut shapes: Vec<_> = all.into_iter().filter(|shape| options.wants(shape)).collect();
     if options.runtimes || options.threads {
         // The targets compare ringd with etcd.
         shapes.iter_mut().for_each(|shape| shape.targets.clear());
     }
     if shapes.is_empty() {
         let names: Vec<_> = shapes::all(options.tls).iter().map(|shape| shape.name).collect();
-        eprintln!("compare: --only must be one of {}", names.join(", "));
+        eprintln!("compare: --only must be {REALISTIC}, or one of {}", names.join(", "));
         return ExitCode::from(2);
     }
     finish(run::compare(&options, &shapes).map(drop))

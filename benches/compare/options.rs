@@ -5,6 +5,8 @@ use std::path::{Path, PathBuf};
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
 
+use crate::shapes::{REALISTIC, Shape};
+
 /// Compares two servers, shape by shape.
 #[derive(Clone, Debug, Parser)]
 #[command(name = "cargo bench --bench compare --", disable_version_flag = true)]
@@ -25,9 +27,15 @@ pub struct Options {
     /// How often each of the two is started for each shape
     #[arg(long, default_value_t = 5, value_name = "N")]
     pub pairs: usize,
-    /// Only this shape; can be given more than once
+    /// Only this shape, or with "realistic" all shapes with large values; can be given more than once
     #[arg(long, value_name = "SHAPE")]
     pub only: Vec<String>,
+    /// Recorded writes of Kubernetes, for the shapes with real objects; may be compressed (.xz)
+    #[arg(long, value_name = "FILE")]
+    pub writes: Option<PathBuf>,
+    /// Duration of each measured run of `ringd bench`, instead of the shape's own
+    #[arg(long, value_name = "N", conflicts_with = "quick", value_parser = clap::value_parser!(u8).range(1..=120))]
+    pub seconds: Option<u8>,
     /// Measure what the documentation shows, and write its tables; with names, only these sections
     #[arg(
         long,
@@ -59,8 +67,10 @@ pub struct Options {
 }
 
 impl Options {
-    pub fn wants(&self, shape: &str) -> bool {
-        self.only.is_empty() || self.only.iter().any(|only| only == shape)
+    pub fn wants(&self, shape: &Shape) -> bool {
+        let selects =
+            |only: &String| only == shape.name || (only == REALISTIC && shape.is_realistic);
+        self.only.is_empty() || self.only.iter().any(selects)
     }
 
     pub fn subjects(&self) -> [Subject<'_>; 2] {

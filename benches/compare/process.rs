@@ -12,7 +12,16 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(20);
 
 /// CPU time that a process has used, in seconds, with a resolution of 10 ms.
 pub fn cpu_seconds(pid: u32) -> f64 {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    cpu_seconds_in(&format!("/proc/{pid}/stat"))
+}
+
+/// CPU time that the main thread of a process has used, in seconds.
+pub fn main_thread_cpu_seconds(pid: u32) -> f64 {
+    cpu_seconds_in(&format!("/proc/{pid}/task/{pid}/stat"))
+}
+
+fn cpu_seconds_in(stat_file: &str) -> f64 {
+    let stat = fs::read_to_string(stat_file).unwrap_or_default();
     // The name, in parentheses, may hold spaces. User and system time are fields 14 and 15.
     let fields = stat.rsplit_once(')').map_or("", |(_, fields)| fields);
     let ticks = fields.split_whitespace().skip(11).take(2).filter_map(|t| t.parse::<f64>().ok());

@@ -62,31 +62,41 @@ const COLUMNS: [(Metric, &str); 7] = [
     (Metric::Disk, "disk MiB"),
 ];
 
+/// Further columns for the shapes with large values.
+const REALISTIC_COLUMNS: [(Metric, &str); 4] = [
+    (Metric::MainCpu, "main thread us"),
+    (Metric::Written, "written KB each"),
+    (Metric::DbSizeInUse, "in use MiB"),
+    (Metric::DbSize, "database MiB"),
+];
+
 /// Formats a comparison as Markdown that is also readable in a terminal.
 pub fn text(comparison: &Comparison<'_>) -> String {
     let shape = comparison.shape;
+    let further = if shape.is_realistic { &REALISTIC_COLUMNS[..] } else { &[] };
+    let columns = [&COLUMNS[..], further].concat();
     let mut out = format!("### {}\n\n{}", shape.name, shape.what);
     if let Some(of) = shape.of {
         let _ = write!(out, "; figures are those of each {of}");
     }
     let _ = write!(out, ".\n\n| {:8} |", "median");
-    for (_, head) in COLUMNS {
+    for (_, head) in &columns {
         let _ = write!(out, " {head:>13} |");
     }
     out.push_str("\n|---|");
-    out.push_str(&"---|".repeat(COLUMNS.len()));
+    out.push_str(&"---|".repeat(columns.len()));
     for (subject, name) in comparison.names.iter().take(comparison.runs.len()).enumerate() {
         let _ = write!(out, "\n| {name:8} |");
-        for (metric, _) in COLUMNS {
+        for &(metric, head) in &columns {
             let figure = show(metric, comparison.median(subject, metric));
-            let _ = write!(out, " {figure:>13} |");
+            let _ = write!(out, " {figure:>0$} |", head.len().max(13));
         }
     }
     if comparison.runs.len() == 2 {
         let _ = write!(out, "\n| {:8} |", "ratio");
-        for (metric, _) in COLUMNS {
+        for &(metric, head) in &columns {
             let ratio = format!("{}x", digits(comparison.ratio(metric)));
-            let _ = write!(out, " {ratio:>13} |");
+            let _ = write!(out, " {ratio:>0$} |", head.len().max(13));
         }
         out.push_str("\n\nPair by pair:");
         for metric in [Metric::Throughput, Metric::P99, Metric::Cpu] {
@@ -111,7 +121,11 @@ fn judge(comparison: &Comparison<'_>, target: Target) -> (String, String, bool) 
     let ratio = |metric| comparison.ratio(metric);
     let name = |metric: Metric| match metric {
         Metric::HeapPerWatcher => "heap of each watcher",
-        metric => COLUMNS.iter().find(|(column, _)| *column == metric).map_or("", |c| c.1),
+        metric => COLUMNS
+            .iter()
+            .chain(&REALISTIC_COLUMNS)
+            .find(|(column, _)| *column == metric)
+            .map_or("", |c| c.1),
     };
     match target {
         Target::AtLeastTimes(metric, least) => {
@@ -156,8 +170,11 @@ pub fn show(metric: Metric, figure: f64) -> String {
         Metric::Throughput => format!("{figure:.0}"),
         Metric::P50 | Metric::P99 | Metric::P999 if figure < 1_000.0 => format!("{figure:.0} us"),
         Metric::P50 | Metric::P99 | Metric::P999 => format!("{:.2} ms", figure / 1e3),
-        Metric::Cpu => format!("{figure:.1}"),
-        Metric::Heap | Metric::Disk => format!("{:.1}", figure / f64::from(1 << 20)),
+        Metric::Cpu | Metric::MainCpu => format!("{figure:.1}"),
+        Metric::Written => format!("{:.1}", figure / 1e3),
+        Metric::Heap | Metric::Disk | Metric::DbSize | Metric::DbSizeInUse => {
+            format!("{:.1}", figure / f64::from(1 << 20))
+        }
         Metric::HeapPerWatcher => format!("{figure:.0} B"),
     }
 }
@@ -206,7 +223,8 @@ pub fn index(options: &Options, pairs: usize, done: &[Comparison<'_>]) -> String
          same {cores} cores. Nobody is bound to a core, but where a shape says that the server has one \
          alone. A ratio is the figure of {first} by that of {second} within a pair; what is shown is the median of \
          these. CPU is user and system time of the server's process by all that it was asked (and \
-         delivered to watchers). Heap is the highest anonymous resident memory (RssAnon). Disk includes \
+         delivered to watchers, except in the shapes with large values). \
+         Heap is the highest anonymous resident memory (RssAnon). Disk includes \
          what the logs have preallocated.\n\nLinux {}, {cores} cores; `{}` and `{}`.\n\n",
         match options.members {
             1 => "One member".to_owned(),
@@ -218,6 +236,9 @@ pub fn index(options: &Options, pairs: usize, done: &[Comparison<'_>]) -> String
     );
     if options.tls {
         out.push_str("All connections have TLS, and certificates on both sides.\n\n");
+    }
+    if let Some(seconds) = options.seconds {
+        let _ = write!(out, "`--seconds` has replaced each `-d` below with {seconds} s.\n\n");
     }
     if options.quick {
         out.push_str("**A quick run: these are no figures.**\n\n");

@@ -6,12 +6,13 @@ use std::time::{Duration, Instant};
 
 use ringd::bench::{Latency, Operation, Report};
 
+use crate::cloud_disk::CloudDisk;
 use crate::deployment::{Deployment, Plan};
-use crate::h2load;
+use crate::device::Device;
 use crate::options::{Options, Subject};
 use crate::report::{self, Comparison};
 use crate::shapes::{Metric, QUICK, Shape, Subjects};
-use crate::tls;
+use crate::{h2load, tls, writes};
 
 /// Timeout for one run of the load generator, including a prefill of a million keys.
 const RUN_TIMEOUT: Duration = Duration::from_secs(180);
@@ -25,9 +26,13 @@ pub struct Measured {
     pub throughput: f64,
     pub latency: Latency,
     pub cpu_us_per_request: f64,
+    pub main_cpu_us_per_request: f64,
     pub heap_bytes: u64,
     pub heap_per_watcher: Option<f64>,
     pub disk_bytes: u64,
+    pub written_bytes_per_request: Option<f64>,
+    pub db_bytes: f64,
+    pub db_bytes_in_use: f64,
     pub operations: Vec<Operation>,
 }
 
@@ -39,9 +44,13 @@ impl Measured {
             Metric::P99 => self.latency.p99,
             Metric::P999 => self.latency.p999,
             Metric::Cpu => self.cpu_us_per_request,
+            Metric::MainCpu => self.main_cpu_us_per_request,
             Metric::Heap => self.heap_bytes as f64,
             Metric::HeapPerWatcher => self.heap_per_watcher.unwrap_or(f64::NAN),
             Metric::Disk => self.disk_bytes as f64,
+            Metric::Written => self.written_bytes_per_request.unwrap_or(f64::NAN),
+            Metric::DbSize => self.db_bytes,
+            Metric::DbSizeInUse => self.db_bytes_in_use,
         }
     }
 }
@@ -61,6 +70,10 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
     let pairs = if options.quick { 1 } else { options.pairs.max(1) };
     let mut done: Vec<Comparison<'a>> = Vec::new();
     for shape in shapes {
+        if let Some(reason) = reason_to_skip(options, shape) {
+            println!("{} is skipped: {reason}\n", shape.name);
+            continue;
+        }
         let subjects = options.subjects();
         let subjects = match shape.subjects {
             Subjects::Both => &subjects[..],
@@ -91,8 +104,19 @@ pub fn compare<'a>(options: &Options, shapes: &'a [Shape]) -> Result<Vec<Compari
         let path = out.join("index.md");
         fs::write(&path, index).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    println!("The report is {}", out.join("index.md").display());
+    if !done.is_empty() {
+        println!("The report is {}", out.join("index.md").display());
+    }
     Ok(done)
+}
+
+/// Says why a shape cannot run, if it lacks something. The folder `options.out` must exist.
+pub fn reason_to_skip(options: &Options, shape: &Shape) -> Option<String> {
+    if shape.needs_writes() && options.writes.is_none() {
+        return Some("it needs --writes FILE".to_owned());
+    }
+    let error = shape.has_cloud_disk.then(|| CloudDisk::create(&options.out))?.err()?;
+    Some(format!("it needs a cgroup that limits the disk, which usually requires root ({error})"))
 }
 
 fn measure(
@@ -102,12 +126,14 @@ fn measure(
     tls: Option<&tls::Files>,
 ) -> Result<Measured, String> {
     let args = [shape.server_args, subject.args].concat();
+    let cloud_disk = shape.has_cloud_disk.then(|| CloudDisk::create(&options.out)).transpose()?;
     let plan = Plan {
         binary: subject.binary,
         args: &args,
         members: options.members.into(),
         tls,
         cpu: shape.is_pinned.then_some(0),
+        cloud_disk: cloud_disk.as_ref(),
         folder: &options.out,
     };
     let deployment = Deployment::start(&plan)?;
@@ -115,15 +141,33 @@ fn measure(
     bench(options, shape, &shape.prepare, &deployment, tls)?;
     std::thread::sleep(SETTLE);
     let (heap_before, cpu_before) = (deployment.heap_bytes(), deployment.cpu_seconds());
-    let report = bench(options, shape, &shape.load, &deployment, tls)?;
+    let main_cpu_before = deployment.main_thread_cpu_seconds();
+    let written = || Device::of(&options.out)?.written_bytes();
+    let written_before = written();
+    let mut load = shape.load.clone();
+    let duration = options.seconds.map(|seconds| format!("{seconds}s"));
+    if let (Some(duration), Some(flag)) = (&duration, load.iter().position(|word| *word == "-d")) {
+        load[flag + 1] = duration;
+    }
+    let report = bench(options, shape, &load, &deployment, tls)?;
+    let main_cpu_seconds = deployment.main_thread_cpu_seconds() - main_cpu_before;
     let cpu_seconds = deployment.cpu_seconds() - cpu_before;
     let heap_bytes = heap.peak_bytes();
     std::thread::sleep(SETTLE);
+    let disk_bytes = deployment.disk_bytes();
+    let (db_bytes, db_bytes_in_use) = db_sizes(&deployment, tls)?;
+    // A server writes the rest of its data when it stops, and those bytes count too.
+    drop(deployment);
+    let written_bytes = written().zip(written_before).map(|(after, before)| after - before);
     let counted = shape.of.and_then(|name| report.operation(name));
-    let requests: u64 = report.operations.iter().map(|operation| operation.count).sum();
-    // The CPU time includes the warm-up, whose requests are not counted, so scale it to the measured period.
+    let requests: u64 = match shape.is_realistic {
+        true => report.requests,
+        false => report.operations.iter().map(|operation| operation.count).sum(),
+    };
+    // The totals include the warm-up, whose requests are not counted, so scale them to the measured period.
     let seconds = report.elapsed_seconds;
     let share = seconds / (seconds + warmup_seconds(&shape.load, options.quick));
+    let per_request = |total: f64| total * share / requests.max(1) as f64;
     if report.failed > 0 {
         let error = report.errors.first().map_or("", |error| &error.code);
         eprintln!("{}: {} failed requests ({error})", shape.name, report.failed);
@@ -131,16 +175,35 @@ fn measure(
     Ok(Measured {
         throughput: counted.map_or(report.throughput, |operation| operation.throughput),
         latency: counted.map_or(report.latency, |operation| operation.latency),
-        cpu_us_per_request: cpu_seconds * share * 1e6 / requests.max(1) as f64,
+        cpu_us_per_request: per_request(cpu_seconds * 1e6),
+        main_cpu_us_per_request: per_request(main_cpu_seconds * 1e6),
         heap_bytes,
         heap_per_watcher: shape.watchers.map(|watchers| {
             let watchers = if options.quick { 5_000 } else { watchers };
             heap_bytes.saturating_sub(heap_before) as f64 / watchers as f64
         }),
-        disk_bytes: deployment.disk_bytes(),
+        disk_bytes,
+        written_bytes_per_request: written_bytes.map(|bytes| per_request(bytes as f64)),
+        db_bytes,
+        db_bytes_in_use,
         operations: report.operations.clone(),
         report,
     })
+}
+
+/// Returns `dbSize` and `dbSizeInUse` of the first member, in bytes.
+fn db_sizes(deployment: &Deployment, tls: Option<&tls::Files>) -> Result<(f64, f64), String> {
+    let failed = |why: String| format!("ringd ctl endpoint status: {why}");
+    let output = Command::new(env!("CARGO_BIN_EXE_ringd"))
+        .args(["ctl", "endpoint", "status", "--write-out=json", "--command-timeout=60s"])
+        .args(["--endpoints", &deployment.endpoints()])
+        .args(tls.map(tls::Files::client_args).unwrap_or_default())
+        .output()
+        .map_err(|error| failed(error.to_string()))?;
+    let members: serde_json::Value = serde_json::from_slice(&output.stdout)
+        .map_err(|_| failed(String::from_utf8_lossy(&output.stderr).into_owned()))?;
+    let size = |name: &str| members[0]["Status"][name].as_f64().unwrap_or(f64::NAN);
+    Ok((size("dbSize"), size("dbSizeInUse")))
 }
 
 fn warmup_seconds(load: &[&str], is_quick: bool) -> f64 {
@@ -176,17 +239,29 @@ fn bench(
     } else {
         Command::new(generator)
     };
+    let (input, xz) = match options.writes.as_ref().filter(|_| words.contains(&"-")) {
+        Some(path) => writes::open(path)?,
+        None => (Stdio::null(), None),
+    };
     command
         .arg("bench")
         .args(words.iter().map(quick))
         .args(["--quiet", "--endpoints", &deployment.endpoints(), "--json"])
         .arg(&json)
         .args(tls.map(tls::Files::client_args).unwrap_or_default())
-        .stdin(Stdio::null())
+        .stdin(input)
         .stdout(Stdio::null());
     let child = command.spawn().map_err(|error| format!("ringd bench: {error}"))?;
-    if !wait_for_success(child)? {
-        return Err(format!("ringd bench {} failed", words.join(" ")));
+    // The command holds the pipe open, which would block `xz` if the generator ends early.
+    drop(command);
+    let is_success = wait_for_success(child);
+    let is_unpacked = xz.is_none_or(|mut xz| xz.wait().is_ok_and(|status| status.success()));
+    if !is_success? || !is_unpacked {
+        return Err(format!(
+            "{}ringd bench {} failed",
+            if is_unpacked { "" } else { "xz -dc | " },
+            words.join(" ")
+        ));
     }
     let text = fs::read_to_string(&json).map_err(|error| format!("{}: {error}", json.display()))?;
     let _ = fs::remove_file(&json);

@@ -2,6 +2,9 @@
 
 use crate::h2load;
 
+/// The name by which `--only` selects all shapes with large values.
+pub const REALISTIC: &str = "realistic";
+
 /// A quantity measured in a run. Ratios are ringd's value divided by etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Metric {
@@ -12,12 +15,20 @@ pub enum Metric {
     P999,
     /// Server CPU time per request, in microseconds.
     Cpu,
+    /// CPU time of the server's main thread per request, in microseconds.
+    MainCpu,
     /// Peak resident anonymous memory, in bytes.
     Heap,
     /// Heap growth per watcher, in bytes.
     HeapPerWatcher,
     /// Disk usage at the end of the run, in bytes.
     Disk,
+    /// Bytes written to the disk per request, by all processes of the machine.
+    Written,
+    /// `dbSize` of the server's status at the end of the run, in bytes.
+    DbSize,
+    /// `dbSizeInUse` of the server's status at the end of the run, in bytes.
+    DbSizeInUse,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -51,9 +62,15 @@ pub struct Shape {
     pub server_args: &'static [&'static str],
     /// Whether the server is pinned to the first CPU and the load generator to the others.
     pub is_pinned: bool,
+    /// Whether the server's disk is limited to the speed of a cloud volume.
+    pub has_cloud_disk: bool,
+    /// Whether the shape is one of those with large values. Their figures per request do not count watch events as
+    /// requests.
+    pub is_realistic: bool,
     /// Arguments of the `ringd bench` run that prepares the server and is not measured.
     pub prepare: Vec<&'static str>,
-    /// Arguments of the measured `ringd bench` run. If the first word is `h2load`, that program runs instead.
+    /// Arguments of the measured `ringd bench` run. If the first word is `h2load`, that program runs instead. The
+    /// word `-` stands for the file of `--writes`.
     pub load: Vec<&'static str>,
     /// The operation whose throughput and latency are reported. `None` means all requests.
     pub of: Option<&'static str>,
@@ -61,9 +78,16 @@ pub struct Shape {
     pub targets: Vec<Target>,
 }
 
+impl Shape {
+    pub fn needs_writes(&self) -> bool {
+        self.load.contains(&"-")
+    }
+}
+
 /// Argument substitutions for `--quick`: shorter durations and fewer keys.
-pub const QUICK: [(&str, &str); 8] = [
+pub const QUICK: [(&str, &str); 9] = [
     ("20s", "500ms"),
+    ("10s", "500ms"),
     ("-D6", "-D1"),
     ("6s", "500ms"),
     ("4s", "500ms"),
@@ -77,8 +101,31 @@ fn words(line: &'static str) -> Vec<&'static str> {
     line.split_whitespace().collect()
 }
 
-/// The shapes for clusters. They omit the single-core shapes and have their own targets, because the members share one
-/// machine.
+fn shape(
+    name: &'static str,
+    what: &'static str,
+    prepare: &'static str,
+    load: &'static str,
+    targets: Vec<Target>,
+) -> Shape {
+    Shape {
+        name,
+        what,
+        subjects: Subjects::Both,
+        server_args: &[],
+        is_pinned: false,
+        has_cloud_disk: false,
+        is_realistic: false,
+        prepare: words(prepare),
+        load: words(load),
+        of: None,
+        watchers: None,
+        targets,
+    }
+}
+
+/// The shapes for clusters. They omit the single-core shapes and those with large values, and have their own targets,
+/// because the members share one machine.
 pub fn of_clusters(tls: bool) -> Vec<Shape> {
     let targets = |name: &str| match name {
         "put-10x20" | "put-100x10" => vec![
@@ -87,7 +134,9 @@ pub fn of_clusters(tls: bool) -> Vec<Shape> {
         ],
         _ => Vec::new(),
     };
-    let both = all(tls).into_iter().filter(|shape| shape.subjects == Subjects::Both);
+    let both = all(tls)
+        .into_iter()
+        .filter(|shape| shape.subjects == Subjects::Both && !shape.is_realistic);
     both.map(|shape| Shape { targets: targets(shape.name), ..shape }).collect()
 }
 
@@ -95,18 +144,6 @@ pub fn of_clusters(tls: bool) -> Vec<Shape> {
 pub fn all(tls: bool) -> Vec<Shape> {
     use Metric::{Cpu, Heap, HeapPerWatcher, P50, P99, Throughput};
     use Target::{AtLeast, AtLeastTimes, AtMost, AtMostTimes, ThroughputOrCpu};
-    let shape = |name, what, prepare, load, targets| Shape {
-        name,
-        what,
-        subjects: Subjects::Both,
-        server_args: &[],
-        is_pinned: false,
-        prepare: words(prepare),
-        load: words(load),
-        of: None,
-        watchers: None,
-        targets,
-    };
     let put_targets = || match tls {
         true => vec![AtLeastTimes(Throughput, 4.0)],
         false => vec![AtLeastTimes(Throughput, 8.0), AtMostTimes(P99, 0.25), AtMostTimes(Cpu, 0.1)],
@@ -274,5 +311,73 @@ pub fn all(tls: bool) -> Vec<Shape> {
             vec![],
         ));
     }
+    shapes.extend(realistic());
     shapes
+}
+
+/// The shapes with large values: real Kubernetes objects, and random values of the size of a pod.
+fn realistic() -> Vec<Shape> {
+    use Metric::{DbSizeInUse, MainCpu, P99, P999, Throughput};
+    use Target::{AtLeastTimes, AtMost, AtMostTimes};
+    // These loads would fill the default quota of 2 GiB within seconds.
+    const QUOTA: &str = "--quota-backend-bytes=68719476736";
+    const KUBERNETES: &str =
+        "kubernetes --nodes 1000 --keys 10000 --values - -c 10 -s 5 -w 1s -d 10s";
+    let fast = |name, what, load, targets| Shape {
+        server_args: &[QUOTA],
+        is_realistic: true,
+        ..shape(name, what, "put -c 1 -s 1 -n 1", load, targets)
+    };
+    let cloud = |name, what, load, targets| Shape {
+        has_cloud_disk: true,
+        ..fast(name, what, load, targets)
+    };
+    vec![
+        fast(
+            "space-history",
+            "all recorded writes once, without compaction",
+            "replay - -c 10 -s 20",
+            vec![AtMostTimes(DbSizeInUse, 0.2)],
+        ),
+        cloud(
+            "pods-cloud-disk",
+            "recorded writes of real pods, 10 x 20, on a disk of 125 MiB/s and 3,000 writes/s",
+            "replay - --only-prefix /registry/pods/ -c 10 -s 20 -d 20s",
+            vec![AtLeastTimes(Throughput, 4.0), AtMostTimes(P99, 1.0)],
+        ),
+        cloud(
+            "put-9k-cloud-disk",
+            "puts of 9 KB that do not compress, 10 x 20, on a disk of 125 MiB/s and 3,000 writes/s",
+            "put --value-size 9000 -c 10 -s 20 -d 20s",
+            vec![AtLeastTimes(Throughput, 1.0), AtMostTimes(P99, 1.0)],
+        ),
+        fast(
+            "pods-fast-disk",
+            "recorded writes of real pods, 10 x 20",
+            "replay - --only-prefix /registry/pods/ -c 10 -s 20 -d 10s",
+            vec![AtLeastTimes(Throughput, 5.0), AtMostTimes(P999, 1.0)],
+        ),
+        fast(
+            "put-9k-fast-disk",
+            "puts of 9 KB that do not compress, 10 x 20",
+            "put --value-size 9000 -c 10 -s 20 -d 10s",
+            vec![AtMostTimes(P999, 1.0)],
+        ),
+        fast(
+            "kubernetes-pods",
+            "the mix of API servers: 1,000 nodes, 10,000 real pods, 6 watches, 10 x 5",
+            KUBERNETES,
+            vec![AtLeastTimes(Throughput, 5.0)],
+        ),
+        Shape {
+            subjects: Subjects::RingdAlone,
+            server_args: &[QUOTA, "--ringd-threads=2"],
+            ..fast(
+                "kubernetes-pods-2-threads",
+                "the mix of API servers with real pods, 10 x 5, with two threads",
+                KUBERNETES,
+                vec![AtMost(MainCpu, 20.0)],
+            )
+        },
+    ]
 }
