@@ -1,5 +1,5 @@
 //! Whole-server measurements for the documentation: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
-//! `-- sizes`, `-- stalls`, `-- cold`.
+//! `-- sizes`, `-- stalls`, `-- cold`, `-- large`.
 //!
 //! The results depend on the machine, so nothing is asserted. `RINGD_BIN` selects another binary, such as etcd.
 
@@ -21,6 +21,7 @@ mod server;
 mod cold;
 mod heap;
 mod idle;
+mod large;
 mod noise;
 mod open_time;
 mod sizes;
@@ -45,6 +46,9 @@ fn main() {
         if names.is_empty() || names.iter().any(|wanted| wanted == name) {
             measure();
         }
+    }
+    if names.iter().any(|wanted| wanted == "large") {
+        large::measure();
     }
 }
 
