@@ -37,7 +37,7 @@ pub struct OpId(pub u64);
 #[derive(Clone, Debug)]
 pub enum Op {
     /// Create a segment file of `bytes` zeros: write the zeros under a temporary name, sync the file, rename it, and
-    /// sync the directory. The zeros must really be written, not just allocated.
+    /// sync the directory. If the zeros are only allocated and not written, later writes are slower.
     ///
     /// Instead of writing zeros, the caller may reuse the file of a removed segment of this log. That file must have
     /// the same size, and its [`Op::Remove`] must have completed.

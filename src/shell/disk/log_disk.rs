@@ -23,6 +23,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use wal::{SEGMENT_BYTES_DEFAULT, SegmentId};
 
 /// How writes into the log become durable.
@@ -121,6 +122,8 @@ pub struct LogDisk {
     /// durable.
     spares: RefCell<Vec<Spare>>,
     write_in_flight: Cell<bool>,
+    /// Total bytes of the WAL writes since startup. The thread that creates a segment reads it.
+    written_bytes: Arc<AtomicU64>,
     /// Whether a WAL write has hit a full disk and this is not yet reported to the server, which then tries to free
     /// space. It covers only writes that the event loop issues itself, not those of the WAL writer thread.
     is_write_refused: Cell<bool>,
@@ -148,6 +151,7 @@ impl LogDisk {
             open: RefCell::default(),
             spares: RefCell::new(usable_spares(dir)?),
             write_in_flight: Cell::new(false),
+            written_bytes: Arc::default(),
             is_write_refused: Cell::new(false),
             full: Cell::new(false),
             fence: Fence::open().await?,
@@ -173,6 +177,9 @@ impl LogDisk {
     /// The thread runs only writes to an already open segment, and only in two cases: the event loop is busy, or it
     /// uses epoll and so cannot write files without blocking.
     pub fn offer(&self, id: wal::OpId, op: wal::Op, is_loop_busy: bool) -> Option<wal::Op> {
+        if let wal::Op::Write { data, .. } = &op {
+            self.written_bytes.fetch_add(data.len() as u64, Ordering::Relaxed);
+        }
         let open = self.open.borrow();
         match op {
             wal::Op::Write { segment, offset, data }
@@ -206,9 +213,13 @@ impl LogDisk {
         let dir = self.dir.clone();
         let direct = self.durability == Durability::Direct;
         let spare = self.take_spare(len);
+        // The log asks for a segment when half a segment is left. Once half of that is used too, the log would soon wait.
+        let written = self.written_bytes.clone();
+        let urgent_from = written.load(Ordering::Relaxed) + SEGMENT_BYTES_DEFAULT / 4;
+        let is_urgent = move || written.load(Ordering::Relaxed) >= urgent_from;
         let made = blocking(move || match spare {
             Some(spare) => segments::reuse(&dir, &spare.path, segment),
-            None => segments::create(&dir, segment, len, direct),
+            None => segments::create_unless(&dir, segment, len, direct, &is_urgent),
         })
         .await;
         let mut created = segments::judge(&self.dir, segment, made);

@@ -4,7 +4,8 @@
 //!
 //! 1. Create a temporary file and preallocate it (`fallocate`). A full disk is detected here.
 //! 2. Fill it with zeros. The blocks then count as written, so a later `O_DSYNC` write changes no metadata and needs no
-//!    journal commit.
+//!    journal commit. This step ends early if the log is about to need the segment. Preallocated blocks read as zeros
+//!    too, and a busy log has large batches, for which a journal commit matters little.
 //! 3. Sync the file, rename it, sync the directory. A crash before the rename leaves a temporary file, which the next
 //!    start removes. A crash after it leaves either name; both are fine, since the segment is still empty.
 //!
@@ -62,10 +63,21 @@ pub fn write_probe(dir: &Path, content: &[u8]) -> io::Result<PathBuf> {
 /// Durably creates a WAL segment of `len` zero bytes. It is written under a temporary name, which is removed on any
 /// error. `direct` writes the zeros with O_DIRECT.
 pub fn create(dir: &Path, segment: SegmentId, len: u64, direct: bool) -> io::Result<()> {
+    create_unless(dir, segment, len, direct, &|| false)
+}
+
+/// Like [`create`], but stops writing zeros once `is_urgent` returns true, if the file's blocks are preallocated.
+pub fn create_unless(
+    dir: &Path,
+    segment: SegmentId,
+    len: u64,
+    direct: bool,
+    is_urgent: &dyn Fn() -> bool,
+) -> io::Result<()> {
     let temp = dir.join(temp_name(segment));
     // Only the first segment is needed at once. Later ones are zeroed slowly, to leave the disk to log writes.
     let paced = segment != SegmentId::FIRST;
-    let made = fill(&temp, len, direct, paced)
+    let made = fill(&temp, len, direct, paced, is_urgent)
         .and_then(|()| std::fs::rename(&temp, dir.join(segment.file_name())))
         .and_then(|()| files::sync_dir(dir));
     if made.is_err() {
@@ -75,27 +87,34 @@ pub fn create(dir: &Path, segment: SegmentId, len: u64, direct: bool) -> io::Res
     made
 }
 
-fn fill(temp: &Path, len: u64, direct: bool, paced: bool) -> io::Result<()> {
+fn fill(
+    temp: &Path,
+    len: u64,
+    direct: bool,
+    paced: bool,
+    is_urgent: &dyn Fn() -> bool,
+) -> io::Result<()> {
     let file = files::create(temp)?;
     // Without `fallocate`, writing the zeros allocates the blocks, so `false` is no error.
-    files::reserve(&file, 0..len)?;
+    let is_allocated = files::reserve(&file, 0..len)?;
+    let may_stop = &|| is_allocated && is_urgent();
     let zeroed = if direct {
         // Bypass the page cache: the log's direct writes would never use these pages.
         let direct = OpenOptions::new().write(true).custom_flags(libc::O_DIRECT).open(temp)?;
-        write_zeros(&direct, len, paced)
+        write_zeros(&direct, len, paced, may_stop)
     } else {
-        write_zeros(&file, len, paced)
+        write_zeros(&file, len, paced, may_stop)
     };
     zeroed?;
     file.sync_all()
 }
 
-fn write_zeros(file: &File, len: u64, paced: bool) -> io::Result<()> {
+fn write_zeros(file: &File, len: u64, paced: bool, may_stop: &dyn Fn() -> bool) -> io::Result<()> {
     // O_DIRECT needs an aligned address, so allocate extra and skip to the first one.
     let memory = vec![0; ZERO_CHUNK_BYTES + DIRECT_ALIGN];
     let skip = memory.as_ptr().align_offset(DIRECT_ALIGN);
     let mut offset = 0;
-    while offset < len {
+    while offset < len && !may_stop() {
         let chunk = usize::try_from(len - offset).unwrap_or(usize::MAX).min(ZERO_CHUNK_BYTES);
         let zeros = memory.get(skip..skip + chunk).ok_or(io::ErrorKind::InvalidInput)?;
         let started = Instant::now();
@@ -329,6 +348,16 @@ mod tests {
         ] {
             assert_eq!(parse(OsStr::new(other)), None, "{other}");
         }
+    }
+
+    #[test]
+    fn urgently_needed_segment_reads_as_zeros_without_being_filled() {
+        let (temp, asked) = (tempfile::tempdir().unwrap(), std::cell::Cell::new(0));
+        let is_urgent = || asked.replace(asked.get() + 1) >= 1;
+        create_unless(temp.path(), SegmentId(5), 8 * LEN, false, &is_urgent).unwrap();
+        assert_eq!(asked.get(), 2, "only one chunk is written");
+        let content = Segments::open(temp.path(), true).unwrap().read(SegmentId(5)).unwrap();
+        assert!(content.len() as u64 == 8 * LEN && content.iter().all(|byte| *byte == 0));
     }
 
     #[test]
