@@ -176,6 +176,11 @@ impl Warmer {
         self.advise(range, libc::MADV_POPULATE_READ)
     }
 
+    /// Asks the kernel to evict the mapped pages in a byte range of the file from memory.
+    pub(crate) fn evict(&self, range: &Range<u64>) {
+        self.advise(range, libc::MADV_PAGEOUT);
+    }
+
     fn advise(&self, range: &Range<u64>, advice: libc::c_int) -> bool {
         // `madvise` rejects an address that is not aligned to a page.
         let start = range.start / PAGE_SIZE as u64 * PAGE_SIZE as u64;
@@ -186,8 +191,8 @@ impl Warmer {
             return false;
         }
         let at = (self.base + start) as *mut libc::c_void;
-        // SAFETY: neither kind of advice modifies memory, whatever is mapped at these addresses. Both only make the
-        // kernel load pages.
+        // SAFETY: no advice used here changes the content of memory, whatever is mapped at these addresses. They only
+        // make the kernel load or evict pages.
         unsafe { libc::madvise(at, end - start, advice) == 0 }
     }
 }

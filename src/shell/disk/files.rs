@@ -127,15 +127,18 @@ pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     // Sync before evicting, because the kernel evicts only clean pages.
     file.sync_all()?;
     if unclean {
-        evict_from_page_cache(file);
+        evict_from_page_cache(file, 0..0);
     }
     Ok(())
 }
 
-/// Asks the kernel to evict the file's clean pages from the page cache.
-fn evict_from_page_cache(file: &File) {
-    // SAFETY: the only argument is an open descriptor.
-    let errno = unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
+/// Asks the kernel to evict the clean, unmapped pages in a byte range of the file from the page cache. An empty range
+/// reaches to the end of the file.
+pub fn evict_from_page_cache(file: &File, part: Range<u64>) {
+    let (offset, len) = (part.start as libc::off_t, (part.end - part.start) as libc::off_t);
+    // SAFETY: no pointers are passed, and the file is open.
+    let errno =
+        unsafe { libc::posix_fadvise(file.as_raw_fd(), offset, len, libc::POSIX_FADV_DONTNEED) };
     if errno != 0 {
         optional_syscalls::FADVISE.failed(&io::Error::from_raw_os_error(errno));
     }

@@ -11,7 +11,7 @@
 use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::fatal;
-use crate::shell::limits::{FULL_DISK_RETRY, ZERO_CHUNK_BYTES};
+use crate::shell::limits::{EVICT_STEP_BYTES, FULL_DISK_RETRY, ZERO_CHUNK_BYTES};
 use crate::shell::optional_syscalls;
 use crate::shell::runtime::file::{self, Access};
 use crate::shell::runtime::{Timer, blocking};
@@ -241,7 +241,22 @@ impl StoreDisk {
         }
     }
 
+    /// Shortens the store file to `len` bytes.
+    ///
+    /// While the kernel truncates a file, page faults and read-ahead in it wait, and so does the event loop. Most of that
+    /// time goes into freeing cached pages. So these are evicted first, which blocks nobody.
     pub async fn truncate(&self, len: u64) {
+        let (file, warmer) = (self.shared.clone(), self.warmer.get());
+        let evicted = blocking(move || {
+            for start in (len..file.metadata()?.len()).step_by(EVICT_STEP_BYTES as usize) {
+                let part = start..start + EVICT_STEP_BYTES;
+                warmer.inspect(|map| map.evict(&part));
+                files::evict_from_page_cache(&file, part);
+            }
+            Ok(())
+        });
+        // The eviction only saves time.
+        let _ = evicted.await;
         if let Err(error) = self.file.truncate(len).await {
             fatal::disk("truncate store", &self.path.borrow(), Some(len), &error);
         }
