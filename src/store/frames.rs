@@ -1,7 +1,7 @@
 //! Frames: heap buffers for dirty pages, as in a buffer pool.
 //!
 //! Single pages live in chunks, and a frame's number is its index in them. Finding a page therefore costs one memory
-//! access after the page table lookup. Overflow runs are separate heap allocations.
+//! access after the page table lookup. Runs of several overflow pages are separate heap allocations.
 //!
 //! Chunks should be huge pages: a put touches pages all over the trees, and then takes a quarter less time. But the
 //! kernel needs up to 5 ms to provide a huge page, which is too long for the event loop. So another thread preallocates

@@ -39,6 +39,9 @@ pub const KEY_STORED_MAX: usize = KEY_INLINE_MAX + 8 * LABEL_WORDS_MAX;
 /// default request size limit is 1.5 MiB, so this allows any sane setting of that limit.
 pub const VALUE_BYTES_MAX: usize = 1 << 30;
 
+/// The total length in bytes of a key and a value that exactly fill one overflow page.
+pub const ONE_PAGE_ENTRY_BYTES: usize = PAGE_SIZE - 32;
+
 /// Maximum height of a B+tree. In a corrupt file, reads stop at this depth instead of following a cycle. No valid tree
 /// gets this high, even with 2^32 pages: every inner node has at least two children, except the rightmost one at each
 /// depth.

@@ -12,7 +12,7 @@
 //! key ([`super::long_key`]) is stored only here, so its entry always has an overflow run.
 
 use super::free::Freed;
-use super::limits::{KEY_BYTES_MAX, PAGE_SIZE, VALUE_BYTES_MAX};
+use super::limits::{KEY_BYTES_MAX, ONE_PAGE_ENTRY_BYTES, PAGE_SIZE, VALUE_BYTES_MAX};
 use super::page::{
     HEADER_BYTES, Header, KIND_OVERFLOW, Page, PageId, Tree, TxnId, read_u32, read_u64, seal,
     write_u32, write_u64,
@@ -22,7 +22,8 @@ use std::ops::Range;
 const AT_KEY_LEN: usize = 20;
 const AT_VALUE_LEN: usize = AT_KEY_LEN + 4;
 const AT_PAGES: usize = AT_VALUE_LEN + 4;
-const _: () = assert!(AT_PAGES + 4 == HEADER_BYTES);
+const _: () =
+    assert!(AT_PAGES + 4 == HEADER_BYTES && HEADER_BYTES + ONE_PAGE_ENTRY_BYTES == PAGE_SIZE);
 
 /// What a leaf stores in place of a large value: a reference to the consecutive overflow pages that hold the value.
 /// Encoded as page u32, value_len u32, txn u64.
@@ -117,13 +118,31 @@ pub fn build(
 ) -> (Box<[Page]>, Range<usize>) {
     let count = pages_for(value_len, key.len());
     let mut pages = vec![Page::ZERO; count as usize].into_boxed_slice();
+    let value = lay_out(&mut pages, page, txn, tree, key, value_len);
+    (pages, value)
+}
+
+/// Like [`build`], but in the given `pages`, whose former content does not matter. Writes everything except the value
+/// and the checksum.
+pub fn lay_out(
+    pages: &mut [Page],
+    page: PageId,
+    txn: TxnId,
+    tree: Tree,
+    key: &[u8],
+    value_len: usize,
+) -> Range<usize> {
+    let count = pages.len() as u32;
+    pages[0].0[..HEADER_BYTES].fill(0);
     pages[0].set_header(&Header { page, txn, kind: KIND_OVERFLOW, level: 0, tree });
     write_u32(&mut pages[0].0, AT_KEY_LEN, key.len() as u32);
     write_u32(&mut pages[0].0, AT_VALUE_LEN, value_len as u32);
     write_u32(&mut pages[0].0, AT_PAGES, count);
     let value = HEADER_BYTES..HEADER_BYTES + value_len;
-    bytes_mut(&mut pages)[value.end..value.end + key.len()].copy_from_slice(key);
-    (pages, value)
+    let (of_key, padding) = bytes_mut(pages)[value.end..].split_at_mut(key.len());
+    of_key.copy_from_slice(key);
+    padding.fill(0);
+    value
 }
 
 /// Writes the page number, transaction ID and checksum into the header of a large value's overflow pages.

@@ -241,11 +241,19 @@ impl Store {
     ) -> OverflowRef {
         let count = overflow::pages_for(value_len, key.len());
         let page = self.space.allocate_run(&mut self.pages, count);
-        let (mut pages, place) = overflow::build(page, self.txn, tree, key, value_len);
-        fill(&mut overflow::bytes_mut(&mut pages)[place]);
-        // An overflow run never changes, so its checksum can be computed now, unlike that of a node.
-        overflow::finish(&mut pages, page, self.txn, self.pages.seed());
-        self.pages.add_run(page, self.txn, pages);
+        if count == 1 {
+            // A pooled frame needs no fresh memory from the kernel. The checkpoint computes its checksum.
+            let frame = self.pages.add_frame(page, self.txn);
+            let pages = std::slice::from_mut(self.pages.dirty_mut(frame));
+            let place = overflow::lay_out(pages, page, self.txn, tree, key, value_len);
+            fill(&mut pages[0].0[place]);
+        } else {
+            let (mut pages, place) = overflow::build(page, self.txn, tree, key, value_len);
+            fill(&mut overflow::bytes_mut(&mut pages)[place]);
+            // A checkpoint may write these pages in parts, so their common checksum is computed now.
+            overflow::finish(&mut pages, page, self.txn, self.pages.seed());
+            self.pages.add_run(page, self.txn, pages);
+        }
         OverflowRef { page, value_len: value_len as u32, txn: self.txn }
     }
 }
