@@ -17,6 +17,7 @@ use super::defrag::{Defrag, DefragCounts};
 use super::limits::COMPACTION_SLICE;
 use super::prefetch::PageWait;
 use super::scrub::{Scrub, ScrubCounts};
+use crate::apply::Applier;
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::store::{Corruption, PageId};
@@ -32,6 +33,9 @@ const COMPACTION_PACE: Range<u64> = 2_048..8_192;
 /// during the compaction add to the backlog. The backlog is counted only up to twice this value, even if one entry
 /// writes more keys.
 const COMPACTION_BEHIND_MAX: u64 = 32_768;
+/// Number of key versions for which a compaction loads missing store pages at once, although it processes fewer per step.
+/// A disk serves many scattered reads together far faster than a few at a time.
+const COMPACTION_AHEAD: usize = 512;
 /// Threshold, in bytes, for the heap memory taken by outdated store pages that readers of older store versions still
 /// need. Reaching the threshold triggers a store checkpoint.
 const KEPT_BYTES_MAX: u64 = 96 << 20;
@@ -50,7 +54,10 @@ pub(super) struct Background {
     last_slice_ms: u64,
     last_load_ms: u64,
     pace: Pace,
-    compaction_pages: PageWait,
+    /// The store pages that the compaction or the defragmentation is waiting for.
+    pages: PageWait,
+    /// Number of further key versions whose pages the compaction has already found in memory.
+    compaction_probed: usize,
     /// A corrupt store page that was found, and for which the CORRUPT alarm has not been raised yet.
     damage: Option<Corruption>,
     /// Corrupt pages, in the order in which they were found.
@@ -93,7 +100,8 @@ impl Background {
             last_slice_ms: now_ms,
             last_load_ms: now_ms,
             pace: Pace::default(),
-            compaction_pages: PageWait::default(),
+            pages: PageWait::default(),
+            compaction_probed: 0,
             damage: None,
             damaged_pages: Vec::new(),
             propose_alarm_ms: now_ms,
@@ -142,8 +150,7 @@ impl Node {
                     self.compact(COMPACTION_SLICE)?;
                 }
             } else {
-                let Background { defrag, checkpoint, .. } = background;
-                defrag.run(&mut self.applier, checkpoint, now_ms, idle)?;
+                self.defragment(now_ms, idle)?;
             }
         }
         let store = &self.applier.store;
@@ -177,16 +184,38 @@ impl Node {
     /// Advances the MVCC compaction by up to `changes` key versions. Returns false, and does nothing, if the store
     /// pages for that step must first be loaded from disk.
     fn compact(&mut self, changes: usize) -> Result<bool, Corruption> {
-        // `waits_for_pages` borrows the whole node, so it works on a copy.
-        let mut wait = self.background.compaction_pages;
-        let waits =
-            self.waits_for_pages(&mut wait, |it| it.mvcc.try_compaction(&it.store, changes));
-        self.background.compaction_pages = wait;
-        if !waits {
-            self.applier.compact_step(changes)?;
-            self.applier.commit()?;
+        if self.background.compaction_probed < changes {
+            let ahead = if self.is_cold() { changes.max(COMPACTION_AHEAD) } else { changes };
+            if self.background_waits(|it| it.mvcc.try_compaction(&it.store, ahead)) {
+                return Ok(false);
+            }
+            self.background.compaction_probed = ahead;
         }
-        Ok(!waits)
+        self.background.compaction_probed -= changes;
+        self.applier.compact_step(changes)?;
+        self.applier.commit()?;
+        Ok(true)
+    }
+
+    /// Runs one step of defragmentation, unless the store pages for that step must first be loaded from disk.
+    fn defragment(&mut self, now_ms: u64, idle: bool) -> Result<(), Corruption> {
+        let Background { defrag, checkpoint, .. } = &self.background;
+        let step =
+            defrag.next_step().filter(|_| checkpoint.allows_background_work(&self.applier.store));
+        if step.is_some_and(|step| self.background_waits(|it| step.try_on(&it.store))) {
+            return Ok(());
+        }
+        let Background { defrag, checkpoint, .. } = &mut self.background;
+        defrag.run(&mut self.applier, checkpoint, now_ms, idle)
+    }
+
+    /// Whether background work must wait for store pages. `dry_run` does the reads of its next step.
+    fn background_waits(&mut self, dry_run: impl FnOnce(&Applier)) -> bool {
+        // `waits_for_pages` borrows the whole node, so it works on a copy.
+        let mut wait = self.background.pages;
+        let waits = self.waits_for_pages(&mut wait, dry_run);
+        self.background.pages = wait;
+        waits
     }
 
     pub(super) fn background_deadline(&self, now_ms: u64) -> u64 {
@@ -200,7 +229,7 @@ impl Node {
             return now_ms;
         }
         // A finished page load wakes the node. A deadline would only make it spin until then.
-        let is_loading = self.is_loading(background.compaction_pages);
+        let is_loading = self.is_loading(background.pages);
         if background.pace.behind > 0 && !is_loading {
             return now_ms;
         }

@@ -50,6 +50,22 @@ enum Stage {
     },
 }
 
+/// A step of defragmentation that reads store pages.
+pub enum Step {
+    Pack(PackPosition),
+    Move,
+}
+
+impl Step {
+    /// Does a dry run of the step's reads, to find the store pages that must first be loaded from disk.
+    pub fn try_on(&self, store: &Store) {
+        match self {
+            Step::Pack(at) => store.try_pack_step(at, LEAVES_PER_SLICE),
+            Step::Move => store.try_defrag_step(PAGES_PER_SLICE),
+        }
+    }
+}
+
 /// Defragmentation counters since startup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DefragCounts {
@@ -138,6 +154,15 @@ impl Defrag {
             Stage::Packing(_) | Stage::Moving => true,
             Stage::Idle => self.wanted > self.met,
             Stage::Settling { .. } => false,
+        }
+    }
+
+    /// What the next call of `run` will do, if that reads store pages.
+    pub fn next_step(&self) -> Option<Step> {
+        match &self.stage {
+            Stage::Packing(at) => Some(Step::Pack(at.clone())),
+            Stage::Moving => Some(Step::Move),
+            Stage::Idle | Stage::Settling { .. } => None,
         }
     }
 

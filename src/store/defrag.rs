@@ -5,7 +5,7 @@
 //! step makes a bounded number of moves.
 
 use super::Store;
-use super::limits::HOLES_SHARE;
+use super::limits::{DEFRAG_STEPS_AHEAD, HOLES_SHARE};
 use super::page::Corruption;
 
 /// Result of one defragmentation step.
@@ -62,6 +62,20 @@ impl Store {
         };
         self.commit_moves(had_changes);
         Ok(DefragProgress { moved_pages, state })
+    }
+
+    /// Does a dry run of the reads of the next [`Store::defrag_step`]. Call it only within [`Store::missing`]. Once a page
+    /// is missing, it looks further ahead, so that one load serves many steps.
+    pub(crate) fn try_defrag_step(&self, budget_pages: u32) {
+        let (mut below, mut tried_pages, mut pages_max) = (self.space.end(), 0, budget_pages);
+        while tried_pages < pages_max
+            && let Some(last) = self.space.last_live_below(below)
+        {
+            if self.try_relocate(last).is_err() {
+                pages_max = budget_pages * DEFRAG_STEPS_AHEAD;
+            }
+            (below, tried_pages) = (last, tried_pages + 1);
+        }
     }
 
     /// Number of unused pages (holes) in the file before `last`, the last page in use. Includes freed pages that cannot

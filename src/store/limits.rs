@@ -95,6 +95,9 @@ pub const KEPT_BYTES_MIN: u64 = 32 << 20;
 /// ancestors, so filling the last holes costs more than it saves.
 pub const HOLES_SHARE: u32 = 64;
 
+/// Number of defragmentation steps whose pages are loaded from disk together, once a step finds a page missing.
+pub const DEFRAG_STEPS_AHEAD: u32 = 16;
+
 /// Minimum number of unused page buffers (16 MiB) to keep instead of freeing them, even when no dirty pages are
 /// expected. Fresh memory costs page faults, and the kernel has to zero it.
 pub const SPARE_FRAMES_MIN: usize = 2048;

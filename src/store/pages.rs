@@ -256,8 +256,10 @@ impl Pages {
         self.found.take();
     }
 
+    /// Fails, and records the pages as missing, if they are neither dirty nor in the page cache. Call it only during
+    /// [`Pages::probe`].
     #[cold]
-    fn expect_in_memory(&self, first: PageId, count: u32) -> Result<(), Corruption> {
+    pub fn expect_in_memory(&self, first: PageId, count: u32) -> Result<(), Corruption> {
         let end = first.0.saturating_add(count);
         // A page beyond the file's end is either dirty or a bad reference, which the read itself reports.
         if end > self.file_pages

@@ -64,6 +64,28 @@ impl Store {
         Ok(progress)
     }
 
+    /// Does a dry run of the reads of the next [`Store::pack_step`], as far as its leaves have one parent. Call it only
+    /// within [`Store::missing`].
+    pub(crate) fn try_pack_step(&self, at: &PackPosition, budget_pages: u32) {
+        let root = self.roots[usize::from(at.tree)];
+        if root.level == 0 {
+            return;
+        }
+        let mut parent = self.pages.node(root.page, root.stamp, root.level);
+        for level in (1..root.level).rev() {
+            let child = parent.map(|node| node.child(node.child_index(&at.key)));
+            parent = child.and_then(|child| self.pages.node(child.page, child.stamp, level));
+        }
+        let Ok(parent) = parent else { return };
+        let mut leaves =
+            (parent.child_index(&at.key)..parent.count()).map(|index| parent.child(index).page);
+        let is_missing = |leaf| self.pages.expect_in_memory(leaf, 1).is_err();
+        if leaves.by_ref().take(budget_pages as usize + WINDOW).any(is_missing) {
+            // Load the rest of this parent's leaves too, so that one load serves many steps.
+            leaves.for_each(|leaf| _ = is_missing(leaf));
+        }
+    }
+
     fn pack_at(
         &mut self,
         at: &mut PackPosition,

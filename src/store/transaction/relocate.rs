@@ -2,6 +2,7 @@
 
 use super::super::Store;
 use super::super::free::Freed;
+use super::super::limits::TREES;
 use super::super::node::{FLAG_OVERFLOW, Node};
 use super::super::overflow::{self, OverflowRef};
 use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, PageId};
@@ -16,6 +17,30 @@ impl Store {
             KIND_OVERFLOW => self.relocate_overflow_run(page),
             _ => Err(Corruption::new(page, "a live page is of no kind that can be moved")),
         }
+    }
+
+    /// Does a dry run of the reads of [`Store::relocate`]. Fails if a page is not in memory.
+    pub(in super::super) fn try_relocate(&self, page: PageId) -> Result<(), Corruption> {
+        self.pages.expect_in_memory(page, 1)?;
+        // The page is not verified, because that would read all its overflow pages. It may also be a space page.
+        let first = match self.pages.frame_of(page) {
+            Some(_) => return Ok(()),
+            None => self.pages.raw(page)?,
+        };
+        if first.kind() != KIND_OVERFLOW
+            || !overflow::is_consistent(first)
+            || usize::from(first.tree().0) >= TREES
+        {
+            return Ok(());
+        }
+        // The first page has just been recorded as present, which would hide the others.
+        let count = overflow::page_count(first);
+        if count > 1 {
+            self.pages.expect_in_memory(PageId(page.0 + 1), count - 1)?;
+        }
+        let reference =
+            OverflowRef { page, value_len: overflow::value_len(first) as u32, txn: first.txn() };
+        self.view().contains(first.tree(), overflow::key(self.pages.run(reference)?)).map(drop)
     }
 
     fn relocate_node(&mut self, page: PageId) -> Result<u32, Corruption> {
