@@ -48,6 +48,7 @@ impl Node {
         }
         if applied > 0 {
             self.background.loaded(now_ms);
+            self.background.checkpoint.applied(bytes);
             // Commit once per batch, not per entry. The applied index is part of the same transaction.
             self.applier.commit()?;
             let index = self.applier.applied_index();

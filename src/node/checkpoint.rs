@@ -32,6 +32,10 @@ const EXTRA_BYTES_MAX: u64 = 768 << 20;
 const OVERRUN_BYTES: u64 = 24 << 20;
 /// Maximum time that a changed store waits for its next checkpoint, however few pages are dirty.
 const INTERVAL_MS: u64 = 10_000;
+/// A checkpoint begins once entries of this many bytes were applied since the last one began, and writes at full speed
+/// after half as many more. This limits the time and the memory of log replay. Dirty pages are no measure of it: an update that is stored as
+/// a difference dirties far fewer bytes than its entry has.
+const REPLAY_BYTES: u64 = 96 << 20;
 /// Retry interval for a checkpoint that failed because the disk was full.
 const RETRY_MS: u64 = 1_000;
 /// Time over which the disk writes of one checkpoint are spread while clients are writing.
@@ -83,6 +87,8 @@ pub struct CheckpointPolicy {
     hurry_mark: u64,
     /// The applied index that the most recently started checkpoint makes durable.
     begun_mark: u64,
+    /// Bytes of the entries that were applied since the most recent checkpoint began.
+    applied_bytes: u64,
     /// Whether the running checkpoint writes mostly newly allocated pages, rather than modified copies of pages on
     /// disk.
     writes_new_pages: bool,
@@ -114,12 +120,18 @@ impl CheckpointPolicy {
             hurry: false,
             hurry_mark: 0,
             begun_mark: 0,
+            applied_bytes: 0,
             writes_new_pages: true,
             replay_bytes: None,
             extra_max: 0,
             extra_at_begin: 0,
             large_bytes: LARGE_BYTES,
         }
+    }
+
+    /// Records that entries of `bytes` bytes were applied.
+    pub fn applied(&mut self, bytes: usize) {
+        self.applied_bytes += bytes as u64;
     }
 
     /// Sets how much memory the process may use. A large store may use up to an eighth of it for extra dirty pages.
@@ -282,6 +294,7 @@ impl CheckpointPolicy {
         // This checkpoint covers only the tickets issued so far. Later ones wait for the next checkpoint.
         self.begun = self.wanted;
         self.begun_mark = store.committed_mark();
+        self.applied_bytes = 0;
         self.writes_new_pages = is_mostly_new(store);
         self.extra_at_begin = self.extra(store);
         if store.begin_checkpoint() {
@@ -299,7 +312,8 @@ impl CheckpointPolicy {
             store.is_short_of_space() && store.dirty_bytes() > store.reserve_bytes() / 2;
         let dirty = store.dirty_bytes();
         let begin = self.bounds(store).begin;
-        let many = dirty >= self.replay_bytes.map_or(begin, |bytes| bytes.min(begin));
+        let many = dirty >= self.replay_bytes.map_or(begin, |bytes| bytes.min(begin))
+            || self.applied_bytes >= REPLAY_BYTES;
         self.demanded
             || (changed
                 && (many || is_low_on_space || self.is_urgent(store) || now_ms >= self.due_ms))
@@ -323,7 +337,9 @@ impl CheckpointPolicy {
         let at_once = at_once.min(bound.saturating_sub(total)).max(SMALL_BYTES);
         let new = new_dirty_bytes(store).min(at_once);
         let by_load = (u128::from(total) * u128::from(new) / u128::from(at_once)) as u64;
-        self.allowed_bytes = self.allowed_bytes.max(by_time).max(by_load);
+        let by_log =
+            total * ((2 * self.applied_bytes).min(REPLAY_BYTES) >> 20) / (REPLAY_BYTES >> 20);
+        self.allowed_bytes = self.allowed_bytes.max(by_time).max(by_load).max(by_log);
         // Once clients are waiting for the disk, pacing would only prolong their wait.
         if self.allowed_bytes >= total || self.is_choked(store) {
             // The total is an estimate.
@@ -488,6 +504,22 @@ mod tests {
         fixture.write(17);
         fixture.run(false);
         assert!(!fixture.store.checkpoint_running());
+    }
+
+    #[test]
+    fn long_log_starts_and_speeds_up_a_checkpoint_with_few_dirty_pages() {
+        let mut fixture = Fixture::new();
+        fixture.write(8);
+        fixture.policy.applied(REPLAY_BYTES as usize - 1);
+        fixture.run(false);
+        assert!(!fixture.store.checkpoint_running());
+        fixture.policy.applied(1);
+        assert_eq!(fixture.run(false), 0);
+        fixture.policy.applied(REPLAY_BYTES as usize / 4);
+        assert_eq!(fixture.run(false), 4);
+        fixture.policy.applied(REPLAY_BYTES as usize / 4);
+        fixture.run(false);
+        assert!(fixture.store.is_durable());
     }
 
     #[test]
