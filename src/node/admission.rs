@@ -28,7 +28,10 @@ impl LargeProposals {
     }
 
     pub(super) fn remove(&mut self, id: u64) {
-        self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
+        // This runs for every proposal, and usually none is large.
+        if self.bytes > 0 {
+            self.bytes -= self.open.remove(&id).map_or(0, |(bytes, _)| bytes);
+        }
     }
 
     /// Whether the oldest pending large proposal has waited for at least `LARGE_OPEN_SLOW_MS`. If so, fewer large

@@ -314,7 +314,7 @@ impl Node {
         self.omitted_by_etcd().mark(&mut entry);
         self.submit(id, EntryKind::Normal, entry)?;
         // `submit` may already have failed the proposal, and then nothing would release these bytes.
-        if request.len() > LARGE_REQUEST_BYTES && self.proposals.is_open(id) {
+        if request.len() > LARGE_REQUEST_BYTES && self.proposals.find(id).is_some() {
             self.proposals.large.insert(id, request.len(), self.now_ms);
         }
         Ok(id)
