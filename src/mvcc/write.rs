@@ -6,6 +6,8 @@
 //! Each change writes one entry to KEY and one to REV, and moves the key's counted flag from the previous version to
 //! the new one. LEASE_KEYS always holds exactly the lease attachments of the live versions.
 
+use smallvec::SmallVec;
+
 use super::Mvcc;
 use super::chunks;
 use super::error::MvccError;
@@ -189,8 +191,10 @@ impl<'m> WriteTxn<'m> {
         }
         // Members compare this sum to detect diverging state. It covers the value's length, but not its bytes.
         let words = [create, version, lease, value.len() as i64].map(i64::to_le_bytes);
-        let hash = crc32c::crc32c_append(crc32c::crc32c(&request.key), words.as_flattened());
-        self.mvcc.put_sum = self.mvcc.put_sum.wrapping_add(hash.into());
+        // A second call of the CRC would cost more than this copy.
+        let mut hashed = SmallVec::<[u8; 256]>::from_slice(&request.key);
+        hashed.extend_from_slice(words.as_flattened());
+        self.mvcc.put_sum = self.mvcc.put_sum.wrapping_add(crc32c::crc32c(&hashed).into());
         let modified = revision.main;
         let kv = KeyValue { key: &request.key, create, modified, version, value, lease };
         // Link to the newest version even if it is a tombstone, so that compaction removes it.
