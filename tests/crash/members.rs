@@ -164,7 +164,7 @@ fn new_member_receives_snapshot_of_large_state_under_load() {
         let leader = cluster.leader().await;
         let client = Client::try_connect(cluster.members[leader].client).await.expect("it serves");
         for number in 0..values {
-            let value = vec![number as u8; FILL_BYTES].into();
+            let value = seeded::Random::new(number as u64).bytes(FILL_BYTES).into();
             let key = format!("large/{number:06}").into();
             let request = pb::PutRequest { key, value, ..Default::default() };
             assert_eq!(client.call("/etcdserverpb.KV/Put", &request).await.code(), 0);

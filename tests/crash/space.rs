@@ -35,7 +35,7 @@ async fn call(cluster: &Cluster, at: usize, path: &str, request: &impl prost::Me
 }
 
 async fn put(cluster: &Cluster, at: usize, key: String) -> Reply {
-    let value = vec![b'x'; VALUE_BYTES].into();
+    let value = seeded::Random::new(0).bytes(VALUE_BYTES).into();
     let request = pb::PutRequest { key: key.into(), value, ..Default::default() };
     call(cluster, at, "/etcdserverpb.KV/Put", &request).await
 }

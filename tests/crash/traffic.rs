@@ -86,8 +86,23 @@ fn number_of(key: &[u8]) -> u32 {
         .expect("a key")
 }
 
-fn value_of(value: &[u8]) -> u64 {
-    std::str::from_utf8(value).ok().and_then(|value| value.parse().ok()).expect("a value")
+/// The value of the put with this number. The values of one key get compressed, and are stored as differences. Number 0
+/// is the value of the key that has a lease (`lease.rs`).
+fn bytes_of(number: u64, key: u32) -> Bytes {
+    let mut value = number.to_string().into_bytes();
+    if key == 1 && number > 0 {
+        value.push(b':');
+        value.extend(Random::new(number).document(1_500));
+    }
+    value.into()
+}
+
+/// The number of the put that wrote `kv`. Also checks all bytes of the value.
+fn value_of(kv: &ringd::proto::mvccpb::KeyValue) -> u64 {
+    let text = std::str::from_utf8(&kv.value).expect("a value of text");
+    let number = text.split(':').next().and_then(|number| number.parse().ok()).expect("a number");
+    assert_eq!(kv.value, bytes_of(number, number_of(&kv.key)));
+    number
 }
 
 impl Traffic {
@@ -207,11 +222,8 @@ async fn write(shared: Arc<Shared>, mut rng: Random) {
         let key = rng.index(KEYS) as u32;
         let begun_us = shared.now_us();
         shared.history.lock().expect("no poison").puts.insert(value, (key, begun_us));
-        let request = pb::PutRequest {
-            key: key_of(key),
-            value: Bytes::from(value.to_string()),
-            ..Default::default()
-        };
+        let request =
+            pb::PutRequest { key: key_of(key), value: bytes_of(value, key), ..Default::default() };
         let response: Option<pb::PutResponse> =
             caller.call(&shared, &mut rng, "/etcdserverpb.KV/Put", &request).await;
         let Some(response) = response else { continue };
@@ -239,7 +251,7 @@ async fn read(shared: Arc<Shared>, mut rng: Random) {
             begun_us,
             ended_us: shared.now_us(),
             key,
-            value: found.map_or(0, |kv| value_of(&kv.value)),
+            value: found.map_or(0, value_of),
             revision: found.map_or(0, |kv| kv.mod_revision),
             store_revision: response.header.expect("a header").revision,
             is_put: false,
@@ -299,7 +311,7 @@ async fn watch(shared: Arc<Shared>, mut rng: Random) {
                 assert_eq!(kv.mod_revision, last + 1, "no gap, no repetition");
                 let change = match kv.key.starts_with(OTHERS) {
                     true => (u32::MAX, 0),
-                    false => (number_of(&kv.key), value_of(&kv.value)),
+                    false => (number_of(&kv.key), value_of(&kv)),
                 };
                 history.watched.insert(kv.mod_revision, change);
             }

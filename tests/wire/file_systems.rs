@@ -14,7 +14,7 @@ const VALUE_BYTES: usize = 1 << 20;
 const PUT: &str = "/etcdserverpb.KV/Put";
 
 async fn put(client: &Client, n: usize, length: usize) -> (i32, String) {
-    let value = vec![n as u8; length].into();
+    let value = seeded::Random::new(n as u64).bytes(length).into();
     let put = pb::PutRequest { key: format!("key/{n:04}").into(), value, ..Default::default() };
     client.call(PUT, &put).await.status()
 }

@@ -136,7 +136,12 @@ struct Writer {
 impl Writer {
     fn value(&mut self) -> Bytes {
         let length = if self.large { self.rng.index(120_000) } else { self.rng.index(300) };
-        vec![b'a' + self.rng.index(26) as u8; length].into()
+        // Random bytes fill the log and the store. Documents are compressed, and mostly stored as differences.
+        match self.rng.index(4) {
+            0 => self.rng.document(9_000).into(),
+            1 => self.rng.document(length).into(),
+            _ => self.rng.bytes(length).into(),
+        }
     }
 
     fn next(&mut self) -> (pb::TxnRequest, Vec<(Bytes, Option<Bytes>)>) {

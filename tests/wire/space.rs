@@ -18,8 +18,11 @@ const VALUE_BYTES: usize = 256 << 10;
 const LARGE_VALUE_BYTES: usize = 1 << 20;
 
 async fn put(client: &Client, key: String, length: usize) -> Reply {
-    let put =
-        pb::PutRequest { key: key.into(), value: vec![b'x'; length].into(), ..Default::default() };
+    let put = pb::PutRequest {
+        key: key.into(),
+        value: seeded::Random::new(0).bytes(length).into(),
+        ..Default::default()
+    };
     client.call("/etcdserverpb.KV/Put", &put).await
 }
 

@@ -284,8 +284,10 @@ impl Cluster {
                 let client = client.clone();
                 tasks.spawn(async move {
                     for number in 0..each {
-                        let (key, value) =
-                            (format!("fill/{writer}/{number}").into(), vec![b'x'; bytes].into());
+                        let (key, value) = (
+                            format!("fill/{writer}/{number}").into(),
+                            seeded::Random::new(0).bytes(bytes).into(),
+                        );
                         let put = pb::PutRequest { key, value, ..Default::default() };
                         let reply = client.call("/etcdserverpb.KV/Put", &put).await;
                         assert_eq!(reply.code(), 0, "{reply:?}");

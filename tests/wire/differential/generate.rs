@@ -323,15 +323,19 @@ impl Generator {
         let length = match self.rng.index(100) {
             0..=4 => 0,
             5..=79 => 1,
-            80..=94 => self.rng.index(60),
+            80..=87 => self.rng.index(60),
+            88..=94 => 2_000,
             95..=97 => self.rng.index(6_000),
             _ => self.rng.index(60_000),
         };
-        vec![
-            fill;
-            length.min(world.limits.max_request_bytes.saturating_sub(KEY_BYTES_MAX + EDGE_BYTES))
-        ]
-        .into()
+        let length =
+            length.min(world.limits.max_request_bytes.saturating_sub(KEY_BYTES_MAX + EDGE_BYTES));
+        // ringd compresses long documents, stores their updates as differences, and splits random bytes into chunks.
+        match length {
+            ..100 => vec![fill; length].into(),
+            _ if fill < b'3' => self.rng.bytes(length).into(),
+            _ => self.rng.document(length).into(),
+        }
     }
 
     /// Generates a value that exceeds the server's request limit, or gRPC's message limit.

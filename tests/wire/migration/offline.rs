@@ -126,7 +126,7 @@ fn offline_defrag_shrinks_store_without_data_loss() {
         for number in 0..VALUES {
             let put = pb::PutRequest {
                 key: format!("key/{number:04}").into(),
-                value: vec![number as u8; 128 << 10].into(),
+                value: seeded::Random::new(number as u64).bytes(128 << 10).into(),
                 ..Default::default()
             };
             assert_eq!(client.call("/etcdserverpb.KV/Put", &put).await.code(), 0);

@@ -4,6 +4,8 @@
 //! the dependencies. `rand`'s distributions do not promise that. This crate therefore takes only the raw SplitMix64
 //! sequence from `rand_xoshiro`.
 
+use std::sync::OnceLock;
+
 use rand_xoshiro::SplitMix64;
 use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
@@ -73,6 +75,32 @@ impl Random {
             rest -= weight;
         }
         unreachable!("the number is below the sum of the weights")
+    }
+
+    /// Random bytes, which do not compress.
+    pub fn bytes(&mut self, len: usize) -> Vec<u8> {
+        let mut bytes = vec![0; len.next_multiple_of(8)];
+        bytes.chunks_mut(8).for_each(|word| word.copy_from_slice(&self.next_u64().to_le_bytes()));
+        bytes.truncate(len);
+        bytes
+    }
+
+    /// The first `len` bytes of a fixed text, with two random changes. Like versions of a Kubernetes object, such values
+    /// compress to about half, and differ little from each other.
+    pub fn document(&mut self, len: usize) -> Vec<u8> {
+        static TEXT: OnceLock<Vec<u8>> = OnceLock::new();
+        let text = TEXT.get_or_init(|| {
+            let mut random = Random::new(0);
+            (0..10_000)
+                .flat_map(|_| format!("  - field: {:06x}\n", random.below(1 << 24)).into_bytes())
+                .collect()
+        });
+        let mut document = text.repeat(len.div_ceil(text.len()).max(1) - 1);
+        document.extend_from_slice(&text[..len - document.len()]);
+        for _ in 0..len.min(2) {
+            document[self.index(len)] = b'A' + self.below(26) as u8;
+        }
+        document
     }
 }
 
