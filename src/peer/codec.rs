@@ -40,6 +40,7 @@
 //!   34  Checksum      after index u64 | up to index u64                                   from version 3 on
 //!   35  ChecksumIs    after index u64 | up to index u64 | sum u32 | revision u32 |
 //!                     base index u64 | sum after the base u32 | history                   from version 3 on
+//!   36  CompressedPiece    transfer u64 | offset u64 | length u32 | lz4 block: the rest   from version 3 on
 //!
 //! history       form u8: 0 unknown, 1 founding, 2 bound | origin u64 | candidate or id u64
 //! position      index u64 | term u64
@@ -84,13 +85,17 @@ const WINDOW: u8 = 32;
 const HISTORY: u8 = 33;
 const CHECKSUM: u8 = 34;
 const CHECKSUM_IS: u8 = 35;
+const COMPRESSED_PIECE: u8 = 36;
+
+/// Maximum length in bytes that a compressed chunk of a snapshot may expand to. Chunks have an eighth of this length.
+const COMPRESSED_PIECE_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the first peer protocol version that has messages of type `kind`, or `None` for an unknown type.
 fn since(kind: u8) -> Option<u16> {
     match kind {
         RAFT..=GONE => Some(1),
         SUPPORTS | WINDOW => Some(2),
-        HISTORY..=CHECKSUM_IS => Some(3),
+        HISTORY..=COMPRESSED_PIECE => Some(3),
         _ => None,
     }
 }
@@ -182,10 +187,11 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
             });
         }
         PeerMessage::Snapshot(Piece { transfer, offset, data }) => {
-            put(out, version, PIECE, |out| {
+            let compressed = compressed_piece(data, version);
+            put(out, version, if compressed.is_some() { COMPRESSED_PIECE } else { PIECE }, |out| {
                 out.put_u64_le(*transfer);
                 out.put_u64_le(*offset);
-                out.put_slice(data);
+                out.put_slice(compressed.as_deref().unwrap_or(data));
             })
         }
         PeerMessage::Snapshot(Received { transfer, offset }) => {
@@ -257,6 +263,22 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
             put_history(*history, out);
         }),
     }
+}
+
+/// Compresses a chunk of a snapshot, and prefixes it with its original length. Returns `None` if the protocol `version`
+/// cannot carry that, or if it saves less than an eighth.
+fn compressed_piece(data: &[u8], version: u16) -> Option<Vec<u8>> {
+    (has(version, COMPRESSED_PIECE) && data.len() <= COMPRESSED_PIECE_BYTES_MAX)
+        .then(|| lz4_flex::compress_prepend_size(data))
+        .filter(|compressed| compressed.len() <= data.len() - data.len() / 8)
+}
+
+fn expanded_piece(body: &mut Bytes) -> Option<Bytes> {
+    let len = body.try_get_u32_le().ok()? as usize;
+    // The length comes from the network, so check it before allocating.
+    (len <= COMPRESSED_PIECE_BYTES_MAX).then_some(())?;
+    let data = lz4_flex::decompress(&rest(body), len).ok()?;
+    (data.len() == len).then(|| data.into())
 }
 
 fn put_history(history: History, out: &mut Vec<u8>) {
@@ -447,6 +469,11 @@ fn decode_body(from: NodeId, to: NodeId, frame: Frame) -> Option<PeerMessage> {
             transfer: u64_of(&mut body)?,
             offset: u64_of(&mut body)?,
             data: rest(&mut body),
+        }),
+        COMPRESSED_PIECE => PeerMessage::Snapshot(SnapshotMessage::Piece {
+            transfer: u64_of(&mut body)?,
+            offset: u64_of(&mut body)?,
+            data: expanded_piece(&mut body)?,
         }),
         RECEIVED => PeerMessage::Snapshot(SnapshotMessage::Received {
             transfer: u64_of(&mut body)?,

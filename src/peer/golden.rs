@@ -21,6 +21,9 @@ use std::path::{Path, PathBuf};
 pub const FROM: NodeId = NodeId(0x0102_0304_0506_0708);
 pub const TO: NodeId = NodeId(0x1112_1314_1516_1718);
 
+/// The name of a snapshot chunk that compresses. Before version 3 it is an ordinary chunk, and has no line of its own.
+const COMPRESSED_PIECE: &str = "snapshot-compressed-piece";
+
 fn position(index: u64, term: u64) -> LogPosition {
     LogPosition { index: LogIndex(index), term: Term(term) }
 }
@@ -75,6 +78,7 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
             SnapshotMessage::Offer { transfer, term: Term(0x78), meta: meta(), length: 0x79 },
         ),
         ("snapshot-piece", SnapshotMessage::Piece { transfer, offset, data: data.clone() }),
+        (COMPRESSED_PIECE, SnapshotMessage::Piece { transfer, offset, data: vec![7; 100].into() }),
         ("snapshot-received", SnapshotMessage::Received { transfer, offset }),
         ("snapshot-complete", SnapshotMessage::Complete { transfer }),
         ("snapshot-over", SnapshotMessage::Over { transfer }),
@@ -193,7 +197,9 @@ pub fn golden(version: u16) -> BTreeMap<String, Vec<u8>> {
 }
 
 fn made(version: u16) -> Vec<(&'static str, Vec<u8>)> {
-    let messages = messages().into_iter().map(|(name, message)| {
+    let messages =
+        messages().into_iter().filter(|(name, _)| *name != COMPRESSED_PIECE || version >= 3);
+    let messages = messages.map(|(name, message)| {
         let mut bytes = Vec::new();
         codec::encode(&message, version, &mut bytes);
         (name, bytes)
@@ -264,5 +270,17 @@ fn protocol_version_1_rejects_message_kinds_added_in_later_versions() {
             let kind = frame.kind;
             assert_eq!(codec::decode(FROM, TO, 1, frame), Err(PeerError::Malformed { kind }));
         }
+    }
+}
+
+#[test]
+fn compressed_snapshot_chunk_with_a_wrong_length_is_rejected() {
+    let mut frames = Frames::of_dialled();
+    frames.feed(golden(VERSION)[COMPRESSED_PIECE].clone().into());
+    let sound = frames.next().unwrap().expect("the line is a frame");
+    for len in [0, 99, 101, (1 << 20) + 1, u32::MAX] {
+        let body = [&sound.body[..16], &len.to_le_bytes(), &sound.body[20..]].concat().into();
+        let decoded = codec::decode(FROM, TO, VERSION, super::frame::Frame { body, ..sound });
+        assert_eq!(decoded, Err(PeerError::Malformed { kind: 36 }), "{len}");
     }
 }
