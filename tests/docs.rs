@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 /// Files whose module comments have diagrams of an on-disk or wire format.
 const FORMAT_FILES: &[&str] = &[
     "wal/src/batch.rs",
+    "wal/src/compression.rs",
     "wal/src/record.rs",
     "wal/src/sector.rs",
     "src/store/long_key.rs",

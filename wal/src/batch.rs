@@ -28,12 +28,15 @@
 //!   `header_crc` is the CRC-32 of the 60 bytes before it. Together they cover every bit.
 //! - `link` is the previous batch's `header_crc`, or 0 in the first batch of a log. The header covers the body and the
 //!   link, so equal checksums imply equal histories.
+//! - `version` is 1 for a body of plain records, and 2 for a compressed body (`compression.rs`). `body_bytes` is the
+//!   stored length in both cases.
 //! - `magic`, `version` and `header_crc` keep their offsets in every format version, so that another version is not
 //!   mistaken for corruption.
 
 use bytes::Bytes;
 
 use crate::{
+    compression,
     limits::{BLOCK_BYTES, SEQUENCE_MAX},
     record::{BodyLocation, RECORD_HEADER_BYTES, Records},
     sector::{SECTOR_BYTES, extent_bytes, has_stamp, read_data, stamp_of},
@@ -42,6 +45,8 @@ use crate::{
 
 pub(crate) const MAGIC: [u8; 8] = *b"ringdWAL";
 pub(crate) const FORMAT_VERSION: u16 = 1;
+/// The format version of a batch whose body is compressed.
+const COMPRESSED_VERSION: u16 = 2;
 
 const VERSION: usize = MAGIC.len();
 const RESERVED: usize = VERSION + 2;
@@ -60,6 +65,7 @@ const _: () = assert!(BATCH_HEADER_BYTES == 64);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BatchHeader {
+    pub is_compressed: bool,
     pub segment_blocks: u32,
     pub segment: SegmentId,
     pub sequence: BatchSeq,
@@ -89,7 +95,8 @@ impl BatchHeader {
     pub(crate) fn encode(&self) -> ([u8; BATCH_HEADER_BYTES], u32) {
         let mut bytes = [0; BATCH_HEADER_BYTES];
         bytes[..VERSION].copy_from_slice(&MAGIC);
-        bytes[VERSION..RESERVED].copy_from_slice(&FORMAT_VERSION.to_le_bytes());
+        let version = if self.is_compressed { COMPRESSED_VERSION } else { FORMAT_VERSION };
+        bytes[VERSION..RESERVED].copy_from_slice(&version.to_le_bytes());
         bytes[SEGMENT_BLOCKS..SEGMENT].copy_from_slice(&self.segment_blocks.to_le_bytes());
         bytes[SEGMENT..SEQUENCE].copy_from_slice(&self.segment.0.to_le_bytes());
         bytes[SEQUENCE..DURABLE].copy_from_slice(&self.sequence.0.to_le_bytes());
@@ -119,10 +126,13 @@ impl BatchHeader {
             return None;
         }
         // After the checksum, so that a flipped bit in the version is reported as corruption.
-        if u16::from_le_bytes(field(sector, VERSION)?) != FORMAT_VERSION {
-            return Some(FirstSector::OtherVersion);
-        }
+        let is_compressed = match u16::from_le_bytes(field(sector, VERSION)?) {
+            FORMAT_VERSION => false,
+            COMPRESSED_VERSION => true,
+            _ => return Some(FirstSector::OtherVersion),
+        };
         let header = BatchHeader {
+            is_compressed,
             segment_blocks: u32::from_le_bytes(field(sector, SEGMENT_BLOCKS)?),
             segment: SegmentId(u64::from_le_bytes(field(sector, SEGMENT)?)),
             sequence: BatchSeq(u64::from_le_bytes(field(sector, SEQUENCE)?)),
@@ -157,7 +167,9 @@ impl BatchHeader {
         if extent.len() != self.extent_bytes() || self.body_crc != body_crc(extent) {
             return None;
         }
-        let body = Bytes::from(read_data(extent, BATCH_HEADER_BYTES, self.body_bytes as usize)?);
+        let stored = read_data(extent, BATCH_HEADER_BYTES, self.body_bytes as usize)?;
+        let body =
+            Bytes::from(if self.is_compressed { compression::expand(&stored)? } else { stored });
         // Check the records once here, so that iterating over them later needs no error handling.
         Records::new(&body, self.place(0)).are_whole(self.record_count).then_some(body)
     }
@@ -168,7 +180,7 @@ impl BatchHeader {
         BodyLocation {
             segment: self.segment,
             offset,
-            logical: BATCH_HEADER_BYTES,
+            logical: (!self.is_compressed).then_some(BATCH_HEADER_BYTES),
             sequence: self.sequence,
             preamble_count: self.preamble_count,
         }

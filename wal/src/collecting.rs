@@ -4,6 +4,7 @@
 use crate::{
     batch::{BATCH_HEADER_BYTES, BatchHeader, record_bytes},
     buffer::{AlignedBuf, Blocks},
+    compression::{self, Compressor},
     limits::BLOCK_BYTES,
     record::encode_header,
     sector::{
@@ -34,8 +35,13 @@ pub(crate) struct Collecting {
     /// The length in bytes of the batch so far. It includes the batch header, but not the 8-byte trailer (stamp) of
     /// each sector.
     logical: usize,
+    /// The total size in bytes of the records, before compression.
+    records_bytes: usize,
     record_count: u32,
     preamble_count: u32,
+    is_compressed: bool,
+    /// Compresses the records of a compressed batch. `None` once the batch is closed, and in a plain batch.
+    compressor: Option<Compressor>,
     /// The checksum of the batch's body so far, updated as blocks fill up. The field `stamped` is the byte offset up to
     /// which it has been computed.
     sum: crc32fast::Hasher,
@@ -43,52 +49,96 @@ pub(crate) struct Collecting {
 }
 
 impl Collecting {
-    pub(crate) fn new(sequence: BatchSeq, blocks: Blocks) -> Collecting {
+    /// Begins a batch, which is compressed if a `compressor` is given.
+    pub(crate) fn new(
+        sequence: BatchSeq,
+        blocks: Blocks,
+        compressor: Option<Compressor>,
+    ) -> Collecting {
         Collecting {
             sequence,
             index_max: 0,
             preambles: Preambles::default(),
             blocks,
             logical: BATCH_HEADER_BYTES,
+            records_bytes: 0,
             record_count: 0,
             preamble_count: 0,
+            is_compressed: compressor.is_some(),
+            compressor,
             sum: crc32fast::Hasher::new(),
             stamped: BATCH_HEADER_BYTES,
         }
     }
 
-    pub(crate) fn body_bytes(&self) -> usize {
+    /// The total size in bytes of the records, before compression.
+    pub(crate) fn records_bytes(&self) -> usize {
+        self.records_bytes
+    }
+
+    fn body_bytes(&self) -> usize {
         self.logical - BATCH_HEADER_BYTES
     }
 
+    /// The size in bytes of the batch on disk. For a compressed batch that is not closed yet, it is an upper bound.
     pub(crate) fn extent_bytes(&self) -> usize {
-        extent_bytes(self.logical)
+        extent_bytes(self.logical_max())
+    }
+
+    fn logical_max(&self) -> usize {
+        self.logical + self.compressor.as_ref().map_or(0, Compressor::pending_bytes_max)
     }
 
     /// The size in bytes that this batch would have on disk if it started a new segment. The first batch of a segment
     /// is larger, because it also contains `preambles`, the records that are repeated in every segment.
     pub(crate) fn extent_bytes_with(&self, preambles: &Preambles) -> usize {
-        extent_bytes(self.logical + preambles.body_bytes())
+        let bytes = preambles.body_bytes();
+        let framed = if self.is_compressed { compression::framed_bytes_max(bytes) } else { bytes };
+        extent_bytes(self.logical_max() + framed)
     }
 
     pub(crate) fn push_record(&mut self, kind: u8, index: u64, parts: &[&[u8]], data_bytes: u32) {
-        self.blocks.grow_to(extent_bytes(self.logical + record_bytes(data_bytes as usize)));
-        self.push(&encode_header(kind, index, data_bytes));
-        for part in parts {
-            self.push(part);
+        let bytes = record_bytes(data_bytes as usize);
+        let header = encode_header(kind, index, data_bytes);
+        if self.is_compressed {
+            let mut compressor = self.compressor.take().expect("a closed batch takes no records");
+            for part in [&header[..]].iter().chain(parts) {
+                compressor.write(part, &mut |frame| self.grow_and_push(frame));
+            }
+            self.compressor = Some(compressor);
+        } else {
+            self.blocks.grow_to(extent_bytes(self.logical + bytes));
+            self.push(&header);
+            parts.iter().for_each(|part| self.push(part));
         }
+        self.records_bytes += bytes;
         self.record_count += 1;
         self.index_max = self.index_max.max(index);
     }
 
+    /// Ends the last frame of a compressed batch, and returns the compressor for reuse. No record may be added
+    /// afterwards. Does nothing for a batch that is plain or closed.
+    pub(crate) fn close(&mut self) -> Option<Compressor> {
+        let mut compressor = self.compressor.take()?;
+        compressor.flush(&mut |frame| self.grow_and_push(frame));
+        Some(compressor)
+    }
+
+    fn grow_and_push(&mut self, bytes: &[u8]) {
+        self.blocks.grow_to(extent_bytes(self.logical + bytes.len()));
+        self.push(bytes);
+    }
+
     /// Makes this batch the first of a segment: copies it into the buffer `blocks`, preceded by `preambles`, the
-    /// records repeated at the start of every segment. Returns the new batch, and the old buffer for reuse.
+    /// records repeated at the start of every segment. Returns the new batch, and the old buffer for reuse. This batch
+    /// must be closed.
     pub(crate) fn with_preambles(
         self,
         preambles: &Preambles,
         blocks: Blocks,
     ) -> (Collecting, Blocks) {
-        let mut whole = Collecting::new(self.sequence, blocks);
+        let mut whole =
+            Collecting::new(self.sequence, blocks, self.is_compressed.then(Compressor::default));
         for preamble in &preambles.0 {
             whole.push_record(
                 preamble.kind,
@@ -97,6 +147,7 @@ impl Collecting {
                 preamble.data.len() as u32,
             );
         }
+        whole.close();
         whole.preamble_count = whole.record_count;
         whole.record_count += self.record_count;
         // Preamble records are repeated in every segment, so their indexes must not keep this one from being removed.
@@ -104,14 +155,14 @@ impl Collecting {
         // The preamble shifts the records against the sector boundaries, so they are copied without their stamps.
         let body = read_data(self.blocks.as_slice(), BATCH_HEADER_BYTES, self.body_bytes())
             .expect("a batch holds what was pushed into it");
-        whole.blocks.grow_to(extent_bytes(whole.logical + body.len()));
-        whole.push(&body);
+        whole.grow_and_push(&body);
         (whole, self.blocks)
     }
 
     /// Finishes the batch by adding its padding and header. Returns the bytes to write, and the header's checksum,
     /// which the next batch's header must repeat.
     pub(crate) fn seal(mut self, seal: Seal) -> (AlignedBuf, u32) {
+        assert!(self.compressor.is_none(), "a batch is closed before it is sealed");
         let bytes = self.extent_bytes();
         let body_bytes = self.body_bytes();
         self.blocks.grow_to(bytes);
@@ -122,6 +173,7 @@ impl Collecting {
         let extent = &mut self.blocks.as_mut_slice()[..bytes];
         // The header comes last, because it contains the checksum of everything after it.
         let (header, link) = BatchHeader {
+            is_compressed: self.is_compressed,
             segment_blocks: seal.segment_blocks,
             segment: seal.segment,
             sequence: self.sequence,

@@ -26,6 +26,7 @@ mod buffer;
 mod cases;
 mod collecting;
 mod compat;
+mod compression;
 mod limits;
 #[doc(hidden)]
 pub mod mutants;

@@ -36,7 +36,7 @@ pub struct RecordRef<'a> {
     pub kind: u8,
     pub index: u64,
     pub data: &'a [u8],
-    /// The position of the record's header.
+    /// The position of the record's header, or of its batch if that is compressed.
     pub at: Position,
     pub batch: BatchSeq,
     /// Whether this record is one of the copies that the writer repeats at the start of every segment (see
@@ -59,8 +59,8 @@ pub(crate) struct BodyLocation {
     /// The batch's offset in its segment.
     pub offset: u64,
     /// The byte offset within the batch at which its records start, not counting the 8-byte trailer (stamp) of each
-    /// sector.
-    pub logical: usize,
+    /// sector. `None` if the body is compressed.
+    pub logical: Option<usize>,
     pub sequence: BatchSeq,
     pub preamble_count: u32,
 }
@@ -96,13 +96,14 @@ impl<'a> Iterator for Records<'a> {
             return None;
         }
         let data = rest.get(..length)?;
+        let in_batch = self.place.logical.map_or(0, |logical| disk_offset(logical + self.at));
         let record = RecordRef {
             kind: header[KIND],
             index: u64::from_le_bytes(*header[INDEX..].first_chunk()?),
             data,
             at: Position {
                 segment: self.place.segment,
-                offset: self.place.offset + disk_offset(self.place.logical + self.at) as u64,
+                offset: self.place.offset + in_batch as u64,
             },
             batch: self.place.sequence,
             preamble: self.count < self.place.preamble_count,

@@ -19,6 +19,7 @@ use crate::{
     batch::record_bytes,
     buffer::{AlignedBuf, Blocks},
     collecting::{Collecting, Preambles, Seal},
+    compression::Compressor,
     limits::{
         BLOCK_BYTES, Options, POOLED_BUFFERS_MAX, PREAMBLE_BYTES_MAX, PREAMBLES_MAX,
         RECORD_BYTES_MAX, SEQUENCE_MAX, WIPE_BYTES,
@@ -97,6 +98,10 @@ pub struct Writer {
     /// there may be space now, and the next attempt need not wait for further removals.
     has_freed: bool,
     pool: Vec<Blocks>,
+    /// Whether new batches are compressed.
+    compresses: bool,
+    /// The compressor of the last closed batch, whose buffers the next batch reuses.
+    spare_compressor: Option<Compressor>,
 }
 
 enum InFlight {
@@ -139,7 +144,15 @@ impl Writer {
             is_creation_paused: false,
             has_freed: false,
             pool: Vec::new(),
+            compresses: false,
+            spare_compressor: None,
         }
+    }
+
+    /// Sets whether the batches that begin from now on are compressed. It is off at first, because releases of ringd
+    /// before 0.3.0 cannot read such batches.
+    pub fn set_compression(&mut self, is_on: bool) {
+        self.compresses = is_on;
     }
 
     /// Adds a record to the log, and returns the sequence number of the batch that will contain it. The record's data
@@ -152,16 +165,18 @@ impl Writer {
         let data_bytes: usize = parts.iter().map(|part| part.len()).sum();
         assert!(data_bytes <= RECORD_BYTES_MAX, "a record of {data_bytes} bytes");
         let body_bytes_max = self.batch_bytes();
-        let is_open = self
-            .queue
-            .back()
-            .is_some_and(|batch| batch.body_bytes() + record_bytes(data_bytes) <= body_bytes_max);
+        let is_open = self.queue.back().is_some_and(|batch| {
+            batch.records_bytes() + record_bytes(data_bytes) <= body_bytes_max
+        });
         // A new batch takes its first record whatever the size, because records are never split.
         if !is_open {
             assert!(self.newest.0 < SEQUENCE_MAX);
             self.newest = self.newest.next();
             let blocks = self.take_blocks();
-            self.queue.push_back(Collecting::new(self.newest, blocks));
+            let of_full_batch = self.queue.back_mut().and_then(Collecting::close);
+            let compressor = of_full_batch.or(self.spare_compressor.take());
+            let compressor = self.compresses.then(|| compressor.unwrap_or_default());
+            self.queue.push_back(Collecting::new(self.newest, blocks, compressor));
         }
         if let Some(batch) = self.queue.back_mut() {
             batch.push_record(kind, index, parts, data_bytes as u32);
@@ -262,7 +277,7 @@ impl Writer {
 
     /// Bytes of records that are not durable yet.
     pub fn pending_bytes(&self) -> usize {
-        let queued: usize = self.queue.iter().map(Collecting::body_bytes).sum();
+        let queued: usize = self.queue.iter().map(Collecting::records_bytes).sum();
         let written = self.write.iter().chain(&self.ahead).map(|(_, write)| match write {
             InFlight::Batch(data) => data.len(),
             InFlight::Wipe(_) => 0,
@@ -303,6 +318,9 @@ impl Writer {
             return None;
         }
         let mut batch = self.queue.pop_front()?;
+        if let Some(compressor) = batch.close() {
+            self.spare_compressor = Some(compressor);
+        }
         if let Destination::Blank = place {
             let (segment, bytes) = self.blank.pop_front()?;
             self.segments.push_back(SegmentInfo { segment, bytes, index_max: 0 });

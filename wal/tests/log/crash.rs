@@ -12,6 +12,8 @@ pub const OPTIONS: Options = Options { segment_bytes: 24 << 10, batch_bytes: 6 <
 /// Takes one random action: appends a log entry or a state record, appends an entry with an earlier index (as a Raft
 /// follower does on a conflict), allows old records to be removed, or starts or completes disk I/O.
 pub fn step(driver: &mut Driver, rng: &mut Random) {
+    // Switch every few dozen entries, so that compressed and plain batches follow each other.
+    driver.writer.set_compression(driver.next_index / 32 % 3 == 1);
     match rng.below(16) {
         0..6 => {
             driver.append(rng.below(700) as usize);

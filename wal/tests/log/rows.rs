@@ -125,7 +125,7 @@ fn recovery_correctly_classifies_each_kind_of_log_damage() {
         ("no beginning", without(without(two_segments(), ONE), TWO), SegmentId(3), 0),
         (
             "another version",
-            corrupt(two_segments(), TWO, |file| forge(file, 0, 8, &[2, 0])),
+            corrupt(two_segments(), TWO, |file| forge(file, 0, 8, &[3, 0])),
             TWO,
             0,
         ),
