@@ -52,9 +52,10 @@ fn main() -> ExitCode {
     }
     // As in etcd, a configuration file replaces all flags and variables. `config` does no I/O, so the file is read
     // here.
-    let command = match Config::parse(args, std::env::vars_os()) {
-        Ok(Command::ReadFile(path)) => match shell::read_config(&path) {
-            Ok(text) => Config::from_file(&path, &text).map(|read| Command::Run(Box::new(read))),
+    let command = match Config::parse_extended(args, std::env::vars_os()) {
+        Ok((Command::ReadFile(path), _)) => match shell::read_config(&path) {
+            Ok(text) => Config::from_file_extended(&path, &text)
+                .map(|(config, extensions)| (Command::Run(Box::new(config)), extensions)),
             Err(line) => {
                 eprintln!("{line}");
                 return ExitCode::from(EXIT_USAGE);
@@ -63,10 +64,10 @@ fn main() -> ExitCode {
         command => command,
     };
     match command {
-        Ok(Command::Run(config)) => shell::run(&config),
-        Ok(Command::ReadFile(_)) => unreachable!("a file names no other file"),
-        Ok(Command::Version) => print(Ok(version::text())),
-        Ok(Command::Help) => print(Ok(config::help())),
+        Ok((Command::Run(config), extensions)) => shell::run_extended(&config, &extensions),
+        Ok((Command::ReadFile(_), _)) => unreachable!("a file names no other file"),
+        Ok((Command::Version, _)) => print(Ok(version::text())),
+        Ok((Command::Help, _)) => print(Ok(config::help())),
         Err(error) => print(Err(error)),
     }
 }

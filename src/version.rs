@@ -21,7 +21,7 @@ pub const RINGD_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// A feature level is the version of the rules for applying log entries, and is part of the replicated state. All
 /// members must apply an entry identically, so a release that changes an entry's effect must introduce a new level.
 /// Level 1 is the behaviour of git commit 0a01d17.
-pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0")];
+pub const LEVELS: &[(u16, &str)] = &[(1, "0.1.0"), (2, "0.2.0"), (3, "0.3.0")];
 
 /// The highest cluster feature level (version of the rules for applying log entries) that this release supports.
 pub const LEVEL: u16 = LEVELS[LEVELS.len() - 1].0;
@@ -34,6 +34,14 @@ pub const LEASE_CHECKPOINTS: u16 = 2;
 /// into chunks. The first ringd release cannot read split values. That is safe, because that release cannot run in a
 /// cluster at this level.
 pub const CHUNKED_RECORDS: u16 = 2;
+
+/// The first cluster feature level at which members may compress their store and their log, and send compressed records
+/// in snapshots. Earlier releases cannot read such data.
+pub const COMPRESSION: u16 = 3;
+
+/// The highest cluster feature level without compression. Members announce it when they connect, whatever their flags
+/// are. A member that compresses then tells the leader that it wants a higher level.
+pub(crate) const UNCOMPRESSED: u16 = COMPRESSION - 1;
 
 /// Parses the major and minor number of an etcd version.
 pub fn minor_of(version: &str) -> Option<(u16, u16)> {

@@ -32,6 +32,8 @@ const FORMAT_FILES: &[&str] = &[
     "src/node/snapshot/format.rs",
     "src/mvcc/keys.rs",
     "src/mvcc/record.rs",
+    "src/mvcc/compression.rs",
+    "src/mvcc/lz4.rs",
     "src/apply/state.rs",
     "src/raft/codec.rs",
     "src/shell/disk/data_dir.rs",

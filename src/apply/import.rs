@@ -103,6 +103,12 @@ impl Default for Import {
 }
 
 impl Import {
+    /// Sets whether large values are stored compressed. It is off at first, because releases before 0.3.0 cannot open
+    /// such a store.
+    pub fn set_compression(&mut self, is_on: bool) {
+        self.history.compresses = is_on;
+    }
+
     /// Imports the next entry of `bucket`. Buckets that ringd does not need are skipped.
     pub fn entry(
         &mut self,

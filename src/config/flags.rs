@@ -596,6 +596,13 @@ pub const FLAGS: &[Flag] = {
             "Percentage of unused space in the store's file that starts a defragmentation. 0 means only on request.",
         ),
         supported(
+            "ringd-compression",
+            Bool,
+            "true",
+            Compaction,
+            "Store large values compressed and updates as differences, and compress the log on a slow disk.",
+        ),
+        supported(
             "log-level",
             Text,
             "info",

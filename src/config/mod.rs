@@ -11,6 +11,7 @@
 
 mod args;
 mod complete;
+mod extensions;
 mod file;
 #[cfg(test)]
 mod file_tests;
@@ -33,6 +34,7 @@ use std::path::{Path, PathBuf};
 
 use crate::tls;
 use args::{Action, Settings};
+pub use extensions::Extensions;
 pub use gates::Gates;
 pub use security::Security;
 pub use url::{Address, Scheme, Url};
@@ -346,19 +348,39 @@ impl Config {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
     ) -> Result<Command, UsageError> {
+        Self::parse_extended(args, env).map(|(command, _)| command)
+    }
+
+    /// Like [`Config::parse`], but also returns the settings that `Config` has no fields for. They are the defaults
+    /// unless the command is [`Command::Run`].
+    pub fn parse_extended(
+        args: impl IntoIterator<Item = impl Into<OsString>>,
+        env: impl IntoIterator<Item = (impl Into<OsString>, impl Into<OsString>)>,
+    ) -> Result<(Command, Extensions), UsageError> {
         let args = args.into_iter().map(Into::into);
         let env = env.into_iter().map(|(name, value)| (name.into(), value.into()));
-        match args::read(args, env)? {
-            Action::Help => Ok(Command::Help),
-            Action::Version => Ok(Command::Version),
-            Action::File(path) => Ok(Command::ReadFile(path.into())),
-            Action::Run(settings) => Self::build(settings).map(|c| Command::Run(Box::new(c))),
-        }
+        let command = match args::read(args, env)? {
+            Action::Help => Command::Help,
+            Action::Version => Command::Version,
+            Action::File(path) => Command::ReadFile(path.into()),
+            Action::Run(settings) => {
+                let extensions = Extensions::of(&settings);
+                return Ok((Command::Run(Box::new(Self::build(settings)?)), extensions));
+            }
+        };
+        Ok((command, Extensions::default()))
     }
 
     /// Parses the text of a configuration file. `path` is used only in errors and warnings.
     pub fn from_file(path: &Path, text: &str) -> Result<Config, UsageError> {
-        file::read(&path.to_string_lossy(), text).and_then(Self::build)
+        Self::from_file_extended(path, text).map(|(config, _)| config)
+    }
+
+    /// Like [`Config::from_file`], but also returns the settings that `Config` has no fields for.
+    pub fn from_file_extended(path: &Path, text: &str) -> Result<(Config, Extensions), UsageError> {
+        let settings = file::read(&path.to_string_lossy(), text)?;
+        let extensions = Extensions::of(&settings);
+        Ok((Self::build(settings)?, extensions))
     }
 
     fn build(s: Settings) -> Result<Self, UsageError> {

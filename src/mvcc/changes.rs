@@ -1,11 +1,11 @@
 //! Iterates over the history in revision order. Watches read their events this way.
 
-use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::REV;
 use super::reader::Reader;
 use super::record::{Record, deleted_len, put_deleted};
 use super::revision::Revision;
+use super::stored::Stored;
 use super::wire::{delimited_len, put_int, put_varint, tag_bytes};
 use crate::store::{Cursor, View};
 

@@ -11,6 +11,8 @@
 //!    like every key's last change at C, for a watch that starts there. The next compaction removes it, which is why
 //!    the scan starts at B and not after it.
 //!
+//! The base of a compressed value (`compression.rs`) is removed with the last version that uses it.
+//!
 //! Changes below B were scanned before, and each is the newest version of its key up to B.
 //!
 //! A cursor records the scan's progress. A new compaction moves it back to B if it is already beyond B: an earlier scan
@@ -19,9 +21,10 @@
 //! All writes, including the cursor, go into the caller's store transactions. After a crash the scan resumes from the
 //! stored cursor, and repeating a part of it is harmless.
 
+use super::compression::Base;
 use super::error::MvccError;
-use super::keys::{KEY, KeyBuf, META, REV, meta};
-use super::record::Record;
+use super::keys::{BASES, CHUNKS, KEY, KeyBuf, META, REV, meta};
+use super::record::{Record, Rest};
 use super::revision::Revision;
 use super::{Mvcc, ResidencyProbe, Revisions, chunks};
 use crate::mutants::{self, Mutant};
@@ -104,9 +107,9 @@ impl Mvcc {
 /// The obsolete key versions that a compaction has found and not yet removed.
 #[derive(Default)]
 struct Garbage {
-    changes: Vec<(Revision, usize)>,
-    /// The user keys of the obsolete versions, concatenated. Each entry of `changes` has the offset at which its key
-    /// ends.
+    /// Each version's revision, the end of its key in `keys`, and the base that its successor uses, if any.
+    changes: Vec<(Revision, usize, Option<Base>)>,
+    /// The user keys of the obsolete versions, concatenated.
     keys: Vec<u8>,
     cursor: Revision,
 }
@@ -140,8 +143,9 @@ impl Garbage {
                 && (revision.main < bound || mutants::is_on(Mutant::CompactionTakesTombstone));
             if vanishes || record.prev.is_some() {
                 self.keys.extend_from_slice(record.key().ok_or_else(malformed)?);
-                self.changes.extend(record.prev.map(|prev| (prev, self.keys.len())));
-                self.changes.extend(vanishes.then_some((revision, self.keys.len())));
+                self.changes
+                    .extend(record.prev.map(|prev| (prev, self.keys.len(), Base::of(&record))));
+                self.changes.extend(vanishes.then_some((revision, self.keys.len(), None)));
             }
             self.cursor = revision.next();
             found = cursor.next()?;
@@ -153,20 +157,46 @@ impl Garbage {
         let mut start = 0;
         let mut key = KeyBuf::empty();
         let mut last_end = usize::MAX;
-        for (revision, end) in self.changes.drain(..) {
+        for (revision, end, kept_base) in self.changes.drain(..) {
             // A tombstone and the version before it share one copy of the key.
             if end != last_end {
                 key = KeyBuf::of(&self.keys[start..end]);
                 (start, last_end) = (end, end);
             }
             // The change may be gone already, after an earlier compaction or a repeated part of the scan.
-            if chunks::remove(store, revision)? {
+            if remove_record(store, revision, kept_base)? {
                 store.delete(KEY, key.version(revision))?;
             }
         }
         self.keys.clear();
         Ok(())
     }
+}
+
+/// Removes the record at `revision` with its chunks, and with its base unless that is `kept_base`. Returns false if the
+/// record does not exist.
+fn remove_record(
+    store: &mut Store,
+    revision: Revision,
+    kept_base: Option<Base>,
+) -> Result<bool, MvccError> {
+    let view = store.view();
+    let record_at =
+        |at: Revision| view.get(REV, &at.to_bytes()).map(|it| it.and_then(Record::decode));
+    // In a store with only whole records, the extra lookup is not needed.
+    if view.entries(CHUNKS) + view.entries(BASES) > 0
+        && let Some(record) = record_at(revision)?
+    {
+        if let Some(Rest::Chunked(chunked)) = record.rest {
+            chunks::remove(store, CHUNKS, revision, chunked.chunks)?;
+        } else if let Some(base) = Base::of(&record).filter(|base| Some(*base) != kept_base) {
+            // An imported history may begin with versions that no compaction visits. They still need the base.
+            if base.revision() == revision || record_at(base.revision())?.is_none() {
+                base.remove(store)?;
+            }
+        }
+    }
+    Ok(store.delete(REV, &revision.to_bytes())?)
 }
 
 /// Loads the compaction state from the store: the scheduled and finished compact revisions, and the revision at which

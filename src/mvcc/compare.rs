@@ -104,7 +104,19 @@ impl Reader<'_> {
                 Some(TargetUnion::Value(value)) => value,
                 _ => b"",
             };
-            self.stored(entry.revision)?.value()?.as_ref().cmp(wanted)
+            let is_equality =
+                matches!(compare.result(), CompareResult::Equal | CompareResult::NotEqual);
+            if is_equality && entry.meta.value_len != wanted.len() as u64 {
+                // The value need not be read: any order but `Equal` gives the same result.
+                Ordering::Less
+            } else {
+                // One byte beyond the operand decides the order, however long the value is.
+                self.stored(entry.revision)?
+                    .value_beginning(wanted.len() + 1)?
+                    .0
+                    .as_ref()
+                    .cmp(wanted)
+            }
         } else {
             integer_ordering(compare, entry.revision, &entry.meta)
         };

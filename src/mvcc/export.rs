@@ -1,11 +1,12 @@
 //! Exports the history in the format of etcd's `key` bucket: all remaining changes, in revision order.
 
 use super::bump::Bump;
-use super::chunks::{CHUNKED_BYTES_MAX, Stored};
+use super::chunks::CHUNKED_BYTES_MAX;
 use super::error::MvccError;
 use super::keys::REV;
 use super::record::Record;
 use super::revision::Revision;
+use super::stored::Stored;
 use crate::store::View;
 
 static ZEROS: [u8; CHUNKED_BYTES_MAX] = [0; CHUNKED_BYTES_MAX];

@@ -14,14 +14,17 @@
 //! The record of a bumped revision (`bump.rs`) counts as a key that exists.
 
 use super::bump::Bump;
-use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::{Interval, KeyBuf, REV};
 use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
+use super::stored::Stored;
 
 const BUCKET: &[u8] = b"key";
+/// Maximum bytes of messages that one step hashes, whatever its budget of changes. Decompressing and hashing that much
+/// takes less than a millisecond.
+const STEP_BYTES_MAX: usize = 2 << 20;
 
 /// A HashKV computation that runs in several steps. The store may change between steps: new changes are above the
 /// hashed revision, and the changes that a compaction removes are not part of the hash.
@@ -89,7 +92,11 @@ impl HashKv {
         let mut cursor = reader.view.cursor(REV);
         cursor.read_ahead();
         let mut found = cursor.seek(&self.next.to_bytes())?;
+        let mut bytes = 0;
         for _ in 0..budget {
+            if bytes >= STEP_BYTES_MAX {
+                break;
+            }
             let malformed = || MvccError::damaged("a record of a change is malformed");
             let revision = if found {
                 Revision::from_bytes(cursor.key()).ok_or_else(malformed)?
@@ -105,7 +112,7 @@ impl HashKv {
             }
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
             if self.takes(reader, revision, &record, self.keeps)? {
-                add_change(&mut self.crc, reader, revision, &record)?;
+                bytes += add_change(&mut self.crc, reader, revision, &record)?;
             }
             if let Some(mut crc) = self.bumped_crc
                 // The bump record counts as an existing key, so `keeps` is always true for this hash.
@@ -180,7 +187,11 @@ impl HashBucket {
         cursor.read_ahead();
         let mut found = cursor.seek(&self.next.to_bytes())?;
         let mut bump = Bump::ahead_of(reader.view, self.next)?;
+        let mut bytes = 0;
         for _ in 0..budget {
+            if bytes >= STEP_BYTES_MAX {
+                break;
+            }
             if !found {
                 bump.pass(None, |key| self.crc = crc32c::crc32c_append(self.crc, key));
                 return Ok(Some(self.crc));
@@ -189,7 +200,7 @@ impl HashBucket {
             let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
             bump.pass(Some(revision), |key| self.crc = crc32c::crc32c_append(self.crc, key));
-            add_change(&mut self.crc, reader, revision, &record)?;
+            bytes += add_change(&mut self.crc, reader, revision, &record)?;
             self.next = revision.next();
             found = cursor.next()?;
         }
@@ -197,15 +208,17 @@ impl HashBucket {
     }
 }
 
+/// Adds a change to a running CRC, and returns the length of its message.
 fn add_change(
     crc: &mut u32,
     reader: &Reader<'_>,
     revision: Revision,
     record: &Record<'_>,
-) -> Result<(), MvccError> {
+) -> Result<usize, MvccError> {
     let mut buffer = [0; 18];
     let key = revision.write_bucket_key(record.tombstone, &mut buffer);
     let mut add = |bytes: &[u8]| *crc = crc32c::crc32c_append(*crc, bytes);
     add(key);
-    Stored::new(reader.view, revision, record).in_order().visit(add)
+    let stored = Stored::new(reader.view, revision, record).in_order();
+    stored.visit(add).map(|()| stored.encoded_len())
 }

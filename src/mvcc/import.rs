@@ -3,13 +3,12 @@
 //! The result is the same as if the changes had been applied here. Compacted changes are missing, as they would be
 //! here, so a change's predecessor is the newest remaining version of its key.
 
-use super::bump;
-use super::chunks;
 use super::error::MvccError;
 use super::keys::{KEY, KeyBuf, LEASE_KEYS, META, lease_key, meta};
 use super::reader::{Reader, Revisions, Version};
 use super::record::{KeyMeta, KeyValue, NewRecord};
 use super::revision::Revision;
+use super::{bump, chunks, compression};
 use crate::store::Store;
 
 /// Why an import has failed.
@@ -31,6 +30,8 @@ pub struct Import {
     last: Revision,
     /// The revision of the last imported empty record, which etcd writes for a restore with `--bump-revision`.
     bump: Option<i64>,
+    /// Whether large values are stored compressed.
+    pub(crate) compresses: bool,
 }
 
 impl Import {
@@ -70,7 +71,7 @@ impl Import {
         if kv.key.is_empty() || tombstone == is_put || (tombstone && kv.version != 0) {
             return Err(malformed());
         }
-        write(store, revision, kv)?;
+        write(store, revision, kv, self.compresses)?;
         Ok(())
     }
 
@@ -94,7 +95,12 @@ impl Import {
     }
 }
 
-fn write(store: &mut Store, revision: Revision, kv: KeyValue<'_>) -> Result<(), MvccError> {
+fn write(
+    store: &mut Store,
+    revision: Revision,
+    kv: KeyValue<'_>,
+    compresses: bool,
+) -> Result<(), MvccError> {
     let mut key = KeyBuf::of(kv.key);
     // The current and compact revisions do not matter for this read.
     let revisions = Revisions { current: i64::MAX, compact: -1, removed: -1 };
@@ -125,7 +131,9 @@ fn write(store: &mut Store, revision: Revision, kv: KeyValue<'_>) -> Result<(), 
         }
     }
     let record = NewRecord { prev: newest.map(|version| version.revision), kv };
-    chunks::write(store, revision, record, true)?;
+    if !(compresses && compression::write(store, revision, &record)?) {
+        chunks::write(store, revision, record, true)?;
+    }
     let old_lease = live.map_or(0, |live| live.meta.lease);
     if old_lease != meta.lease {
         if old_lease != 0 {

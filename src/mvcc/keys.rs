@@ -6,6 +6,7 @@
 //! META   a name                                               -> depends on the name
 //! LEASE_KEYS  lease id (8), user key                          -> empty
 //! CHUNKS main (8), sub (4), number (1)                        -> a chunk of a change; the first has the counted flag
+//! BASES  main (8), sub (4), number (1)                        -> a chunk of a compressed value; the same flag
 //! ```
 //!
 //! Integers are big-endian. In an escaped user key, each zero byte is followed by `0xff`, and the terminator is two
@@ -25,6 +26,7 @@ pub const REV: Tree = Tree(1);
 pub const META: Tree = Tree(2);
 pub const LEASE_KEYS: Tree = Tree(4);
 pub const CHUNKS: Tree = Tree(5);
+pub const BASES: Tree = Tree(6);
 
 /// The names under which the MVCC layer stores its metadata in the store's META tree. All start with `mvcc/`, and their
 /// values are big-endian.

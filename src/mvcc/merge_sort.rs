@@ -13,6 +13,7 @@ use super::error::MvccError;
 use super::range::{COMPARED_AT_ONCE_MAX_BYTES, Sort};
 use super::reader::{Entry, MessageLookup, Reader};
 use super::revision::Revision;
+use super::stored::Stored;
 use crate::proto::etcdserverpb::range_request::SortTarget;
 
 /// Sets the maximum length of a run, which is a batch of keys that is sorted on its own before merging: `2^RUN_BITS`
@@ -69,6 +70,30 @@ struct Run {
 
 /// A key to be sorted, together with its value. The value is empty unless the sort is by value.
 type Keyed<'a> = (Row, Cow<'a, [u8]>);
+
+/// The next key of a sorted run. A merge holds one for every run, so a large compressed value is not kept whole.
+#[derive(Clone)]
+struct Head<'a> {
+    keyed: Keyed<'a>,
+    /// Set if `keyed` has only the beginning of the value.
+    whole: Option<Stored<'a>>,
+}
+
+impl<'a> Head<'a> {
+    fn compare(&self, sort: Sort, other: &Head<'a>) -> Result<Ordering, MvccError> {
+        let (own, others) = (&self.keyed.1, &other.keyed.1);
+        let is_cut = self.whole.is_some() || other.whole.is_some();
+        if is_cut && (own.starts_with(others) || others.starts_with(own)) {
+            return Ok(compare(sort, &self.completed()?, &other.completed()?));
+        }
+        Ok(compare(sort, &self.keyed, &other.keyed))
+    }
+
+    fn completed(&self) -> Result<Keyed<'a>, MvccError> {
+        self.whole
+            .map_or_else(|| Ok(self.keyed.clone()), |whole| Ok((self.keyed.0, whole.value()?)))
+    }
+}
 
 impl Rows {
     pub fn new(sort: Sort, wanted: u64) -> Rows {
@@ -143,7 +168,7 @@ impl Rows {
         while at > 0 {
             let above = (at - 1) / 2;
             let head = |at: usize| self.head(&messages, self.heap[at]);
-            if compare(self.sort, &head(at)?, &head(above)?).is_ge() {
+            if head(at)?.compare(self.sort, &head(above)?)?.is_ge() {
                 break;
             }
             self.heap.swap(at, above);
@@ -152,10 +177,15 @@ impl Rows {
         Ok(())
     }
 
-    fn head<'a>(&self, messages: &MessageLookup<'a>, run: u32) -> Result<Keyed<'a>, MvccError> {
+    fn head<'a>(&self, messages: &MessageLookup<'a>, run: u32) -> Result<Head<'a>, MvccError> {
         let run = &self.runs[run as usize];
         let row = run.rows[run.next];
-        Ok((row, value(self.sort, messages, &row)?))
+        if !self.sort.by_value() {
+            return Ok(Head { keyed: (row, Cow::default()), whole: None });
+        }
+        let stored = messages.stored(row.revision())?;
+        let (value, is_whole) = stored.value_beginning(1)?;
+        Ok(Head { keyed: (row, value), whole: (!is_whole).then_some(stored) })
     }
 
     /// Merges about `steps_max` more keys from the sorted runs. Returns true once all keys that the response needs are
@@ -163,7 +193,7 @@ impl Rows {
     pub fn merge(&mut self, reader: &Reader<'_>, steps_max: u64) -> Result<bool, MvccError> {
         let messages = reader.messages();
         // The next row of each run. Its value is looked up once per call.
-        let mut heads: Vec<Option<Keyed<'_>>> = vec![None; self.runs.len()];
+        let mut heads: Vec<Option<Head<'_>>> = vec![None; self.runs.len()];
         for run in &self.heap {
             heads[*run as usize] = Some(self.head(&messages, *run)?);
         }
@@ -180,10 +210,11 @@ impl Rows {
                 self.heap.swap_remove(0);
             } else {
                 let head = self.head(&messages, first)?;
-                steps += head.1.len() as u64 / BYTES_PER_STEP;
+                let bytes = head.whole.map_or(head.keyed.1.len(), |whole| whole.encoded_len());
+                steps += bytes as u64 / BYTES_PER_STEP;
                 heads[first as usize] = Some(head);
             }
-            self.sift_down(&heads);
+            self.sift_down(&heads)?;
             steps += 1;
         }
         Ok(self.merged.len() == self.wanted || self.heap.is_empty())
@@ -191,21 +222,21 @@ impl Rows {
 
     /// Restores the min-heap of sorted runs after the run at its top has advanced or was removed. `heads` holds each
     /// run's next element.
-    fn sift_down(&mut self, heads: &[Option<Keyed<'_>>]) {
+    fn sift_down(&mut self, heads: &[Option<Head<'_>>]) -> Result<(), MvccError> {
         let less = |a: u32, b: u32| match (&heads[a as usize], &heads[b as usize]) {
-            (Some(a), Some(b)) => compare(self.sort, a, b).is_lt(),
-            _ => false,
+            (Some(a), Some(b)) => a.compare(self.sort, b).map(Ordering::is_lt),
+            _ => Ok(false),
         };
         let mut at = 0;
         loop {
             let mut least = at;
             for below in [2 * at + 1, 2 * at + 2] {
-                if below < self.heap.len() && less(self.heap[below], self.heap[least]) {
+                if below < self.heap.len() && less(self.heap[below], self.heap[least])? {
                     least = below;
                 }
             }
             if least == at {
-                return;
+                return Ok(());
             }
             self.heap.swap(at, least);
             at = least;

@@ -3,7 +3,8 @@
 //! Every transaction that changes something creates a new revision. A key can be read at any revision from the compact
 //! revision on, and changes can be iterated in revision order.
 //!
-//! - [`keys`], [`record`], [`revision`]: the byte layout of the trees.
+//! - [`keys`], [`record`], [`revision`]: the byte layout of the trees. [`chunks`], [`compression`], [`lz4`]: how large
+//!   values are stored. [`stored`] hides that from readers.
 //! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`range_stream`], [`count`], [`pagination`], [`compare`],
 //!   [`changes`], [`hash`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
@@ -29,6 +30,7 @@ pub mod chunks;
 mod compact;
 mod compare;
 mod compat;
+pub(crate) mod compression;
 mod count;
 mod error;
 pub mod export;
@@ -37,6 +39,7 @@ mod import;
 mod keys;
 mod large_range;
 mod leased;
+mod lz4;
 mod merge_sort;
 mod pagination;
 mod range;
@@ -46,6 +49,7 @@ mod record;
 mod residency_probe;
 mod response;
 mod revision;
+mod stored;
 mod txn;
 pub mod watch;
 mod wire;
@@ -92,6 +96,8 @@ pub struct Mvcc {
     /// Whether new values may be split into chunks that fill the store's pages better. The first ringd release cannot
     /// read split values.
     pub may_cut: bool,
+    /// Whether new large values are stored compressed.
+    compresses: bool,
     /// Maximum bytes of a write's response that are encoded when the write is applied. The rest is encoded later.
     at_once_bytes: usize,
 }
@@ -132,8 +138,15 @@ impl Mvcc {
             counts: Counts::default(),
             put_sum: 0,
             may_cut: true,
+            compresses: false,
             at_once_bytes: response::BYTES_AT_ONCE_MAX,
         })
+    }
+
+    /// Sets whether new large values are stored compressed. It is off at first, because releases before 0.3.0 cannot
+    /// read such values. Existing values stay as they are.
+    pub fn set_compression(&mut self, is_on: bool) {
+        self.compresses = is_on;
     }
 
     /// Sum of the hashes of all puts since startup, which members use to detect diverging state. Each hash covers the

@@ -14,12 +14,12 @@ use std::borrow::Cow;
 use std::cmp::Reverse;
 
 use super::batched_lookup::BatchedLookup;
-use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::{End, Interval, KeyBuf};
 use super::reader::{Entry, MessageLookup, Reader};
 use super::record::{KeyValue, field_len, key_of, put_key_only, put_message};
 use super::response::BYTES_AT_ONCE_MAX;
+use super::stored::Stored;
 use super::wire::take_bytes;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};

@@ -4,7 +4,6 @@
 //! and a revision between its steps.
 
 use super::changes::Change;
-use super::chunks::Stored;
 use super::error::MvccError;
 use super::keys::{
     Interval, KEY, KeyBuf, LEASE_KEYS, LeaseKey, REV, key_of_lease, lease_key, split,
@@ -12,6 +11,7 @@ use super::keys::{
 use super::pagination::PageCounts;
 use super::record::{KeyMeta, Record};
 use super::revision::Revision;
+use super::stored::Stored;
 use crate::store::{Cursor, Lookup, Opening, ReadGuard, View};
 
 /// Maximum number of versions of one key that a range scan skips one by one. It then seeks past the rest. Advancing the

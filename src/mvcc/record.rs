@@ -6,8 +6,10 @@
 //! REV value   flags (1)
 //!             with flag 4: bytes in CHUNKS (2, LE), number of chunks (1)
 //!             main and sub of the key's previous change  varints, both 0 if there is none
-//!             mvccpb.KeyValue                            the rest; with flag 4 only its first field
-//! flags       1 deletion; 2 the put creates the key; 4 the message continues in CHUNKS
+//!             with flag 8: bytes left out of the message, length of the descriptor (varints), descriptor
+//!             mvccpb.KeyValue                            the rest; with flag 4 only its first field;
+//!                                                        with flag 8 up to the first byte of the value
+//! flags       1 deletion; 2 the put creates the key; 4 the message continues in CHUNKS; 8 the value is compressed
 //! ```
 //!
 //! The message is byte for byte what etcd stores: fields in ascending order, zero values omitted, and only the key for
@@ -24,6 +26,13 @@ use super::wire::{
 const TOMBSTONE: u8 = 1;
 const CREATE: u8 = 2;
 const CHUNKED: u8 = 4;
+const COMPRESSED: u8 = 8;
+
+/// Maximum length in bytes of a value that is stored compressed. Compressing such a value takes a few milliseconds. A
+/// record that claims a longer one is corrupt, so no read expands to more than this.
+pub const COMPRESSED_VALUE_BYTES_MAX: usize = 4 << 20;
+/// Maximum encoded length of an integer field of a `KeyValue`: its tag and a varint.
+const INT_FIELD_BYTES_MAX: usize = 11;
 
 /// Field number of `key` in `mvccpb.KeyValue`.
 const KEY: u8 = 1;
@@ -92,23 +101,44 @@ pub struct Record<'a> {
     pub create: bool,
     /// The revision of the key's previous change.
     pub prev: Option<Revision>,
-    /// The encoded `mvccpb.KeyValue`. If the message was split into chunks, this is only its key field, and `rest`
-    /// describes the chunks.
+    /// The encoded `mvccpb.KeyValue`, or its beginning if `rest` is set. The beginning includes at least the key.
     pub head: &'a [u8],
-    pub rest: Option<Rest>,
+    pub rest: Option<Rest<'a>>,
+}
+
+/// Where to find the end of a stored `KeyValue` whose record holds only its beginning.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rest<'a> {
+    Chunked(Chunked),
+    /// The value is compressed, and `descriptor` says how to restore it. `len` is the length in bytes of the value and
+    /// the lease field after it.
+    Compressed {
+        len: u32,
+        descriptor: &'a [u8],
+    },
+}
+
+impl Rest<'_> {
+    /// The number of bytes that follow the record's beginning in the complete `KeyValue`.
+    pub fn len(self) -> usize {
+        match self {
+            Rest::Chunked(chunked) => chunked.len.into(),
+            Rest::Compressed { len, .. } => len as usize,
+        }
+    }
 }
 
 /// Describes the part of a stored `KeyValue` that was split off into chunks: its length in bytes, and the number of
 /// chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Rest {
+pub struct Chunked {
     pub len: u16,
     pub chunks: u8,
 }
 
 pub const REST_BYTES: usize = 3;
 
-impl Rest {
+impl Chunked {
     /// Encodes the B-tree entry for a put whose value is stored separately in chunks, and writes it into `place`.
     /// `beginning` is the encoded put up to the end of its key. The chunks' total length and their number are inserted
     /// after its first byte.
@@ -134,10 +164,19 @@ impl<'a> Record<'a> {
         let mut cut = None;
         if flags & CHUNKED != 0 {
             let (&[low, high, chunks], behind) = rest.split_first_chunk()?;
-            (cut, rest) = (Some(Rest { len: u16::from_le_bytes([low, high]), chunks }), behind);
+            let chunked = Chunked { len: u16::from_le_bytes([low, high]), chunks };
+            (cut, rest) = (Some(Rest::Chunked(chunked)), behind);
         }
         let main = i64::try_from(take_varint(&mut rest)?).ok()?;
         let sub = u32::try_from(take_varint(&mut rest)?).ok()?;
+        if flags & COMPRESSED != 0 {
+            let len = take_varint(&mut rest)?;
+            // Readers allocate this length before they decompress anything.
+            if cut.is_some() || len > (COMPRESSED_VALUE_BYTES_MAX + INT_FIELD_BYTES_MAX) as u64 {
+                return None;
+            }
+            cut = Some(Rest::Compressed { len: len as u32, descriptor: take_bytes(&mut rest)? });
+        }
         // No change has main revision 0, so 0 can mean "none".
         let prev = (main != 0).then_some(Revision { main, sub });
         let (tombstone, create) = (flags & TOMBSTONE != 0, flags & CREATE != 0);
@@ -148,6 +187,20 @@ impl<'a> Record<'a> {
     pub fn key(&self) -> Option<&'a [u8]> {
         key_of(self.head)
     }
+
+    /// The bytes that precede the `KeyValue` when this record is stored whole, neither in chunks nor compressed.
+    pub fn whole_header(&self) -> Vec<u8> {
+        let mut header =
+            vec![(u8::from(self.tombstone) * TOMBSTONE) | (u8::from(self.create) * CREATE)];
+        prev_numbers(self.prev).into_iter().for_each(|number| put_varint(&mut header, number));
+        header
+    }
+}
+
+/// The main and sub revision of a key's previous change, as a record stores them.
+fn prev_numbers(prev: Option<Revision>) -> [u64; 2] {
+    let prev = prev.unwrap_or_default();
+    [prev.main as u64, u64::from(prev.sub)]
 }
 
 /// The user key in an encoded `mvccpb.KeyValue`.
@@ -180,8 +233,15 @@ pub struct NewRecord<'a> {
 
 impl NewRecord<'_> {
     fn prev(&self) -> [u64; 2] {
-        let prev = self.prev.unwrap_or_default();
-        [prev.main as u64, u64::from(prev.sub)]
+        prev_numbers(self.prev)
+    }
+
+    fn flags(&self) -> u8 {
+        match self.kv.version {
+            0 => TOMBSTONE,
+            1 => CREATE,
+            _ => 0,
+        }
     }
 
     pub fn encoded_len(&self) -> usize {
@@ -191,15 +251,36 @@ impl NewRecord<'_> {
     /// Encodes the record into a slice of exactly [`NewRecord::encoded_len`] bytes.
     pub fn encode(&self, slice: &mut [u8]) {
         let mut writer = SliceWriter::new(slice);
-        writer.byte(match self.kv {
-            KeyValue { version: 0, .. } => TOMBSTONE,
-            KeyValue { version: 1, .. } => CREATE,
-            _ => 0,
-        });
+        writer.byte(self.flags());
         self.prev().into_iter().for_each(|part| writer.varint(part));
         self.kv.encode(&mut writer);
         writer.finish();
     }
+
+    /// Encodes the record of a put without its value and lease, which `descriptor` replaces. The value must not be
+    /// empty.
+    pub fn encode_compressed(&self, descriptor: &[u8]) -> Vec<u8> {
+        let KeyValue { key, value, lease, .. } = self.kv;
+        let mut out = Vec::with_capacity(descriptor.len() + key.len() + 80);
+        out.push(self.flags() | COMPRESSED);
+        self.prev().into_iter().for_each(|part| put_varint(&mut out, part));
+        put_varint(&mut out, (value.len() + int_len(lease)) as u64);
+        put_varint(&mut out, descriptor.len() as u64);
+        out.extend_from_slice(descriptor);
+        super::wire::put_bytes(&mut out, KEY, key);
+        self.kv
+            .ints()
+            .into_iter()
+            .for_each(|(field, int)| super::wire::put_int(&mut out, field, int));
+        out.push(tag_bytes(VALUE));
+        put_varint(&mut out, value.len() as u64);
+        out
+    }
+}
+
+/// Appends the `lease` field of a `KeyValue`, which follows the value. Appends nothing for lease 0.
+pub fn put_lease(out: &mut Vec<u8>, lease: i64) {
+    super::wire::put_int(out, LEASE, lease);
 }
 
 /// A decoded `mvccpb.KeyValue` that borrows its bytes. Version 0 means a tombstone.
@@ -275,7 +356,8 @@ impl KeyValue<'_> {
     }
 }
 
-fn int_len(value: i64) -> usize {
+/// The encoded length of an integer field with its tag; 0 for the value 0, which is omitted.
+pub fn int_len(value: i64) -> usize {
     if value == 0 { 0 } else { 1 + varint_len(value as u64) }
 }
 

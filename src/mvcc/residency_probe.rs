@@ -1,10 +1,13 @@
 //! Residency probes: dry runs of a request's reads, which find the pages that are not in memory
 //! ([`crate::store::Store::missing`]). Errors are ignored, because the real request will report them.
 
+use super::chunks;
+use super::compression::{self, Base};
 use super::error::MvccError;
-use super::keys::{End, Interval, KeyBuf};
+use super::keys::{BASES, CHUNKS, End, Interval, KeyBuf};
 use super::merge_sort::Row;
 use super::reader::{MessageLookup, Reader};
+use super::record::Rest;
 use super::revision::{REVISION_LEN, Revision};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -47,18 +50,24 @@ impl<'a> ResidencyProbe<'a> {
             self.keys += 1;
             self.bytes += (REVISION_LEN + change.kv.encoded_len()) as u64;
             // The store does its own read-ahead here.
-            let _ = change.kv.visit(|_| {});
+            let _ = change.kv.touch();
         }
     }
 
     /// Does a dry run of a compaction step, to find the store pages that are not in memory. It visits `count` changes
     /// from revision `from` on, and the versions that they replaced.
     pub(super) fn compaction(&mut self, from: Revision, count: u64) {
-        let (mut changes, messages) = (self.reader.changes(from), self.reader.messages());
+        let (mut changes, view) = (self.reader.changes(from), self.reader.view);
         for _ in 0..count {
             let Ok(Some(change)) = changes.next() else { return };
             if let Some(prev) = change.prev {
-                self.value(&messages, prev, 0);
+                // Removing a version changes the leaves of its chunks or base, but reads no overflow page of them.
+                if let Ok(Some(record)) = self.reader.record(prev) {
+                    if let Some(Rest::Chunked(chunked)) = record.rest {
+                        chunks::touch_leaves(view, CHUNKS, prev, chunked.chunks);
+                    }
+                    Base::of(&record).inspect(|base| base.touch_leaves(view));
+                }
                 // The compaction also deletes the replaced version from the KEY tree.
                 let _ = self.reader.visible(&mut KeyBuf::of(change.key), prev.main);
             }
@@ -78,7 +87,7 @@ impl<'a> ResidencyProbe<'a> {
     fn value(&mut self, messages: &MessageLookup<'_>, revision: Revision, len: u64) {
         self.bytes += len;
         // A missing page does not end the probe, so that the pages of many values are loaded together.
-        if messages.stored(revision).and_then(|stored| stored.visit(|_| {})).is_err() {
+        if messages.stored(revision).and_then(|stored| stored.touch()).is_err() {
             self.bytes_max = self.bytes_max.max(AHEAD_BYTES);
         }
     }
@@ -96,12 +105,11 @@ impl<'a> ResidencyProbe<'a> {
     }
 
     pub fn put(&mut self, request: &PutRequest) {
-        let _ = self.read(
-            Interval::new(&request.key, b""),
-            0,
-            0,
-            request.prev_kv || request.ignore_value,
-        );
+        // A put that is stored as a difference reads the base of the previous value.
+        let may_read_base =
+            self.reader.view.entries(BASES) > 0 && compression::may_help(&request.value);
+        let values = request.prev_kv || request.ignore_value || may_read_base;
+        let _ = self.read(Interval::new(&request.key, b""), 0, 0, values);
     }
 
     pub fn delete_range(&mut self, request: &DeleteRangeRequest) {

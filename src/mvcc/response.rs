@@ -10,7 +10,6 @@
 
 use bytes::Bytes;
 
-use super::chunks::Stored;
 use super::compare::CompareProgress;
 use super::error::MvccError;
 use super::keys::Interval;
@@ -19,6 +18,7 @@ use super::leased::LeasedKeys;
 use super::range::{Bounds, COUNT, KEYS_AT_ONCE_MAX, MORE, UNBOUNDED};
 use super::reader::{Moment, Reader};
 use super::residency_probe::ResidencyProbe;
+use super::stored::Stored;
 use super::wire::{end_delimited, put_int, put_varint, tag_bytes, varint_len};
 use crate::proto::etcdserverpb::{RangeRequest, TxnRequest};
 

@@ -9,7 +9,6 @@
 use smallvec::SmallVec;
 
 use super::Mvcc;
-use super::chunks;
 use super::error::MvccError;
 use super::keys::{
     End, Interval, KEY, KeyBuf, LEASE_KEYS, REV, key_of_lease, lease_key, split, unescape,
@@ -19,6 +18,7 @@ use super::record::{KeyMeta, KeyValue, NewRecord};
 use super::response::{LargeResponse, ResponseBuilder};
 use super::revision::Revision;
 use super::wire::put_int;
+use super::{chunks, compression};
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use crate::store::{Edge, Store, Swept};
 
@@ -444,6 +444,9 @@ impl<'m> WriteTxn<'m> {
         kv: KeyValue<'_>,
     ) -> Result<(), MvccError> {
         let record = NewRecord { prev: former.map(|version| version.revision), kv };
+        if self.mvcc.compresses && compression::write(self.store, revision, &record)? {
+            return Ok(());
+        }
         chunks::write(self.store, revision, record, self.mvcc.may_cut)
     }
 

@@ -18,6 +18,8 @@ impl Node {
         let open = self.proposals.len().max(self.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
         let mut is_changed = false;
+        // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
+        self.applier.mvcc.set_compression(self.may_compress());
         while !is_changed
             && self.can_apply()
             && let Some(entry) = self.committed.pop_front()

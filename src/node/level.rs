@@ -18,7 +18,6 @@ use crate::raft::{Entry, EntryKind, NodeId};
 use crate::version::{self, TooOld};
 
 /// The highest cluster feature level (the version of the rules for applying entries) that this release supports.
-/// Members announce it to each other when they connect.
 pub const SUPPORTED_LEVEL: u16 = version::LEVEL;
 
 #[derive(Default)]
@@ -56,8 +55,15 @@ impl Node {
         self.upkeep.levels.supported.remove(&id);
     }
 
+    /// The highest cluster feature level that this member asks for. Without compression, the level of compression would
+    /// bring nothing, and would end the way back to release 0.2.0.
+    fn wanted_level(&self) -> u16 {
+        let useful = if self.compression.is_enabled() { u16::MAX } else { version::UNCOMPRESSED };
+        self.applier.options().level_max.min(useful)
+    }
+
     pub(super) fn check_level(&mut self) {
-        let (leader, level) = (self.raft.leader(), self.applier.options().level_max);
+        let (leader, level) = (self.raft.leader(), self.wanted_level());
         let levels = &mut self.upkeep.levels;
         let is_due = levels.next_ms <= self.now_ms || levels.leader != leader;
         if self.applier.level >= level || !is_due {
@@ -112,7 +118,7 @@ impl Node {
     /// been unreachable since its announcement, because it may have restarted with an earlier release.
     fn supported_by(&self, id: NodeId) -> u16 {
         if id == self.raft.id() {
-            return self.applier.options().level_max;
+            return self.wanted_level();
         }
         let supported = self.upkeep.levels.supported.get(&id);
         let supported = supported.filter(|(_, said_ms)| self.is_heard_since(id, *said_ms));

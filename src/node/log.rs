@@ -33,6 +33,7 @@ impl Node {
         self.load_for_entries(&persist.entries);
         for entry in &persist.entries {
             let head = record::entry_header(entry);
+            self.compression.entry_appended(entry.data.len());
             batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));
         }
         if let Some(state) = &persist.hard_state_behind {
@@ -93,8 +94,11 @@ impl Node {
             return None;
         }
         let (id, op) = self.log.next_op()?;
-        match op {
-            wal::Op::Write { .. } => self.log_write = Some((id, now_us)),
+        match &op {
+            wal::Op::Write { data, .. } => {
+                self.log_write = Some((id, now_us));
+                self.compression.write_issued(data.len());
+            }
             wal::Op::Remove { .. } => self.log_space.has_removed = true,
             wal::Op::Create { .. } => {}
         }
@@ -105,7 +109,12 @@ impl Node {
     /// loop. Entries that arrive later cannot join the queued write, so call this only before a long event-loop
     /// iteration.
     pub(super) fn poll_log_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
-        self.log.next_write_ahead().inspect(|(id, _)| self.log_write_ahead = Some(*id))
+        let (id, op) = self.log.next_write_ahead()?;
+        self.log_write_ahead = Some(id);
+        if let wal::Op::Write { data, .. } = &op {
+            self.compression.write_issued(data.len());
+        }
+        Some((id, op))
     }
 
     /// Returns how many of this member's proposals will still lack a response after this event-loop iteration. The
@@ -134,6 +143,7 @@ impl Node {
             // A write that has already begun cannot be delayed.
             let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };
             self.commit_delay.written(took_us, open, now_us);
+            self.adapt_log_compression(took_us, now_us);
         }
         let Some(durable) = self.log.op_done(op) else { return };
         while let Some(written) = self.pending_batches.pop_front_if(|first| first.batch <= durable)

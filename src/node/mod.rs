@@ -22,6 +22,7 @@ mod cluster_identity;
 mod commit_delay;
 mod compactor;
 mod compat;
+mod compression;
 mod consumers;
 mod defrag;
 mod etcd_interop;
@@ -99,6 +100,7 @@ use checksum::Checksums;
 use cluster_identity::Histories;
 use commit_delay::CommitDelay;
 use compactor::Compactor;
+use compression::Compression;
 use consumers::Consumers;
 use etcd_interop::EtcdInterop;
 use failover::Failover;
@@ -209,6 +211,7 @@ pub struct Node {
     options: Options,
     /// Decides when the next log write begins.
     commit_delay: CommitDelay,
+    compression: Compression,
     /// The log write in flight, and its start time in microseconds.
     log_write: Option<(wal::OpId, u64)>,
     /// The log write that is queued behind the one in flight.
@@ -393,6 +396,7 @@ impl Node {
             log,
             options,
             commit_delay: CommitDelay::default(),
+            compression: Compression::default(),
             log_write: None,
             log_write_ahead: None,
             pending_batches: VecDeque::new(),

@@ -121,11 +121,14 @@ impl Scan {
         let is_end = data.len() < self.bytes;
         let mut rest = &data[..];
         self.bytes = LOG_READ_BYTES;
-        while self.next <= self.durable {
+        let mut parsed_bytes = 0;
+        // Compressed batches can expand to many times the read. The next read continues where this loop stops.
+        while self.next <= self.durable && parsed_bytes <= 2 * LOG_READ_BYTES {
             // Leftovers from an earlier use of the file do not count as batches of this segment.
             match wal::read_batch(self.at, BatchSeq::NONE, rest) {
                 Ok(Step::Batch(batch)) if self.continues(batch.sequence()) => {
                     self.take_batch(&batch, raft);
+                    parsed_bytes += batch.records().map(|record| record.data.len()).sum::<usize>();
                     rest = &rest[(batch.end().offset - self.at.offset) as usize..];
                     self.at = batch.end();
                     self.last = Some(batch.sequence());

@@ -5,6 +5,7 @@ mod catch_up;
 mod checksums;
 mod cluster;
 mod compaction;
+mod compression;
 mod consumers;
 mod crashes;
 mod disasters;
@@ -53,6 +54,8 @@ struct Fixture {
     defrag_threshold_percent: u32,
     /// Whether the fixture performs the node's reads of WAL segments. If not, lagging members get snapshots instead.
     reads_log: bool,
+    /// Whether the member compresses its store, and its log too, whatever the speed of its disk.
+    compresses: bool,
 }
 
 const MEMBER: u64 = 7;
@@ -82,6 +85,7 @@ impl Fixture {
             forces_new_cluster: false,
             defrag_threshold_percent: 0,
             reads_log: false,
+            compresses: false,
         }
     }
 
@@ -157,6 +161,10 @@ impl Fixture {
         let small = wal::Options { segment_bytes: 256 << 10, batch_bytes: 64 << 10 };
         let log = wal::Writer::new(small, log);
         self.node = Some(Node::new(applier, log, recovered, options, self.now_ms).unwrap());
+        if self.compresses {
+            self.node().set_compression(true);
+            self.node().assume_slow_log();
+        }
     }
 
     fn node(&mut self) -> &mut Node {

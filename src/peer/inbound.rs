@@ -13,8 +13,9 @@ use super::limits::{HANDSHAKE_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PONGS_BYTES_MAX};
 use super::queue::Queue;
 use super::{PeerError, codec};
 use crate::membership::Cluster;
-use crate::node::{Class, PeerMessage, SUPPORTED_LEVEL};
+use crate::node::{Class, PeerMessage};
 use crate::raft::{NodeId, SnapshotMeta};
+use crate::version;
 
 #[derive(Debug)]
 pub struct Inbound {
@@ -179,7 +180,7 @@ impl Inbound {
                         self.queue = Queue::new(hello.lane);
                         // Send the level here too, because this member may be unable to dial the peer.
                         if self.leads_to(hello.from, Class::Urgent) {
-                            self.queue.push(PeerMessage::Supports { level: SUPPORTED_LEVEL });
+                            self.queue.push(PeerMessage::Supports { level: version::UNCOMPRESSED });
                         }
                         into.push(InboundEvent::Greeting(hello));
                     }

@@ -8,8 +8,9 @@ use super::PeerError;
 use super::hello::{Hello, Identity, Refusal, VERSION, VERSION_MIN};
 use super::limits::COMPLAINT_INTERVAL_MS;
 use super::outbound::{Counters, Outbound, State};
-use crate::node::{Claim, Class, PeerMessage, SUPPORTED_LEVEL};
+use crate::node::{Claim, Class, PeerMessage};
 use crate::raft::NodeId;
+use crate::version;
 
 const CLASSES: [Class; 3] = [Class::Urgent, Class::Data, Class::Bulk];
 
@@ -427,7 +428,7 @@ impl Links {
         let release = outbound.etcd_release();
         if is_ringd && !was_up && id.lane == Class::Urgent {
             // Announce the level on every new connection, because the peer may have restarted and forgotten it.
-            outbound.send(PeerMessage::Supports { level: SUPPORTED_LEVEL });
+            outbound.send(PeerMessage::Supports { level: version::UNCOMPRESSED });
             self.forget_etcd(id.member, now_us);
         }
         // The request connection has no handshake, so it learns the peer's version from the streams.

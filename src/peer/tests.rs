@@ -11,8 +11,7 @@ use super::outbound::State;
 use super::*;
 use crate::membership::{Cluster, Member};
 use crate::node::{
-    Checksum, Claim, Class, History, PeerMessage, Refusal as Refused, SUPPORTED_LEVEL,
-    SnapshotMessage,
+    Checksum, Claim, Class, History, PeerMessage, Refusal as Refused, SnapshotMessage,
 };
 use crate::raft::{
     Body, Configuration, Entry, EntryKind, LogIndex, LogPosition, Message, NodeId, SnapshotMeta,
@@ -532,7 +531,7 @@ fn connected(now_us: u64) -> (Links, Vec<OutboundId>) {
         assert_eq!(links.receive(*id, welcome.into(), now_us, &mut Vec::new()), Ok(None));
         let mut first = Vec::new();
         links.take_output(*id, usize::MAX, &mut first);
-        let supports = PeerMessage::Supports { level: SUPPORTED_LEVEL };
+        let supports = PeerMessage::Supports { level: crate::version::UNCOMPRESSED };
         assert_eq!(frames(first), Vec::from_iter((id.lane == Class::Urgent).then_some(supports)));
     }
     assert_eq!(links.drain_events().count(), 3);

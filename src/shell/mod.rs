@@ -34,7 +34,7 @@ mod reactor;
 mod runtime;
 mod startup;
 
-use crate::config::Config;
+use crate::config::{Config, Extensions};
 use crate::node::StopReason;
 use crate::rpc::ListenerKind;
 use commands::adopt;
@@ -60,6 +60,11 @@ pub use startup::config_file::read_config;
 
 /// Runs the server until a signal stops it. A startup error is logged as one line.
 pub fn run(config: &Config) -> ExitCode {
+    run_extended(config, &Extensions::default())
+}
+
+/// Like [`run`], with the settings that `Config` has no fields for.
+pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
     if let Err(error) = log::install(&config.log) {
         // There is no logger to report this.
         eprintln!("{error}");
@@ -71,7 +76,7 @@ pub fn run(config: &Config) -> ExitCode {
     {
         tracing::info!(host = %host, "detected default host for advertise");
     }
-    let code = match serve(&config) {
+    let code = match serve(&config, extensions) {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
             // Only removal is logged as fatal. After any other error the data may be intact, or the only copy.
@@ -89,7 +94,7 @@ pub fn run(config: &Config) -> ExitCode {
 }
 
 /// Starts the server and runs the event loop. The steps are ordered so that configuration mistakes fail early.
-fn serve(config: &Config) -> Result<(), String> {
+fn serve(config: &Config, extensions: &Extensions) -> Result<(), String> {
     let clock = Clock::start();
     for warning in &config.warnings {
         tracing::warn!("{warning}");
@@ -115,7 +120,7 @@ fn serve(config: &Config) -> Result<(), String> {
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     // Self-signed certificates are stored in the data directory, which exists only now.
     tls.start(config, &config.data_dir)?;
-    let (server, peers) = open::server(config, &data_dir, founding, &tls, clock)?;
+    let (server, peers) = open::server(config, extensions, &data_dir, founding, &tls, clock)?;
     announce::loaded(config, server.node(), is_restart);
     let ended = event_loop.run(async {
         // The loop has been seen to hang here on io_uring, probably after a lost wake-up, so keep a timer running.

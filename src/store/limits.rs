@@ -4,7 +4,7 @@
 /// fill a page to 93 %, and a tree of a million small entries has three levels.
 pub const PAGE_SIZE: usize = 8192;
 
-/// Maximum number of B+trees in a store; a meta page has room for this many roots. The server uses six.
+/// Maximum number of B+trees in a store; a meta page has room for this many roots. The server uses seven.
 pub const TREES: usize = 8;
 
 /// Maximum key length in bytes: what the overflow pages of one entry can hold. It is far above the request size limit.

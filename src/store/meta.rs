@@ -4,7 +4,7 @@
 //!   0  common header: kind 1, page = slot, txn = the checkpoint's; checksum not seeded
 //!  20  zeros
 //!  32  magic          "RINGDSTO"
-//!  40  version        u32  1; 2 if tree 5 has entries
+//!  40  version        u32  1; 2 if tree 5 has entries; 3 if tree 6 has entries
 //!  44  page_size      u32
 //!  48  store_id       u64  seeds the checksums of all other pages
 //!  56  checkpoint_no  u64
@@ -58,11 +58,11 @@ pub struct Meta {
 }
 
 const MAGIC: [u8; 8] = *b"RINGDSTO";
-const VERSION: u32 = 2;
-/// The index of the B+tree that was added in file format version 2. If this tree has entries, the file is marked as
-/// version 2; otherwise as version 1. The first release of ringd refuses to open version 2, and so cannot silently
-/// ignore the tree's data.
-const TREE_OF_VERSION_2: usize = 5;
+const VERSION: u32 = 3;
+/// The B+trees that later versions of the file format have added, as (tree, version), newest first. A file is marked
+/// with the version of the newest such tree that has entries, or else with version 1. Earlier releases refuse a version
+/// that they do not know, and so cannot silently ignore a tree's data.
+const ADDED_TREES: [(usize, u32); 2] = [(6, 3), (5, 2)];
 
 const AT_MAGIC: usize = HEADER_BYTES;
 const AT_VERSION: usize = AT_MAGIC + 8;
@@ -118,8 +118,8 @@ impl Meta {
         });
         let bytes = &mut page.0;
         bytes[AT_MAGIC..AT_VERSION].copy_from_slice(&MAGIC);
-        let version = if self.roots[TREE_OF_VERSION_2].is_empty() { 1 } else { VERSION };
-        write_u32(bytes, AT_VERSION, version);
+        let newest = ADDED_TREES.iter().find(|(tree, _)| !self.roots[*tree].is_empty());
+        write_u32(bytes, AT_VERSION, newest.map_or(1, |(_, version)| *version));
         write_u32(bytes, AT_PAGE_SIZE, PAGE_SIZE as u32);
         write_u64(bytes, AT_STORE_ID, self.store_id);
         write_u64(bytes, AT_CHECKPOINT_NO, self.checkpoint_no);

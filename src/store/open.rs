@@ -25,7 +25,7 @@ pub enum OpenError {
     #[error("store: neither meta page can be used: at offset 0 {0}; at offset {PAGE_SIZE} {1}")]
     NoMeta(&'static str, &'static str),
     #[error(
-        "store: format version {version} at offset {offset}: this program reads versions 1 and 2"
+        "store: format version {version} at offset {offset}: this program reads versions 1 to 3"
     )]
     Version { offset: u64, version: u32 },
     #[error("store: page size {page_size} at offset {offset}: this program uses {PAGE_SIZE}")]

@@ -198,18 +198,22 @@ fn partial_upgrade_can_be_rolled_back() {
 }
 
 #[test]
-fn complete_upgrade_can_be_rolled_back_to_release_0_2() {
-    let test = "complete_upgrade_can_be_rolled_back_to_release_0_2";
+fn complete_upgrade_without_compression_can_be_rolled_back_to_release_0_2() {
+    let test = "complete_upgrade_without_compression_can_be_rolled_back_to_release_0_2";
     let Some(release) = binary_or_skip(test, RELEASES[1]) else { return };
     block_on(upgrade_and_go_back(&release, MEMBERS));
 }
 
-/// Upgrades `count` members, starting with the leader, and then rolls them back to `release`.
+/// Upgrades `count` members, starting with the leader, and then rolls them back to `release`. If all are upgraded,
+/// compression is turned off, because it would end the way back.
 async fn upgrade_and_go_back(release: &Path, count: usize) {
     let mut upgrade = Upgrade::start(release, ARGS, 20).await;
     let first = upgrade.cluster.leader().await;
     let members: Vec<usize> = (first..first + count).map(|at| at % MEMBERS).collect();
     for (at, how) in members.iter().zip([End::Stopped, End::Killed, End::Stopped]) {
+        if count == MEMBERS {
+            upgrade.cluster.members[*at].own_args = vec!["--ringd-compression=false".to_owned()];
+        }
         upgrade.replace(*at, None, how).await;
     }
     // Write values of sizes that the first release does not store inline in leaf pages.
@@ -221,6 +225,7 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
     }
     drop(client);
     for (at, how) in members.iter().zip([End::Killed, End::Stopped, End::Stopped]) {
+        upgrade.cluster.members[*at].own_args.clear();
         upgrade.replace(*at, Some(release), how).await;
     }
     upgrade.finish().await;
@@ -270,15 +275,23 @@ fn rollback_from_release_0_2_to_0_1_works_after_restarting_other_members() {
 }
 
 #[test]
-fn release_0_1_rejects_store_with_newer_format() {
-    let Some(release) = release_or_skip("release_0_1_rejects_store_with_newer_format") else {
-        return;
-    };
+fn earlier_releases_reject_a_store_with_a_newer_format() {
+    let test = "earlier_releases_reject_a_store_with_a_newer_format";
+    let Some(releases) = releases_or_skip(test) else { return };
+    let mut random = seeded::Random::new(1);
+    expect_rejection(&releases[0], random.bytes(5_000), "format version 2");
+    releases
+        .iter()
+        .for_each(|release| expect_rejection(release, random.document(5_000), "format version 3"));
+}
+
+/// Stores `value` with the current build, and expects that `release` then stops with `line` and harms nothing.
+fn expect_rejection(release: &Path, value: Vec<u8>, line: &str) {
     let mut cluster = Cluster::start(1, &[]);
     let endpoint = cluster.members[0].client;
     let put = pb::PutRequest {
         key: "k".into(),
-        value: vec![7; 5_000].into(),
+        value: value.into(),
         prev_kv: true,
         ..Default::default()
     };
@@ -290,11 +303,34 @@ fn release_0_1_rejects_store_with_newer_format() {
     swap();
     cluster.signal(0, libc::SIGTERM);
     assert!(cluster.wait_end(0).success());
-    cluster.members[0].own_binary = Some(release);
+    cluster.members[0].own_binary = Some(release.to_owned());
     cluster.launch(0);
-    cluster.wait_for_line(0, "format version 2");
+    cluster.wait_for_line(0, line);
     assert!(!cluster.wait_end(0).success());
     cluster.members[0].own_binary = None;
+    cluster.run(0);
+    assert_eq!(swap().prev_kv.expect("the key exists").value, put.value);
+}
+
+#[test]
+fn release_0_2_opens_a_new_cluster_without_compression() {
+    let test = "release_0_2_opens_a_new_cluster_without_compression";
+    let Some(release) = binary_or_skip(test, RELEASES[1]) else { return };
+    let mut cluster = Cluster::stopped(1, &[]);
+    cluster.members[0].own_args = vec!["--ringd-compression=false".to_owned()];
+    cluster.run(0);
+    let value = seeded::Random::new(1).document(20_000).into();
+    let put = pb::PutRequest { key: "k".into(), value, prev_kv: true, ..Default::default() };
+    let endpoint = cluster.members[0].client;
+    let swap = || -> pb::PutResponse {
+        block_on(async {
+            Client::connect(endpoint).await.call("/etcdserverpb.KV/Put", &put).await.message()
+        })
+    };
+    swap();
+    cluster.signal(0, libc::SIGTERM);
+    assert!(cluster.wait_end(0).success());
+    (cluster.members[0].own_binary, cluster.members[0].own_args) = (Some(release), Vec::new());
     cluster.run(0);
     assert_eq!(swap().prev_kv.expect("the key exists").value, put.value);
 }

@@ -34,7 +34,7 @@ fn number() -> u32 {
 fn on_disk_format_matches_its_golden_file() {
     let file = format!("tests/releases/format-{}.txt", number());
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(&file);
-    let written = [log(), pages(), records(), chunks()].concat();
+    let written = [log(), pages(), records(), chunks(), compressed()].concat();
     let released = std::fs::read_to_string(&path).unwrap_or_default();
     let lines: BTreeSet<&str> = written.lines().collect();
     let changed: Vec<_> = released.lines().filter(|line| !lines.contains(line)).take(9).collect();
@@ -283,4 +283,36 @@ fn requests() -> Vec<(u32, Vec<u8>)> {
         (Kind::Alarm as u32, alarm.encode_to_vec()),
         (Auth::Enable as u32, pb::AuthEnableRequest {}.encode_to_vec()),
     ]
+}
+
+/// Dumps a compressed log batch, and a store with a compressed value and an update of it.
+fn compressed() -> String {
+    let value: String = (0..100).map(|line| format!("line {line} of a value\n")).collect();
+    let mut writer = wal::Writer::new(wal::Options::default(), wal::Recovered::default());
+    writer.set_compression(true);
+    writer.set_preamble(2, 0, b"repeated in each segment");
+    writer.append(1, 7, &[value.as_bytes()]);
+    let mut out = String::new();
+    while let Some((id, op)) = writer.next_op() {
+        if let wal::Op::Write { data, .. } = &op {
+            dump(&mut out, "compressed batch", data);
+        }
+        writer.op_done(id);
+    }
+    let disk = MemoryDisk::new(RESERVE_BYTES, &STORE);
+    let mut store = disk.open().expect("a new store");
+    let mut mvcc = ringd::mvcc::Mvcc::open(&store).expect("a sound store");
+    mvcc.set_compression(true);
+    for (value, lease) in [(value.clone(), 0), (value.replace("50", "fifty"), 9)] {
+        let put =
+            pb::PutRequest { key: "pod".into(), value: value.into(), lease, ..Default::default() };
+        mvcc.put(&mut store, &put).expect("a sound store");
+    }
+    store.commit(1);
+    disk.checkpoint(&mut store);
+    format!(
+        "{out}version of a compressed store {}\n{}",
+        disk.image()[PAGE_SIZE + 40],
+        entries(&store)
+    )
 }

@@ -41,6 +41,7 @@ impl Backup {
         let (map, len) = member.store_disk.map();
         let mut store = Store::open(map, len, store::Options::default()).expect("a new store");
         let mut import = Import::default();
+        import.set_compression(member.level_max >= ringd::version::COMPRESSION);
         for (bucket, key, value) in &self.entries {
             import.entry(&mut store, bucket.as_bytes(), key, value).expect("a sound backup");
         }

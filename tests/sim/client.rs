@@ -445,7 +445,8 @@ impl Client {
         let mut value = format!("{}-{}", self.number, self.ops).into_bytes();
         if self.random.permille(params.long_values) {
             let long = self.random.pick(&[100, 2_500, 2_900, 9_000, 40_000]);
-            value.resize(long, b'.');
+            // Documents get compressed. Two of them with the same length are stored as a difference.
+            value.extend(seeded::Random::new(self.ops).document(long - value.len()));
         }
         value.into()
     }

@@ -227,10 +227,17 @@ impl Member {
         };
         self.shadow.restart(&records, applied);
         options.first_id = recovered.first_id(&applier, self.releases.next_u64());
+        // Both settings vary between members and between starts, so that all kinds of records and batches mix.
+        let (compresses, has_slow_log) =
+            (!options.seed.is_multiple_of(5), options.seed.is_multiple_of(2));
         let mut node = match Node::new(applier, log, recovered, options, now_ms) {
             Ok(node) => node,
             Err(error) => return wrong(&error),
         };
+        node.set_compression(compresses);
+        if has_slow_log {
+            node.assume_slow_log();
+        }
         if let Some(interval_ms) = self.params.lease_checkpoint_ms {
             node.checkpoint_leases_every(interval_ms);
         }

@@ -100,6 +100,7 @@ impl Report {
             "progress told",
             "requests cancelled",
             "requests timed out",
+            "runs with compressed values",
             "upgrades",
             "watches compacted",
             "watches resumed",

@@ -22,6 +22,9 @@ const READS_US: u64 = 10_000_000;
 /// new leader restarts each lease's TTL.
 const LEASES_END_US: u64 = 2 * 6_000_000;
 
+/// The tree of the store that holds compressed values.
+const BASES: ringd::store::Tree = ringd::store::Tree(6);
+
 impl World {
     /// Runs the whole simulation: injects faults, repairs them, and checks that the cluster recovers. Returns the
     /// elapsed simulated time in microseconds.
@@ -210,6 +213,13 @@ impl World {
         assert!(are_equal, "seed {}: the members' states differ: {digests:x?}", self.seed);
         if self.params.members > 1 && self.committed_history.model.level > 1 {
             self.count("levels raised");
+        }
+        let processes = self.members.values().filter_map(|member| member.process.as_ref());
+        if processes
+            .map(|it| it.server.node().applier.store.view())
+            .any(|view| view.entries(BASES) > 0)
+        {
+            self.count("runs with compressed values");
         }
         let leases = &self.committed_history.model.leases;
         assert!(leases.is_empty(), "seed {}: leases that never expire: {leases:?}", self.seed);

@@ -2,6 +2,7 @@
 //! wrong.
 
 mod chunks;
+mod compression;
 mod cost;
 mod directed;
 pub mod fixture;

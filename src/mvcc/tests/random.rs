@@ -24,6 +24,8 @@ struct Generator {
     random: seeded::Random,
     /// Length in bytes of a prefix that nearly all generated keys share.
     alike: usize,
+    /// One value in this many is a document, which resembles the other documents.
+    documents_one_in: u64,
 }
 
 impl Generator {
@@ -57,6 +59,10 @@ impl Generator {
 
     fn value(&mut self) -> Bytes {
         let len = self.pick(&[0, 1, 1, 2, 5, 130, 3000]);
+        if self.one_in(self.documents_one_in) {
+            let len = self.pick(&[1_100, 1_100, 1_100, 1_200, 40_000]);
+            return self.random.document(len).into();
+        }
         Bytes::from(vec![b'0' + self.below(4) as u8; len])
     }
 
@@ -191,7 +197,11 @@ const LEASES: [i64; 3] = [1, 2, -3];
 impl Simulation {
     fn new(seed: u64, alike: usize) -> Simulation {
         Simulation {
-            random: Generator { random: seeded::Random::new(seed), alike },
+            random: Generator {
+                random: seeded::Random::new(seed),
+                alike,
+                documents_one_in: [50, 2, 1][seed as usize % 3],
+            },
             model: Model::new(),
             durable: Model::new(),
             responder: Fixture::new(),
@@ -203,6 +213,9 @@ impl Simulation {
         let mut wrote = StoreState::Kept;
         // Response bytes beyond this limit are encoded after the write.
         self.responder.mvcc.at_once_bytes = self.random.pick(&[0, 40, 100, 1 << 20]);
+        // Compressed and uncompressed versions of a key follow each other.
+        self.responder.mvcc.set_compression(!self.random.one_in(10));
+        self.follower.mvcc.set_compression(self.random.one_in(4));
         match self.random.below(20) {
             0..8 => {
                 let request = self.random.put();
@@ -292,6 +305,7 @@ impl Simulation {
     fn reimport_follower(&mut self) {
         let mut moved = Fixture::new();
         let mut import = Import::default();
+        import.compresses = self.random.one_in(2);
         let view = self.follower.store.view();
         let end = export::walk(view, Revision::default(), usize::MAX, false, &mut |key, change| {
             import.change(&mut moved.store, key, change).unwrap();
@@ -307,6 +321,7 @@ impl Simulation {
     fn finish_compactions(&mut self) {
         for fixture in [&mut self.responder, &mut self.follower] {
             while fixture.mvcc.compact_step(&mut fixture.store, 7).unwrap() == Progress::More {}
+            super::compression::expect_no_unused_base(fixture);
         }
     }
 
@@ -558,7 +573,7 @@ fn random_request_sequences_with_long_keys_agree_with_the_reference_model() {
 
 #[test]
 fn key_range_contains_the_same_keys_as_in_the_reference_model() {
-    let mut random = Generator { random: seeded::Random::new(7), alike: 0 };
+    let mut random = Generator { random: seeded::Random::new(7), alike: 0, documents_one_in: 50 };
     for _ in 0..2_000 {
         let (key, start, end) = (random.key(), random.key(), random.range_end());
         let interval = Interval::new(&start, &end);

@@ -8,10 +8,10 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 use crate::mvcc::changes::Change;
-use crate::mvcc::chunks::Stored;
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
+use crate::mvcc::stored::Stored;
 
 /// Field number of `events` in `WatchResponse`.
 pub(super) const EVENTS_FIELD: u8 = 11;

@@ -3,10 +3,10 @@
 
 use super::events::EVENTS_FIELD;
 use crate::mvcc::changes::Change;
-use crate::mvcc::chunks::Stored;
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
+use crate::mvcc::stored::Stored;
 
 /// The events of one oversized watch response, which are encoded incrementally.
 pub struct LongEvents {

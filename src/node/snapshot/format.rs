@@ -7,9 +7,16 @@
 //!
 //! Entries are sorted by tree number, and by key within a tree. The total length is known in advance: the size of all
 //! keys and values, plus a fixed header per entry. Records that the sender stores in chunks are sent whole.
+//!
+//! Compressed records and their bases are sent as they are stored. The exception is a cluster below the level
+//! `version::COMPRESSION`, where the receiver may be unable to read them. The sender has such records there only after
+//! a restore. It sends them uncompressed, and first scans them to find the length.
+
+use std::borrow::Cow;
 
 use bytes::{Buf, BytesMut};
 
+use crate::mvcc::compression::{self, Expansion};
 use crate::mvcc::{MvccError, chunks};
 use crate::store::{Corruption, ReadView, Store, TREES, Tree, View};
 
@@ -19,13 +26,10 @@ pub const END_BYTES: usize = 4;
 /// one key-value pair.
 const FIELD_BYTES_MAX: usize = crate::store::VALUE_BYTES_MAX;
 
-/// The length in bytes of the snapshot that `Reader` produces for this version of the store.
-pub fn length(view: View<'_>) -> u64 {
-    let of_tree = |tree: u8| {
-        let (entries, bytes) = chunks::unchunked_size(view, Tree(tree));
-        bytes + entries * ENTRY_HEADER_BYTES as u64
-    };
-    (0..TREES as u8).map(of_tree).sum::<u64>() + END_BYTES as u64
+/// The bytes that the entries of `tree` take in a snapshot, if compressed records are sent as they are.
+fn tree_bytes(view: View<'_>, tree: Tree) -> u64 {
+    let (entries, bytes) = chunks::unchunked_size(view, tree);
+    bytes + entries * ENTRY_HEADER_BYTES as u64
 }
 
 /// Serializes one unchanging version of the store into the snapshot format, a part at a time.
@@ -37,11 +41,46 @@ pub struct Reader {
     key: Option<Vec<u8>>,
     crc: u32,
     is_done: bool,
+    /// Whether compressed records are sent uncompressed.
+    expands: bool,
+    /// The scan that finds the length of the uncompressed records, while it is in progress.
+    expansion: Expansion,
+    is_planned: bool,
 }
 
 impl Reader {
-    pub fn new(read_view: ReadView) -> Reader {
-        Reader { read_view, tree: 0, key: None, crc: 0, is_done: false }
+    /// `expands` says that the receiver may be unable to read compressed records.
+    pub fn new(read_view: ReadView, expands: bool) -> Reader {
+        let expansion = Expansion::default();
+        Reader {
+            read_view,
+            tree: 0,
+            key: None,
+            crc: 0,
+            is_done: false,
+            expands,
+            expansion,
+            is_planned: false,
+        }
+    }
+
+    /// Continues to compute the length of the snapshot, over about `budget` more bytes of the store. Returns the length
+    /// once it is known. That takes one call, unless compressed records are sent uncompressed.
+    pub fn plan(&mut self, store: &Store, budget: usize) -> Result<Option<u64>, Corruption> {
+        let view = store.view_at(&self.read_view);
+        let mut length = (0..TREES as u8).map(|tree| tree_bytes(view, Tree(tree))).sum::<u64>();
+        if self.expands && view.entries(compression::TREE) > 0 {
+            let growth = self.expansion.step(view, budget).map_err(MvccError::into_corruption)?;
+            let Some(growth) = growth else { return Ok(None) };
+            length = (length - tree_bytes(view, compression::TREE)).saturating_add_signed(growth);
+        }
+        self.is_planned = true;
+        Ok(Some(length + END_BYTES as u64))
+    }
+
+    /// Whether `plan` has returned the length.
+    pub fn is_planned(&self) -> bool {
+        self.is_planned
     }
 
     pub fn is_done(&self) -> bool {
@@ -73,6 +112,22 @@ impl Reader {
         Ok(())
     }
 
+    /// The form in which an entry of the current tree is sent, given its stored `value`.
+    fn sent_value<'a>(
+        &self,
+        view: View<'a>,
+        key: &[u8],
+        value: &'a [u8],
+    ) -> Result<Cow<'a, [u8]>, MvccError> {
+        let tree = Tree(self.tree);
+        if self.expands
+            && let Some(whole) = compression::expanded(view, tree, key, value)?
+        {
+            return Ok(whole.into());
+        }
+        chunks::unchunked(view, tree, key, value)
+    }
+
     fn read_tree(
         &mut self,
         view: View<'_>,
@@ -83,6 +138,7 @@ impl Reader {
         let mut cursor = view.cursor(tree);
         cursor.read_ahead();
         let mut found = match &self.key {
+            None if self.expands && tree == compression::TREE => false,
             // The tree of chunks counts as empty, because its content is sent as part of whole records.
             None => chunks::unchunked_size(view, tree).0 > 0 && cursor.first()?,
             Some(last) => {
@@ -92,8 +148,7 @@ impl Reader {
         };
         while found && out.len() < end {
             let (key, value) = (cursor.key(), cursor.value()?);
-            let value =
-                chunks::unchunked(view, tree, key, value).map_err(MvccError::into_corruption)?;
+            let value = self.sent_value(view, key, value).map_err(MvccError::into_corruption)?;
             out.extend_from_slice(&[self.tree, cursor.is_counted().into()]);
             out.extend_from_slice(&(key.len() as u32).to_le_bytes());
             out.extend_from_slice(&(value.len() as u32).to_le_bytes());
@@ -243,9 +298,9 @@ mod tests {
             let (_disk, mut store) = state(60);
             let read_view = store.read_view();
             let expected = all(&store, store.view());
-            let mut reader = Reader::new(read_view);
+            let mut reader = Reader::new(read_view, false);
             let mut bytes = BytesMut::new();
-            let total = length(store.view());
+            let total = reader.plan(&store, 1).unwrap().unwrap();
             while !reader.is_done() {
                 reader.read(&store, read_bytes, &mut bytes).unwrap();
                 // The store keeps changing during the transfer.
@@ -265,10 +320,53 @@ mod tests {
         }
     }
 
+    /// A store with four versions of each of five keys, whose values compress and resemble each other.
+    fn history(compresses: bool) -> (MemoryDisk, Store) {
+        let (disk, mut store) = state(0);
+        let mut mvcc = crate::mvcc::Mvcc::open(&store).unwrap();
+        mvcc.set_compression(compresses);
+        for number in 0..20_usize {
+            let value = seeded::Random::new(number as u64).document(number % 5 * 6_000).into();
+            let (key, lease) = (format!("k{}", number % 5).into(), number as i64 % 3);
+            let put =
+                crate::proto::etcdserverpb::PutRequest { key, value, lease, ..Default::default() };
+            mvcc.put(&mut store, &put).unwrap();
+        }
+        store.commit(8);
+        assert_eq!(store.view().counted(compression::TREE), if compresses { 4 } else { 0 });
+        (disk, store)
+    }
+
+    fn serialized(store: &mut Store, expands: bool) -> BytesMut {
+        let mut reader = Reader::new(store.read_view(), expands);
+        let length = std::iter::repeat_with(|| reader.plan(store, 100).unwrap()).flatten().next();
+        let mut bytes = BytesMut::new();
+        while !reader.is_done() {
+            reader.read(store, 1_000, &mut bytes).unwrap();
+        }
+        assert_eq!(Some(bytes.len() as u64), length);
+        bytes
+    }
+
+    #[test]
+    fn snapshot_for_an_older_release_equals_that_of_an_uncompressed_store() {
+        let ((_disk, mut compressed), (_other_disk, mut plain)) = (history(true), history(false));
+        assert_eq!(serialized(&mut compressed, true), serialized(&mut plain, false));
+    }
+
+    #[test]
+    fn snapshot_keeps_compressed_records_as_they_are() {
+        let ((_disk, mut store), (_other_disk, mut copy)) = (history(true), state(0));
+        let bytes = serialized(&mut store, false);
+        assert!(bytes.len() * 5 < serialized(&mut store, true).len());
+        Writer::new(bytes.len() as u64, true).take(&mut copy, &bytes).unwrap();
+        assert_eq!(all(&copy, copy.view()), all(&store, store.view()));
+    }
+
     #[test]
     fn bit_flip_in_a_snapshot_is_detected() {
         let (_disk, mut store) = state(9);
-        let mut reader = Reader::new(store.read_view());
+        let mut reader = Reader::new(store.read_view(), false);
         let mut bytes = BytesMut::new();
         while !reader.is_done() {
             reader.read(&store, 1 << 20, &mut bytes).unwrap();

@@ -13,16 +13,18 @@ use super::super::limits::{
 };
 use super::super::message::{PeerMessage, SnapshotMessage};
 use super::database::Database;
-use super::format::{self, Reader};
+use super::format::Reader;
 use super::window::Window;
 use super::{SnapshotCounts, Transferred};
 use crate::raft::{LogIndex, LogPosition, NodeId, SnapshotMeta};
-use crate::store::Corruption;
+use crate::store::{Corruption, Store};
+use crate::version;
 
 struct Transfer {
     to: NodeId,
     number: u64,
     meta: SnapshotMeta,
+    /// The length of the snapshot in bytes; 0 until the source has computed it.
     length: u64,
     source: Source,
     /// Serialized snapshot bytes that have not been split into chunks yet.
@@ -62,8 +64,16 @@ impl Source {
 
     fn is_planned(&self) -> bool {
         match self {
-            Source::State(_) => true,
+            Source::State(reader) => reader.is_planned(),
             Source::Database(database) => database.is_planned(),
+        }
+    }
+
+    /// Does one step of computing the snapshot's length, and returns the length once it is known.
+    fn plan(&mut self, store: &Store) -> Result<Option<u64>, Corruption> {
+        match self {
+            Source::State(reader) => reader.plan(store, SNAPSHOT_CHUNK_BYTES),
+            Source::Database(database) => database.plan(store, SNAPSHOT_CHUNK_BYTES),
         }
     }
 }
@@ -154,15 +164,12 @@ impl Node {
             let to = transfer.to;
             let mut send = |message| self.messages.push((to, PeerMessage::Snapshot(message)));
             let number = transfer.number;
-            if let Source::Database(database) = &mut transfer.source
-                && !database.is_planned()
-            {
-                // The offer needs the file's length, which is known only after planning.
-                let length = database.plan(&self.applier.store, SNAPSHOT_CHUNK_BYTES)?;
-                transfer.length = length.unwrap_or_default();
+            if !transfer.source.is_planned() {
                 // The receiver has not been contacted yet, so planning must not count towards the idle timeout.
                 (transfer.progress_ms, transfer.resend_ms) = (now_ms, now_ms);
-                continue;
+                // The offer needs the length, which is known only after planning.
+                let Some(length) = transfer.source.plan(&self.applier.store)? else { continue };
+                transfer.length = length;
             }
             if now_ms >= transfer.resend_ms {
                 transfer.resend_ms = now_ms + transfer.window.resend_timeout_ms(heartbeat_ms);
@@ -259,13 +266,12 @@ impl Node {
         let configuration = self.raft.configuration().clone();
         // Tell Raft the actual index, so that it does not keep older entries for this member.
         self.raft.snapshot_begun(to, index);
-        let (source, length) = if self.is_etcd(to) {
-            // The length is known only after planning.
-            (Source::Database(Box::new(Database::begin(&mut self.applier))), 0)
+        let source = if self.is_etcd(to) {
+            Source::Database(Box::new(Database::begin(&mut self.applier)))
         } else {
-            let snapshot = self.applier.store.read_view();
-            let length = format::length(self.applier.store.view_at(&snapshot));
-            (Source::State(Reader::new(snapshot)), length)
+            // The snapshot contains the level, so a release that cannot read its records refuses it.
+            let expands = self.applier.level < version::COMPRESSION;
+            Source::State(Reader::new(self.applier.store.read_view(), expands))
         };
         self.outgoing.last_number += 1;
         self.outgoing.transfers.push(Transfer {
@@ -274,7 +280,7 @@ impl Node {
             // a restart.
             number: self.options.first_id + self.outgoing.last_number,
             meta: SnapshotMeta { position, configuration },
-            length,
+            length: 0,
             source,
             buffer: BytesMut::new(),
             chunks: VecDeque::new(),

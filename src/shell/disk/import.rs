@@ -15,11 +15,20 @@ pub fn fill_store(
     database: &[u8],
     finish: impl FnOnce(Import, &mut Store) -> Result<Imported, String>,
 ) -> Result<Imported, String> {
+    fill_store_with(Import::default(), path, database, finish)
+}
+
+/// Like [`fill_store`], with an `import` that the caller has configured.
+pub(crate) fn fill_store_with(
+    mut import: Import,
+    path: &Path,
+    database: &[u8],
+    finish: impl FnOnce(Import, &mut Store) -> Result<Imported, String>,
+) -> Result<Imported, String> {
     let in_store = |error: io::Error| format!("{}: {error}", path.display());
     let damaged = |damage: read::Damage| damage.to_string();
     let file = read::File::open(database).map_err(damaged)?;
     let mut new = StoreFile::open(path, false, Sync::Once)?;
-    let mut import = Import::default();
     let bar = progress_bar::of_bytes(database.len() as u64);
     let mut buckets = file.buckets().map_err(damaged)?;
     while let Some(bucket) = buckets.next().map_err(damaged)? {

@@ -6,7 +6,7 @@
 
 use crate::apply::{self, Applier};
 use crate::auth::jwt::Jwt;
-use crate::config::{AuthToken, AutoCompaction, Config, LogLevel};
+use crate::config::{AuthToken, AutoCompaction, Config, Extensions, LogLevel};
 use crate::h2;
 use crate::node::{self, Metadata, Node, Retention};
 use crate::peer::Identity;
@@ -39,6 +39,7 @@ const CORRUPT_CHECK_MS: u64 = 60 * 60 * 1000;
 /// the data directory was just created.
 pub fn server(
     config: &Config,
+    extensions: &Extensions,
     data_dir: &DataDir,
     founding: Option<InitialMembership>,
     tls: &Tls,
@@ -48,11 +49,12 @@ pub fn server(
     let store_path = data_dir.store_path();
     SnapshotDisk::clean(&store_path)
         .map_err(|error| format!("{}: {error}", store_path.display()))?;
-    let store = store_file::open_store(&store_path, data_dir.was_unclean())?;
+    let mut store = store_file::open_store(&store_path, data_dir.was_unclean())?;
     // Install the handler before the applier reads its pages through the map.
     sigbus::install(store.warmer());
     warm::begin(store.warmer(), store.file_len());
     let known = apply::identity(&store).map_err(|error| error.to_string())?;
+    let is_new = known.is_none();
     let InitialMembership { cluster, member_id, joins } = match (known, founding) {
         // The stored membership wins: as in etcd, the `--initial-*` flags only apply to the first start.
         (Some((cluster, member_id)), _) => {
@@ -70,8 +72,16 @@ pub fn server(
     let metadata = Metadata { cluster_id: cluster.id, member_id };
     let (lease_ttl_min_s, level_max) = (lease_ttl_min_s(config), version::LEVEL);
     let applier = apply::Options { lease_ttl_min_s, joins, level_max };
-    let mut applier = Applier::open(store, cluster, member_id, applier, now_ms)
-        .map_err(|error| format!("{}: {error}", data_dir.store_path().display()))?;
+    let in_store = |error| format!("{}: {error}", data_dir.store_path().display());
+    if is_new && !extensions.compression {
+        // A new cluster of one member begins at the highest level, which would end the way back to release 0.2.0.
+        let founding = apply::Options { level_max: version::UNCOMPRESSED, ..applier };
+        store = Applier::open(store, cluster.clone(), member_id, founding, now_ms)
+            .map_err(in_store)?
+            .store;
+    }
+    let mut applier =
+        Applier::open(store, cluster, member_id, applier, now_ms).map_err(in_store)?;
     applier.auth.tokens.set_ttl_ms(config.auth_token_ttl_s.saturating_mul(1000));
 
     let in_log = |error: &dyn std::fmt::Display| {
@@ -119,6 +129,7 @@ pub fn server(
     let mut node =
         Node::new(applier, log, recovered, options, now_ms).map_err(|error| in_log(&error))?;
     node.limit_learners(config.max_learners);
+    node.set_compression(extensions.compression);
     node.set_memory(memory::free_bytes());
     if config.gates.lease_checkpoint {
         node.checkpoint_leases();

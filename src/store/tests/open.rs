@@ -41,8 +41,8 @@ fn invalid_file_is_rejected_with_offset_and_reason() {
              8192 there is no magic number",
         ),
         (
-            with_meta(|meta| write_u32(meta, 40, 3)),
-            "store: format version 3 at offset 0: this program reads versions 1 and 2",
+            with_meta(|meta| write_u32(meta, 40, 4)),
+            "store: format version 4 at offset 0: this program reads versions 1 to 3",
         ),
         (
             with_meta(|meta| write_u32(meta, 44, 4096)),

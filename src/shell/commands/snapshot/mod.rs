@@ -86,6 +86,9 @@ pub struct Restore {
     /// Mark old revisions as compacted, so that watchers reload their keys (required with --bump-revision)
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
     mark_compacted: bool,
+    /// Store large values compressed. Releases before 0.3.0 cannot open such a directory
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t = true, action = clap::ArgAction::Set)]
+    ringd_compression: bool,
     /// Accepted for compatibility; without effect
     #[arg(long, value_name = "BYTES", hide = true)]
     initial_memory_map_size: Option<u64>,

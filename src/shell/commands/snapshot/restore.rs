@@ -4,14 +4,14 @@
 use super::source::Source;
 use super::{Failure, Restore};
 use crate::apply::FOUNDING_INDEX;
-use crate::apply::import::{Imported, NewIdentity, Versions};
+use crate::apply::import::{Import, Imported, NewIdentity, Versions};
 use crate::config::{Command, Config};
 use crate::membership::Cluster;
 use crate::mvcc::Revision;
 use crate::shell::commands::command;
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::files;
-use crate::shell::disk::import::fill_store;
+use crate::shell::disk::import::fill_store_with;
 use crate::shell::disk::store_file;
 use std::ffi::OsString;
 use std::path::Path;
@@ -93,7 +93,10 @@ fn fill(
     member_id: u64,
     options: &Restore,
 ) -> Result<Imported, String> {
-    fill_store(path, source.database(), |mut import, store| {
+    // A backup is not compressed, so it can be several times as large as the quota of the cluster that made it.
+    let mut import = Import::default();
+    import.set_compression(options.ringd_compression);
+    fill_store_with(import, path, source.database(), |mut import, store| {
         if options.mark_compacted {
             let bumped = i64::try_from(options.bump_revision).ok();
             let revision = bumped.and_then(|bump| import.revision().checked_add(bump));
