@@ -19,6 +19,9 @@ const LARGE_ENTRY_BYTES: usize = 1_024;
 /// Minimum rate of large entries, in bytes per microsecond (8 MB/s), at which the log is compressed. Below it, a disk
 /// is busy with syncs and not with bytes.
 const LARGE_BYTES_PER_US_MIN: u64 = 8;
+/// Minimum average size in bytes of a log write at which the log is compressed. A slow disk needs less than a millisecond
+/// for a smaller write, so its duration is that of the sync, or of a busy event loop that notices its end late.
+const WRITE_BYTES_MIN: u64 = 64 << 10;
 /// How long the log stays compressed after its disk was last found slow. Compression relieves the disk, which then
 /// looks fast.
 const HOLD_US: u64 = 60_000_000;
@@ -38,6 +41,7 @@ struct Period {
     began_us: u64,
     /// The total duration of the log writes.
     busy_us: u64,
+    writes: u64,
     written_bytes: u64,
     /// The bytes of the large entries that were appended, before compression.
     large_bytes: u64,
@@ -55,17 +59,20 @@ impl Compression {
     }
 
     pub(super) fn write_issued(&mut self, bytes: usize) {
+        self.period.writes += 1;
         self.period.written_bytes += bytes as u64;
     }
 
     /// Records a finished log write. Returns whether the next batches should be compressed.
     fn write_done(&mut self, took_us: u64, now_us: u64) -> bool {
         self.period.busy_us += took_us;
-        let Period { began_us, busy_us, written_bytes, large_bytes } = self.period;
+        let Period { began_us, busy_us, writes, written_bytes, large_bytes } = self.period;
         let period_us = now_us.saturating_sub(began_us);
         if period_us >= PERIOD_US {
             let is_limit = busy_us >= period_us / 2 && written_bytes / SLOW_BYTES_PER_US < busy_us;
-            if is_limit && large_bytes / LARGE_BYTES_PER_US_MIN >= period_us {
+            let is_large = large_bytes / LARGE_BYTES_PER_US_MIN >= period_us
+                && written_bytes >= writes * WRITE_BYTES_MIN;
+            if is_limit && is_large {
                 self.log_until_us = self.log_until_us.max(Some(now_us.saturating_add(HOLD_US)));
             }
             self.period = Period { began_us: now_us, ..Period::default() };
@@ -130,6 +137,16 @@ mod tests {
         ] {
             let compresses = run(&mut Compression::default(), 0, entry_bytes, every_us, took_us);
             assert_eq!(compresses, expected, "{what}");
+        }
+    }
+
+    #[test]
+    fn busy_event_loop_with_small_log_writes_is_not_taken_for_a_slow_disk() {
+        let mut policy = Compression::default();
+        for now_us in (0..1_000_000).step_by(1_000) {
+            (0..30).for_each(|_| policy.entry_appended(1_100));
+            policy.write_issued(33_000);
+            assert!(!policy.write_done(1_000, now_us));
         }
     }
 
