@@ -236,7 +236,9 @@ fn delete_and_compaction_free_space_on_full_disk() {
 
 /// Appends `mib` MiB to the log without changing the store, through large deletes that match no key.
 async fn fill_log(client: &Client, mib: usize) {
-    let range_end = vec![b'z'; LARGE_VALUE_BYTES].into();
+    // Random bytes, because the log is compressed if the disk seems slow.
+    let range_end =
+        [b"z".to_vec(), seeded::Random::new(0).bytes(LARGE_VALUE_BYTES)].concat().into();
     let delete = pb::DeleteRangeRequest { key: "z".into(), range_end, prev_kv: false };
     for _ in 0..mib {
         let reply = client.call("/etcdserverpb.KV/DeleteRange", &delete).await;
