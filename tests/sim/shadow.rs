@@ -115,7 +115,11 @@ impl Shadow {
         let terms = &mut self.durable.terms;
         let goes_on = match terms.get(&index) {
             Some(found) => *found == term,
-            None => terms.first_key_value().is_some_and(|(first, _)| *first == index + 1),
+            None => {
+                // The record of an older snapshot may precede the entries, if a crash lost that of the newest one.
+                *terms = terms.split_off(&index);
+                terms.first_key_value().is_some_and(|(first, _)| *first == index + 1)
+            }
         };
         if !goes_on {
             // All entries are older than the applied position, or belong to an abandoned branch of the log.
@@ -158,4 +162,12 @@ impl Shadow {
             _ => self.durable.terms.get(&index) == Some(&term),
         }
     }
+}
+
+#[test]
+fn entries_after_a_snapshot_without_a_log_record_count_as_durable() {
+    let entry = Record::Entry { index: 543, term: 3, kind: 0, data: Bytes::new() };
+    let mut shadow = Shadow::default();
+    shadow.restart(&[Record::Snapshot { index: 502, term: 3 }, entry], (542, 3));
+    assert!(shadow.holds(543, 3) && !shadow.holds(544, 3));
 }
