@@ -35,7 +35,7 @@ pub(super) struct Compression {
     period: Period,
 }
 
-/// What the log has done since `began_us`.
+/// Measurements of the log since `began_us`.
 #[derive(Default)]
 struct Period {
     began_us: u64,

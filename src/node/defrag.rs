@@ -157,7 +157,7 @@ impl Defrag {
         }
     }
 
-    /// What the next call of `run` will do, if that reads store pages.
+    /// Returns the step that the next call of `run` will take, or `None` if that call reads no store pages.
     pub fn next_step(&self) -> Option<Step> {
         match &self.stage {
             Stage::Packing(at) => Some(Step::Pack(at.clone())),
