@@ -285,52 +285,48 @@ fn earlier_releases_reject_a_store_with_a_newer_format() {
         .for_each(|release| expect_rejection(release, random.document(5_000), "format version 3"));
 }
 
-/// Stores `value` with the current build, and expects that `release` then stops with `line` and harms nothing.
-fn expect_rejection(release: &Path, value: Vec<u8>, line: &str) {
-    let mut cluster = Cluster::start(1, &[]);
-    let endpoint = cluster.members[0].client;
-    let put = pb::PutRequest {
-        key: "k".into(),
-        value: value.into(),
-        prev_kv: true,
-        ..Default::default()
-    };
-    let swap = || -> pb::PutResponse {
-        block_on(async {
-            Client::connect(endpoint).await.call("/etcdserverpb.KV/Put", &put).await.message()
-        })
-    };
-    swap();
+/// Puts `value` under one fixed key at the first member, and returns the value that it replaces.
+fn swap(cluster: &Cluster, value: &[u8]) -> Option<Vec<u8>> {
+    let (key, value) = ("k".into(), value.to_vec().into());
+    let put = pb::PutRequest { key, value, prev_kv: true, ..Default::default() };
+    let response: pb::PutResponse = block_on(async {
+        let client = Client::connect(cluster.members[0].client).await;
+        client.call("/etcdserverpb.KV/Put", &put).await.message()
+    });
+    response.prev_kv.map(|kv| kv.value.to_vec())
+}
+
+/// Stores `value` in a new member of the current build that has the flags `args`, and stops it. Its next start will use
+/// `release`, without these flags.
+fn stored_for(release: &Path, args: &[&str], value: &[u8]) -> Cluster {
+    let mut cluster = Cluster::stopped(1, &[]);
+    cluster.members[0].own_args = args.iter().map(|arg| (*arg).to_owned()).collect();
+    cluster.run(0);
+    swap(&cluster, value);
     cluster.signal(0, libc::SIGTERM);
     assert!(cluster.wait_end(0).success());
+    cluster.members[0].own_args.clear();
     cluster.members[0].own_binary = Some(release.to_owned());
+    cluster
+}
+
+/// Stores `value` with the current build, and expects that `release` then stops with `line` and harms nothing.
+fn expect_rejection(release: &Path, value: Vec<u8>, line: &str) {
+    let mut cluster = stored_for(release, &[], &value);
     cluster.launch(0);
     cluster.wait_for_line(0, line);
     assert!(!cluster.wait_end(0).success());
     cluster.members[0].own_binary = None;
     cluster.run(0);
-    assert_eq!(swap().prev_kv.expect("the key exists").value, put.value);
+    assert_eq!(swap(&cluster, &value), Some(value));
 }
 
 #[test]
 fn release_0_2_opens_a_new_cluster_without_compression() {
     let test = "release_0_2_opens_a_new_cluster_without_compression";
     let Some(release) = binary_or_skip(test, RELEASES[1]) else { return };
-    let mut cluster = Cluster::stopped(1, &[]);
-    cluster.members[0].own_args = vec!["--ringd-compression=false".to_owned()];
+    let value = seeded::Random::new(1).document(20_000);
+    let mut cluster = stored_for(&release, &["--ringd-compression=false"], &value);
     cluster.run(0);
-    let value = seeded::Random::new(1).document(20_000).into();
-    let put = pb::PutRequest { key: "k".into(), value, prev_kv: true, ..Default::default() };
-    let endpoint = cluster.members[0].client;
-    let swap = || -> pb::PutResponse {
-        block_on(async {
-            Client::connect(endpoint).await.call("/etcdserverpb.KV/Put", &put).await.message()
-        })
-    };
-    swap();
-    cluster.signal(0, libc::SIGTERM);
-    assert!(cluster.wait_end(0).success());
-    (cluster.members[0].own_binary, cluster.members[0].own_args) = (Some(release), Vec::new());
-    cluster.run(0);
-    assert_eq!(swap().prev_kv.expect("the key exists").value, put.value);
+    assert_eq!(swap(&cluster, &value), Some(value));
 }
