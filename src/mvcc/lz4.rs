@@ -21,7 +21,7 @@ const SHIFT_BYTES_MAX: usize = 8 << 10;
 /// Number of bytes that [`looks_random`] inspects.
 const SAMPLES: usize = 128;
 /// Minimum number of different byte values among the `SAMPLES` for data to count as random. Random data has 101 on
-/// average, and text or protobuf has fewer than 70.
+/// average, and text has far fewer.
 const RANDOM_DISTINCT_MIN: u32 = 85;
 
 /// Whether a value seems to be encrypted or compressed already, judging by a sample of its bytes. This costs far less

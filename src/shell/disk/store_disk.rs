@@ -243,8 +243,8 @@ impl StoreDisk {
 
     /// Shortens the store file to `len` bytes.
     ///
-    /// While the kernel truncates a file, page faults and read-ahead in it wait, and so does the event loop. Most of that
-    /// time goes into freeing cached pages. So these are evicted first, which blocks nobody.
+    /// The kernel truncates a file under a lock that page faults and read-ahead in the event loop need, and frees
+    /// the cached pages meanwhile. So these are evicted first, without that lock.
     pub async fn truncate(&self, len: u64) {
         let (file, warmer) = (self.shared.clone(), self.warmer.get());
         let evicted = blocking(move || {
