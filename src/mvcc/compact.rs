@@ -15,23 +15,31 @@
 //!
 //! Changes below B were scanned before, and each is the newest version of its key up to B.
 //!
-//! A cursor records the scan's progress. A new compaction moves it back to B if it is already beyond B: an earlier scan
-//! differs from the new one only in the tombstones at B.
+//! The work is done in rounds. A round first scans changes and collects the obsolete versions, and then removes those in
+//! revision order. Updates replace versions all over the history, so in the order of the scan each removal would read
+//! and write a page of its own.
 //!
-//! All writes, including the cursor, go into the caller's store transactions. After a crash the scan resumes from the
-//! stored cursor, and repeating a part of it is harmless.
+//! A stored cursor marks the end of the last complete round. A new compaction moves it back to B if it is already beyond
+//! B: an earlier scan differs from the new one only in the tombstones at B.
+//!
+//! All writes, including the cursor, go into the caller's store transactions. After a crash the round is repeated. That
+//! is harmless: a change that is already gone had its own predecessor removed before.
+
+use std::collections::BTreeSet;
 
 use super::compression::Base;
 use super::error::MvccError;
-use super::keys::{BASES, CHUNKS, KEY, KeyBuf, META, REV, meta};
+use super::keys::{CHUNKS, KEY, KeyBuf, META, REV, meta};
 use super::record::{Record, Rest};
 use super::revision::Revision;
-use super::{Mvcc, ResidencyProbe, Revisions, chunks};
+use super::{Mvcc, Revisions, chunks};
 use crate::mutants::{self, Mutant};
-use crate::store::Store;
+use crate::store::{Store, View};
 
-/// Maximum number of changes that a compaction scans before it deletes the obsolete versions found among them.
-const BATCH: usize = 64;
+/// Maximum number of obsolete versions that one round collects. They take about 50 MB of memory.
+const ROUND_VERSIONS_MAX: usize = if cfg!(test) { 200 } else { 2_000_000 };
+/// Number of changes that can be scanned in the time that one removal takes.
+const SCANS_PER_REMOVAL: usize = 8;
 
 /// Whether the compaction has more history to remove.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,21 +62,33 @@ impl Mvcc {
         }
         // An unfinished scan may have passed the tombstones at the old compact revision, which it had to keep.
         let former = Revision::new(self.compact.max(0), 0);
-        self.compact_cursor = self.compact_cursor.min(former);
+        let round = &mut self.round;
+        (round.start, round.next) = (round.start.min(former), round.next.min(former));
         self.compact = revision;
         store.put(META, meta::COMPACT_SCHEDULED, &revision.to_be_bytes(), false)?;
-        store.put(META, meta::COMPACT_CURSOR, &self.compact_cursor.to_bytes(), false)?;
+        store.put(META, meta::COMPACT_CURSOR, &round.start.to_bytes(), false)?;
         Ok(())
     }
 
     /// Does a dry run of the reads of the next `compact_step`, to find the store pages that must first be loaded from
     /// disk.
     pub fn try_compaction(&self, store: &Store, budget: usize) {
-        ResidencyProbe::new(self.reader(store.view()))
-            .compaction(self.compact_cursor, budget as u64);
+        let (view, round) = (store.view(), &self.round);
+        let mut found = Round::at(round.next);
+        if !round.is_removing {
+            let scanned = found.scan(view, self.compact, budget.saturating_mul(SCANS_PER_REMOVAL));
+            let is_full = round.obsolete.len() + found.obsolete.len() >= ROUND_VERSIONS_MAX;
+            if scanned.is_err() || !(found.is_removing || is_full) {
+                return;
+            }
+        }
+        for version in round.obsolete.union(&found.obsolete).take(budget) {
+            version.touch(view);
+        }
     }
 
-    /// Scans up to `budget` changes, and removes the versions that the compact revision has made obsolete.
+    /// Removes up to `budget` versions that the compact revision has made obsolete, or spends as much time on finding
+    /// them.
     pub fn compact_step(
         &mut self,
         store: &mut Store,
@@ -81,127 +101,146 @@ impl Mvcc {
         if self.offered < self.compact {
             return Ok(Progress::More);
         }
-        let mut garbage = Garbage::default();
+        let round = &mut self.round;
         let mut left = budget;
         while left > 0 {
-            let batch = left.min(BATCH);
-            left -= batch;
-            // Collect first and remove afterwards, because a cursor borrows the store.
-            let more = garbage.collect(store, self.compact_cursor, self.compact, batch)?;
-            self.counts.compacted += garbage.changes.len() as u64;
-            garbage.remove(store)?;
-            self.compact_cursor = garbage.cursor;
-            if !more {
+            if !round.is_removing {
+                let count = left.saturating_mul(SCANS_PER_REMOVAL);
+                left -= round.scan(store.view(), self.compact, count)?.div_ceil(SCANS_PER_REMOVAL);
+            }
+            while round.is_removing
+                && left > 0
+                && let Some(version) = round.obsolete.pop_first()
+            {
+                version.remove(store)?;
+                self.counts.compacted += 1;
+                left -= 1;
+            }
+            if !round.is_removing || !round.obsolete.is_empty() {
+                continue;
+            }
+            let is_done = round.scanned_to == Some(self.compact);
+            // The next compaction must see the tombstones at this revision again.
+            *round = Round::at(if is_done { Revision::new(self.compact, 0) } else { round.next });
+            store.put(META, meta::COMPACT_CURSOR, &round.start.to_bytes(), false)?;
+            if is_done {
                 self.removed = self.compact;
-                // The next compaction must see the tombstones at this revision again.
-                self.compact_cursor = Revision::new(self.compact, 0);
                 store.put(META, meta::COMPACT_FINISHED, &self.removed.to_be_bytes(), false)?;
-                break;
+                return Ok(Progress::Done);
             }
         }
-        store.put(META, meta::COMPACT_CURSOR, &self.compact_cursor.to_bytes(), false)?;
-        Ok(if self.removed == self.compact { Progress::Done } else { Progress::More })
+        Ok(Progress::More)
     }
 }
 
-/// The obsolete key versions that a compaction has found and not yet removed.
-#[derive(Default)]
-struct Garbage {
-    /// Each version's revision, the end of its key in `keys`, and the base that its successor uses, if any.
-    changes: Vec<(Revision, usize, Option<Base>)>,
-    /// The user keys of the obsolete versions, concatenated.
-    keys: Vec<u8>,
-    cursor: Revision,
+/// One round of a compaction: a scan, and then the removal of what it has found.
+#[derive(Debug)]
+pub(super) struct Round {
+    /// The first change of the scan. This is the stored cursor.
+    start: Revision,
+    /// The next change to scan.
+    next: Revision,
+    obsolete: BTreeSet<Obsolete>,
+    is_removing: bool,
+    /// The compact revision, if the scan has ended because it has reached that revision.
+    scanned_to: Option<i64>,
 }
 
-impl Garbage {
-    /// Scans up to `count` changes starting at `from`, and records the key versions that they make obsolete. Returns
-    /// false once no change is left up to the compact revision `bound`.
-    fn collect(
-        &mut self,
-        store: &Store,
-        from: Revision,
-        bound: i64,
-        count: usize,
-    ) -> Result<bool, MvccError> {
-        let mut cursor = store.view().cursor(REV);
+impl Round {
+    fn at(start: Revision) -> Round {
+        let obsolete = BTreeSet::new();
+        Round { start, next: start, obsolete, is_removing: false, scanned_to: None }
+    }
+
+    /// Scans up to `count` changes up to the compact revision `bound`, and collects the versions that they make
+    /// obsolete. Returns the number of scanned changes.
+    fn scan(&mut self, view: View<'_>, bound: i64, count: usize) -> Result<usize, MvccError> {
+        let mut cursor = view.cursor(REV);
         cursor.read_ahead();
-        let mut found = cursor.seek(&from.to_bytes())?;
-        self.cursor = from;
-        for _ in 0..count {
-            if !found {
-                return Ok(false);
-            }
-            let malformed = || MvccError::damaged("a record of a change is malformed");
-            let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
-            if revision.main > bound {
-                return Ok(false);
+        let mut found = cursor.seek(&self.next.to_bytes())?;
+        for scanned in 0..count {
+            let revision = found
+                .then(|| Revision::from_bytes(cursor.key()).ok_or_else(malformed))
+                .transpose()?;
+            let Some(revision) = revision.filter(|revision| revision.main <= bound) else {
+                (self.is_removing, self.scanned_to) = (true, Some(bound));
+                return Ok(scanned);
+            };
+            if self.obsolete.len() >= ROUND_VERSIONS_MAX {
+                self.is_removing = true;
+                return Ok(scanned);
             }
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
+            // A difference is always made from the base of the previous version.
+            let keeps_base = Base::of(&record).is_some_and(|base| base.revision() != revision);
+            self.obsolete.extend(record.prev.map(|prev| Obsolete::new(prev, keeps_base)));
             // A watch that starts at the compact revision must still see a delete at that revision.
-            let vanishes = record.tombstone
-                && (revision.main < bound || mutants::is_on(Mutant::CompactionTakesTombstone));
-            if vanishes || record.prev.is_some() {
-                self.keys.extend_from_slice(record.key().ok_or_else(malformed)?);
-                self.changes
-                    .extend(record.prev.map(|prev| (prev, self.keys.len(), Base::of(&record))));
-                self.changes.extend(vanishes.then_some((revision, self.keys.len(), None)));
+            if record.tombstone
+                && (revision.main < bound || mutants::is_on(Mutant::CompactionTakesTombstone))
+            {
+                self.obsolete.insert(Obsolete::new(revision, false));
             }
-            self.cursor = revision.next();
+            self.next = revision.next();
             found = cursor.next()?;
         }
-        Ok(true)
-    }
-
-    fn remove(&mut self, store: &mut Store) -> Result<(), MvccError> {
-        let mut start = 0;
-        let mut key = KeyBuf::empty();
-        let mut last_end = usize::MAX;
-        for (revision, end, kept_base) in self.changes.drain(..) {
-            // A tombstone and the version before it share one copy of the key.
-            if end != last_end {
-                key = KeyBuf::of(&self.keys[start..end]);
-                (start, last_end) = (end, end);
-            }
-            // The change may be gone already, after an earlier compaction or a repeated part of the scan.
-            if remove_record(store, revision, kept_base)? {
-                store.delete(KEY, key.version(revision))?;
-            }
-        }
-        self.keys.clear();
-        Ok(())
+        Ok(count)
     }
 }
 
-/// Removes the record at `revision` with its chunks, and with its base unless that is `kept_base`. Returns false if the
-/// record does not exist.
-fn remove_record(
-    store: &mut Store,
-    revision: Revision,
-    kept_base: Option<Base>,
-) -> Result<bool, MvccError> {
-    let view = store.view();
-    let record_at =
-        |at: Revision| view.get(REV, &at.to_bytes()).map(|it| it.and_then(Record::decode));
-    // In a store with only whole records, the extra lookup is not needed.
-    if view.entries(CHUNKS) + view.entries(BASES) > 0
-        && let Some(record) = record_at(revision)?
-    {
+/// A version that a compaction has found and not yet removed. Versions are ordered by revision, whose two parts are
+/// fields of their own to save the padding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Obsolete {
+    main: i64,
+    sub: u32,
+    /// Whether the next version of the key uses the base of this one.
+    keeps_base: bool,
+}
+
+impl Obsolete {
+    fn new(Revision { main, sub }: Revision, keeps_base: bool) -> Obsolete {
+        Obsolete { main, sub, keeps_base }
+    }
+
+    /// Removes the version from all trees. It may be gone already, after an earlier compaction or a repeated round.
+    fn remove(self, store: &mut Store) -> Result<(), MvccError> {
+        let (view, revision) = (store.view(), Revision::new(self.main, self.sub));
+        let Some(record) = view.get(REV, &revision.to_bytes())? else { return Ok(()) };
+        let record = Record::decode(record).ok_or_else(malformed)?;
+        let mut key = KeyBuf::of(record.key().ok_or_else(malformed)?);
         if let Some(Rest::Chunked(chunked)) = record.rest {
             chunks::remove(store, CHUNKS, revision, chunked.chunks)?;
-        } else if let Some(base) = Base::of(&record).filter(|base| Some(*base) != kept_base) {
+        } else if let Some(base) = Base::of(&record).filter(|_| !self.keeps_base) {
             // An imported history may begin with versions that no compaction visits. They still need the base.
-            if base.revision() == revision || record_at(base.revision())?.is_none() {
+            if base.revision() == revision || !view.contains(REV, &base.revision().to_bytes())? {
                 base.remove(store)?;
             }
         }
+        store.delete(REV, &revision.to_bytes())?;
+        store.delete(KEY, key.version(revision))?;
+        Ok(())
     }
-    Ok(store.delete(REV, &revision.to_bytes())?)
+
+    /// Reads the leaves that [`Obsolete::remove`] would change, but no overflow page of a chunk or a base.
+    fn touch(self, view: View<'_>) {
+        let revision = Revision::new(self.main, self.sub);
+        let record = view.get(REV, &revision.to_bytes()).ok().flatten();
+        let Some(record) = record.and_then(Record::decode) else { return };
+        if let Some(Rest::Chunked(chunked)) = record.rest {
+            chunks::touch_leaves(view, CHUNKS, revision, chunked.chunks);
+        }
+        Base::of(&record).filter(|_| !self.keeps_base).inspect(|base| base.touch_leaves(view));
+        record.key().inspect(|key| _ = view.contains(KEY, KeyBuf::of(key).version(revision)));
+    }
+}
+
+fn malformed() -> MvccError {
+    MvccError::damaged("a record of a change is malformed")
 }
 
 /// Loads the compaction state from the store: the scheduled and finished compact revisions, and the revision at which
 /// the removal of old versions resumes.
-pub(super) fn load(store: &Store) -> Result<(Revisions, Revision), MvccError> {
+pub(super) fn load(store: &Store) -> Result<(Revisions, Round), MvccError> {
     let number = |name| -> Result<Option<i64>, MvccError> {
         let Some(bytes) = store.view().get(META, name)? else { return Ok(None) };
         let bytes = bytes.try_into().map_err(|_| MvccError::damaged("a revision in META"))?;
@@ -216,5 +255,5 @@ pub(super) fn load(store: &Store) -> Result<(Revisions, Revision), MvccError> {
     };
     // ringd keeps the change at the compact revision, but an imported history may lack it.
     let current = compact.max(1);
-    Ok((Revisions { current, compact, removed }, cursor))
+    Ok((Revisions { current, compact, removed }, Round::at(cursor)))
 }

@@ -86,7 +86,8 @@ pub struct Mvcc {
     current: i64,
     compact: i64,
     removed: i64,
-    compact_cursor: Revision,
+    /// The progress of the removal of old versions.
+    round: compact::Round,
     /// The revision up to which watch delivery has processed all changes. Each synced watcher was either sent its
     /// events or became unsynced. Compaction removes nothing until this reaches the compact revision.
     pub offered: i64,
@@ -117,7 +118,7 @@ pub struct Counts {
 impl Mvcc {
     /// Loads the current revision and the compaction state from the store.
     pub fn open(store: &Store) -> Result<Mvcc, MvccError> {
-        let (revisions, compact_cursor) = compact::load(store)?;
+        let (revisions, round) = compact::load(store)?;
         let mut cursor = store.view().cursor(keys::REV);
         let newest = if cursor.last()? {
             Revision::from_bytes(cursor.key())
@@ -131,7 +132,7 @@ impl Mvcc {
             current: revisions.current.max(newest),
             compact: revisions.compact,
             removed: revisions.removed,
-            compact_cursor,
+            round,
             // Until a watch hub reports its position, compaction has nobody to wait for.
             offered: i64::MAX,
             pages: pagination::PageCounts::default(),

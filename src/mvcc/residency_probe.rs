@@ -1,13 +1,11 @@
 //! Residency probes: dry runs of a request's reads, which find the pages that are not in memory
 //! ([`crate::store::Store::missing`]). Errors are ignored, because the real request will report them.
 
-use super::chunks;
-use super::compression::{self, Base};
+use super::compression;
 use super::error::MvccError;
-use super::keys::{BASES, CHUNKS, End, Interval, KeyBuf};
+use super::keys::{BASES, End, Interval, KeyBuf};
 use super::merge_sort::Row;
 use super::reader::{MessageLookup, Reader};
-use super::record::Rest;
 use super::revision::{REVISION_LEN, Revision};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -51,26 +49,6 @@ impl<'a> ResidencyProbe<'a> {
             self.bytes += (REVISION_LEN + change.kv.encoded_len()) as u64;
             // The store does its own read-ahead here.
             let _ = change.kv.touch();
-        }
-    }
-
-    /// Does a dry run of a compaction step, to find the store pages that are not in memory. It visits `count` changes
-    /// from revision `from` on, and the versions that they replaced.
-    pub(super) fn compaction(&mut self, from: Revision, count: u64) {
-        let (mut changes, view) = (self.reader.changes(from), self.reader.view);
-        for _ in 0..count {
-            let Ok(Some(change)) = changes.next() else { return };
-            if let Some(prev) = change.prev {
-                // Removing a version changes the leaves of its chunks or base, but reads no overflow page of them.
-                if let Ok(Some(record)) = self.reader.record(prev) {
-                    if let Some(Rest::Chunked(chunked)) = record.rest {
-                        chunks::touch_leaves(view, CHUNKS, prev, chunked.chunks);
-                    }
-                    Base::of(&record).inspect(|base| base.touch_leaves(view));
-                }
-                // The compaction also deletes the replaced version from the KEY tree.
-                let _ = self.reader.visible(&mut KeyBuf::of(change.key), prev.main);
-            }
         }
     }
 

@@ -663,7 +663,12 @@ fn reads_and_hashes_are_independent_of_compaction_progress() {
     let expected = fixture.range(&all).unwrap();
     let hashes: Vec<_> = [17, 19, 0].map(|revision| fixture.hash_kv(revision, 3).unwrap()).into();
     loop {
-        let progress = fixture.mvcc.compact_step(&mut fixture.store, 1).unwrap();
+        // A restart repeats the scan, so remove exactly one more version that is still there.
+        let before = fixture.history().len();
+        let mut progress = Progress::More;
+        while progress == Progress::More && fixture.history().len() == before {
+            progress = fixture.mvcc.compact_step(&mut fixture.store, 1).unwrap();
+        }
         // A crash here restores the state after one of the steps.
         fixture.reopen();
         assert_eq!(fixture.range(&all).unwrap(), expected);
@@ -679,18 +684,35 @@ fn reads_and_hashes_are_independent_of_compaction_progress() {
 
 #[test]
 fn new_compaction_completes_an_unfinished_one() {
+    // The steps end within the scan of the deletes at the compact revision, and within the removal.
+    for steps in 0..10 {
+        let mut fixture = Fixture::new();
+        (0..7).for_each(|key| _ = fixture.put(&key.to_string(), "1"));
+        fixture.delete("\0", "\0");
+        fixture.put("c", "1");
+        fixture.put("c", "2");
+        fixture.compact(9).unwrap();
+        for _ in 0..steps {
+            fixture.mvcc.compact_step(&mut fixture.store, 1).unwrap();
+        }
+        fixture.compact_fully(11);
+        let left: Vec<_> = fixture.history().iter().map(|(revision, ..)| revision.main).collect();
+        assert_eq!(left, [11], "after {steps} steps");
+    }
+}
+
+/// In the order of the updates, each removal would change a page of its own.
+#[test]
+fn compaction_removes_versions_in_revision_order() {
     let mut fixture = Fixture::new();
-    fixture.put("a", "1");
-    fixture.put("b", "1");
-    fixture.delete("\0", "\0");
-    fixture.put("c", "1");
-    fixture.put("c", "2");
-    fixture.compact(4).unwrap();
-    // This step scans both puts, and the first of the two deletes at the compact revision.
-    assert_eq!(fixture.mvcc.compact_step(&mut fixture.store, 3).unwrap(), Progress::More);
-    fixture.compact_fully(6);
-    let left: Vec<_> = fixture.history().into_iter().map(|(revision, ..)| revision.main).collect();
-    assert_eq!(left, [6]);
+    for key in (0..50).chain((0..50).rev()) {
+        fixture.put(&key.to_string(), "");
+    }
+    fixture.compact(101).unwrap();
+    while fixture.history().len() > 90 {
+        fixture.mvcc.compact_step(&mut fixture.store, 1).unwrap();
+    }
+    assert_eq!(fixture.history()[0].0.main, 12);
 }
 
 /// The expected hashes come from etcd 3.7.1 for the same requests. etcd was restarted first, because it caches the hash
