@@ -113,10 +113,10 @@ pub fn open_or_create(path: &Path) -> io::Result<File> {
 ///   io_uring write of a killed process, which could overwrite newer data. The file stays locked until that write
 ///   completes.
 /// - It syncs the file. Unsynced writes may exist only in the page cache, and a later power loss would undo them.
-/// - If `unclean` is set (the previous process did not stop cleanly), it evicts the file from the page cache. After a
-///   failed writeback, a cached page looks clean but differs from the disk, and only the previous process got the
-///   error.
-pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
+/// - It evicts the byte range `doubtful` from the page cache, as [`evict_from_page_cache`] does. Pass a range if the
+///   previous process did not stop cleanly. After a failed writeback, a cached page looks clean but differs from the
+///   disk, and only that process got the error.
+pub fn settle(file: &File, doubtful: Option<Range<u64>>) -> io::Result<()> {
     match file.lock() {
         // The lock only serves to wait. It is released at once, because `hold` takes it through another descriptor.
         Ok(()) => file.unlock()?,
@@ -126,8 +126,8 @@ pub fn settle(file: &File, unclean: bool) -> io::Result<()> {
     }
     // Sync before evicting, because the kernel evicts only clean pages.
     file.sync_all()?;
-    if unclean {
-        evict_from_page_cache(file, 0..0);
+    if let Some(part) = doubtful {
+        evict_from_page_cache(file, part);
     }
     Ok(())
 }
@@ -307,7 +307,7 @@ mod tests {
         hold(&writer).unwrap();
         let (told, tell) = std::sync::mpsc::channel();
         let reader = std::thread::spawn(move || {
-            settle(&File::open(path).unwrap(), true).unwrap();
+            settle(&File::open(path).unwrap(), None).unwrap();
             tell.try_recv().is_ok()
         });
         told.send(()).unwrap();

@@ -286,7 +286,7 @@ impl SegmentSource for Segments {
     fn read(&mut self, segment: SegmentId) -> io::Result<Content> {
         let path = self.dir.join(segment.file_name());
         let file = files::open_to_read(&path)?;
-        files::settle(&file, self.unclean)?;
+        files::settle(&file, self.unclean.then_some(0..0))?;
         Ok(Box::new(content(&file)?))
     }
 }

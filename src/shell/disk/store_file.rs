@@ -11,6 +11,12 @@ use std::path::Path;
 /// Maximum bytes of changed store pages to hold in memory. At this size, [`StoreFile::is_full`] tells the caller to
 /// write them to the file.
 const DIRTY_BYTES_MAX: u64 = 48 << 20;
+/// Bytes at the start of the store file that are evicted from the page cache after an unclean stop.
+///
+/// Only the two meta pages can be in doubt: a meta page is written after a successful sync of all pages that it refers
+/// to. Evicting a large store would take many seconds. The kernel evicts only whole folios, and this is the size of the
+/// largest.
+const META_EVICT_BYTES: u64 = 512 << 20;
 
 /// Returns the file content of an empty store, for a new member. `random` becomes the id of the store.
 pub fn initial_store(random: u64) -> Vec<u8> {
@@ -22,7 +28,7 @@ pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
     let line = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let file = files::open_to_read(path).map_err(|error| line(&error))?;
     // Sync before mapping: recovery must not build on pages that a power loss could still undo.
-    files::settle(&file, unclean).map_err(|error| line(&error))?;
+    files::settle(&file, unclean.then_some(0..META_EVICT_BYTES)).map_err(|error| line(&error))?;
     let len = file.metadata().map_err(|error| line(&error))?.len();
     // Address space is free, but RLIMIT_AS may limit it. Halve the reservation until it fits.
     let mut reserve = MAP_RESERVE_BYTES;
