@@ -133,9 +133,9 @@ pub const FULL_DISK_RETRY: Duration = Duration::from_millis(200);
 /// about as much disk space as etcd's five WAL files plus its snapshots.
 pub const LOG_SPARES_MAX: usize = 4;
 
-/// Bytes of the store file that one system call evicts from memory before the file is shortened. Memory allocations of
-/// other threads may wait for such a call, which takes about a millisecond.
-pub const EVICT_STEP_BYTES: u64 = 2 << 20;
+/// Bytes by which one system call shortens the store file. Page faults and memory allocations of other threads may wait
+/// for such a call, which takes about a millisecond.
+pub const TRUNCATE_STEP_BYTES: u64 = 2 << 20;
 
 /// New files are filled with zeros in chunks of this size, one at a time, so that a concurrent WAL write waits for at
 /// most one chunk.

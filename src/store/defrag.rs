@@ -47,8 +47,6 @@ impl Store {
                 break DefragState::Waiting { readers: self.space.reader_count() };
             }
             if tried_pages >= budget_pages {
-                // The next step continues downwards from here, and the map does no read-ahead of its own.
-                self.pages.read_before(below);
                 break DefragState::More;
             }
             below = last;
@@ -76,6 +74,12 @@ impl Store {
             }
             (below, tried_pages) = (last, tried_pages + 1);
         }
+    }
+
+    /// Starts reading the pages of the next steps from disk. This is for callers that cannot use [`Store::missing`],
+    /// because the map does no read-ahead of its own.
+    pub(crate) fn read_defrag_ahead(&self, budget_pages: u32) {
+        self.pages.read_missing_ahead(|| self.try_defrag_step(budget_pages));
     }
 
     /// Number of unused pages (holes) in the file before `last`, the last page in use. Includes freed pages that cannot

@@ -378,12 +378,6 @@ impl Pages {
         }
     }
 
-    /// Starts read-ahead of the pages just before `page`, for work that moves backwards through the file.
-    pub fn read_before(&self, page: PageId) {
-        let end = page.0.min(self.file_pages);
-        self.read_ahead(end.saturating_sub(2 * LEAVES_AHEAD as u32)..end);
-    }
-
     /// Starts disk read-ahead of the leaves that a range scan will need next. The scan is at child `index` of `node`,
     /// whose children are leaves.
     ///

@@ -11,7 +11,7 @@
 use crate::shell::disk::files;
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::fatal;
-use crate::shell::limits::{EVICT_STEP_BYTES, FULL_DISK_RETRY, ZERO_CHUNK_BYTES};
+use crate::shell::limits::{FULL_DISK_RETRY, TRUNCATE_STEP_BYTES, ZERO_CHUNK_BYTES};
 use crate::shell::optional_syscalls;
 use crate::shell::runtime::file::{self, Access};
 use crate::shell::runtime::{Timer, blocking};
@@ -243,21 +243,22 @@ impl StoreDisk {
 
     /// Shortens the store file to `len` bytes.
     ///
-    /// The kernel truncates a file under a lock that page faults and read-ahead in the event loop need, and frees
-    /// the cached pages meanwhile. So these are evicted first, without that lock.
+    /// The kernel truncates a file under a lock that page faults and read-ahead in the event loop need, and frees the
+    /// cached pages and the blocks meanwhile. So the file shrinks in steps, and the pages of each are evicted first.
     pub async fn truncate(&self, len: u64) {
         let (file, warmer) = (self.shared.clone(), self.warmer.get());
-        let evicted = blocking(move || {
-            for start in (len..file.metadata()?.len()).step_by(EVICT_STEP_BYTES as usize) {
-                let part = start..start + EVICT_STEP_BYTES;
+        let truncated = blocking(move || {
+            let mut end = file.metadata()?.len();
+            while end > len {
+                let part = end.saturating_sub(TRUNCATE_STEP_BYTES).max(len)..end;
                 warmer.inspect(|map| map.evict(&part));
-                files::evict_from_page_cache(&file, part);
+                files::evict_from_page_cache(&file, part.clone());
+                file.set_len(part.start)?;
+                end = part.start;
             }
             Ok(())
         });
-        // The eviction only saves time.
-        let _ = evicted.await;
-        if let Err(error) = self.file.truncate(len).await {
+        if let Err(error) = truncated.await {
             fatal::disk("truncate store", &self.path.borrow(), Some(len), &error);
         }
     }

@@ -101,14 +101,6 @@ impl File {
         }
     }
 
-    pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        match self {
-            File::Direct(file) => file.truncate(len).await.map_err(to_io_error),
-            File::Buffered(file) => file.truncate(len).await.map_err(to_io_error),
-            File::Epoll(file) => file.truncate(len).await,
-        }
-    }
-
     /// Closes the file. Errors are ignored, because no writeback is pending by then.
     pub async fn close(self) {
         match self {

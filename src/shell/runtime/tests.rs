@@ -129,8 +129,7 @@ fn file_writes_land_at_the_given_offsets() {
         file.write(3, b"abc").await.unwrap();
         file.write(0, b"xyz").await.unwrap();
         file.sync().await.unwrap();
-        file.truncate(5).await.unwrap();
-        assert_eq!(std::fs::read(&path).unwrap(), b"xyzab");
+        assert_eq!(std::fs::read(&path).unwrap(), b"xyzabc");
         file.close().await;
         // O_DIRECT, if the file system supports it: whole blocks, from unaligned memory.
         let device = std::fs::metadata(&path).unwrap().dev();

@@ -75,6 +75,7 @@ fn shrink(file: &mut StoreFile) -> Result<(), Failure> {
     let mut settled = 0;
     for _ in 0..ROUNDS_MAX {
         let state = loop {
+            file.store.read_defrag_ahead(PAGES_PER_STEP);
             match file.store.defrag_step(PAGES_PER_STEP)?.state {
                 DefragState::More if file.is_full() => file.checkpoint()?,
                 DefragState::More => {}

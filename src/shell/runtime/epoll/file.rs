@@ -70,11 +70,6 @@ impl File {
         let file = self.file.clone();
         self.threads.run(move || file.sync_data()).await
     }
-
-    pub async fn truncate(&self, len: u64) -> io::Result<()> {
-        let file = self.file.clone();
-        self.threads.run(move || file.set_len(len)).await
-    }
 }
 
 impl AsRawFd for File {
