@@ -182,9 +182,22 @@ impl CheckpointPolicy {
         is_ahead && !store.is_short_of_space()
     }
 
-    /// Whether the server should pause reading from clients, because pages get dirty faster than the disk writes them.
+    /// Whether the server should pause reading from clients, because pages get dirty faster than the disk writes them,
+    /// or the log gets too far ahead of the running checkpoint.
     pub fn is_choked(&self, store: &Store) -> bool {
-        self.is_beyond(store, 0)
+        self.is_beyond(store, 0) || self.applied_bytes > self.applied_bytes_max(store)
+    }
+
+    /// Returns how many bytes of entries may have been applied since the running checkpoint began. The limit rises as the
+    /// checkpoint is written, so that writers slow down evenly.
+    fn applied_bytes_max(&self, store: &Store) -> u64 {
+        // On a full disk, clients must be able to delete.
+        let is_awaited = store.durable_mark() < self.begun_mark && !store.is_short_of_space();
+        let Some(progress) = store.checkpoint_progress().filter(|_| is_awaited) else {
+            return u64::MAX;
+        };
+        let percent = (progress.handed_out_bytes * 100 / progress.total_bytes.max(1)).min(100);
+        REPLAY_BYTES + REPLAY_BYTES / 2 * percent / 100
     }
 
     /// Whether so many pages are dirty that it is not enough to stop reading from clients: requests that were already
@@ -227,8 +240,12 @@ impl CheckpointPolicy {
     /// current workload. The amounts are low if most dirty pages are newly allocated. They are higher if many are
     /// modified copies of pages on disk. The pages of a running checkpoint count too.
     fn bounds(&self, store: &Store) -> Bounds {
-        let writes_changed_pages = store.checkpoint_running() && !self.writes_new_pages;
-        if !writes_changed_pages && is_mostly_new(store) {
+        let is_new = match store.checkpoint_running() {
+            // The bounds must not fall during a checkpoint, so this does not compare with the growing dirty bytes.
+            true => self.writes_new_pages && store.rewritten_bytes() <= NEW.total / REWRITTEN_SHARE,
+            false => is_mostly_new(store),
+        };
+        if is_new {
             return NEW;
         }
         let extra = self.extra(store);
@@ -504,6 +521,38 @@ mod tests {
         fixture.write(17);
         fixture.run(false);
         assert!(!fixture.store.checkpoint_running());
+    }
+
+    #[test]
+    fn writers_wait_if_the_log_gets_far_ahead_of_the_checkpoint() {
+        let mut fixture = Fixture::new();
+        fixture.write(8);
+        fixture.policy.request_run();
+        fixture.run(false);
+        fixture.now_ms = SPREAD_MS / 2;
+        assert_eq!(fixture.run(false), 4);
+        fixture.policy.applied(REPLAY_BYTES as usize / 8 * 9);
+        assert!(!fixture.is_choked());
+        fixture.policy.applied(REPLAY_BYTES as usize / 4);
+        assert!(fixture.is_choked());
+        fixture.run(false);
+        assert!(!fixture.is_choked());
+    }
+
+    /// A lower limit would stop all writers until the checkpoint has written the difference.
+    #[test]
+    fn limit_on_dirty_pages_never_falls_during_a_checkpoint() {
+        let mut fixture = Fixture::new();
+        fixture.put(0..1);
+        fixture.write(45);
+        fixture.run(false);
+        fixture.put(0..1);
+        let mut limits = Vec::new();
+        for _ in 0..24 {
+            limits.push(fixture.policy.total(&fixture.store));
+            fixture.write(1);
+        }
+        assert!(fixture.store.checkpoint_running() && limits.is_sorted(), "{limits:?}");
     }
 
     #[test]
