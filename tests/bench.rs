@@ -222,10 +222,12 @@ fn bench_reports_its_results_as_table_json_and_svg() {
 
 #[test]
 fn bench_errors_print_one_line_and_set_the_exit_code() {
+    // DNS has no such long labels, so the lookup fails without a query.
+    let nowhere = format!("{}no-such-host.invalid:1", "x".repeat(64));
     let cases: [(&[&str], i32, &str); 3] = [
         (&["put", "--rat", "5"], 2, "--rat"),
         (&["nothing"], 2, "nothing"),
-        (&["put", "--endpoints", "no-such-host.invalid:1"], 1, "no-such-host.invalid"),
+        (&["put", "--endpoints", &nowhere], 1, "no-such-host.invalid"),
     ];
     for (args, code, named) in cases {
         let output = bench(args);
