@@ -185,3 +185,9 @@ fn watcher_catches_up_on_another_thread_when_pages_are_not_in_memory() {
     fixture.perform(job);
     assert_eq!(events(&mut fixture), 1);
 }
+
+#[test]
+fn defragmentation_waits_for_store_pages_from_disk() {
+    // It has to read every leaf, to see how full it is.
+    expect_loads("/etcdserverpb.Maintenance/Defragment", &(), |_, _| {});
+}
