@@ -1,4 +1,4 @@
-//! Argument parsing and the summary line, shared by `ringd adopt`, `ringd export` and `ringd snapshot restore`.
+//! Argument parsing and the summary line, shared by `ringd adopt`, `ringd backup`, `ringd export` and `ringd snapshot restore`.
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -20,7 +20,12 @@ pub fn run<A: Parser>(
         Ok(arguments) => arguments,
         Err(code) => return code,
     };
-    match work(&arguments) {
+    finish(work(&arguments))
+}
+
+/// Prints the success message or error message of a command, and returns its exit code.
+pub fn finish(done: Result<String, String>) -> ExitCode {
+    match done {
         Ok(line) => {
             out::print(line + "\n");
             ExitCode::SUCCESS

@@ -4,7 +4,6 @@
 //! complete and durable.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -12,6 +11,7 @@ use std::process::ExitCode;
 use clap::Parser;
 use prost::Message;
 
+use crate::apply::Applier;
 use crate::apply::export::{Export, Item, Versions};
 use crate::bbolt::{Leaves, Planner};
 use crate::etcd::messages::{
@@ -92,7 +92,7 @@ fn write_member(node: &mut Node, dir: &Path) -> Result<(), String> {
     }
     let path = snap.join("db");
     let database = files::create(&path).map_err(in_dir)?;
-    write_database(node, &database, &path.display().to_string())?;
+    write_database(&mut node.applier, &mut &database, &path.display().to_string())?;
     database.sync_all().map_err(in_dir)?;
     let applied = (node.applier.applied_index(), node.applier.applied_term());
     let conf_state = conf_state(node);
@@ -122,13 +122,15 @@ fn conf_state(node: &Node) -> ConfState {
 
 /// Writes the store as a bbolt file in two passes: the first plans the pages, the second writes them. `name` is the
 /// file name for error messages.
-pub(super) fn write_database(node: &mut Node, mut out: &File, name: &str) -> Result<(), String> {
-    let versions = Versions {
-        cluster: node.applier.cluster_version.clone(),
-        downgrade: node.applier.downgrade.clone(),
-    };
-    let mut export = Export::begin(&mut node.applier, versions);
-    let store = &node.applier.store;
+pub(super) fn write_database(
+    applier: &mut Applier,
+    out: &mut dyn Write,
+    name: &str,
+) -> Result<(), String> {
+    let versions =
+        Versions { cluster: applier.cluster_version.clone(), downgrade: applier.downgrade.clone() };
+    let mut export = Export::begin(applier, versions);
+    let store = &applier.store;
     let mut planner = Planner::default();
     // bbolt's meta pages come first and describe the whole tree, so the first pass has to lay it out.
     let mut plan = |item: Item<'_>| match item {

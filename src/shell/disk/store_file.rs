@@ -54,6 +54,11 @@ pub enum Sync {
 
 pub struct StoreFile {
     pub store: Store,
+    pub writer: StoreWriter,
+}
+
+/// The file of a [`StoreFile`], for a caller that passes the store on.
+pub struct StoreWriter {
     file: File,
     sync: Sync,
 }
@@ -65,7 +70,7 @@ impl StoreFile {
         let store = open_store(path, unclean)?;
         let file = File::options().read(true).write(true).open(path);
         let file = file.map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(StoreFile { store, file, sync })
+        Ok(StoreFile { store, writer: StoreWriter { file, sync } })
     }
 
     /// Whether the changed pages in memory have reached their size limit. The caller should then write them with
@@ -76,13 +81,25 @@ impl StoreFile {
 
     /// Writes all committed changes to the store file. The file is synced only in the mode [`Sync::Always`].
     pub fn checkpoint(&mut self) -> io::Result<()> {
-        self.store.begin_checkpoint();
-        while let Some((id, op)) = self.store.next_op() {
+        self.writer.checkpoint(&mut self.store)
+    }
+
+    /// Writes all committed changes to the store file, and syncs it.
+    pub fn finish(mut self) -> io::Result<()> {
+        self.writer.finish(&mut self.store)
+    }
+}
+
+impl StoreWriter {
+    /// Does [`StoreFile::checkpoint`] for the store that was opened with this file.
+    pub fn checkpoint(&self, store: &mut Store) -> io::Result<()> {
+        store.begin_checkpoint();
+        while let Some((id, op)) = store.next_op() {
             match op {
                 Op::Grow { len } => match files::extend(&self.file, len) {
                     // The checkpoint may still fit if the store does without its spare space.
                     Err(error) if files::is_no_space(&error) => {
-                        self.store.no_space(id);
+                        store.no_space(id);
                         continue;
                     }
                     grown => grown?,
@@ -92,16 +109,16 @@ impl StoreFile {
                 Op::Sync => {}
                 Op::Truncate { len } => self.file.set_len(len)?,
             }
-            self.store.op_done(id);
+            store.op_done(id);
         }
         // The checkpoint is abandoned if the file could not grow far enough.
-        if self.store.is_durable() { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
+        if store.is_durable() { Ok(()) } else { Err(io::ErrorKind::StorageFull.into()) }
     }
 
-    /// Writes all committed changes to the store file, and syncs it.
-    pub fn finish(mut self) -> io::Result<()> {
+    /// Does [`StoreFile::finish`] for the store that was opened with this file.
+    pub fn finish(self, store: &mut Store) -> io::Result<()> {
         // With `Sync::Once` a checkpoint syncs nothing, so a sync has to follow.
-        self.checkpoint()?;
+        self.checkpoint(store)?;
         self.file.sync_all()
     }
 }

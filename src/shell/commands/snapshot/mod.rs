@@ -56,15 +56,34 @@ pub struct Restore {
     /// stopped ringd member
     #[arg(value_name = "FILE")]
     files: Vec<PathBuf>,
-    /// Directory to create. The default is NAME.etcd
-    #[arg(long, value_name = "DIR")]
-    data_dir: Option<PathBuf>,
-    /// Directory for the log. The default is inside the data directory
-    #[arg(long, value_name = "DIR")]
-    wal_dir: Option<PathBuf>,
+    #[command(flatten)]
+    member: NewMember,
     /// The --wal-dir of the source member, if FILE is a data directory
     #[arg(long, value_name = "DIR")]
     source_wal_dir: Option<PathBuf>,
+    /// Accept a backup whose hash is wrong or missing, as in a copy of member/snap/db
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
+    skip_hash_check: bool,
+    /// Add this number to the revision, so that it exceeds every revision that clients have seen
+    #[arg(long, default_value_t, value_name = "NUMBER")]
+    bump_revision: u64,
+    /// Mark old revisions as compacted, so that watchers reload their keys (required with --bump-revision)
+    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
+    mark_compacted: bool,
+    /// Accepted for compatibility; without effect
+    #[arg(long, value_name = "BYTES", hide = true)]
+    initial_memory_map_size: Option<u64>,
+}
+
+// The flags that describe the member to create. clap would show a doc comment in the help of each command.
+#[derive(Debug, Args)]
+pub(super) struct NewMember {
+    /// Directory to create. The default is NAME.etcd
+    #[arg(long, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Directory for the log. The default is inside the data directory
+    #[arg(long, value_name = "DIR")]
+    pub wal_dir: Option<PathBuf>,
     /// Name of this member
     #[arg(long, default_value = "default")]
     name: String,
@@ -77,21 +96,9 @@ pub struct Restore {
     /// Peer URLs of this member
     #[arg(long, default_value = "http://localhost:2380", value_name = "URLS")]
     initial_advertise_peer_urls: String,
-    /// Accept a backup whose hash is wrong or missing, as in a copy of member/snap/db
-    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
-    skip_hash_check: bool,
-    /// Add this number to the revision, so that it exceeds every revision that clients have seen
-    #[arg(long, default_value_t, value_name = "NUMBER")]
-    bump_revision: u64,
-    /// Mark old revisions as compacted, so that watchers reload their keys (required with --bump-revision)
-    #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t)]
-    mark_compacted: bool,
     /// Store large values compressed. Releases before 0.3.0 cannot open such a directory
     #[arg(long, num_args = 0..=1, default_missing_value = "true", require_equals = true, default_value_t = true, action = clap::ArgAction::Set)]
-    ringd_compression: bool,
-    /// Accepted for compatibility; without effect
-    #[arg(long, value_name = "BYTES", hide = true)]
-    initial_memory_map_size: Option<u64>,
+    pub ringd_compression: bool,
 }
 
 /// Runs `ringd snapshot`, an alias of `etcdutl snapshot`. `args`: the arguments after `snapshot`.

@@ -73,11 +73,11 @@ impl Source {
             );
         }
         let file = unpack::temporary_file(folder)?;
-        export::write_database(&mut node, &file, "temporary file")?;
+        export::write_database(&mut node.applier, &mut &file, "temporary file")?;
         Ok(Source::map(&file)?)
     }
 
-    fn map(file: &File) -> Result<Source, String> {
+    pub(crate) fn map(file: &File) -> Result<Source, String> {
         // An empty file cannot be mapped. `check_length` reports it.
         if file.metadata().map_err(|error| error.to_string())?.len() == 0 {
             return Ok(Source { map: None });

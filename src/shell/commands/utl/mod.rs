@@ -92,7 +92,7 @@ enum Command {
 #[command(infer_subcommands = true)]
 enum Snapshot {
     /// Create a data directory from a backup
-    Restore(Restore),
+    Restore(Box<Restore>),
     /// Print hash, revision, number of keys, size and version of a backup
     Status {
         /// A backup, which may be compressed with gzip or zstd; - for the standard input
