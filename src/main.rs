@@ -34,6 +34,9 @@ fn main() -> ExitCode {
     if args.next_if(|arg| arg == "snapshot").is_some() {
         return shell::commands::snapshot::run(args);
     }
+    if args.next_if(|arg| arg == "backup").is_some() {
+        return shell::commands::backup::run(args);
+    }
     if args.next_if(|arg| arg == "adopt").is_some() {
         return shell::commands::adopt::run(args);
     }

@@ -69,6 +69,8 @@ pub enum Mutant {
     /// Injected bug: members with the same cluster ID accept each other's messages even though their logs are
     /// unrelated, as after the cluster was bootstrapped again or restored from a backup.
     HistoriesMix,
+    /// Injected bug: a new leader continues the backup one entry after its end.
+    BackupSkipsEntry,
 }
 
 impl Mutant {
@@ -96,6 +98,7 @@ impl Mutant {
         Mutant::AbandonedWriteRepeated,
         Mutant::CleanupUndoesAcquisition,
         Mutant::HistoriesMix,
+        Mutant::BackupSkipsEntry,
     ];
 }
 

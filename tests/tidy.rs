@@ -32,10 +32,13 @@ const EDGES: Edges = &[
     ("lease", &["store", "proto", "mutants"]),
     ("auth", &["proto"]),
     ("apply", &["mvcc", "lease", "auth", "membership", "store", "proto", "version", "mutants"]),
+    // The objects of the continuous backup, and the restore from them.
+    ("archive", &["apply", "mvcc", "membership", "store", "bbolt", "proto", "version"]),
     // The node combines these layers. The simulator runs it too.
     (
         "node",
         &[
+            "archive",
             "apply",
             "auth",
             "membership",
@@ -89,6 +92,7 @@ const EDGES: Edges = &[
         &[
             "rpc",
             "peer",
+            "archive",
             "node",
             "apply",
             "auth",
@@ -128,13 +132,17 @@ const SHELL_EDGES: Edges = &[
     // Self-signed certificates are written to disk.
     ("network", &["disk", "runtime", "limits", "optional_syscalls"]),
     ("client", &["network"]),
-    ("reactor", &["network", "disk", "runtime", "fatal", "limits"]),
+    ("archive", &["runtime"]),
+    ("reactor", &["archive", "network", "disk", "runtime", "fatal", "limits"]),
     (
         "startup",
         &["reactor", "client", "network", "disk", "runtime", "process_metrics", "log", "limits"],
     ),
     ("compat", &["disk"]),
-    ("commands", &["startup", "client", "disk", "runtime", "compat", "limits", "progress_bar"]),
+    (
+        "commands",
+        &["archive", "startup", "client", "disk", "runtime", "compat", "limits", "progress_bar"],
+    ),
 ];
 
 /// Paths of the I/O and clock APIs that only code in `src/shell/` may use. All other code consists of pure state

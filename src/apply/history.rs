@@ -9,7 +9,8 @@ use super::{Applier, FOUNDING_INDEX};
 use crate::mvcc::MvccError;
 use crate::store::{Corruption, Store};
 
-const RECORD: &[u8] = b"history";
+pub(super) const RECORD: &[u8] = b"history";
+pub(super) const PARENT: &[u8] = b"history/parent";
 
 /// The value that stands in for a backup's digest in a cluster that was bootstrapped empty. A cluster that was restored
 /// from a backup records that backup's digest as its `origin`.
@@ -82,7 +83,18 @@ pub(crate) fn set_origin(store: &mut Store, origin: u64) -> Result<Record, Corru
     Record { origin, id: 0, index: FOUNDING_INDEX }.save(store)
 }
 
+/// Stores the history ID of the cluster that this one was restored or forced from.
+pub(super) fn set_parent(store: &mut Store, id: u64) -> Result<(), Corruption> {
+    store.put(META, PARENT, &id.to_be_bytes(), false)
+}
+
 impl Applier {
+    /// The history ID of the cluster that this one was restored or forced from; 0 if that is unknown.
+    pub(crate) fn parent(&self) -> Result<u64, Corruption> {
+        let record = self.store.view().get(META, PARENT)?;
+        Ok(record.and_then(|id| id.try_into().ok()).map_or(0, u64::from_be_bytes))
+    }
+
     /// Records the digest of the backup that this state was restored from. No entry may have been applied since.
     pub fn set_origin(&mut self, digest: u64) -> Result<(), Corruption> {
         assert_eq!(self.applied_index, FOUNDING_INDEX, "only a new cluster gets an origin");
@@ -113,6 +125,9 @@ impl Applier {
         if is_free && self.cluster.member(self.member_id).is_some() {
             let record = Record { origin: mark.origin, id: mark.id, index: self.applied_index };
             self.history = Some(record.save(&mut self.store)?);
+            if mark.replaces != 0 {
+                set_parent(&mut self.store, mark.replaces)?;
+            }
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ pub(crate) mod history;
 pub mod import;
 mod members;
 pub(crate) mod omitted;
+pub mod replay;
 mod state;
 
 use prost::Message;

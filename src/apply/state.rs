@@ -18,6 +18,7 @@
 //!             "proposals"              upper bound of the proposal ids that this member has used, u64 BE
 //!             "history"                origin ++ history id ++ index of its marker, u64 BE each. With id 0:
 //!                                      the index up to which only empty entries were applied
+//!             "history/parent"         the history id before a restore from an archive or --force-new-cluster, u64 BE
 //!             "checksum"               base index ++ applied index ++ sum, u64 BE each
 //!             "alarm/" ++ member BE ++ alarm BE    empty
 //!             "auth/enabled"           1 or 0, one byte; absent until auth is first enabled
@@ -129,11 +130,12 @@ pub fn adopt(
 }
 
 /// Whether the stored record `key` is the same on all members at the same applied index. The exceptions are the
-/// member's own ID, the upper bound of its proposal IDs, its running checksum, its compaction progress, and the flag
+/// member's own ID, the upper bound of its proposal IDs, its running checksum, its parent history, its compaction progress, and the flag
 /// that says etcd members are skipping permission checks.
 pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
-        || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD].contains(&key)
+        || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD, super::history::PARENT]
+            .contains(&key)
             && !key.starts_with(b"mvcc/"))
 }
 
@@ -244,6 +246,22 @@ pub fn set_identity(store: &mut Store, cluster: &Cluster, own: u64) -> Result<()
     store.put(META, CLUSTER, &two_words(cluster.id, own), false)?;
     cluster.members().try_for_each(|member| put_member(store, member))?;
     cluster.removed().try_for_each(|id| put_removed(store, id))
+}
+
+/// Deletes the records that describe the cluster rather than its data: members, alarms, level and history.
+pub(super) fn forget_cluster(store: &mut Store) -> Result<(), Corruption> {
+    let mut keys = Vec::new();
+    for prefix in [MEMBER, REMOVED, super::alarm::PREFIX] {
+        let mut cursor = store.view().cursor(META);
+        let mut more = cursor.seek(prefix)?;
+        while more && cursor.key().starts_with(prefix) {
+            keys.push(cursor.key().to_vec());
+            more = cursor.next()?;
+        }
+    }
+    let own = [CONFIGURATION, DOWNGRADE, VERSION_GOAL, UNCHECKED, LEVEL, RELEASE, PROPOSALS];
+    let all = own.into_iter().chain([super::history::RECORD, super::checksum::RECORD]);
+    all.chain(keys.iter().map(Vec::as_slice)).try_for_each(|key| store.delete(META, key).map(drop))
 }
 
 pub fn put_member(store: &mut Store, member: &Member) -> Result<(), Corruption> {

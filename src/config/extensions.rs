@@ -1,7 +1,12 @@
 //! The settings that were added after release 0.2.0. They are not fields of `Config`, because programs may construct
 //! that struct field by field.
 
+use super::UsageError;
 use super::args::Settings;
+use super::value::{ns_to_ms, read_duration};
+
+const DAY_MS: u64 = 86_400_000;
+const RETENTION_MIN_MS: u64 = 1_000;
 
 /// The settings of a member that [`super::Config`] does not have.
 #[derive(Clone, Debug)]
@@ -9,16 +14,47 @@ use super::args::Settings;
 pub struct Extensions {
     /// Whether large values and the log may be stored compressed.
     pub compression: bool,
+    pub backup: Option<Backup>,
+}
+
+/// The settings of the continuous backup. The URL and the recipients are checked when the server starts.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Backup {
+    pub url: String,
+    pub recipients: String,
+    pub retention_ms: u64,
 }
 
 impl Default for Extensions {
     fn default() -> Extensions {
-        Extensions { compression: true }
+        Extensions { compression: true, backup: None }
     }
 }
 
 impl Extensions {
-    pub(super) fn of(settings: &Settings) -> Extensions {
-        Extensions { compression: settings.bool("ringd-compression") }
+    pub(super) fn of(settings: &Settings) -> Result<Extensions, UsageError> {
+        Ok(Extensions {
+            compression: settings.bool("ringd-compression"),
+            backup: backup(settings)?,
+        })
     }
+}
+
+fn backup(settings: &Settings) -> Result<Option<Backup>, UsageError> {
+    let [url, recipients, retention] = ["url", "recipients", "retention"]
+        .map(|name| settings.text(&format!("ringd-backup-{name}")).trim().to_owned());
+    let retention_ms = match retention.strip_suffix('d') {
+        Some(days) => days.parse::<u32>().ok().map(|days| u64::from(days) * DAY_MS),
+        None => read_duration(&retention).ok().filter(|ns| *ns > 0).map(ns_to_ms),
+    };
+    let Some(retention_ms) = retention_ms.filter(|ms| *ms >= RETENTION_MIN_MS) else {
+        let rule = "must be days such as 7d, or a duration of at least 1s such as 36h";
+        return Err(settings.invalid("ringd-backup-retention", rule));
+    };
+    if url.is_empty() && !recipients.is_empty() {
+        // The value is not quoted, because it may be a secret key.
+        return Err(super::err("--ringd-backup-recipients needs --ringd-backup-url".to_owned()));
+    }
+    Ok((!url.is_empty()).then_some(Backup { url, recipients, retention_ms }))
 }

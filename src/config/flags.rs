@@ -105,6 +105,27 @@ pub const FLAGS: &[Flag] = {
             "If the data directory holds the data of an etcd member, take it over first, like `ringd adopt`.",
         ),
         supported(
+            "ringd-backup-url",
+            Text,
+            "",
+            Member,
+            "Back up continuously to s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///PATH. Give all members the same URL.",
+        ),
+        supported(
+            "ringd-backup-recipients",
+            Text,
+            "",
+            Member,
+            "Comma-separated age public keys (age1...) to which the backup is encrypted. If empty, it is not encrypted.",
+        ),
+        supported(
+            "ringd-backup-retention",
+            Text,
+            "7d",
+            Member,
+            "For how long each moment stays restorable, in days such as 7d or as a duration such as 36h.",
+        ),
+        supported(
             "listen-client-urls",
             Urls,
             "http://localhost:2379",

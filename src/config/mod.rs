@@ -34,7 +34,7 @@ use std::path::{Path, PathBuf};
 
 use crate::tls;
 use args::{Action, Settings};
-pub use extensions::Extensions;
+pub use extensions::{Backup, Extensions};
 pub use gates::Gates;
 pub use security::Security;
 pub use url::{Address, Scheme, Url};
@@ -364,7 +364,7 @@ impl Config {
             Action::Version => Command::Version,
             Action::File(path) => Command::ReadFile(path.into()),
             Action::Run(settings) => {
-                let extensions = Extensions::of(&settings);
+                let extensions = Extensions::of(&settings)?;
                 return Ok((Command::Run(Box::new(Self::build(settings)?)), extensions));
             }
         };
@@ -379,7 +379,7 @@ impl Config {
     /// Like [`Config::from_file`], but also returns the settings that `Config` has no fields for.
     pub fn from_file_extended(path: &Path, text: &str) -> Result<(Config, Extensions), UsageError> {
         let settings = file::read(&path.to_string_lossy(), text)?;
-        let extensions = Extensions::of(&settings);
+        let extensions = Extensions::of(&settings)?;
         Ok((Self::build(settings)?, extensions))
     }
 

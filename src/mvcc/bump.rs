@@ -3,6 +3,7 @@
 //! etcd treats it as the live version of the empty key. No client can read or delete that key, so the newest such
 //! record stays in etcd's hashes forever. ringd stores only its revision, and adds the record to hashes and exports.
 
+use super::Mvcc;
 use super::error::MvccError;
 use super::keys::{META, meta};
 use super::revision::Revision;
@@ -16,6 +17,16 @@ pub(crate) fn load(view: View<'_>) -> Result<Option<i64>, MvccError> {
 
 pub(crate) fn save(store: &mut Store, revision: i64) -> Result<(), Corruption> {
     store.put(META, meta::BUMP, &revision.to_be_bytes(), false)
+}
+
+impl Mvcc {
+    /// Raises the revision to `revision` and compacts all earlier ones, as a restore with `--bump-revision` does.
+    pub(crate) fn bump_to(&mut self, store: &mut Store, revision: i64) -> Result<(), MvccError> {
+        assert!(revision > self.current, "a bump raises the revision");
+        self.current = revision;
+        save(store, revision)?;
+        self.compact(store, revision)
+    }
 }
 
 /// A record that a running KV hash or export has yet to add to its output, identified by its revision.

@@ -17,7 +17,7 @@ impl Node {
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
         let open = self.proposals.len().max(self.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
-        let mut is_changed = false;
+        let (mut is_changed, mut requests) = (false, None);
         // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
         self.applier.mvcc.set_compression(self.may_compress());
         while !is_changed
@@ -38,6 +38,10 @@ impl Node {
             bytes += entry.data.len();
             let outcome = match entry.kind {
                 EntryKind::Normal => {
+                    if !entry.data.is_empty() {
+                        requests =
+                            Some((requests.map_or(entry.term, |(term, _)| term), entry.index));
+                    }
                     self.applier.apply(entry.index.0, entry.term.0, &entry.data, now_ms)?
                 }
                 EntryKind::ConfChange => {
@@ -53,6 +57,7 @@ impl Node {
             self.background.checkpoint.applied(bytes);
             // Commit once per batch, not per entry. The applied index is part of the same transaction.
             self.applier.commit()?;
+            requests.inspect(|requests| self.mark_backup_time(*requests, bytes));
             let index = self.applier.applied_index();
             self.raft.applied(LogIndex(index));
             self.compact_log();

@@ -286,13 +286,14 @@ impl Node {
     /// Begins shutdown with a final checkpoint, so that the next start need not replay the log.
     pub fn stop(&mut self) {
         self.background.checkpoint.hurry();
+        self.flush_backup();
     }
 
     /// Whether shutdown may complete: the final store checkpoint is durable, or a full disk or a corrupt store prevents
-    /// it.
+    /// it; and the backup has the last entries, or cannot take them.
     pub fn is_stopped(&self) -> bool {
         let settled = self.background.checkpoint.is_settled(&self.applier.store);
-        settled || self.background.is_damaged()
+        (settled || self.background.is_damaged()) && self.is_backup_flushed()
     }
 
     /// If the background verification of page checksums is due, queues a disk read of the next byte range of the store

@@ -125,6 +125,11 @@ impl Histories {
     pub fn new(is_forced: bool) -> Histories {
         Histories { refused: BTreeMap::new(), contradicted: None, may_need_mark: true, is_forced }
     }
+
+    /// Whether this member has left its history by force, and has not yet appended the ID of the new one.
+    pub fn is_forced(&self) -> bool {
+        self.is_forced
+    }
 }
 
 impl Node {

@@ -8,9 +8,6 @@
 //!
 //! Consumers are not persisted. After a restart, only the entries that recovery has loaded into memory can be read.
 
-// Only tests have consumers until the continuous backup exists.
-#![cfg_attr(not(test), expect(dead_code))]
-
 use std::collections::BTreeMap;
 
 use super::Node;
@@ -107,11 +104,11 @@ impl Node {
     }
 
     /// Records that the log reader `id` has processed all entries up to `index`, so that the log need not keep them for
-    /// it.
+    /// it. A lower index than before holds older entries back again, if they still exist.
     pub(crate) fn release_entries(&mut self, id: ConsumerId, index: LogIndex) {
         let consumer = self.consumers.get(id);
         assert!(index <= consumer.delivered, "entry {index:?} was not delivered");
-        consumer.released = consumer.released.max(index);
+        consumer.released = index;
     }
 
     /// The index up to which all readers registered with `add_consumer` have finished with the log. The WAL files must

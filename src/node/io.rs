@@ -13,6 +13,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::{LogRead, Node, PageLoad, SnapshotOp};
+use crate::archive;
 use crate::auth::password;
 use crate::store::{self, FrameMemory, Store};
 
@@ -56,11 +57,13 @@ pub enum Queue {
     Password,
     /// Closures to run on a thread that may block. Only `rpc::Server` has such work.
     Job,
+    /// Jobs of the continuous backup. There are none unless `Node::back_up` was called.
+    Archive,
 }
 
 impl Queue {
     /// All queues except `Log` and `LogAhead`. The event loop polls these after it has started the WAL writes.
-    pub(crate) const AFTER_LOG: [Queue; 8] = [
+    pub(crate) const AFTER_LOG: [Queue; 9] = [
         Queue::LogRead,
         Queue::PageLoad,
         Queue::Store,
@@ -69,6 +72,7 @@ impl Queue {
         Queue::Snapshot,
         Queue::Password,
         Queue::Job,
+        Queue::Archive,
     ];
 }
 
@@ -97,6 +101,8 @@ pub enum Work {
     Password(u64, password::Op),
     /// Run this closure on a thread that may block on the disk.
     Job(Box<dyn FnOnce() + Send>),
+    /// Run this job with the object store, on the thread of its lane.
+    Archive(Box<archive::Job>),
 }
 
 /// The result of an I/O operation ([`Work`]) that the event loop has performed. Variants are named after the operation:
@@ -121,6 +127,7 @@ pub enum Done {
     Snapshot(SnapshotDone),
     Password(u64, password::Done),
     Job,
+    Archive(Box<archive::Outcome>),
 }
 
 /// The result of a [`SnapshotOp`].
@@ -195,6 +202,7 @@ impl Io for Node {
                 is_due.then_some(Work::Memory)
             }
             Queue::Snapshot => self.poll_snapshot().map(Work::Snapshot),
+            Queue::Archive => self.poll_archive().map(|job| Work::Archive(Box::new(job))),
             Queue::Password | Queue::Job => None,
         }
     }
@@ -223,6 +231,7 @@ impl Io for Node {
                 SnapshotDone::Installed => self.handle_snapshot_installed(now.ms),
                 SnapshotDone::Discarded => self.handle_snapshot_discarded(),
             },
+            Done::Archive(outcome) => self.handle_archive(*outcome),
             Done::Password(..) | Done::Job => {}
         }
     }

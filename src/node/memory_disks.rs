@@ -146,6 +146,7 @@ impl MemoryDisks {
                 job();
                 Done::Job
             }
+            Work::Archive(_) => unreachable!("a test with a backup runs these jobs itself"),
         })
     }
 

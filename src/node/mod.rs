@@ -16,6 +16,7 @@
 mod admission;
 mod apply_loop;
 mod background;
+mod backup;
 mod checkpoint;
 mod checksum;
 mod cluster_identity;
@@ -61,6 +62,7 @@ use std::ops::Range;
 use prost::Message;
 
 pub(crate) use crate::apply::omitted::Omitted;
+pub use backup::BackupStatus;
 pub use checksum::Checksum;
 pub use cluster_identity::{Claim, Conflict, History};
 pub use compactor::Retention;
@@ -96,6 +98,7 @@ use crate::raft::{self, Entry, LogIndex, NodeId, Raft, Role, SoftState, StepErro
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
 use background::Background;
+use backup::Backup;
 use checksum::Checksums;
 use cluster_identity::Histories;
 use commit_delay::CommitDelay;
@@ -273,6 +276,9 @@ pub struct Node {
     transferred: Vec<Transferred>,
     read_back: ReadBack,
     consumers: Consumers,
+    backup: Option<Box<Backup>>,
+    /// The Unix time in milliseconds at which `now_ms` was 0. Only the backup uses it.
+    unix_ms_at_zero: u64,
     cold: Cold,
     /// Number of store operations in flight.
     store_ops_out: usize,
@@ -432,6 +438,8 @@ impl Node {
             transferred: Vec::new(),
             read_back: ReadBack::default(),
             consumers: Consumers::default(),
+            backup: None,
+            unix_ms_at_zero: 0,
             cold: Cold::default(),
             store_ops_out: 0,
             is_preparing_memory: false,
@@ -625,6 +633,7 @@ impl Node {
         // A read view needs a store without uncommitted changes, which holds once the batch is applied.
         self.send_snapshots()?;
         self.read_back();
+        self.continue_backup();
         // This follows the apply, so that reads see the entries of this turn.
         self.serve_reads(output);
         output.notices.append(&mut self.applier.notices);

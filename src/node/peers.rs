@@ -45,7 +45,10 @@ impl Node {
         }
         self.note_heard(from);
         match message {
-            PeerMessage::Raft(message) => self.handle_raft(from, message),
+            PeerMessage::Raft(message) => {
+                self.show_to_backup(&message.body);
+                self.handle_raft(from, message);
+            }
             PeerMessage::Propose { id, attempt, term, kind, entry } => {
                 self.handle_propose(from, Forwarded { id, attempt, term, kind, entry });
             }

@@ -22,6 +22,11 @@ impl Past {
         Past { runs: VecDeque::from([start]) }
     }
 
+    /// The index of the oldest entry whose term is known.
+    pub(super) fn first(&self) -> LogIndex {
+        self.runs[0].index
+    }
+
     /// Records the index and term of the next entry that is dropped from memory.
     pub(super) fn add(&mut self, position: LogPosition) {
         if self.runs.back().is_none_or(|run| run.term != position.term) {

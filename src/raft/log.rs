@@ -137,6 +137,11 @@ impl Log {
         if index < self.start.index { self.past.term(index) } else { self.term(index) }
     }
 
+    /// The index after which the entries that have left memory can be read back from disk.
+    pub(super) fn past_index(&self) -> LogIndex {
+        self.past.first().min(self.start.index)
+    }
+
     /// Records that entries up to `index` can no longer be read back from disk.
     pub(super) fn forget_past(&mut self, index: LogIndex) {
         self.past.forget(index.min(self.start.index));

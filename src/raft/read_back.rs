@@ -27,6 +27,11 @@ impl Raft {
         self.log.term_in_past(index)
     }
 
+    /// The lowest index after which all entries can be read, from memory or from disk.
+    pub(crate) fn oldest_index(&self) -> LogIndex {
+        if self.reads_back { self.log.past_index() } else { self.start_index() }
+    }
+
     /// Whether a follower whose log ends at `index` can catch up from entries read back from disk.
     pub(crate) fn is_read_back(&self, index: LogIndex) -> bool {
         self.reads_back && self.log.term_in_past(index).is_some()

@@ -70,6 +70,14 @@ impl Raft {
         if after < applied { self.log.page(after.next(), applied, bytes_max) } else { Vec::new() }
     }
 
+    /// The index of the last applied entry in memory that is neither empty nor a configuration change.
+    pub(crate) fn last_applied_request(&self) -> Option<LogIndex> {
+        let applied = self.log.range(self.start_index().next(), self.log.applied());
+        let is_request =
+            |it: &&super::Entry| it.kind == super::EntryKind::Normal && !it.data.is_empty();
+        applied.filter(is_request).last().map(|entry| entry.index)
+    }
+
     /// The entries after the applied index, committed or not.
     pub fn unapplied(&self) -> impl Iterator<Item = &super::Entry> {
         // While a snapshot is being installed, the log starts after the applied index.

@@ -253,6 +253,7 @@ impl Server {
     /// for times that other programs see, such as the expiry of a JWT.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
+        self.core.node.set_wall_clock(self.core.unix_ms_at_zero);
     }
 
     /// Runs the first, latency-critical part of an event-loop iteration. It prepares Raft log writes and messages to

@@ -4,10 +4,11 @@
 //! helped by a few threads for blocking work and by optional I/O workers for client connections.
 //!
 //! ```text
-//! commands/     everything but the server: `ringd ctl`, `utl`, `check`, `snapshot`, `adopt`, `export`, `bench`
+//! commands/     everything but the server: `ringd ctl`, `utl`, `check`, `snapshot`, `backup`, `adopt`, `export`, `bench`
 //! startup/      builds the server from the configuration and the data directory
 //! reactor.rs    the main event loop; reactor/ has its accept loops and peer connections
 //! client/       a blocking client for calls to other servers
+//! archive/      the object store of the continuous backup, and its threads
 //! network/      listeners, client connections, dialling, TLS
 //! disk/         the data directory, the log and the store
 //! runtime/      the async runtime: io_uring or epoll, clock, signals
@@ -19,6 +20,7 @@
 //! Invariants: the shell never interprets a request or decides what must be durable. A failed write or sync ends the
 //! process. Only `runtime` uses glommio.
 
+mod archive;
 mod client;
 pub mod commands;
 mod compat;
@@ -58,6 +60,9 @@ use std::rc::Rc;
 pub use process_metrics::render as process_metrics;
 pub use startup::config_file::read_config;
 
+/// The exit code for an invalid setting.
+const EXIT_USAGE: u8 = 2;
+
 /// Runs the server until a signal stops it. A startup error is logged as one line.
 pub fn run(config: &Config) -> ExitCode {
     run_extended(config, &Extensions::default())
@@ -65,6 +70,13 @@ pub fn run(config: &Config) -> ExitCode {
 
 /// Like [`run`], with the settings that `Config` has no fields for.
 pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
+    let backup = match extensions.backup.as_ref().map(archive::settings).transpose() {
+        Ok(backup) => backup,
+        Err(line) => {
+            eprintln!("{line}");
+            return ExitCode::from(EXIT_USAGE);
+        }
+    };
     if let Err(error) = log::install(&config.log) {
         // There is no logger to report this.
         eprintln!("{error}");
@@ -76,7 +88,7 @@ pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
     {
         tracing::info!(host = %host, "detected default host for advertise");
     }
-    let code = match serve(&config, extensions) {
+    let code = match serve(&config, extensions, backup) {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
             // Only removal is logged as fatal. After any other error the data may be intact, or the only copy.
@@ -94,7 +106,11 @@ pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
 }
 
 /// Starts the server and runs the event loop. The steps are ordered so that configuration mistakes fail early.
-fn serve(config: &Config, extensions: &Extensions) -> Result<(), String> {
+fn serve(
+    config: &Config,
+    extensions: &Extensions,
+    backup: Option<(archive::Location, crate::archive::Settings)>,
+) -> Result<(), String> {
     let clock = Clock::start();
     for warning in &config.warnings {
         tracing::warn!("{warning}");
@@ -120,7 +136,13 @@ fn serve(config: &Config, extensions: &Extensions) -> Result<(), String> {
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     // Self-signed certificates are stored in the data directory, which exists only now.
     tls.start(config, &config.data_dir)?;
-    let (server, peers) = open::server(config, extensions, &data_dir, founding, &tls, clock)?;
+    let (mut server, peers) = open::server(config, extensions, &data_dir, founding, &tls, clock)?;
+    let archive = backup.map(|(location, settings)| {
+        let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
+        tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
+        server.node_mut().back_up(settings);
+        location
+    });
     announce::loaded(config, server.node(), is_restart);
     let ended = event_loop.run(async {
         // The loop has been seen to hang here on io_uring, probably after a lost wake-up, so keep a timer running.
@@ -140,6 +162,10 @@ fn serve(config: &Config, extensions: &Extensions) -> Result<(), String> {
         let disks = (log_disk, store_disk, snapshot_disk);
         let reactor = Reactor::new(server, config.threads, clock, disks, peers, tls)
             .map_err(|error| format!("cannot start {} threads: {error}", config.threads))?;
+        if let Some(location) = &archive {
+            let started = reactor.start_archive(location);
+            started.map_err(|error| format!("cannot start the threads of the backup: {error}"))?;
+        }
         drop(waking);
         run_until_stopped(&reactor, bound).await
     });

@@ -22,6 +22,7 @@ pub mod peers;
 use crate::node::StopReason;
 use crate::node::io::Queue;
 use crate::rpc::{ListenerKind, Server};
+use crate::shell::archive::{ArchiveThreads, Location};
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::disk::snapshot_disk::SnapshotDisk;
 use crate::shell::disk::store_disk::StoreDisk;
@@ -39,7 +40,7 @@ use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::sleep::Alarm;
 use crate::shell::runtime::{self, Timer, uring};
 use peers::Peers;
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -54,6 +55,7 @@ pub struct Reactor {
     peers: Peers,
     pub clients: Rc<Clients>,
     workers: IoWorkers,
+    archive: OnceCell<ArchiveThreads>,
     /// Lets other threads wake the event loop.
     bell: Wakeup,
     connections_max: usize,
@@ -88,11 +90,19 @@ impl Reactor {
             snapshot_disk,
             peers,
             workers,
+            archive: OnceCell::new(),
             bell,
             connections_max: usize::try_from(fds).unwrap_or(usize::MAX).clamp(1, CONNECTIONS_MAX),
             read_jobs: Cell::new(0),
             stopping: Cell::new(false),
         }))
+    }
+
+    /// Starts the threads that run the jobs of the continuous backup.
+    pub fn start_archive(&self, location: &Location) -> std::io::Result<()> {
+        let threads = ArchiveThreads::start(location, &self.bell)?;
+        self.archive.get_or_init(|| threads);
+        Ok(())
     }
 
     pub fn clock(&self) -> Clock {
@@ -219,6 +229,7 @@ impl Reactor {
         self.server.borrow_mut().set_wall_clock(unix_ms(), now_ms);
         // Collect the input from other threads first, so that it becomes part of this turn's batch.
         self.poll_log_thread();
+        self.poll_archive_threads();
         self.workers.receive(&mut self.server.borrow_mut(), now_ms);
         let committed = self.server.borrow_mut().begin_turn(now_ms);
         let mut writes_log = false;

@@ -81,6 +81,18 @@ fn every_command_of_the_readme_works() {
     let readme = read("README.md");
     let blocks = commands(&readme);
     assert!(blocks.len() > 3, "only {} blocks of commands in README.md", blocks.len());
+    run(&blocks, &["greeting\nhello\n", "SUCCESS", "greeting\nhello again\n"]);
+}
+
+#[test]
+fn tutorial_of_the_continuous_backup_works() {
+    let expected = ["range 1: ", "/app/config\nimportant\n", "is sound", "1 keys, 1 member"];
+    let page = read("docs/BACKUP.md");
+    run(&[&["PATH=$(dirname \"$RINGD\"):$PATH"], &commands(&page)[..]].concat(), &expected);
+}
+
+/// Runs the blocks as one script, whose output must contain each of `expected`.
+fn run(blocks: &[&str], expected: &[&str]) {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let [client, peer] = free_ports().map(|address| format!("http://{address}"));
     let output = directory.path().join("output");
@@ -88,7 +100,7 @@ fn every_command_of_the_readme_works() {
     let place = directory.path().to_str().expect("a path of text");
     let mut command = Command::new("bash");
     command
-        .args(["-c", &script(&blocks, place, client.trim_start_matches("http://"))])
+        .args(["-c", &script(blocks, place, client.trim_start_matches("http://"))])
         .current_dir(&directory)
         .env("RINGD", env!("CARGO_BIN_EXE_ringd"))
         .env("ETCDCTL_ENDPOINTS", &client)
@@ -104,7 +116,7 @@ fn every_command_of_the_readme_works() {
     let status = Shell(command.spawn().expect("bash")).wait().expect("waiting for bash");
     let output = fs::read_to_string(&output).expect("the output");
     assert!(status.is_some_and(|status| status.success()), "{status:?}\n{output}");
-    for expected in ["greeting\nhello\n", "SUCCESS", "greeting\nhello again\n"] {
+    for expected in expected {
         assert!(output.contains(expected), "no {expected:?} in\n{output}");
     }
 }

@@ -7,6 +7,7 @@
 //!
 //! `docs/TESTING.md` lists more settings.
 
+mod archive;
 mod backup;
 mod calls;
 mod catch_up;

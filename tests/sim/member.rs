@@ -14,6 +14,7 @@ use ringd::rpc::{self, Metrics, Server};
 use ringd::store::{self, Store};
 use ringd::version;
 
+use crate::archive;
 use crate::calls::{Conn, Sent, ServerConn};
 use crate::committed::{Check, CommittedHistory};
 use crate::disk::{LogDisk, StoreDisk};
@@ -215,6 +216,7 @@ impl Member {
             seed: self.releases.next_u64(),
         };
         let (entries, bytes) = options.kept_log(applier.cluster.members().len());
+        let entries = if self.params.backs_up { usize::MAX } else { entries };
         let mut recovered = Recovered::new(applied, entries, bytes);
         let mut records = Vec::new();
         let log = wal::recover(&mut self.log_disk, &mut |record| {
@@ -244,6 +246,10 @@ impl Member {
         self.kept_index = self.kept_index.max(node.raft().commit_index().0);
         let revision = node.applier.mvcc.current_revision();
         let mut server = serve(node, self.metrics.take(), now_ms);
+        if self.params.backs_up {
+            server.set_wall_clock(archive::wall_clock(self.id, now_us), now_ms);
+            server.node_mut().back_up(archive::settings());
+        }
         let mut process = Process {
             threads: (1..self.params.threads).map(|_| Thread::new(&mut server)).collect(),
             server,

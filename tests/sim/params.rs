@@ -119,6 +119,8 @@ pub struct Params {
     pub pause_us: u64,
     pub cut_us: u64,
     pub disaster: Option<Disaster>,
+    /// Whether the members run the continuous backup.
+    pub backs_up: bool,
 
     // Clients.
     pub clients: u64,
@@ -238,6 +240,7 @@ impl Params {
             pause_us: random.pick(&[200_000, 2_000_000, 8_000_000]),
             cut_us: random.pick(&[300_000, 3_000_000, 12_000_000]),
             disaster: None,
+            backs_up: false,
             clients: random.between(1, 5),
             think_us: random.pick(&[5_000, 50_000, 200_000, 400_000]),
             client_timeout_us: random.pick(&[500_000, 2_000_000, 7_000_000]),
@@ -273,6 +276,8 @@ impl Params {
         if disasters.one_in(6) {
             params.add_disaster(disasters.pick(&Disaster::ALL), disasters);
         }
+        // The checks of the archive know only one history.
+        params.backs_up = seed % 3 == 1 && params.disaster.is_none();
         params
     }
 

@@ -18,6 +18,7 @@ pub enum Concern {
     Releases,
     Calls,
     Disasters,
+    Archive,
 }
 
 impl Concern {

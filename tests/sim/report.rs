@@ -97,6 +97,8 @@ impl Report {
             "snapshots installed",
             "operations without room on the disk",
             "outcomes unknown",
+            "moments restored from the archive",
+            "objects pruned",
             "progress told",
             "requests cancelled",
             "requests timed out",

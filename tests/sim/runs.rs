@@ -135,6 +135,7 @@ pub fn quiet_params(snapshot_count: u64) -> Params {
         observers: 0,
         large_from_us: None,
         disaster: None,
+        backs_up: false,
         ..Params::of(1, 0)
     }
 }

@@ -50,6 +50,7 @@ impl World {
         self.clients_stop = true;
         self.run_until(self.now_us + self.params.client_timeout_us + LEASES_END_US);
         self.expect_converged();
+        self.expect_backed_up();
         for id in self.member_ids() {
             self.collect_marks(id);
         }

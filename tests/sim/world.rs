@@ -13,6 +13,7 @@ use ringd::node::{PageLoad, SnapshotOp, StopReason};
 use ringd::store;
 use rustc_hash::FxHashMap;
 
+use crate::archive::Archive;
 use crate::calls::{ClientConn, Conn, Sent};
 use crate::client::{Client, Role};
 use crate::committed::{Check, CommittedHistory};
@@ -67,6 +68,8 @@ pub enum Event {
     Heal(Vec<(u64, u64)>),
     DiskHasSpace,
     Disaster(Stage),
+    /// A job of the backup reaches the object store.
+    Archive(u64, Box<ringd::archive::Job>),
 }
 
 struct Planned {
@@ -116,6 +119,7 @@ pub struct World {
     pub invariants: RaftInvariants,
     pub minority: Option<Minority>,
     pub restore: Option<Restore>,
+    pub archive: Archive,
     pub leases: Leases,
     pub proposals: Proposals,
     pub claims: Vec<Claim>,
@@ -165,6 +169,7 @@ impl World {
             invariants: RaftInvariants::default(),
             minority: None,
             restore: None,
+            archive: Archive::new(seed),
             leases: Leases::new(2 * params.skew_ppm),
             proposals: Proposals::default(),
             claims: Vec::new(),
@@ -264,6 +269,7 @@ impl World {
                 self.require(
                     claims.and(self.find_open_call(false)).and(self.check_refusals(false)),
                 );
+                self.audit_archive();
                 self.plan(self.now_us + 1_000_000, 0, Event::Audit);
             }
             Event::Start => self.start(whose),
@@ -272,6 +278,7 @@ impl World {
             Event::KeepAlive => self.keep_alive(whose),
             Event::Fault => self.next_fault(),
             Event::Disaster(stage) => self.continue_disaster(stage),
+            Event::Archive(incarnation, job) => self.run_archive_job(whose, incarnation, *job),
             Event::CrashLeader => self.crash_leader(),
             Event::Promote => self.inflict(Fault::Promote),
             Event::Outsider => self.ask_as_outsider(whose),
@@ -389,6 +396,7 @@ impl World {
     fn turn(&mut self, id: u64) {
         let (now_us, now_ms) = (self.now_us, self.own_ms(id));
         let now = self.io_time(id);
+        self.set_wall_clock(id);
         while let Some(input) = self.process(id).inbox.pop_front() {
             let server = &mut self.process(id).server;
             match input {
@@ -433,6 +441,7 @@ impl World {
         }
         self.start_disk_ops(id);
         self.check_state(id);
+        self.start_archive_jobs(id);
         self.send_client_output(id);
         self.turn_threads(id);
         self.hold_write(id);

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::super::Core;
-use crate::node::SnapshotCounts;
+use crate::node::{BackupStatus, SnapshotCounts};
 
 /// The Prometheus metric type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -239,6 +239,36 @@ const OF_TRANSFERS: &[OfTransfers] = &[
     }),
 ];
 
+type BackupValue = (Kind, &'static str, &'static str, fn(&BackupStatus) -> Option<f64>);
+
+/// The metrics of the continuous backup. They exist only if it is on.
+const OF_BACKUP: &[BackupValue] = &[
+    (
+        Gauge,
+        "ringd_backup_age_seconds",
+        "Age of the newest restorable moment; 0 if the current state is restorable.",
+        |status| Some(status.age_ms as f64 / 1e3),
+    ),
+    (
+        Gauge,
+        "ringd_backup_oldest_timestamp_seconds",
+        "The oldest restorable moment since the last gap. Only the leader has it.",
+        |status| status.oldest_ms.map(|ms| ms as f64 / 1e3),
+    ),
+    (Counter, "ringd_backup_uploaded_bytes_total", "Bytes of uploaded objects.", |status| {
+        Some(status.uploaded_bytes as f64)
+    }),
+    (Counter, "ringd_backup_snapshots_total", "Uploaded snapshots.", |status| {
+        Some(status.snapshots as f64)
+    }),
+    (Counter, "ringd_backup_failures_total", "Failed attempts to use the store.", |status| {
+        Some(status.failures as f64)
+    }),
+    (Counter, "ringd_backup_gaps_total", "Gaps that this member has found or left.", |status| {
+        Some(status.gaps as f64)
+    }),
+];
+
 /// etcd's metrics for its v2 store and gRPC proxy, which ringd does not have. They stay 0, as in an etcd that uses
 /// neither.
 const ABSENT: &[(Kind, &str)] = &[
@@ -281,6 +311,12 @@ pub fn render(core: &Core) -> String {
     for (kind, name, help, value) in VALUES {
         head(&mut out, *kind, name, help);
         let _ = writeln!(out, "{name} {}", value(core));
+    }
+    for (kind, name, help, value) in OF_BACKUP {
+        if let Some(value) = core.node.backup_status().as_ref().and_then(value) {
+            head(&mut out, *kind, name, help);
+            let _ = writeln!(out, "{name} {value}");
+        }
     }
     for (kind, name) in ABSENT {
         head(&mut out, *kind, name, "Has no meaning in this server; always 0.");

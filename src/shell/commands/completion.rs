@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Command, CommandFactory, ValueHint};
 
-use super::{adopt, ctl, export, migrate, utl};
+use super::{adopt, backup, ctl, export, migrate, utl};
 use crate::bench::Options;
 use crate::config::{self, UsageError};
 
@@ -17,6 +17,7 @@ pub fn script(shell: &str) -> Result<String, UsageError> {
         ctl::completed("ctl"),
         utl::command().name("utl"),
         check,
+        backup::Backup::command().name("backup"),
         adopt::Adopt::command().name("adopt"),
         export::Arguments::command().name("export"),
         migrate::Migrate::command().name("migrate"),

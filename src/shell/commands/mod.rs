@@ -1,9 +1,10 @@
-//! All commands other than the server: `ringd check`, `snapshot`, `adopt`, `export`, `migrate`, `bench`, `ctl` and
+//! All commands other than the server: `ringd check`, `snapshot`, `backup`, `adopt`, `export`, `migrate`, `bench`, `ctl` and
 //! `utl`.
 //!
 //! Shared code: `offline.rs` loads a member without serving; `command.rs` and `out.rs` handle arguments and output.
 
 pub mod adopt;
+pub mod backup;
 pub mod bench;
 pub mod check;
 mod command;

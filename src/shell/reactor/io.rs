@@ -1,7 +1,7 @@
 //! Performs the server's [`Work`] on disks and blocking threads, and returns each result to it.
 //!
-//! Most work is one task that runs `perform`. Two kinds take another path: log operations may go to the log thread, and
-//! store writes are batched.
+//! Most work is one task that runs `perform`. Three kinds take another path: log operations may go to the log thread,
+//! store writes are batched, and the backup has threads of its own.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -57,6 +57,10 @@ impl Reactor {
                 self.count_started(queue);
                 if let Work::Store(id, store::Op::Write { offset, data }) = work {
                     writes.push((id, (offset, data)));
+                    continue;
+                }
+                if let Work::Archive(job) = work {
+                    self.archive.get().expect("a member with a backup has its threads").run(job);
                     continue;
                 }
                 let reactor = self.clone();
@@ -150,6 +154,7 @@ impl Reactor {
                 self.read_jobs.update(|count| count - 1);
                 Done::Job
             }
+            Work::Archive(_) => unreachable!("`start_io` passes it to its thread"),
         }
     }
 
@@ -200,6 +205,12 @@ impl Reactor {
                 }
             };
             self.server.borrow_mut().handle_io(done, self.now());
+        }
+    }
+
+    pub(super) fn poll_archive_threads(&self) {
+        for outcome in self.archive.get().into_iter().flat_map(|threads| threads.outcomes()) {
+            self.server.borrow_mut().handle_io(Done::Archive(Box::new(outcome)), self.now());
         }
     }
 

@@ -94,6 +94,8 @@ pub fn server(
     let mut options = node_options(config, metadata, seed);
     let applied = applier.applied_index();
     let (entries, bytes) = options.kept_log(applier.cluster.members().len());
+    // The archive may lack entries that the last checkpoint has.
+    let entries = if extensions.backup.is_some() { usize::MAX } else { entries };
     let mut recovered = node::Recovered::new((applied, applier.applied_term()), entries, bytes);
     if config.force_new_cluster {
         recovered = recovered.forcing_new_cluster();

@@ -27,7 +27,7 @@ use crate::ctl::args::{self, Arguments, Invocation, Parsed, Snapshot};
 use crate::ctl::cobra;
 use crate::ctl::failure::Failure;
 use crate::version::{CLUSTER_VERSION, VERSION};
-pub(super) use context::Context;
+pub(super) use context::{Context, failure};
 
 /// Result of a command: an exit code, or an error to print.
 type Ended = Result<ExitCode, Failure>;

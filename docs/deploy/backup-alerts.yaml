@@ -1,0 +1,19 @@
+# Prometheus alert rules for the continuous backup; see docs/BACKUP.md.
+groups:
+  - name: ringd-backup
+    rules:
+      - alert: RingdBackupBehind
+        expr: max without (instance, pod) (ringd_backup_age_seconds) > 300
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The newest restorable moment of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
+          description: The log of the leader names the cause.
+      - alert: RingdBackupGap
+        expr: sum without (instance, pod) (increase(ringd_backup_gaps_total[1h])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: Some moments of {{ $labels.job }} cannot be restored.
+          description: The command `ringd backup list` shows them.

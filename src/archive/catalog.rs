@@ -1,0 +1,268 @@
+//! Finds from a listing which moments can be restored.
+//!
+//! Segments lead from one [`Point`] to another. A point can be restored if it has a snapshot, or if a segment leads to it
+//! from a point that can be restored. Several segments may begin at one point: a merged one beside its parts, the last
+//! upload of a deposed leader beside the first of its successor, or the uploads of two copies of a member.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+
+use super::Bucket;
+use super::names::{self, Name, Point, SegmentName, SnapshotName};
+
+/// All timelines of an archive.
+#[derive(Default)]
+pub struct Catalog {
+    timelines: Vec<Timeline>,
+}
+
+impl Catalog {
+    pub fn list(bucket: &mut dyn Bucket) -> io::Result<Catalog> {
+        let mut found = BTreeMap::<u64, Vec<Name>>::new();
+        bucket.list(names::ROOT, "", &mut |text, bytes| {
+            if let Some(name) = Name::parse(text, bytes) {
+                let (Name::Segment(SegmentName { timeline, .. })
+                | Name::Snapshot(SnapshotName { timeline, .. })) = name;
+                found.entry(timeline).or_default().push(name);
+            }
+        })?;
+        let mut timelines: Vec<_> =
+            found.into_iter().map(|(id, names)| Timeline::new(id, names)).collect();
+        // A timeline without a snapshot is usually one that has just begun.
+        timelines
+            .sort_by_key(|it| it.snapshots.iter().map(|name| name.ms).min().unwrap_or(u64::MAX));
+        Ok(Catalog { timelines })
+    }
+
+    /// The timelines, oldest first.
+    pub fn timelines(&self) -> &[Timeline] {
+        &self.timelines
+    }
+}
+
+/// The objects of one cluster, from its founding or restore on. The ID is the cluster's history ID.
+pub struct Timeline {
+    id: u64,
+    /// Both lists are sorted by index.
+    pub(super) snapshots: Vec<SnapshotName>,
+    pub(super) segments: Vec<SegmentName>,
+    /// For each segment that is a part of a merged one, the time of the last entry of that one.
+    pub(super) merged_ms: Vec<Option<u64>>,
+    /// The points that can be restored, each with the position of the longest segment that leads there from another.
+    restorable: BTreeMap<Point, Option<usize>>,
+}
+
+/// A point at which no segment begins.
+pub(super) struct End {
+    pub at: Point,
+    pub ms: u64,
+    pub has_segment: bool,
+}
+
+/// Consecutive entries that cannot be restored, because an object before them is missing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Stranded {
+    pub first: SegmentName,
+    pub last: SegmentName,
+}
+
+impl Stranded {
+    /// Whether the entries lack the snapshot that was to begin their chain. Its upload may have failed, or still run.
+    pub fn lacks_snapshot(&self) -> bool {
+        self.first.from.is_root()
+    }
+
+    /// The beginning of the missing object's name.
+    pub fn missing(&self) -> String {
+        let SegmentName { timeline, from, .. } = self.first;
+        let folder = if from.is_root() { names::snapshots_folder } else { names::entries_folder };
+        format!("{}/{from}-*", folder(timeline))
+    }
+}
+
+impl Timeline {
+    /// Lists the snapshots of one timeline, and the segments that end at the index `from` or later.
+    pub(super) fn list(bucket: &mut dyn Bucket, id: u64, from: u64) -> io::Result<Timeline> {
+        let mut found = Vec::new();
+        for (folder, from) in [(names::entries_folder(id), from), (names::snapshots_folder(id), 0)]
+        {
+            let after = format!("{folder}/{from:020}");
+            bucket
+                .list(&folder, &after, &mut |name, bytes| found.extend(Name::parse(name, bytes)))?;
+        }
+        Ok(Timeline::new(id, found))
+    }
+
+    pub(super) fn new(id: u64, names: Vec<Name>) -> Timeline {
+        let (mut snapshots, mut segments) = (Vec::new(), Vec::new());
+        for name in names {
+            match name {
+                Name::Snapshot(name) => snapshots.push(name),
+                Name::Segment(name) => segments.push(name),
+            }
+        }
+        snapshots.sort_by_key(|name| (name.at.index, name.ms));
+        segments.sort_unstable();
+        let mut restorable: BTreeMap<_, _> = snapshots.iter().map(|name| (name.at, None)).collect();
+        for (position, segment) in segments.iter().enumerate() {
+            if restorable.contains_key(&segment.from) {
+                // Of the segments with the same end, the longest is first.
+                restorable.entry(segment.to).or_default().get_or_insert(position);
+            }
+        }
+        Timeline { id, merged_ms: merged_times(&segments), snapshots, segments, restorable }
+    }
+
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// The ID of the cluster, and of the timeline that it was restored from. `None` if there is no snapshot.
+    pub fn origin(&self) -> Option<(u64, Option<u64>)> {
+        let name = self.snapshots.last()?;
+        Some((name.cluster, (name.parent != 0).then_some(name.parent)))
+    }
+
+    pub fn objects(&self) -> usize {
+        self.snapshots.len() + self.segments.len()
+    }
+
+    pub fn bytes(&self) -> u64 {
+        let snapshots = self.snapshots.iter().map(|name| name.bytes);
+        snapshots.chain(self.segments.iter().map(|name| name.bytes)).sum()
+    }
+
+    /// The highest revision that any object names.
+    pub fn revision(&self) -> i64 {
+        let snapshots = self.snapshots.iter().map(|name| name.revision);
+        snapshots.chain(self.segments.iter().map(|name| name.revision)).max().unwrap_or(0)
+    }
+
+    /// The segments that no merged one replaces.
+    fn unmerged(&self) -> impl Iterator<Item = &SegmentName> {
+        let all = self.segments.iter().zip(&self.merged_ms);
+        all.filter(|(_, merged)| merged.is_none()).map(|(segment, _)| segment)
+    }
+
+    /// The points at which no segment begins, by index.
+    pub(super) fn ends(&self) -> Vec<End> {
+        let begins: BTreeSet<Point> = self.segments.iter().map(|name| name.from).collect();
+        let snapshots = self.snapshots.iter().map(|name| (name.at, (name.ms, false)));
+        let segments = self.unmerged().map(|name| (name.to, (name.last_ms, true)));
+        let points = snapshots.chain(segments).filter(|(at, _)| !begins.contains(at));
+        let points: BTreeMap<_, _> = points.collect();
+        points.into_iter().map(|(at, (ms, has_segment))| End { at, ms, has_segment }).collect()
+    }
+
+    pub(super) fn is_restorable(&self, point: Point) -> bool {
+        self.restorable.contains_key(&point)
+    }
+
+    /// The position in `segments` of the one through which `point` is restored.
+    pub(super) fn segment_into(&self, point: Point) -> Option<usize> {
+        *self.restorable.get(&point)?
+    }
+
+    /// Everything that can be restored on the way to `end`. `None` if `end` cannot be restored.
+    pub(super) fn chain_to(&self, end: Point) -> Option<Chain> {
+        self.restorable.get(&end)?;
+        let into = |point: Point| self.segment_into(point).map(|at| self.segments[at]);
+        let mut segments: Vec<_> = std::iter::successors(into(end), |it| into(it.from)).collect();
+        segments.reverse();
+        let is_passed =
+            |at: Point| at == end || segments.binary_search_by_key(&at, |it| it.from).is_ok();
+        let snapshots = self.snapshots.iter().filter(|name| is_passed(name.at)).copied().collect();
+        Some(Chain { snapshots, segments })
+    }
+
+    /// The gapless ranges that can be restored, in the order in which they end. Branches have the same beginning.
+    pub fn chains(&self) -> Vec<Chain> {
+        let mut chains: Vec<_> =
+            self.ends().iter().filter_map(|end| self.chain_to(end.at)).collect();
+        chains.sort_by_key(|chain| (chain.last_ms(), chain.last_index()));
+        chains
+    }
+
+    /// The entries that are in the archive, but outside of all `chains`.
+    pub fn stranded(&self, chains: &[Chain]) -> Vec<Stranded> {
+        let is_within = |segment: &SegmentName| {
+            let covers =
+                |it: &Chain| (it.root().at.index + 1..=it.last_index()).contains(&segment.to.index);
+            chains.iter().any(covers)
+        };
+        let mut runs = BTreeMap::<Point, Stranded>::new();
+        for segment in self.unmerged().filter(|it| !self.restorable.contains_key(&it.from)) {
+            if !is_within(segment) {
+                let first = runs.remove(&segment.from).map_or(*segment, |run| run.first);
+                runs.insert(segment.to, Stranded { first, last: *segment });
+            }
+        }
+        runs.into_values().collect()
+    }
+}
+
+/// For each of the sorted `segments`, finds the last time of a longer one that has the same writer and contains it.
+fn merged_times(segments: &[SegmentName]) -> Vec<Option<u64>> {
+    let mut order: Vec<usize> = (0..segments.len()).collect();
+    order.sort_by_key(|at| {
+        let name = &segments[*at];
+        (name.writer, name.from.index, std::cmp::Reverse(name.to.index))
+    });
+    let (mut times, mut outer) = (vec![None; segments.len()], None::<&SegmentName>);
+    for at in order {
+        let name = &segments[at];
+        match outer.filter(|it| it.writer == name.writer && name.to.index <= it.to.index) {
+            // Two uploads with the same entries are not parts of each other.
+            Some(it) if (it.from, it.to) != (name.from, name.to) => times[at] = Some(it.last_ms),
+            _ => outer = Some(name),
+        }
+    }
+    times
+}
+
+/// A snapshot and the gapless entries after it, with the later snapshots among them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Chain {
+    /// Never empty.
+    snapshots: Vec<SnapshotName>,
+    segments: Vec<SegmentName>,
+}
+
+impl Chain {
+    pub fn root(&self) -> &SnapshotName {
+        &self.snapshots[0]
+    }
+
+    pub fn snapshots(&self) -> &[SnapshotName] {
+        &self.snapshots
+    }
+
+    pub fn segments_after(&self, snapshot: &SnapshotName) -> &[SegmentName] {
+        let done = self.segments.partition_point(|segment| segment.to.index <= snapshot.at.index);
+        &self.segments[done..]
+    }
+
+    /// The last snapshot up to the Unix time `ms`, or the first one if all are later.
+    pub(super) fn snapshot_for(&self, ms: u64) -> &SnapshotName {
+        self.snapshots.iter().take_while(|name| name.ms <= ms).last().unwrap_or(self.root())
+    }
+
+    pub(super) fn end(&self) -> Point {
+        self.segments.last().map_or(self.root().at, |segment| segment.to)
+    }
+
+    pub fn last_index(&self) -> u64 {
+        self.end().index
+    }
+
+    pub fn last_revision(&self) -> i64 {
+        let snapshots = self.snapshots.iter().map(|name| name.revision);
+        snapshots.chain(self.segments.iter().map(|name| name.revision)).max().unwrap_or(0)
+    }
+
+    pub fn last_ms(&self) -> u64 {
+        let snapshot = self.snapshots.last().unwrap_or(self.root()).ms;
+        self.segments.last().map_or(snapshot, |segment| segment.last_ms.max(snapshot))
+    }
+}

@@ -1,0 +1,85 @@
+//! Chooses the chain from which a moment is restored.
+//!
+//! Chains overlap after the last uploads of a deposed leader, and then have the same entries. They also overlap if a
+//! copy of a member has run beside the original, and then they differ. Only their entries tell the two cases apart.
+
+use super::catalog::Chain;
+use super::names::Point;
+use super::plan::{Plan, Target};
+use super::replay::Source;
+
+/// How far the clocks of two members are assumed to differ at most.
+const CLOCK_SKEW_MS: u64 = 5_000;
+
+/// Positions refer to the chains that [`choose`] was given.
+#[derive(Debug)]
+pub enum Choice {
+    None,
+    One(usize, Box<Plan>),
+    /// These two chains have different entries, and either may be the one that is meant.
+    Rivals(usize, usize),
+}
+
+/// Finds the chain for `target` among the `chains` of a timeline. It reads a segment for each overlap.
+pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Result<Choice, String> {
+    let plans: Vec<Option<Plan>> = chains.iter().map(|chain| Plan::new(chain, target)).collect();
+    let Some(mut best) = plans.iter().rposition(Option::is_some) else { return Ok(Choice::None) };
+    // A chain that continues the best one is better, whatever the clocks say.
+    for other in 0..chains.len() {
+        let (chain, known) = (&chains[other], &chains[best]);
+        let is_next = follows(chain, known)
+            && known.last_ms() <= chain.last_ms().saturating_add(CLOCK_SKEW_MS);
+        if plans[other].is_some() && (is_next || continues(source, chain, known)?) {
+            best = other;
+        }
+    }
+    let Some(plan) = &plans[best] else { return Ok(Choice::None) };
+    for (other, chain) in chains.iter().enumerate().filter(|(other, _)| *other != best) {
+        let competes = match (&plans[other], target) {
+            (Some(it), _) if (it.snapshot, &it.segments) == (plan.snapshot, &plan.segments) => {
+                false
+            }
+            (Some(_), Target::Revision(_) | Target::Index(_)) if !follows(&chains[best], chain) => {
+                true
+            }
+            (_, Target::Time(ms)) if ms < chain.root().ms => false,
+            _ => ran_together(chain, &chains[best]),
+        };
+        let is_part = competes && continues(source, &chains[best], chain)?;
+        if competes && !is_part && !continues(source, chain, &chains[best])? {
+            return Ok(Choice::Rivals(other, best));
+        }
+    }
+    Ok(Choice::One(best, Box::new(plan.clone())))
+}
+
+/// Whether `later` begins where `earlier` ends, or after a gap.
+fn follows(later: &Chain, earlier: &Chain) -> bool {
+    later.root().at.index >= earlier.last_index()
+        && later.root().revision >= earlier.last_revision()
+}
+
+/// Whether two chains were written at the same time, rather than one after the other.
+fn ran_together(a: &Chain, b: &Chain) -> bool {
+    let shares_indexes = a.root().at.index < b.last_index() && b.root().at.index < a.last_index();
+    let margin_ms = if shares_indexes { 0 } else { CLOCK_SKEW_MS };
+    a.root().ms.max(b.root().ms).saturating_add(margin_ms) <= a.last_ms().min(b.last_ms())
+}
+
+/// Whether the entries of `longer` pass through the end of `shorter`.
+fn continues(source: &mut Source<'_>, longer: &Chain, shorter: &Chain) -> Result<bool, String> {
+    let end = shorter.end();
+    let segments = longer.segments_after(longer.root());
+    let segment = segments.iter().find(|it| (it.from.index + 1..=it.to.index).contains(&end.index));
+    let Some(segment) = segment.filter(|_| longer != shorter) else { return Ok(false) };
+    let (name, content) = source.segment_or_merged(*segment)?;
+    let (term, data) = &content.entries[(end.index - name.from.index - 1) as usize];
+    Ok(match end.is_root() {
+        false => end == Point::after(end.index, *term, data),
+        // Such a point names only the term. A later snapshot is that of a member whose disk was rolled back.
+        true => {
+            end == Point::root(end.index, *term)
+                && shorter.last_ms() <= longer.last_ms().saturating_add(CLOCK_SKEW_MS)
+        }
+    })
+}

@@ -1,0 +1,132 @@
+//! The archive of the continuous backup: snapshots and applied log entries in an object store.
+//!
+//! `docs/FORMAT.md` describes the objects. `node::backup` decides what is uploaded and when. All access to the store goes
+//! through the trait [`Bucket`], so the simulator runs this code with a faulty one.
+//!
+//! ```text
+//! names.rs      object names, which say how the objects link up
+//! segment.rs    an object with consecutive entries and their times
+//! snapshot.rs   an object with the whole state: an etcd backup
+//! codec.rs      compression and encryption
+//! jobs.rs       what a member does with the store, on other threads
+//! catalog.rs    which moments a listing can restore
+//! prune.rs      which objects are no longer needed
+//! choice.rs     which chain has a moment
+//! plan.rs       which objects a restore needs
+//! replay.rs     turns these objects into a state
+//! moment.rs     times as people type and read them
+//! undo.rs       the writes that return keys to an earlier state
+//! ```
+//!
+//! Invariants: no name is used for two different contents, so no conditional write is needed. A listing alone tells
+//! what can be restored, so members need no secret key.
+
+mod catalog;
+mod choice;
+mod codec;
+mod jobs;
+pub(crate) mod moment;
+mod names;
+mod plan;
+mod prune;
+mod replay;
+mod segment;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+pub(crate) mod undo;
+
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+pub use catalog::{Catalog, Chain, Stranded, Timeline};
+pub use choice::{Choice, choose};
+pub use codec::{Identities, Recipients};
+pub use jobs::{Job, Lane, Outcome};
+pub(crate) use jobs::{Report, Survey, Tail, Task};
+pub(crate) use names::ROOT;
+pub use names::{Point, SegmentName, SnapshotName};
+pub use plan::{Plan, Target};
+pub use replay::{Replay, Source, Workspace};
+pub(crate) use segment::{Body, Mark, Segment};
+pub use snapshot::Manifest;
+pub(crate) use snapshot::SnapshotWriter;
+
+/// An object store. Each call blocks until it has succeeded, failed or timed out. A failed write may still take effect.
+pub trait Bucket {
+    /// Passes the name and size of each object in `folder` to `visit`, in any order. Names up to `after` are left out.
+    fn list(
+        &mut self,
+        folder: &str,
+        after: &str,
+        visit: &mut dyn FnMut(&str, u64),
+    ) -> io::Result<()>;
+
+    /// Reads a part of an object. The error kind is `NotFound` if the object does not exist.
+    fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes>;
+
+    /// Stores an object durably. Readers see all of it or nothing.
+    fn put(&mut self, name: &str, content: Bytes) -> io::Result<()>;
+
+    /// Adds a part to the object `name`, which appears with its last part. There is one such upload at a time: an error,
+    /// or a part for another name, discards it.
+    fn put_part(&mut self, name: &str, part: Bytes, is_last: bool) -> io::Result<()>;
+
+    /// Deletes objects. A missing one is no error.
+    fn delete(&mut self, names: &[String]) -> io::Result<()>;
+
+    /// Lets other threads run. A job calls this between short steps of computing.
+    fn give_way(&self) {}
+}
+
+/// How a member backs up its cluster.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Settings {
+    pub recipients: Recipients,
+    /// For how long a moment stays restorable.
+    pub retention_ms: u64,
+    /// Time between two uploads of entries.
+    pub upload_interval_ms: u64,
+    /// Entries are uploaded earlier if they have this many bytes.
+    pub segment_bytes: usize,
+    /// Small segments are merged into one when the oldest has this age.
+    pub merge_interval_ms: u64,
+    /// For how long merged segments are kept. A new leader may have listed one as the end of the archive.
+    pub merged_grace_ms: u64,
+    /// Minimum size of a part of a snapshot's upload. S3 requires 5 MiB.
+    pub part_bytes: usize,
+    /// Time between two checks of a follower for how far the archive has come.
+    pub follow_interval_ms: u64,
+}
+
+impl Settings {
+    pub fn new(recipients: Recipients, retention_ms: u64) -> Settings {
+        Settings {
+            recipients,
+            retention_ms,
+            upload_interval_ms: 1_000,
+            segment_bytes: 16 << 20,
+            merge_interval_ms: 300_000,
+            merged_grace_ms: 120_000,
+            part_bytes: 8 << 20,
+            follow_interval_ms: 30_000,
+        }
+    }
+
+    pub(crate) fn retention_s(&self) -> u32 {
+        self.retention_ms.div_ceil(1_000).try_into().unwrap_or(u32::MAX)
+    }
+
+    /// Time between two snapshots. The archive holds that much more than the retention needs.
+    pub(crate) fn snapshot_interval_ms(&self) -> u64 {
+        (self.retention_ms / 7).clamp(1_000, 86_400_000)
+    }
+
+    /// Time between two prunings of an archive that grows.
+    pub(crate) fn survey_interval_ms(&self) -> u64 {
+        (self.retention_ms / 7).clamp(1_000, 600_000)
+    }
+}

@@ -1,0 +1,185 @@
+//! The names of the objects. They hold everything that is needed to choose objects, without reading any.
+
+use std::fmt;
+
+use crate::apply::checksum::mix;
+
+/// The folder of this version of the format.
+pub(crate) const ROOT: &str = "v1";
+const ENTRIES: &str = "entries";
+const SNAPSHOTS: &str = "snapshots";
+
+/// A place in the log, at which objects begin and end.
+///
+/// The tag tells apart members that run on copies of one data directory, and so write different entries at the same
+/// index. It is derived from the entry, whose proposal ID is unique.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Point {
+    pub index: u64,
+    tag: u64,
+}
+
+impl Point {
+    /// The point after an entry.
+    pub(crate) fn after(index: u64, term: u64, data: &[u8]) -> Point {
+        let tag = mix(mix(term, data.len() as u64), crc32c::crc32c(data).into());
+        Point { index, tag: tag & !1 }
+    }
+
+    /// The point of a snapshot that no entries lead to. The member may no longer have the entry, but it knows its term.
+    pub(crate) fn root(index: u64, term: u64) -> Point {
+        Point { index, tag: mix(index, term) | 1 }
+    }
+
+    pub(super) fn is_root(self) -> bool {
+        self.tag & 1 == 1
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:020}-{:016x}", self.index, self.tag)
+    }
+}
+
+/// Describes an object with the entries after `from`, up to and including `to`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct SegmentName {
+    pub to: Point,
+    pub from: Point,
+    /// The revision at the last time mark. Entries after that mark may have raised it.
+    pub revision: i64,
+    /// When the first and the last entry were applied, in Unix milliseconds.
+    pub first_ms: u64,
+    pub last_ms: u64,
+    /// Whether the first entry may be much older than `first_ms`; see `Mark::is_late`.
+    pub is_late: bool,
+    /// The retention that the uploader has promised, in seconds.
+    pub retention_s: u32,
+    /// A random number of the process that uploaded the object.
+    pub writer: u32,
+    /// Identifies the recipients that the object is encrypted to; 0 if it is not encrypted.
+    pub key: u32,
+    pub timeline: u64,
+    /// The size of the object. It comes from the listing, and is 0 before the upload.
+    pub bytes: u64,
+}
+
+/// Describes an object with the whole state at the point `at`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
+pub struct SnapshotName {
+    pub at: Point,
+    pub revision: i64,
+    pub ms: u64,
+    pub cluster: u64,
+    /// The timeline that the cluster was restored or forced from; 0 if there is none.
+    pub parent: u64,
+    pub retention_s: u32,
+    pub writer: u32,
+    pub key: u32,
+    pub timeline: u64,
+    pub bytes: u64,
+}
+
+impl fmt::Display for SegmentName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SegmentName { to, from, revision, first_ms, last_ms, writer, key, .. } = self;
+        write!(f, "{}/{to}-{from}-{revision}-{first_ms}-{last_ms}", entries_folder(self.timeline))?;
+        write!(f, "-{}-{}", u8::from(self.is_late), self.retention_s)?;
+        write!(f, "-{writer:08x}-{key:08x}{}", extension(*key))
+    }
+}
+
+impl fmt::Display for SnapshotName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let SnapshotName { at, revision, ms, cluster, parent, writer, key, .. } = self;
+        write!(f, "{}/{at}-{revision}-{ms}", snapshots_folder(self.timeline))?;
+        write!(f, "-{cluster:016x}-{parent:016x}-{}", self.retention_s)?;
+        write!(f, "-{writer:08x}-{key:08x}.db{}", extension(*key))
+    }
+}
+
+fn extension(key: u32) -> &'static str {
+    if key == 0 { ".zst" } else { ".zst.age" }
+}
+
+pub(super) fn timeline_folder(timeline: u64) -> String {
+    format!("{ROOT}/{timeline:016x}")
+}
+
+pub(super) fn entries_folder(timeline: u64) -> String {
+    format!("{}/{ENTRIES}", timeline_folder(timeline))
+}
+
+pub(super) fn snapshots_folder(timeline: u64) -> String {
+    format!("{}/{SNAPSHOTS}", timeline_folder(timeline))
+}
+
+/// The object with which a member tests that it may write.
+pub(super) fn probe(member: u64) -> String {
+    format!("{ROOT}/probes/{member:016x}")
+}
+
+pub(super) enum Name {
+    Segment(SegmentName),
+    Snapshot(SnapshotName),
+}
+
+impl Name {
+    /// Parses the name of an object with `bytes` bytes. Returns `None` for anything that ringd has not written.
+    pub fn parse(text: &str, bytes: u64) -> Option<Name> {
+        let [ROOT, timeline, folder, file] = text.split('/').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let timeline = u64::from_str_radix(timeline, 16).ok()?;
+        let mut fields = Fields(file.split('.').next()?.split('-'));
+        let (name, written) = if folder == ENTRIES {
+            let name = SegmentName {
+                to: fields.point()?,
+                from: fields.point()?,
+                revision: fields.number(10)?,
+                first_ms: fields.number(10)?,
+                last_ms: fields.number(10)?,
+                is_late: fields.number::<u8>(10)? == 1,
+                retention_s: fields.number(10)?,
+                writer: fields.number(16)?,
+                key: fields.number(16)?,
+                timeline,
+                bytes,
+            };
+            // A segment that does not lead forwards would make a walk along the segments endless.
+            ((name.from.index < name.to.index).then_some(Name::Segment(name))?, name.to_string())
+        } else {
+            let name = SnapshotName {
+                at: fields.point()?,
+                revision: fields.number(10)?,
+                ms: fields.number(10)?,
+                cluster: fields.number(16)?,
+                parent: fields.number(16)?,
+                retention_s: fields.number(10)?,
+                writer: fields.number(16)?,
+                key: fields.number(16)?,
+                timeline,
+                bytes,
+            };
+            (Name::Snapshot(name), name.to_string())
+        };
+        (written == text).then_some(name)
+    }
+}
+
+struct Fields<'a>(std::str::Split<'a, char>);
+
+impl Fields<'_> {
+    fn number<T: TryFrom<u64>>(&mut self, radix: u32) -> Option<T> {
+        u64::from_str_radix(self.0.next()?, radix).ok()?.try_into().ok()
+    }
+
+    fn point(&mut self) -> Option<Point> {
+        // Half of the range leaves room to count on from any index.
+        let index = self.number::<i64>(10)? as u64;
+        Some(Point { index, tag: self.number(16)? })
+    }
+}

@@ -1,0 +1,93 @@
+//! Chooses the objects from which a moment is restored.
+
+use super::catalog::Chain;
+use super::names::{SegmentName, SnapshotName};
+
+/// The moment to restore.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Target {
+    Latest,
+    /// After the last entry that was applied by this Unix time, in milliseconds.
+    Time(u64),
+    /// Right after the write that made this revision.
+    Revision(i64),
+    /// After the log entry with this index.
+    Index(u64),
+}
+
+/// A snapshot, and the segments that lead from it to a target.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Plan {
+    pub target: Target,
+    pub snapshot: SnapshotName,
+    pub segments: Vec<SegmentName>,
+    /// The segment after those, if the chain has one.
+    pub(super) next: Option<SegmentName>,
+}
+
+impl Plan {
+    /// Returns `None` if the target is outside of the chain.
+    pub fn new(chain: &Chain, target: Target) -> Option<Plan> {
+        let (root, all) = (chain.root(), chain.segments_after(chain.root()));
+        let last = chain.last_index();
+        // A snapshot may be used up to the first index, and the segments are needed up to the second.
+        let (start_max, end) = match target {
+            Target::Latest => (last, last),
+            Target::Index(index) => {
+                (root.at.index..=last).contains(&index).then_some((index, index))?
+            }
+            Target::Time(ms) => {
+                (root.ms..=chain.last_ms()).contains(&ms).then_some(())?;
+                match all.iter().rfind(|segment| segment.first_ms <= ms) {
+                    Some(it) if it.last_ms <= ms => (it.to.index, it.to.index),
+                    Some(it) => (it.from.index, it.to.index),
+                    None => (root.at.index, root.at.index),
+                }
+            }
+            Target::Revision(revision) => {
+                (root.revision..=chain.last_revision()).contains(&revision).then_some(())?;
+                // A snapshot at the same revision may have later leases and users.
+                let before = chain.snapshots().iter().rfind(|name| name.revision < revision);
+                let reaching = all.iter().find(|segment| segment.revision >= revision);
+                match before {
+                    Some(before) => (before.at.index, reaching.map_or(last, |it| it.to.index)),
+                    None => (root.at.index, root.at.index),
+                }
+            }
+        };
+        let snapshot = chain.snapshots().iter().rfind(|name| name.at.index <= start_max)?;
+        Some(Plan::between(chain, snapshot, end, target))
+    }
+
+    /// Plans the way from `snapshot` to the next snapshot of the chain, or to its end.
+    pub fn from_snapshot(chain: &Chain, snapshot: &SnapshotName) -> Plan {
+        let next = chain.snapshots().iter().find(|name| name.at.index > snapshot.at.index);
+        let end = next.map_or(chain.last_index(), |name| name.at.index);
+        Plan::between(chain, snapshot, end, Target::Index(end))
+    }
+
+    /// Plans the same target from the previous snapshot, for when this plan's is damaged.
+    pub fn from_previous(&self, chain: &Chain) -> Option<Plan> {
+        let previous =
+            chain.snapshots().iter().take_while(|name| **name != self.snapshot).last()?;
+        let end = self.segments.last().map_or(self.snapshot.at, |segment| segment.to).index;
+        Some(Plan::between(chain, previous, end, self.target))
+    }
+
+    fn between(chain: &Chain, snapshot: &SnapshotName, end: u64, target: Target) -> Plan {
+        let all = chain.segments_after(snapshot);
+        let (segments, later) = all.split_at(all.partition_point(|it| it.from.index < end));
+        Plan {
+            target,
+            snapshot: *snapshot,
+            segments: segments.to_vec(),
+            next: later.first().copied(),
+        }
+    }
+
+    /// The size of all objects.
+    pub fn bytes(&self) -> u64 {
+        self.snapshot.bytes + self.segments.iter().map(|segment| segment.bytes).sum::<u64>()
+    }
+}

@@ -1,0 +1,288 @@
+//! Restores a state: imports a snapshot, and applies the entries after it with the code that a member uses.
+//!
+//! Objects are untrusted. Each error names its object, and each time mark checks the effects of the entries before it.
+
+use std::io::{self, Write};
+
+use super::Bucket;
+use super::catalog::Timeline;
+use super::codec::{self, Identities};
+use super::names::{SegmentName, SnapshotName};
+use super::plan::{Plan, Target};
+use super::segment::{Content, Mark};
+use super::snapshot::Manifest;
+use crate::apply::import::{Import, NewIdentity};
+use crate::apply::{self, Applier};
+use crate::bbolt::read;
+use crate::membership::Cluster;
+use crate::mvcc::HashKv;
+use crate::store::Store;
+use crate::version;
+
+/// Entries and compacted versions per store transaction.
+const BATCH: usize = 256;
+
+/// Changed pages are written to the disk when they take this much memory.
+const SPILL_BYTES: u64 = 64 << 20;
+
+/// The archive that a restore reads.
+pub struct Source<'a> {
+    pub bucket: &'a mut dyn Bucket,
+    pub identities: &'a Identities,
+    /// Gets the size of each part of an object that arrives.
+    pub progress: &'a dyn Fn(u64),
+}
+
+impl Source<'_> {
+    /// Writes the etcd backup in a snapshot to `out`.
+    pub fn download(
+        &mut self,
+        name: &SnapshotName,
+        out: &mut dyn Write,
+    ) -> Result<Manifest, String> {
+        self.read(&name.to_string(), name.bytes, name.key, |mut object| {
+            let manifest = Manifest::read(name, &mut object)?;
+            manifest.copy_backup(object, out).map(|()| manifest)
+        })
+    }
+
+    /// Reads only the manifest of a snapshot.
+    pub fn manifest(&mut self, name: &SnapshotName) -> Result<Manifest, String> {
+        let progress = std::mem::replace(&mut self.progress, &|_| {});
+        let manifest = self
+            .read(&name.to_string(), name.bytes, name.key, |mut it| Manifest::read(name, &mut it));
+        self.progress = progress;
+        manifest
+    }
+
+    fn segment(&mut self, name: &SegmentName) -> Result<Content, String> {
+        self.read(&name.to_string(), name.bytes, name.key, |object| Content::read(name, object))
+    }
+
+    /// Reads a segment, or else the merged one that a member has replaced it with since the listing.
+    pub(super) fn segment_or_merged(
+        &mut self,
+        name: SegmentName,
+    ) -> Result<(SegmentName, Content), String> {
+        let error = match self.segment(&name) {
+            Ok(content) => return Ok((name, content)),
+            Err(error) => error,
+        };
+        let listed = Timeline::list(self.bucket, name.timeline, name.to.index);
+        let contains = |it: &&SegmentName| {
+            it.writer == name.writer && it.from <= name.from && it.to >= name.to
+        };
+        match listed
+            .ok()
+            .and_then(|it| it.segments.iter().filter(|it| **it != name).find(contains).copied())
+        {
+            Some(merged) => Ok((merged, self.segment(&merged).map_err(|_| error)?)),
+            None => Err(error),
+        }
+    }
+
+    fn read<T>(
+        &mut self,
+        name: &str,
+        bytes: u64,
+        key: u32,
+        parse: impl FnOnce(Box<dyn io::BufRead + '_>) -> io::Result<T>,
+    ) -> Result<T, String> {
+        let object = codec::open(self.bucket, self.identities, (name, bytes, key), self.progress);
+        object.and_then(parse).map_err(|error| match error.kind() {
+            io::ErrorKind::NotFound => format!("the object {name} is missing"),
+            io::ErrorKind::UnexpectedEof => {
+                format!("the object {name} is damaged: it is truncated")
+            }
+            io::ErrorKind::InvalidData => format!("the object {name} is damaged: {error}"),
+            _ => format!("cannot restore the object {name}: {error}"),
+        })
+    }
+}
+
+/// The disk of the store that a restore fills.
+pub trait Workspace {
+    /// Writes the changed pages of `store`, so that they take no memory. The store has no uncommitted changes.
+    fn spill(&mut self, store: &mut Store) -> Result<(), String>;
+
+    /// Reports that `bytes` more bytes of the snapshot's backup were imported.
+    fn imported(&mut self, _bytes: u64) {}
+}
+
+/// A state that is being restored.
+pub struct Replay {
+    pub applier: Applier,
+    /// The Unix time of the snapshot, or of the time mark of the last entry.
+    ms: u64,
+    /// The time of the next mark, if that mark is late.
+    late_ms: Option<u64>,
+}
+
+impl Replay {
+    /// Fills the empty `store` from `backup`, which [`Source::download`] has written for the snapshot `name`.
+    pub fn import(
+        mut store: Store,
+        workspace: &mut dyn Workspace,
+        (name, manifest, backup): (&SnapshotName, &Manifest, &[u8]),
+        compresses: bool,
+    ) -> Result<Replay, String> {
+        let damaged =
+            |what: &dyn std::fmt::Display| format!("the object {name} is damaged: {what}");
+        manifest.rules.expect_support().map_err(|error| format!("the object {name}: {error}"))?;
+        let mut import = Import::default();
+        import.set_compression(compresses);
+        let file = read::File::open(backup).map_err(|it| damaged(&it))?;
+        let mut buckets = file.buckets().map_err(|it| damaged(&it))?;
+        while let Some(bucket) = buckets.next().map_err(|it| damaged(&it))? {
+            let mut entries = file.open_bucket(&bucket).map_err(|it| damaged(&it))?;
+            while let Some(entry) = entries.next().map_err(|it| damaged(&it))? {
+                let imported = import.entry(&mut store, bucket.key, entry.key, entry.value);
+                imported.map_err(|it| damaged(&it))?;
+                workspace.imported((entry.key.len() + entry.value.len()) as u64);
+                if store.dirty_bytes() >= SPILL_BYTES {
+                    store.commit(0);
+                    workspace.spill(&mut store)?;
+                }
+            }
+        }
+        // The members of the source do not matter: a restore ends with a new cluster.
+        let cluster = Cluster::restore(name.cluster, []);
+        let becomes = NewIdentity {
+            cluster: &cluster,
+            member_id: 0,
+            position: (name.at.index, manifest.term),
+            configuration: None,
+            versions: import.origin.versions.clone(),
+        };
+        import.finish(&mut store, &becomes).map_err(|it| damaged(&it))?;
+        let options =
+            apply::Options { lease_ttl_min_s: 1, joins: false, level_max: version::LEVEL };
+        let mut applier =
+            Applier::open(store, cluster, 0, options, 0).map_err(|it| damaged(&it))?;
+        applier.follow(&manifest.rules).map_err(|it| damaged(&it))?;
+        applier.mvcc.set_compression(compresses);
+        Ok(Replay { applier, ms: name.ms, late_ms: None })
+    }
+
+    /// The Unix time at which the cluster had this state, to a tenth of a second.
+    pub fn ms(&self) -> u64 {
+        self.ms
+    }
+
+    /// Whether the state at the Unix time `ms` may have had more entries than this one, because their times are unknown.
+    /// If so, returns the next time whose state is known.
+    pub fn doubt(&self, ms: u64) -> Option<u64> {
+        self.late_ms.filter(|_| ms > self.ms)
+    }
+
+    /// Applies the segments of `plan` up to its target.
+    pub fn run(
+        &mut self,
+        source: &mut Source<'_>,
+        workspace: &mut dyn Workspace,
+        plan: &Plan,
+    ) -> Result<(), String> {
+        self.late_ms = plan.next.filter(|next| next.is_late).map(|next| next.first_ms);
+        let Some(last) = plan.segments.last() else { return self.expect_reached(plan.target) };
+        for planned in &plan.segments {
+            let (name, content) = source.segment_or_merged(*planned)?;
+            let end = match plan.target {
+                Target::Index(index) => index,
+                Target::Time(ms) if planned == last && ms < last.last_ms => {
+                    let end =
+                        content.marks.iter().rfind(|mark| mark.ms <= ms).map_or(0, |it| it.index);
+                    if let Some(next) = content.marks.iter().find(|mark| mark.index > end) {
+                        self.late_ms = next.is_late.then_some(next.ms);
+                    }
+                    end
+                }
+                _ => u64::MAX,
+            };
+            self.apply(workspace, &name, &content, end.min(planned.to.index), plan.target)?;
+        }
+        self.expect_reached(plan.target)
+    }
+
+    fn expect_reached(&self, target: Target) -> Result<(), String> {
+        let (index, revision) =
+            (self.applier.applied_index(), self.applier.mvcc.current_revision());
+        match target {
+            Target::Index(wanted) if wanted == index => Ok(()),
+            Target::Revision(wanted) if wanted == revision => Ok(()),
+            Target::Latest | Target::Time(_) => Ok(()),
+            _ => Err(format!("the objects end at revision {revision} and index {index}")),
+        }
+    }
+
+    /// Applies the entries of a segment that are not applied yet, up to the index `end`.
+    fn apply(
+        &mut self,
+        workspace: &mut dyn Workspace,
+        name: &SegmentName,
+        content: &Content,
+        end: u64,
+        target: Target,
+    ) -> Result<(), String> {
+        let done = self.applier.applied_index();
+        let mut marks = content.marks.iter().skip_while(|mark| mark.index <= done).peekable();
+        self.applier.set_lease_ttl_min(content.lease_ttl_min_s);
+        for (index, (term, data)) in (name.from.index + 1..=end).zip(&content.entries) {
+            if index <= done || target == Target::Revision(self.applier.mvcc.current_revision()) {
+                continue;
+            }
+            let applied = self.applier.replay(index, *term, data);
+            applied.map_err(|error| format!("entry {index} in the object {name}: {error}"))?;
+            self.ms = marks.peek().map_or(name.last_ms, |mark| mark.ms);
+            while let Some(mark) = marks.next_if(|mark| mark.index == index) {
+                self.pass(mark).map_err(|what| {
+                    format!("after entry {index} in the object {name}, {what} differs from the cluster's")
+                })?;
+            }
+            if index.is_multiple_of(BATCH as u64) || data.len() > 64 << 10 {
+                self.commit(workspace)?;
+            }
+        }
+        self.commit(workspace)
+    }
+
+    fn pass(&mut self, mark: &Mark) -> Result<(), &'static str> {
+        if self.applier.mvcc.current_revision() != mark.revision {
+            return Err("the revision");
+        }
+        self.applier.match_checksum(mark.checksum).then_some(()).ok_or("the checksum")
+    }
+
+    /// Commits what was applied, and finishes a pending compaction, so that the store stays as small as the cluster's.
+    fn commit(&mut self, workspace: &mut dyn Workspace) -> Result<(), String> {
+        loop {
+            self.applier.compact_step(BATCH).map_err(|error| error.to_string())?;
+            self.applier.commit().map_err(|error| error.to_string())?;
+            self.applier.store.let_go();
+            if self.applier.store.dirty_bytes() >= SPILL_BYTES {
+                workspace.spill(&mut self.applier.store)?;
+            }
+            if !self.applier.mvcc.compaction_pending() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Compares this state with the hashes that the cluster has recorded in the snapshot `name`.
+    pub fn verify(&self, name: &SnapshotName, manifest: &Manifest) -> Result<(), String> {
+        let reader = self.applier.mvcc.reader(self.applier.store.view());
+        let mut hash = HashKv::begin(&reader, 0).map_err(|error| error.to_string())?;
+        let keys = loop {
+            if let Some(value) = hash.step(&reader, usize::MAX).map_err(|it| it.to_string())? {
+                break value.hash;
+            }
+        };
+        let users = self.applier.users().map_err(|error| error.to_string())?.hash;
+        let hashes = [("keys", keys, manifest.hash_kv), ("users", users, manifest.hash_users)];
+        match hashes.iter().find(|(_, found, recorded)| found != recorded) {
+            Some((what, found, recorded)) => Err(format!(
+                "the restored {what} have the hash {found}, but the object {name} records {recorded}"
+            )),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,193 @@
+//! A segment: an object with consecutive applied entries, and marks that say when they were applied.
+//!
+//! Its content is a sequence of records, so segments are merged by joining them.
+
+use std::io::{self, Read};
+
+use bytes::{Buf, Bytes};
+use prost::encoding::{decode_varint, encode_varint};
+
+use super::Bucket;
+use super::codec::{Encoder, FAST_LEVEL, LEVEL, Recipients, damaged};
+use super::names::{Point, SegmentName};
+use crate::apply::checksum::Running;
+
+const NAME: u8 = 0;
+const ENTRY: u8 = 1;
+const MARK: u8 = 2;
+const LEASE_TTL_MIN: u8 = 3;
+/// Limit on the decompressed size. A segment has 16 MiB and one more entry, which can be as large as a request.
+const CONTENT_BYTES_MAX: u64 = 1 << 30;
+/// A segment of this size is compressed fast.
+const LARGE_BYTES: usize = 1 << 20;
+
+/// The state after the entry at `index`, and the Unix time by which the entry was applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mark {
+    pub index: u64,
+    pub ms: u64,
+    /// Whether the cluster may have applied the entries long before `ms`: this member had been down or behind.
+    pub is_late: bool,
+    pub revision: i64,
+    pub checksum: Running,
+}
+
+/// The records of a segment that is being collected.
+#[derive(Default)]
+pub(crate) struct Body {
+    records: Vec<u8>,
+    /// The index, term and data of the last entry.
+    last: Option<(u64, u64, Bytes)>,
+    has_request: bool,
+}
+
+impl Body {
+    pub fn push(&mut self, index: u64, term: u64, data: Bytes) {
+        record(&mut self.records, ENTRY, &[term, data.len() as u64]);
+        self.records.extend_from_slice(&data);
+        self.has_request |= !data.is_empty();
+        self.last = Some((index, term, data));
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Whether an entry has more than the beginning of a term or a membership change, which a restore does not need.
+    pub fn has_request(&self) -> bool {
+        self.has_request
+    }
+
+    /// The point after the last entry.
+    pub fn end(&self) -> Option<Point> {
+        self.last.as_ref().map(|(index, term, data)| Point::after(*index, *term, data))
+    }
+
+    /// Completes the segment. `lease_ttl_min_s` is the only setting of a member that changes the effect of an entry.
+    pub fn seal<'a>(
+        mut self,
+        name: SegmentName,
+        marks: impl Iterator<Item = &'a Mark>,
+        lease_ttl_min_s: i64,
+    ) -> Segment {
+        for Mark { index, ms, is_late, revision, checksum } in marks {
+            let numbers = [
+                *index,
+                *ms,
+                u64::from(*is_late),
+                *revision as u64,
+                checksum.base,
+                checksum.sum.into(),
+            ];
+            record(&mut self.records, MARK, &numbers);
+        }
+        record(&mut self.records, LEASE_TTL_MIN, &[lease_ttl_min_s as u64]);
+        if self.records.len() < LARGE_BYTES {
+            // The buffer may be that of a large segment.
+            self.records.shrink_to_fit();
+        }
+        Segment { name, records: vec![self.records.into()] }
+    }
+}
+
+fn record(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
+    out.push(kind);
+    numbers.iter().for_each(|number| encode_varint(*number, out));
+}
+
+/// A complete segment, before compression. A clone shares the bytes.
+#[derive(Clone)]
+pub(crate) struct Segment {
+    pub name: SegmentName,
+    records: Vec<Bytes>,
+}
+
+impl Segment {
+    pub fn bytes(&self) -> usize {
+        self.records.iter().map(Bytes::len).sum()
+    }
+
+    /// Appends the segment that follows this one.
+    pub fn append(&mut self, next: Segment) {
+        assert_eq!(self.name.to, next.name.from, "only consecutive segments are merged");
+        let SegmentName { from, first_ms, is_late, .. } = self.name;
+        self.name = SegmentName { from, first_ms, is_late, ..next.name };
+        self.records.extend(next.records);
+    }
+
+    /// Makes an empty body with the buffer of this segment. New memory would cost the event loop more than the copy.
+    pub fn into_body(mut self) -> Body {
+        let mut records = Vec::from(self.records.pop().unwrap_or_default());
+        records.clear();
+        Body { records, ..Body::default() }
+    }
+
+    pub fn is_merged(&self) -> bool {
+        self.records.len() > 1
+    }
+
+    pub(super) fn encode(&self, recipients: &Recipients, bucket: &dyn Bucket) -> io::Result<Bytes> {
+        let (name, mut head) = (self.name.to_string(), Vec::new());
+        record(&mut head, NAME, &[name.len() as u64]);
+        head.extend_from_slice(name.as_bytes());
+        let level = if self.is_merged() || self.bytes() < LARGE_BYTES { LEVEL } else { FAST_LEVEL };
+        let mut encoder = Encoder::new(recipients, &[], level)?;
+        encoder.write(&head, bucket)?;
+        self.records.iter().try_for_each(|records| encoder.write(records, bucket))?;
+        encoder.finish()
+    }
+}
+
+/// The content of a segment that was read from the archive.
+#[derive(Default)]
+pub(super) struct Content {
+    /// The term and data of each entry.
+    pub entries: Vec<(u64, Bytes)>,
+    pub marks: Vec<Mark>,
+    pub lease_ttl_min_s: i64,
+}
+
+impl Content {
+    /// Decompresses and parses the object `name`.
+    pub fn read(name: &SegmentName, compressed: impl io::BufRead) -> io::Result<Content> {
+        let mut records = Vec::new();
+        zstd::Decoder::with_buffer(compressed)?
+            .take(CONTENT_BYTES_MAX)
+            .read_to_end(&mut records)?;
+        let (written, content) =
+            parse(records.into()).ok_or_else(|| damaged("a record is malformed"))?;
+        if written != name.to_string() {
+            return Err(damaged("it has the content of another object"));
+        }
+        let indexes = name.from.index + 1..=name.to.index;
+        let has_all = content.entries.len() as u64 == name.to.index - name.from.index
+            && content.marks.is_sorted_by_key(|mark| mark.index)
+            && content.marks.iter().all(|mark| indexes.contains(&mark.index));
+        has_all.then_some(content).ok_or_else(|| damaged("it has other entries than its name says"))
+    }
+}
+
+fn parse(mut rest: Bytes) -> Option<(Bytes, Content)> {
+    let number = |rest: &mut Bytes| decode_varint(rest).ok();
+    let bytes = |rest: &mut Bytes| {
+        let len = number(rest).filter(|len| *len <= rest.len() as u64)?;
+        Some(rest.split_to(len as usize))
+    };
+    let (mut name, mut content, rest) = (None, Content::default(), &mut rest);
+    while let Ok(kind) = rest.try_get_u8() {
+        match kind {
+            NAME => name = Some(bytes(rest)?),
+            ENTRY => content.entries.push((number(rest)?, bytes(rest)?)),
+            MARK => content.marks.push(Mark {
+                index: number(rest)?,
+                ms: number(rest)?,
+                is_late: number(rest)? != 0,
+                revision: number(rest)?.try_into().ok()?,
+                checksum: Running { base: number(rest)?, sum: number(rest)?.try_into().ok()? },
+            }),
+            LEASE_TTL_MIN => content.lease_ttl_min_s = number(rest)?.try_into().ok()?,
+            _ => return None,
+        }
+    }
+    Some((name?, content))
+}

@@ -1,0 +1,172 @@
+//! The catalog and pruning, on made-up listings. `tests/sim/archive.rs` runs the whole backup.
+
+use super::names::Name;
+use super::*;
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// The point at `index`, in the log of the copy `copy` of the cluster.
+fn point(index: u64, copy: u8) -> Point {
+    Point::after(index, 1, &[copy])
+}
+
+/// A segment whose entries are one second apart, and each make a revision.
+fn segment(from: u64, to: u64, writer: u32) -> SegmentName {
+    SegmentName {
+        to: point(to, 0),
+        from: point(from, 0),
+        revision: to as i64,
+        first_ms: (from + 1) * 1_000,
+        last_ms: to * 1_000,
+        is_late: false,
+        retention_s: 1,
+        writer,
+        key: 0,
+        timeline: 7,
+        bytes: 1,
+    }
+}
+
+fn snapshot(index: u64) -> SnapshotName {
+    let (at, revision, ms) = (point(index, 0), index as i64, index * 1_000);
+    SnapshotName {
+        at,
+        revision,
+        ms,
+        cluster: 1,
+        parent: 0,
+        retention_s: 1,
+        writer: 1,
+        key: 9,
+        timeline: 7,
+        bytes: 1,
+    }
+}
+
+/// Makes the timeline from the texts of the names, as from a listing.
+fn timeline(snapshots: &[SnapshotName], segments: &[SegmentName]) -> Timeline {
+    let texts =
+        snapshots.iter().map(ToString::to_string).chain(segments.iter().map(ToString::to_string));
+    Timeline::new(7, texts.map(|text| Name::parse(&text, 1).unwrap()).collect())
+}
+
+fn ranges(timeline: &Timeline) -> Vec<(u64, u64)> {
+    timeline.chains().iter().map(|chain| (chain.root().at.index, chain.last_index())).collect()
+}
+
+#[test]
+fn foreign_and_altered_names_are_ignored() {
+    let name = segment(1, 2, 1).to_string();
+    let others = [
+        format!("{name}.tmp"),
+        format!("x/{name}"),
+        name.replace("v1", "v2"),
+        name.replace("entries", "x"),
+    ];
+    for text in others.into_iter().chain([segment(2, 2, 1).to_string(), names::probe(1)]) {
+        assert!(Name::parse(&text, 1).is_none(), "{text}");
+    }
+    assert!((0..name.len()).all(|len| Name::parse(&name[..len], 1).is_none()));
+}
+
+#[test]
+fn short_branch_is_a_range_of_its_own() {
+    let segments = [segment(10, 20, 1), segment(20, 25, 1), segment(20, 30, 2), segment(30, 40, 2)];
+    let found = timeline(&[snapshot(10)], &segments);
+    assert_eq!(ranges(&found), [(10, 25), (10, 40)]);
+    assert_eq!(found.stranded(&found.chains()), []);
+}
+
+#[test]
+fn promised_retention_holds_until_it_has_passed() {
+    let found =
+        timeline(&[snapshot(10)], &[SegmentName { retention_s: 100, ..segment(10, 20, 1) }]);
+    let cutoffs = [119_000, 120_000].map(|now_ms| prune::cutoff_ms(&found, 5_000, now_ms));
+    assert_eq!(cutoffs, [19_000, 115_000]);
+}
+
+#[test]
+fn missing_segment_ends_a_range_and_is_named() {
+    let segments = [segment(10, 20, 1), segment(30, 40, 1), segment(40, 50, 1), segment(50, 60, 1)];
+    let found = timeline(&[snapshot(10), snapshot(50)], &segments);
+    assert_eq!(ranges(&found), [(10, 20), (50, 60)]);
+    let [run] = found.stranded(&found.chains())[..] else { panic!("one run") };
+    assert!(segment(20, 30, 1).to_string().starts_with(run.missing().trim_end_matches('*')));
+    assert_eq!((run.first, run.last), (segments[1], segments[2]));
+}
+
+#[test]
+fn member_with_a_rolled_back_disk_has_the_latest_range() {
+    let again = SnapshotName { at: Point::root(15, 1), ms: HOUR_MS, ..snapshot(15) };
+    assert_eq!(
+        ranges(&timeline(&[snapshot(10), again], &[segment(10, 20, 1)])),
+        [(10, 20), (15, 15)]
+    );
+}
+
+#[test]
+fn entries_of_two_copies_of_a_member_are_never_joined() {
+    let other = |from: u64, copy, to: u64| SegmentName {
+        from: point(from, copy),
+        to: point(to, 1),
+        ..segment(from, to, 2)
+    };
+    let segments = [segment(10, 20, 1), segment(20, 200, 1), other(10, 0, 20), other(20, 1, 100)];
+    for chain in timeline(&[snapshot(10)], &segments).chains() {
+        let writers: Vec<u32> =
+            chain.segments_after(chain.root()).iter().map(|it| it.writer).collect();
+        assert_eq!(writers, if chain.last_index() == 200 { [1, 1] } else { [2, 2] });
+    }
+}
+
+#[test]
+fn plan_begins_at_the_last_snapshot_that_is_not_past_the_target() {
+    let segments = [segment(10, 20, 1), segment(20, 30, 1), segment(30, 40, 1)];
+    let chain = timeline(&[snapshot(10), snapshot(30)], &segments).chains().remove(0);
+    let plan =
+        |target| Plan::new(&chain, target).map(|it| (it.snapshot.at.index, it.segments.len()));
+    let times = [9_999, 10_000, 29_999, 30_000, 40_000, 40_001].map(|ms| plan(Target::Time(ms)));
+    assert_eq!(times, [None, Some((10, 0)), Some((10, 2)), Some((30, 0)), Some((30, 1)), None]);
+    let revisions = [9, 10, 30, 31, 41].map(|revision| plan(Target::Revision(revision)));
+    assert_eq!(revisions, [None, Some((10, 0)), Some((10, 2)), Some((30, 1)), None]);
+}
+
+#[test]
+fn pruning_keeps_the_window_and_the_last_state() {
+    let snapshots = [10, 30, 50].map(snapshot);
+    let segments = [10, 20, 30, 40, 50].map(|from| segment(from, from + 10, 1));
+    let found = timeline(&snapshots, &segments);
+    let left = |cutoff_ms| {
+        let gone = prune::unneeded(&found, point(0, 0), cutoff_ms, 0);
+        let snapshots: Vec<_> =
+            snapshots.into_iter().filter(|it| !gone.contains(&it.to_string())).collect();
+        let segments: Vec<_> =
+            segments.into_iter().filter(|it| !gone.contains(&it.to_string())).collect();
+        (ranges(&timeline(&snapshots, &segments)), gone.len())
+    };
+    assert_eq!(left(29_999), (vec![(10, 60)], 0));
+    assert_eq!(left(45_000), (vec![(30, 60)], 3));
+    assert_eq!(left(1_000 * HOUR_MS), (vec![(50, 60)], 6));
+}
+
+#[test]
+fn parts_of_a_merged_segment_go_unless_another_leader_has_continued_from_one() {
+    let mut segments = vec![segment(10, 20, 1), segment(20, 30, 1), segment(10, 30, 1)];
+    let gone = |segments: &[SegmentName], merged_ms| {
+        prune::unneeded(&timeline(&[snapshot(10)], segments), point(0, 0), 0, merged_ms)
+    };
+    assert_eq!(gone(&segments, 30_000), [""; 0]);
+    assert_eq!(gone(&segments, 30_001), [segments[0].to_string(), segments[1].to_string()]);
+    segments.push(segment(20, 40, 2));
+    assert_eq!(gone(&segments, 30_001), [segments[1].to_string()]);
+}
+
+#[test]
+fn recipients_are_checked_and_never_quoted() {
+    let secret = "AGE-SECRET-KEY-1QQQQQQQQ";
+    for text in [secret, "age1qqqq", "ssh-ed25519 AAAA", ","] {
+        let error = Recipients::parse(text).err().unwrap();
+        assert!(!error.contains(text), "{error}");
+    }
+    assert_eq!(Recipients::parse("").map(|recipients| recipients.id()), Ok(0));
+}

@@ -1,0 +1,395 @@
+//! What the leader uploads: segments of entries, merged segments, and snapshots.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::super::Node;
+use super::super::consumers::Compacted;
+use super::{Backup, KEPT_BEFORE_END, Stage};
+use crate::archive::{
+    Body, Mark, Point, Report, Segment, SegmentName, SnapshotName, SnapshotWriter, Survey, Task,
+};
+use crate::mutants::{self, Mutant};
+use crate::raft::{Entry, EntryKind, LogIndex};
+
+/// Maximum number of complete segments in memory. Later entries wait in the log.
+const SEALED_MAX: usize = 2;
+/// A segment is merged with others if it has less than this share of `Settings::segment_bytes`.
+const SMALL_SHARE: usize = 16;
+/// A snapshot is due early once the segments after the last one are this many times as large as it, and have
+/// `REPLAY_BYTES_MIN` bytes. This limits the time of a restore.
+const REPLAY_FACTOR: u64 = 4;
+const REPLAY_BYTES_MIN: u64 = 1 << 30;
+/// Each object in the archive delays the next survey by this time, so that listing costs little.
+const SURVEY_MS_PER_OBJECT: u64 = 50;
+/// An archive that does not grow is surveyed this many times less often.
+const IDLE_SURVEY_FACTOR: u64 = 6;
+
+/// One gapless run of uploads.
+pub(super) struct Upload {
+    /// The end of the last segment that the store has confirmed, and of the last one that is complete.
+    pub uploaded: Point,
+    sealed_to: Point,
+    /// The revision at the last time mark in a complete segment.
+    revision: i64,
+    open: Body,
+    /// The next open segment, with the buffer of the last large one.
+    spare: Body,
+    sealed: VecDeque<Segment>,
+    next_seal_ms: u64,
+    /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
+    merging: Option<(Segment, u64)>,
+    merged: Option<Segment>,
+    /// The point of the last snapshot that was begun. A merged segment must not pass over it.
+    cut: Point,
+    base: Base,
+    /// When the last survey ended, the pause after it, and the point that it checked.
+    survey: Option<(u64, u64, Point)>,
+}
+
+/// The snapshot from which the uploaded entries are restored.
+enum Base {
+    /// No survey has ended yet.
+    Unknown,
+    Missing,
+    /// The snapshot, and the size of the segments after it.
+    Found(SnapshotName, u64),
+}
+
+pub(super) struct Snapshot {
+    /// `None` while a job has it.
+    writer: Option<Box<SnapshotWriter>>,
+    name: SnapshotName,
+}
+
+impl Snapshot {
+    pub fn is_in_job(&self) -> bool {
+        self.writer.is_none()
+    }
+}
+
+/// The data that the archive keeps of an entry. A restore has other members, so it needs no membership change.
+pub(super) fn archived(entry: &Entry) -> Bytes {
+    if entry.kind == EntryKind::Normal { entry.data.clone() } else { Bytes::new() }
+}
+
+impl Upload {
+    fn at(end: Point, base: Base) -> Stage {
+        Stage::Uploading(Box::new(Upload {
+            uploaded: end,
+            sealed_to: end,
+            revision: 0,
+            open: Body::default(),
+            spare: Body::default(),
+            sealed: VecDeque::new(),
+            next_seal_ms: 0,
+            merging: None,
+            merged: None,
+            cut: end,
+            base,
+            survey: None,
+        }))
+    }
+
+    pub fn next_segment(&self) -> Option<Segment> {
+        self.sealed.front().cloned()
+    }
+
+    /// Ends the merged segment. It is dropped if the previous one still waits: its parts are in the archive anyway.
+    fn end_merging(&mut self) {
+        if let Some((segment, _)) = self.merging.take().filter(|(it, _)| it.is_merged()) {
+            self.merged.get_or_insert(segment);
+        }
+    }
+}
+
+impl Backup {
+    /// Continues the archive at `end`.
+    pub(super) fn resume(&mut self, node: &mut Node, end: Point) {
+        tracing::info!(timeline = self.timeline_name(), index = end.index, "continuing the backup");
+        self.marks.drop_to(end.index);
+        self.start_at(node, end, Base::Unknown);
+    }
+
+    fn start_at(&mut self, node: &mut Node, end: Point, base: Base) {
+        let skipped = u64::from(mutants::is_on(Mutant::BackupSkipsEntry));
+        self.read_from(node, end.index + skipped);
+        self.release(node, end);
+        self.stage = Upload::at(end, base);
+    }
+
+    fn release(&mut self, node: &mut Node, end: Point) {
+        let after = LogIndex(end.index.saturating_sub(KEPT_BEFORE_END));
+        self.consumer.inspect(|(id, _)| node.release_entries(*id, after));
+    }
+
+    fn timeline_name(&self) -> String {
+        format!("{:016x}", self.timeline)
+    }
+
+    /// Moves newly applied entries into the open segment, and completes it when it is due.
+    pub(super) fn collect(&mut self, node: &mut Node) {
+        while let (Stage::Uploading(upload), Some((id, _))) = (&mut self.stage, self.consumer)
+            && upload.sealed.len() < SEALED_MAX
+        {
+            let entries = match node.poll_entries(id) {
+                Ok(entries) => entries,
+                Err(Compacted) => return self.record_gap(node),
+            };
+            for entry in &entries {
+                upload.open.push(entry.index.0, entry.term.0, archived(entry));
+            }
+            // Entries that wait behind an upload join one segment, which is sealed when that upload has ended.
+            let is_due = entries.is_empty()
+                && upload.open.has_request()
+                && upload.sealed.is_empty()
+                && (self.is_stopping || node.now_ms >= upload.next_seal_ms);
+            if is_due || upload.open.bytes() >= self.settings.segment_bytes {
+                self.seal(node);
+            }
+            if entries.is_empty() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn record_gap(&mut self, node: &mut Node) {
+        self.status.gaps += 1;
+        tracing::error!(
+            timeline = self.timeline_name(),
+            "the backup has a gap: this member's log does not continue its end; a new snapshot follows"
+        );
+        self.lose_track(node);
+    }
+
+    fn seal(&mut self, node: &Node) {
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        let (from, Some(to)) = (upload.sealed_to, upload.open.end()) else { return };
+        let (applier, now_ms) = (&node.applier, node.unix_ms());
+        let mut marks = self.marks.seal(from.index, to.index);
+        // Empty entries have no mark.
+        if marks.is_empty() && to.index == applier.applied_index() {
+            let (revision, checksum) = (applier.mvcc.current_revision(), applier.checksum());
+            marks.push(Mark { index: to.index, ms: now_ms, is_late: false, revision, checksum });
+        }
+        // After the last mark come only empty entries, unless the segment ends within a batch.
+        let last_mark = marks.last().filter(|_| to.index == applier.applied_index());
+        let (first, last) = (self.marks.of(from.index + 1), last_mark.or(self.marks.of(to.index)));
+        upload.revision = marks.last().map_or(upload.revision, |mark| mark.revision);
+        let name = SegmentName {
+            to,
+            from,
+            revision: upload.revision,
+            first_ms: first.map_or(now_ms, |mark| mark.ms),
+            last_ms: last.map_or(now_ms, |mark| mark.ms),
+            is_late: first.is_some_and(|mark| mark.is_late),
+            retention_s: self.settings.retention_s(),
+            writer: self.writer,
+            key: self.settings.recipients.id(),
+            timeline: self.timeline,
+            bytes: 0,
+        };
+        let body = std::mem::replace(&mut upload.open, std::mem::take(&mut upload.spare));
+        upload.sealed.push_back(body.seal(name, marks.iter(), applier.options().lease_ttl_min_s));
+        upload.sealed_to = to;
+        upload.next_seal_ms = node.now_ms + self.settings.upload_interval_ms;
+    }
+
+    /// Chooses the next merged segment, survey, test write or snapshot step.
+    pub(super) fn next_upkeep(&mut self, node: &mut Node) -> Option<Task> {
+        if let Stage::Uploading(upload) = &mut self.stage {
+            if upload.merging.as_ref().is_some_and(|(_, due_ms)| node.now_ms >= *due_ms) {
+                upload.end_merging();
+            }
+            if let Some(segment) = upload.merged.take() {
+                return Some(Task::Merge(segment));
+            }
+        }
+        if self.snapshot.is_none() {
+            if let Some(end) = self.due_survey(node) {
+                return Some(Task::Survey { timeline: self.timeline, end, now_ms: node.unix_ms() });
+            }
+            if self.needs_probe {
+                return Some(Task::Probe { member: node.options.metadata.member_id });
+            }
+            self.begin_snapshot(node);
+        }
+        let writer = self.snapshot.as_mut()?.writer.take()?;
+        let ((view, revisions), applier) = (writer.read_view(), &node.applier);
+        let reader = applier.mvcc.guarded_reader(applier.store.read_guard(view), revisions);
+        Some(Task::Snapshot(writer, Box::new(reader)))
+    }
+
+    /// The point to check, if a survey is due.
+    fn due_survey(&mut self, node: &Node) -> Option<Point> {
+        let upload = match &mut self.stage {
+            Stage::Uploading(upload) => upload,
+            Stage::Rootless { prune_ms } if self.needs_probe && node.now_ms >= *prune_ms => {
+                *prune_ms = node.now_ms + self.settings.survey_interval_ms();
+                return Some(Point::root(0, 0));
+            }
+            _ => return None,
+        };
+        let is_due = upload.survey.is_none_or(|(ended_ms, pause_ms, checked)| {
+            let factor = if checked == upload.uploaded { IDLE_SURVEY_FACTOR } else { 1 };
+            node.now_ms >= ended_ms + pause_ms * factor
+        });
+        // The entries before the last snapshot say nothing about what can be restored after it.
+        (is_due && upload.uploaded.index >= upload.cut.index).then_some(upload.uploaded)
+    }
+
+    fn is_snapshot_due(&self, node: &Node, upload: &Upload) -> bool {
+        match &upload.base {
+            Base::Unknown => false,
+            Base::Missing => true,
+            Base::Found(base, bytes) => {
+                let is_old =
+                    node.unix_ms().saturating_sub(base.ms) >= self.settings.snapshot_interval_ms();
+                (is_old && upload.uploaded.index > base.at.index)
+                    || *bytes > (REPLAY_FACTOR * base.bytes).max(REPLAY_BYTES_MIN)
+                    // The newest state must not depend on a key that was replaced.
+                    || base.key != self.settings.recipients.id()
+            }
+        }
+    }
+
+    /// Begins a snapshot if one is due, and a segment can end at the applied index.
+    fn begin_snapshot(&mut self, node: &mut Node) {
+        let (index, term) = (node.applier.applied_index(), node.applier.applied_term());
+        if node.background.is_damaged() || node.applier.store.has_uncommitted() {
+            return;
+        }
+        match &self.stage {
+            Stage::Rootless { .. } => {
+                self.marks.drop_to(index);
+                self.start_at(node, Point::root(index, term), Base::Missing);
+            }
+            Stage::Uploading(upload)
+                if self.is_snapshot_due(node, upload)
+                    && upload.sealed.len() < SEALED_MAX
+                    && upload.open.end().unwrap_or(upload.sealed_to).index == index =>
+            {
+                self.seal(node)
+            }
+            _ => return,
+        }
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        upload.cut = upload.sealed_to;
+        let begun = node.applier.parent().map_err(Into::into).and_then(|parent| {
+            let name = SnapshotName {
+                at: upload.cut,
+                revision: node.applier.mvcc.current_revision(),
+                ms: node.unix_ms(),
+                cluster: node.options.metadata.cluster_id,
+                parent,
+                retention_s: self.settings.retention_s(),
+                writer: self.writer,
+                key: self.settings.recipients.id(),
+                timeline: self.timeline,
+                bytes: 0,
+            };
+            SnapshotWriter::begin(&mut node.applier, name)
+        });
+        match begun {
+            Ok(it) => self.snapshot = Some(Snapshot { name: it.name, writer: Some(Box::new(it)) }),
+            Err(error) => node.report_damage(error.into_corruption()),
+        }
+    }
+
+    pub(super) fn handle_upload(&mut self, node: &mut Node, report: Report) {
+        match report {
+            Report::Uploaded(segment, bytes) => self.uploaded(node, segment, bytes),
+            Report::Merged(bytes) => self.status.uploaded_bytes += bytes,
+            // The snapshot is gone if its store was replaced.
+            Report::SnapshotContinues(writer) => {
+                if let Some(snapshot) =
+                    self.snapshot.as_mut().filter(|it| it.name.at == writer.name.at)
+                {
+                    snapshot.writer = Some(writer);
+                }
+            }
+            Report::SnapshotDone(name) => self.snapshot_done(name),
+            Report::SnapshotUnreadable(corruption) => {
+                self.snapshot.take().inspect(|_| node.report_damage(corruption));
+            }
+            Report::Survey(survey) => self.surveyed(node, survey),
+            Report::Probed | Report::Tail(_) => {}
+        }
+        if let Stage::Uploading(upload) = &self.stage
+            && let Base::Found(base, _) = &upload.base
+        {
+            self.broken_since_ms = None;
+            self.status.restorable_index = upload.uploaded.index.max(base.at.index);
+        }
+    }
+
+    fn uploaded(&mut self, node: &mut Node, segment: Segment, bytes: u64) {
+        self.status.uploaded_bytes += bytes;
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        // The job may be from before a gap or a leader change.
+        if upload.sealed.pop_front_if(|first| first.name == segment.name).is_none() {
+            return;
+        }
+        let SegmentName { from, to, .. } = segment.name;
+        upload.uploaded = to;
+        if let Base::Found(_, after) = &mut upload.base {
+            *after += bytes;
+        }
+        let is_small = segment.bytes() < self.settings.segment_bytes / SMALL_SHARE;
+        let is_full = |(it, _): &(Segment, u64)| it.bytes() >= self.settings.segment_bytes / 2;
+        if !is_small || from == upload.cut || upload.merging.as_ref().is_some_and(is_full) {
+            upload.end_merging();
+        }
+        match &mut upload.merging {
+            Some((merging, _)) => merging.append(segment),
+            None if is_small => {
+                upload.merging = Some((segment, node.now_ms + self.settings.merge_interval_ms));
+            }
+            None => upload.spare = segment.into_body(),
+        }
+        self.marks.drop_to(to.index);
+        self.release(node, to);
+    }
+
+    fn snapshot_done(&mut self, name: SnapshotName) {
+        self.snapshot = None;
+        self.status.snapshots += 1;
+        self.status.uploaded_bytes += name.bytes;
+        tracing::info!(object = %name, bytes = name.bytes, "uploaded a snapshot to the backup");
+        if let Stage::Uploading(upload) = &mut self.stage {
+            // A snapshot from an earlier run may be a base too. The survey finds that out.
+            upload.base = if upload.cut == name.at { Base::Found(name, 0) } else { Base::Unknown };
+            upload.survey = None;
+        }
+    }
+
+    fn surveyed(&mut self, node: &Node, Survey { end, base, oldest_ms, objects, pruned }: Survey) {
+        match pruned {
+            Ok(0) => {}
+            Ok(objects) => tracing::debug!(objects, "pruned the backup"),
+            Err(error) => {
+                self.status.failures += 1;
+                tracing::warn!(%error, "the backup cannot delete old objects; the archive keeps growing");
+            }
+        }
+        let timeline = self.timeline_name();
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        // The survey may be from before a gap or a leader change.
+        if end.index < upload.cut.index {
+            return;
+        }
+        let pause_ms =
+            self.settings.survey_interval_ms().max(objects as u64 * SURVEY_MS_PER_OBJECT);
+        upload.survey = Some((node.now_ms, pause_ms, end));
+        self.status.oldest_ms = oldest_ms;
+        if base.is_none() && matches!(upload.base, Base::Found(..)) {
+            self.status.gaps += 1;
+            tracing::error!(timeline, "objects of the backup are missing; a new snapshot follows");
+        }
+        upload.base = base.map_or(Base::Missing, |(base, bytes)| Base::Found(base, bytes));
+        if base.is_none() {
+            self.broken_since_ms.get_or_insert(node.unix_ms());
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Makes the asynchronous calls of the crate `object_store` blocking, on a runtime that belongs to the calling thread.
+
+use std::cell::Cell;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_lite::{StreamExt, stream};
+use object_store::path::Path;
+use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
+use tokio::runtime::Runtime;
+
+use super::Location;
+use crate::archive::Bucket;
+
+/// Maximum length of an error message. It may quote a whole page of a proxy.
+const ERROR_CHARS_MAX: usize = 1_000;
+
+thread_local! {
+    static IS_IN_CLIENT: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Whether this thread is within a call of the crate `object_store`.
+pub(super) fn is_in_client() -> bool {
+    IS_IN_CLIENT.get()
+}
+
+pub struct ObjectBucket {
+    location: Location,
+    /// Whether a missing directory is created.
+    writes: bool,
+    /// `None` until the first call, and while the client cannot be built.
+    client: Option<Client>,
+}
+
+struct Client {
+    /// The unfinished upload in parts. It is dropped before the runtime.
+    upload: Option<(Path, Box<dyn MultipartUpload>)>,
+    store: Arc<dyn ObjectStore>,
+    runtime: Runtime,
+}
+
+impl ObjectBucket {
+    pub fn for_reading(location: &Location) -> ObjectBucket {
+        ObjectBucket { location: location.clone(), writes: false, client: None }
+    }
+
+    pub(super) fn for_writing(location: &Location) -> ObjectBucket {
+        ObjectBucket { writes: true, ..ObjectBucket::for_reading(location) }
+    }
+
+    /// Runs `work` with the client. Code of `object_store` runs only within this call.
+    fn call<T>(&mut self, work: impl FnOnce(&mut Client) -> io::Result<T>) -> io::Result<T> {
+        if self.writes {
+            self.location.prepare()?;
+        }
+        IS_IN_CLIENT.set(true);
+        let result = self.client().and_then(work);
+        IS_IN_CLIENT.set(false);
+        result
+    }
+
+    fn client(&mut self) -> io::Result<&mut Client> {
+        let client = match self.client.take() {
+            Some(client) => client,
+            None => Client {
+                upload: None,
+                store: self.location.open()?,
+                runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
+            },
+        };
+        Ok(self.client.insert(client))
+    }
+
+    fn path(&self, name: &str) -> Path {
+        name.split('/').fold(self.location.folder.clone(), Path::join)
+    }
+}
+
+impl Bucket for ObjectBucket {
+    fn list(
+        &mut self,
+        folder: &str,
+        after: &str,
+        visit: &mut dyn FnMut(&str, u64),
+    ) -> io::Result<()> {
+        let (folder, offset) = (self.path(folder), (!after.is_empty()).then(|| self.path(after)));
+        let root = self.location.folder.to_string();
+        self.call(|Client { store, runtime, .. }| {
+            runtime.block_on(async {
+                let mut objects = match &offset {
+                    Some(offset) => store.list_with_offset(Some(&folder), offset),
+                    None => store.list(Some(&folder)),
+                };
+                while let Some(object) = objects.try_next().await.map_err(describe)? {
+                    let name = object.location.as_ref().strip_prefix(&root).unwrap_or_default();
+                    visit(name.trim_start_matches('/'), object.size);
+                }
+                Ok(())
+            })
+        })
+    }
+
+    fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes> {
+        let path = self.path(name);
+        self.call(|Client { store, runtime, .. }| {
+            runtime.block_on(store.get_range(&path, part)).map_err(describe)
+        })
+    }
+
+    fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
+        let path = self.path(name);
+        self.call(|Client { store, runtime, .. }| {
+            runtime.block_on(store.put(&path, content.into())).map(drop).map_err(describe)
+        })
+    }
+
+    fn put_part(&mut self, name: &str, part: Bytes, is_last: bool) -> io::Result<()> {
+        let path = self.path(name);
+        self.call(|Client { store, runtime, upload: unfinished }| {
+            runtime.block_on(async {
+                // Aborting only frees the parts. A rule of the bucket must do that after a crash anyway.
+                if let Some((_, mut abandoned)) = unfinished.take_if(|(other, _)| *other != path) {
+                    let _ = abandoned.abort().await;
+                }
+                let mut upload = match unfinished.take() {
+                    Some((_, upload)) => upload,
+                    None => store.put_multipart(&path).await.map_err(describe)?,
+                };
+                let mut result = upload.put_part(part.into()).await;
+                if result.is_ok() && is_last {
+                    result = upload.complete().await.map(drop);
+                }
+                match result {
+                    Err(_) => _ = upload.abort().await,
+                    Ok(()) if !is_last => *unfinished = Some((path, upload)),
+                    Ok(()) => {}
+                }
+                result.map_err(describe)
+            })
+        })
+    }
+
+    fn give_way(&self) {
+        // A thread that has the processor otherwise keeps it for milliseconds, whatever its priority.
+        std::thread::yield_now();
+    }
+
+    fn delete(&mut self, names: &[String]) -> io::Result<()> {
+        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
+        self.call(|Client { store, runtime, .. }| {
+            runtime.block_on(async {
+                let mut deleted = store.delete_stream(stream::iter(paths).boxed());
+                while let Some(result) = deleted.next().await {
+                    match result {
+                        Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
+                        Err(error) => return Err(describe(error)),
+                    }
+                }
+                Ok(())
+            })
+        })
+    }
+}
+
+/// Converts an error, and adds the causes that its text leaves out, such as a refused connection.
+fn describe(error: object_store::Error) -> io::Error {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(std::error::Error::source(&error), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    // After its code and message, S3 may quote the request with its session token.
+    if let Some(end) =
+        ["</Message>", "</Code>"].iter().find_map(|tag| Some(text.find(tag)? + tag.len()))
+    {
+        text.truncate(end);
+    }
+    for name in ["AWS_SESSION_TOKEN", "AWS_SECRET_ACCESS_KEY"] {
+        if let Some(secret) = std::env::var(name).ok().filter(|secret| secret.len() >= 8) {
+            text = text.replace(&secret, name);
+        }
+    }
+    let is_missing = matches!(error, object_store::Error::NotFound { .. });
+    let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+    let plain = text.chars().map(|it| if it.is_control() { ' ' } else { it });
+    io::Error::new(kind, plain.take(ERROR_CHARS_MAX).collect::<String>())
+}

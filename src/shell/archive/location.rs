@@ -1,0 +1,232 @@
+//! The URL of an archive, and the client for it. Errors never quote the URL, which may hold a secret by mistake.
+
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::local::LocalFileSystem;
+use object_store::path::Path;
+use object_store::{BackoffConfig, ObjectStore, RetryConfig};
+use url::Url;
+
+use crate::archive;
+
+const FORMS: &str =
+    "must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///PATH";
+/// An option whose name contains one of these is a credential. The command line is no place for it.
+const SECRETS: [&str; 5] = ["secret", "key", "token", "sas", "password"];
+/// The client repeats a request this often. After that, the member decides when to try again.
+const RETRIES_MAX: usize = 3;
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Clone, Debug)]
+pub struct Location {
+    kind: Kind,
+    /// The URL without its options.
+    name: String,
+    /// The folder of the archive in the bucket.
+    pub(super) folder: Path,
+    /// Settings of the crate `object_store`, from the query of the URL.
+    options: Vec<(String, String)>,
+}
+
+#[derive(Clone, Debug)]
+enum Kind {
+    S3(String),
+    Google(String),
+    Azure(String),
+    Directory(PathBuf),
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.name)
+    }
+}
+
+impl Location {
+    pub fn parse(text: &str) -> Result<Location, String> {
+        let mut url = Url::parse(text.trim()).map_err(|_| FORMS)?;
+        let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
+        let is_secret = |(name, _): &(String, String)| {
+            SECRETS.iter().any(|it| name.to_lowercase().contains(it))
+        };
+        if !url.username().is_empty() || url.password().is_some() || options.iter().any(is_secret) {
+            return Err("credentials belong in the environment, not in the URL".to_owned());
+        }
+        url.set_query(None);
+        let bucket = url.host_str().unwrap_or_default().to_owned();
+        let kind = match url.scheme() {
+            _ if url.fragment().is_some() => return Err("write # in a path as %23".to_owned()),
+            // `file://backups` names a host, and `file:backups` would mean `/backups`.
+            "file" if !bucket.is_empty() || !text.contains(":/") => {
+                return Err(
+                    "a directory needs an absolute path, as in file:///var/backups".to_owned()
+                );
+            }
+            "file" => Kind::Directory(url.to_file_path().map_err(|()| FORMS)?),
+            _ if url.port().is_some() => {
+                return Err(
+                    "the host is the bucket; name a server with ?endpoint=https://HOST:PORT"
+                        .to_owned(),
+                );
+            }
+            "s3" if !bucket.is_empty() => Kind::S3(bucket),
+            "gs" if !bucket.is_empty() => Kind::Google(bucket),
+            "az" if !bucket.is_empty() => Kind::Azure(bucket),
+            _ => return Err(FORMS.to_owned()),
+        };
+        let folder = match kind {
+            Kind::Directory(_) => Path::default(),
+            _ => Path::from_url_path(url.path()).map_err(|error| error.to_string())?,
+        };
+        options.iter().try_for_each(|(name, value)| check_option(&kind, name, value))?;
+        Ok(Location { kind, name: url.into(), folder, options })
+    }
+
+    /// Builds the client, which sends no request yet.
+    pub(super) fn open(&self) -> io::Result<Arc<dyn ObjectStore>> {
+        // The HTTP client takes its cryptography from this process-wide setting. It fails only if it is set already.
+        let _ = rustls::crypto::ring::default_provider().install_default();
+        let backoff = BackoffConfig::default();
+        let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
+        // The three builders have the same methods, but no common trait.
+        macro_rules! build {
+            ($builder:expr) => {{
+                // An endpoint with http:// is a decision of the operator. No default endpoint uses it.
+                let mut builder = $builder.with_retry(retry).with_config("allow_http".parse()?, "true");
+                for (name, value) in &self.options {
+                    builder = builder.with_config(name.parse()?, value);
+                }
+                Arc::new(builder.build()?)
+            }};
+        }
+        Ok(match &self.kind {
+            Kind::S3(bucket) => {
+                check_environment::<AmazonS3ConfigKey>("AWS_")?;
+                let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
+                let endpoint = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
+                // The HTTP client panics on an endpoint that is no URL.
+                let mut urls = endpoint.iter().filter_map(|key| builder.get_config_value(key));
+                urls.try_for_each(|url| check_endpoint(&url)).map_err(io::Error::other)?;
+                build!(builder)
+            }
+            Kind::Google(bucket) => {
+                build!(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket))
+            }
+            Kind::Azure(name) => {
+                check_environment::<AzureConfigKey>("AZURE_")?;
+                build!(MicrosoftAzureBuilder::from_env().with_container_name(name))
+            }
+            Kind::Directory(path) => {
+                path.read_dir()
+                    .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
+                Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))
+            }
+        })
+    }
+
+    /// Creates the folders of an archive in a directory so that only their owner can enter. The client would make them
+    /// readable for all. A missing parent is a typing error, or a volume that is not mounted.
+    pub(super) fn prepare(&self) -> io::Result<()> {
+        let Kind::Directory(path) = &self.kind else { return Ok(()) };
+        [path.clone(), path.join(archive::ROOT)].iter().try_for_each(|dir| {
+            match DirBuilder::new().mode(0o700).create(dir) {
+                Err(error) if !dir.is_dir() => {
+                    Err(io::Error::other(format!("{}: {error}", dir.display())))
+                }
+                _ => Ok(()),
+            }
+        })
+    }
+}
+
+/// Refuses a line break in a variable that the client reads, as a secret made with `echo` has one. The client would
+/// panic.
+fn check_environment<Key: std::str::FromStr>(prefix: &str) -> io::Result<()> {
+    for (name, value) in std::env::vars_os() {
+        let name = name.to_string_lossy();
+        let is_read = name.starts_with(prefix) && name.to_lowercase().parse::<Key>().is_ok();
+        if is_read
+            && value.to_string_lossy().contains(char::is_control)
+            && !name.contains("CERTIFICATE")
+        {
+            return Err(io::Error::other(format!(
+                "the variable {name} contains a line break or a tab"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
+    let is_known = match kind {
+        Kind::S3(_) => name.parse::<AmazonS3ConfigKey>().is_ok(),
+        Kind::Google(_) => name.parse::<GoogleConfigKey>().is_ok(),
+        Kind::Azure(_) => name.parse::<AzureConfigKey>().is_ok(),
+        Kind::Directory(_) => false,
+    };
+    if value.contains(char::is_control) {
+        return Err(format!("the option {name:?} contains a control character"));
+    }
+    if !is_known {
+        return Err(format!("the option {name:?} is unknown"));
+    }
+    if name.contains("endpoint") || name.ends_with("url") { check_endpoint(value) } else { Ok(()) }
+}
+
+fn check_endpoint(text: &str) -> Result<(), String> {
+    let is_usable = |url: &Url| {
+        ["http", "https"].contains(&url.scheme())
+            && url.password().is_none()
+            && url.username().is_empty()
+    };
+    match Url::parse(text) {
+        Ok(url) if is_usable(&url) && text.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(()),
+        _ => Err("the endpoint must be https://HOST[:PORT] or http://HOST[:PORT]".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn url_names_a_store_and_a_folder() {
+        for (text, name, folder) in [
+            ("s3://b/a/x%20y/?region=eu&endpoint=http://127.0.0.1:1", "s3://b/a/x%20y/", "a/x y"),
+            (" gs://b ", "gs://b", ""),
+            ("az://c/p?account_name=a", "az://c/p", "p"),
+            ("file:///var/b", "file:///var/b", ""),
+        ] {
+            let location = Location::parse(text).unwrap();
+            assert_eq!((location.to_string(), location.folder.as_ref()), (name.to_owned(), folder));
+        }
+    }
+
+    #[test]
+    fn wrong_url_is_refused_without_being_quoted() {
+        for (text, cause) in [
+            ("/var/hunter2", "must be s3://"),
+            ("https://hunter2", "must be s3://"),
+            ("s3:///hunter2", "must be s3://"),
+            ("file://hunter2/x", "absolute path"),
+            ("file:hunter2", "absolute path"),
+            ("s3://a:hunter2@b", "credentials"),
+            ("s3://b?secret_access_key=hunter2", "credentials"),
+            ("s3://hunter2:9000/b", "?endpoint="),
+            ("s3://b?endpoint=hunter2:9000", "must be https://"),
+            ("s3://b?endpoint=http://hunter2@b", "must be https://"),
+            ("s3://b?regoin=hunter2", "unknown"),
+        ] {
+            let error = Location::parse(text).unwrap_err();
+            assert!(error.contains(cause) && !error.contains("hunter2"), "{text}: {error}");
+        }
+    }
+}

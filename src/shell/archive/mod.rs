@@ -1,0 +1,26 @@
+//! The object store of the continuous backup.
+//!
+//! ```text
+//! location.rs   the URL of an archive
+//! bucket.rs     blocking calls to the crate `object_store`
+//! threads.rs    runs a member's jobs
+//! ```
+
+mod bucket;
+mod location;
+mod threads;
+
+use crate::archive::{Recipients, Settings};
+use crate::config;
+
+pub use bucket::ObjectBucket;
+pub use location::Location;
+pub use threads::ArchiveThreads;
+
+/// Checks the flags of the backup, without any request to the store.
+pub fn settings(flags: &config::Backup) -> Result<(Location, Settings), String> {
+    let location = Location::parse(&flags.url).map_err(|it| format!("--ringd-backup-url: {it}"))?;
+    let recipients = Recipients::parse(&flags.recipients);
+    let recipients = recipients.map_err(|it| format!("--ringd-backup-recipients: {it}"))?;
+    Ok((location, Settings::new(recipients, flags.retention_ms)))
+}

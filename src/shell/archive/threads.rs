@@ -1,0 +1,76 @@
+//! The threads that run a member's backup jobs, one for each lane. A store that hangs blocks nothing else.
+
+use std::io;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+
+use super::{Location, ObjectBucket, bucket};
+use crate::archive::{Job, Lane, Outcome};
+use crate::shell::runtime::mailbox::Wakeup;
+
+/// Clients come first on a busy machine. The threads still get a quarter and a tenth of a core.
+const ENTRIES_NICENESS: libc::c_int = 5;
+const UPKEEP_NICENESS: libc::c_int = 10;
+const FAILED_LOG_INTERVAL: Duration = Duration::from_secs(600);
+
+pub struct ArchiveThreads {
+    entries: SyncSender<Box<Job>>,
+    upkeep: SyncSender<Box<Job>>,
+    outcomes: Receiver<Outcome>,
+}
+
+impl ArchiveThreads {
+    /// `bell` is rung after each job.
+    pub fn start(location: &Location, bell: &Wakeup) -> io::Result<ArchiveThreads> {
+        survive_client_panics();
+        // Each lane has at most one job, so no sender ever waits.
+        let (finished, outcomes) = sync_channel(2);
+        let spawn = |name: &str, niceness: libc::c_int| {
+            let (sender, jobs) = sync_channel::<Box<Job>>(1);
+            let (location, finished, bell) = (location.clone(), finished.clone(), bell.clone());
+            let work = move || {
+                // SAFETY: no pointers are passed. On Linux it affects only this thread, and a failure does no harm.
+                unsafe { libc::nice(niceness) };
+                let mut bucket = ObjectBucket::for_writing(&location);
+                for job in jobs {
+                    // Without a receiver, the member has stopped.
+                    let _ = finished.send(job.run(&mut bucket));
+                    bell.ring();
+                }
+            };
+            std::thread::Builder::new().name(name.to_owned()).spawn(work).map(|_| sender)
+        };
+        Ok(ArchiveThreads {
+            entries: spawn("ringd-backup", ENTRIES_NICENESS)?,
+            upkeep: spawn("ringd-upkeep", UPKEEP_NICENESS)?,
+            outcomes,
+        })
+    }
+
+    pub fn run(&self, job: Box<Job>) {
+        let lane = if job.lane() == Lane::Entries { &self.entries } else { &self.upkeep };
+        lane.send(job).expect("the thread lives as long as its sender");
+    }
+
+    pub fn outcomes(&self) -> impl Iterator<Item = Outcome> {
+        self.outcomes.try_iter()
+    }
+}
+
+/// Makes a panic in the store's client stop only its thread. A panic otherwise ends the process, and the client panics on
+/// some malformed settings and responses. The age of the backup then rises, which raises the alert.
+fn survive_client_panics() {
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !bucket::is_in_client() {
+            return usual(panic);
+        }
+        loop {
+            tracing::error!(
+                error = panic.payload_as_str().unwrap_or_default(),
+                "the backup's client has failed; check its settings, and restart this member"
+            );
+            std::thread::sleep(FAILED_LOG_INTERVAL);
+        }
+    }));
+}

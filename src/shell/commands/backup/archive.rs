@@ -1,0 +1,196 @@
+//! Opens an archive, and restores a state from it into a store file.
+
+use std::io::{BufWriter, Write};
+use std::path::{Path, PathBuf};
+
+use indicatif::ProgressBar;
+use tempfile::NamedTempFile;
+
+use super::choose::show;
+use crate::archive::{
+    self, Catalog, Chain, Choice, Identities, Manifest, Plan, Replay, SnapshotName, Source, Target,
+    Workspace,
+};
+use crate::shell::archive::{Location, ObjectBucket};
+use crate::shell::commands::snapshot::{source, unpack};
+use crate::shell::disk::files;
+use crate::shell::disk::store_file::{self, StoreFile, StoreWriter, Sync};
+use crate::shell::progress_bar;
+use crate::store::Store;
+
+pub struct Archive {
+    bucket: ObjectBucket,
+    identities: Identities,
+}
+
+/// The file of the store that a restore fills.
+pub struct Output {
+    path: PathBuf,
+    writer: StoreWriter,
+    bar: ProgressBar,
+}
+
+impl Workspace for Output {
+    fn spill(&mut self, store: &mut Store) -> Result<(), String> {
+        self.writer.checkpoint(store).map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+
+    fn imported(&mut self, bytes: u64) {
+        self.bar.inc(bytes);
+    }
+}
+
+impl Output {
+    /// Makes `store` durable.
+    pub fn finish(self, store: &mut Store) -> Result<(), String> {
+        self.writer.finish(store).map_err(|error| format!("{}: {error}", self.path.display()))
+    }
+}
+
+/// Where a restore puts its store.
+#[derive(Clone, Copy)]
+pub enum Place<'a> {
+    /// The empty store file of a new member.
+    Member(&'a Path),
+    /// A file without a name, so that nothing stays after an interruption. It is in this folder, or else in TMPDIR.
+    Temporary(Option<&'a Path>),
+}
+
+impl Place<'_> {
+    fn folder(&self) -> Option<&Path> {
+        match self {
+            Place::Member(path) => path.parent(),
+            Place::Temporary(folder) => *folder,
+        }
+    }
+
+    fn open(self) -> Result<(StoreFile, PathBuf), String> {
+        if let Place::Member(path) = self {
+            return Ok((StoreFile::open(path, false, Sync::Once)?, path.to_owned()));
+        }
+        let folder = self.folder().map_or_else(std::env::temp_dir, Path::to_owned);
+        let file = NamedTempFile::new_in(&folder).and_then(|mut file| {
+            let image = store_file::initial_store(u64::from_be_bytes(files::random()?));
+            file.write_all(&image).map(|()| file)
+        });
+        let file = file.map_err(|error| {
+            format!("cannot make a temporary file in {}: {error}", folder.display())
+        })?;
+        Ok((StoreFile::open(file.path(), false, Sync::Once)?, folder))
+    }
+}
+
+/// A snapshot whose backup is in a temporary file.
+pub struct Downloaded {
+    name: SnapshotName,
+    pub manifest: Manifest,
+    backup: source::Source,
+}
+
+impl Downloaded {
+    pub fn import(self, place: Place<'_>, compresses: bool) -> Result<(Replay, Output), String> {
+        let (StoreFile { store, writer }, path) = place.open()?;
+        let database = self.backup.database();
+        let bar = progress_bar::of_step("importing it", database.len() as u64);
+        let mut output = Output { path, writer, bar };
+        let replay =
+            Replay::import(store, &mut output, (&self.name, &self.manifest, database), compresses);
+        output.bar.finish_and_clear();
+        Ok((replay?, output))
+    }
+}
+
+impl Archive {
+    /// Lists the archive at `url`. `identities` are files with secret keys.
+    pub fn open(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
+        let location = Location::parse(url).map_err(|error| format!("URL: {error}"))?;
+        let bucket = ObjectBucket::for_reading(&location);
+        let mut archive = Archive { bucket, identities: Identities::default() };
+        for path in identities {
+            if path.to_string_lossy().starts_with("AGE-SECRET-KEY") {
+                return Err("--identity takes the name of a file, not the key itself".to_owned());
+            }
+            let file = std::fs::read(path).map_err(|error| error.to_string());
+            let added = file.and_then(|file| archive.identities.add(&file));
+            added.map_err(|error| format!("{}: {error}", path.display()))?;
+        }
+        let catalog = Catalog::list(&mut archive.bucket);
+        let catalog = catalog.map_err(|error| format!("cannot list {location}: {error}"))?;
+        if catalog.timelines().is_empty() {
+            return Err(format!(
+                "{location} has no backup; the URL must be that of --ringd-backup-url"
+            ));
+        }
+        Ok((archive, catalog))
+    }
+
+    fn reading<T>(&mut self, bar: ProgressBar, read: impl FnOnce(&mut Source<'_>) -> T) -> T {
+        let progress = &|bytes| bar.inc(bytes);
+        let result =
+            read(&mut Source { bucket: &mut self.bucket, identities: &self.identities, progress });
+        bar.finish_and_clear();
+        result
+    }
+
+    pub fn manifest(&mut self, name: &SnapshotName) -> Result<Manifest, String> {
+        self.reading(ProgressBar::hidden(), |source| source.manifest(name))
+    }
+
+    pub fn choose(&mut self, chains: &[Chain], target: Target) -> Result<Choice, String> {
+        self.reading(ProgressBar::hidden(), |source| archive::choose(source, chains, target))
+    }
+
+    pub fn download(
+        &mut self,
+        name: &SnapshotName,
+        place: Place<'_>,
+    ) -> Result<Downloaded, String> {
+        let file = unpack::temporary_file(place.folder())?;
+        let mut out = BufWriter::with_capacity(1 << 20, &file);
+        let bar = progress_bar::of_step("downloading the snapshot", name.bytes);
+        let manifest = self.reading(bar, |source| source.download(name, &mut out))?;
+        out.into_inner().map_err(|error| format!("temporary file: {}", error.error()))?;
+        Ok(Downloaded { name: *name, manifest, backup: source::Source::map(&file)? })
+    }
+
+    pub fn apply(
+        &mut self,
+        plan: &Plan,
+        replay: &mut Replay,
+        output: &mut Output,
+    ) -> Result<(), String> {
+        let bar = progress_bar::of_step("applying entries", plan.bytes() - plan.snapshot.bytes);
+        self.reading(bar, |source| replay.run(source, output, plan))
+    }
+
+    /// Restores the target of `plan`. If its snapshot cannot be read, the previous one of `chain` is used.
+    pub fn restore(
+        &mut self,
+        (chain, plan): &(Chain, Plan),
+        place: Place<'_>,
+        compresses: bool,
+    ) -> Result<(Replay, Output), String> {
+        let (snapshot, plan) = match self.download(&plan.snapshot, place) {
+            Ok(snapshot) => (snapshot, plan.clone()),
+            Err(error) => {
+                let previous = plan.from_previous(chain).ok_or(&error)?;
+                let snapshot = self.download(&previous.snapshot, place).map_err(|_| &error)?;
+                eprintln!("warning: {error}; using the previous snapshot, and more entries");
+                (snapshot, previous)
+            }
+        };
+        let (mut replay, mut output) = snapshot.import(place, compresses)?;
+        self.apply(&plan, &mut replay, &mut output)?;
+        if let Target::Time(ms) = plan.target
+            && let Some(known_ms) = replay.doubt(ms)
+        {
+            let (before, after) = (show(replay.ms()), show(known_ms));
+            return Err(format!(
+                "the times of the writes between {before} and {after} are unknown, because a member that was down or \
+                 behind has uploaded them; choose one of these two times, or a revision above {}",
+                replay.applier.mvcc.current_revision()
+            ));
+        }
+        Ok((replay, output))
+    }
+}

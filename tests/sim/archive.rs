@@ -1,0 +1,369 @@
+//! The continuous backup, with an object store that is slow, fails, and completes writes that it has reported as failed.
+//!
+//! Whatever a member or the catalog reports as restorable must restore to the state of the reference model.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Range;
+
+use bytes::Bytes;
+use prost::Message;
+use ringd::archive::{
+    Bucket, Catalog, Chain, Choice, Identities, Job, Lane, Plan, Recipients, Replay, Settings,
+    Source, Target, Workspace,
+};
+use ringd::node::io::{Done, Io, Queue, Work};
+use ringd::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use ringd::store::{self, MemoryDisk, Store};
+
+use crate::committed::Check;
+use crate::member::Input;
+use crate::model::{At, Summary};
+use crate::params::Params;
+use crate::random::{Concern, Random};
+use crate::runs::quiet_params;
+use crate::world::{Event, World};
+
+const RETENTION_MS: u64 = 21_000;
+/// The Unix time at which a run begins.
+const EPOCH_MS: u64 = 1_800_000_000_000;
+/// The wall clocks of the members are ahead by less than this.
+const SKEW_MS: u64 = 1_000;
+/// A time mark that is not flagged as late may be this late: the skew, and a silence that a follower does not notice.
+const LATE_MS: u64 = SKEW_MS + 2_000;
+/// Time in which the backup must recover after the faults. Its longest pause is a minute.
+const RECOVERY_US: u64 = 130_000_000;
+
+/// Settings under which a short run has several snapshots, merged segments and prunings.
+pub fn settings() -> Settings {
+    let mut settings = Settings::new(Recipients::default(), RETENTION_MS);
+    (settings.upload_interval_ms, settings.merge_interval_ms) = (400, 1_500);
+    (settings.merged_grace_ms, settings.follow_interval_ms) = (12_000, 2_000);
+    (settings.segment_bytes, settings.part_bytes) = (256 << 10, 2 << 10);
+    settings
+}
+
+/// The Unix time on the clock of member `id`.
+pub fn wall_clock(id: u64, now_us: u64) -> u64 {
+    EPOCH_MS + now_us / 1_000 + id * 370 % SKEW_MS
+}
+
+pub struct Archive {
+    objects: BTreeMap<String, Bytes>,
+    /// The parts of unfinished uploads.
+    parts: BTreeMap<String, Vec<u8>>,
+    /// Writes that were reported as failed, and take effect with a later request.
+    late: Vec<(String, Bytes)>,
+    random: Random,
+    /// How many of a thousand requests fail now.
+    failures: u64,
+    deleted: u64,
+    /// The highest index that a member has reported as restorable.
+    reported: u64,
+    /// For each index at which a batch has ended, the time at which a member first had applied it.
+    applied_ms: BTreeMap<u64, u64>,
+}
+
+impl Archive {
+    pub fn new(seed: u64) -> Archive {
+        Archive {
+            objects: BTreeMap::new(),
+            parts: BTreeMap::new(),
+            late: Vec::new(),
+            random: Concern::Archive.random(seed, 0),
+            failures: 0,
+            deleted: 0,
+            reported: 0,
+            applied_ms: BTreeMap::new(),
+        }
+    }
+
+    fn request(&mut self) -> io::Result<()> {
+        if !self.late.is_empty() && self.random.one_in(2) {
+            let (name, content) = self.late.remove(0);
+            self.store(&name, content);
+        }
+        let fails = self.failures > 0 && self.random.permille(self.failures);
+        if fails { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+    }
+
+    fn store(&mut self, name: &str, content: Bytes) {
+        let before = self.objects.insert(name.to_owned(), content.clone());
+        assert!(before.is_none_or(|before| before == content), "{name} got another content");
+    }
+
+    /// Runs `check` with a store that works.
+    fn reliably<T>(&mut self, check: impl FnOnce(&mut Archive) -> T) -> T {
+        let failures = std::mem::take(&mut self.failures);
+        let result = check(self);
+        self.failures = failures;
+        result
+    }
+
+    fn chains(&mut self) -> Vec<Chain> {
+        let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
+        assert!(catalog.timelines().len() <= 1, "one cluster has several timelines");
+        catalog.timelines().iter().flat_map(|timeline| timeline.chains()).collect()
+    }
+
+    /// Chooses as a restore does. One cluster never has rival chains.
+    fn choose(&mut self, target: Target) -> Result<(Chain, Plan), String> {
+        let mut chains = self.chains();
+        let mut source =
+            Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
+        match ringd::archive::choose(&mut source, &chains, target)? {
+            Choice::One(at, plan) => Ok((chains.swap_remove(at), *plan)),
+            other => Err(format!("the choice is {other:?} among {chains:#?}")),
+        }
+    }
+
+    fn restore(&mut self, plan: &Plan) -> Result<Replay, String> {
+        let mut disk = Disk(MemoryDisk::new(1 << 30, &store::Options::default()));
+        let mut source =
+            Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
+        let mut backup = Vec::new();
+        let manifest = source.download(&plan.snapshot, &mut backup)?;
+        let store = disk.0.open().expect("a new store");
+        let mut replay =
+            Replay::import(store, &mut disk, (&plan.snapshot, &manifest, &backup), true)?;
+        replay.verify(&plan.snapshot, &manifest)?;
+        replay.run(&mut source, &mut disk, plan)?;
+        Ok(replay)
+    }
+}
+
+struct Disk(MemoryDisk);
+
+impl Workspace for Disk {
+    fn spill(&mut self, store: &mut Store) -> Result<(), String> {
+        self.0.checkpoint(store);
+        Ok(())
+    }
+}
+
+impl Bucket for Archive {
+    fn list(
+        &mut self,
+        folder: &str,
+        after: &str,
+        visit: &mut dyn FnMut(&str, u64),
+    ) -> io::Result<()> {
+        self.request()?;
+        let listed = self
+            .objects
+            .iter()
+            .filter(|(name, _)| name.starts_with(folder) && name.as_str() > after);
+        listed.rev().for_each(|(name, content)| visit(name, content.len() as u64));
+        Ok(())
+    }
+
+    fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes> {
+        let content = self.objects.get(name).ok_or(io::ErrorKind::NotFound)?;
+        Ok(content.slice(part.start as usize..part.end as usize))
+    }
+
+    fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
+        let result = self.request();
+        match if result.is_ok() { 0 } else { self.random.below(3) } {
+            0 => self.store(name, content),
+            1 => self.late.push((name.to_owned(), content)),
+            _ => {}
+        }
+        result
+    }
+
+    fn put_part(&mut self, name: &str, part: Bytes, is_last: bool) -> io::Result<()> {
+        let mut content = self.parts.remove(name).unwrap_or_default();
+        content.extend_from_slice(&part);
+        if is_last {
+            return self.put(name, content.into());
+        }
+        self.request().map(|()| _ = self.parts.insert(name.to_owned(), content))
+    }
+
+    fn delete(&mut self, names: &[String]) -> io::Result<()> {
+        let result = self.request();
+        for name in names {
+            if result.is_ok() || self.random.one_in(2) {
+                self.deleted += u64::from(self.objects.remove(name).is_some());
+            }
+        }
+        result
+    }
+}
+
+impl World {
+    fn unix_ms(&self) -> u64 {
+        EPOCH_MS + self.now_us / 1_000
+    }
+
+    pub fn set_wall_clock(&mut self, id: u64) {
+        if self.params.backs_up {
+            let (unix_ms, own_ms) = (wall_clock(id, self.now_us), self.own_ms(id));
+            self.process(id).server.set_wall_clock(unix_ms, own_ms);
+        }
+    }
+
+    pub fn start_archive_jobs(&mut self, id: u64) {
+        let Some(status) = self.process(id).server.node().backup_status() else { return };
+        let (now, unix_ms, incarnation) =
+            (self.io_time(id), self.unix_ms(), self.members[&id].incarnation);
+        let applied = self.process(id).server.node().applier.applied_index();
+        self.archive.reported = self.archive.reported.max(status.restorable_index);
+        if self.archive.applied_ms.last_key_value().is_none_or(|(last, _)| *last < applied) {
+            self.archive.applied_ms.insert(applied, unix_ms);
+        }
+        while let Some(Work::Archive(job)) = self.process(id).server.poll_io(Queue::Archive, now) {
+            let is_slow = !self.is_healed && self.archive.random.one_in(30);
+            let delay_us = self.archive.random.below(if is_slow { 3_000_000 } else { 20_000 });
+            self.plan(self.now_us + delay_us, id, Event::Archive(incarnation, job));
+        }
+    }
+
+    pub fn run_archive_job(&mut self, id: u64, incarnation: u64, job: Job) {
+        let member = self.members.get(&id);
+        if member.is_some_and(|it| it.incarnation == incarnation && it.process.is_some()) {
+            let outcome = job.run(&mut self.archive);
+            self.input(id, Input::Io(Done::Archive(Box::new(outcome))));
+        } else if job.lane() == Lane::Entries {
+            // The request was on its way when the member crashed.
+            job.run(&mut self.archive);
+        }
+    }
+
+    /// Changes the health of the store, and checks what is reported as restorable. Runs once a second.
+    pub fn audit_archive(&mut self) {
+        if !self.params.backs_up {
+            return;
+        }
+        let archive = &mut self.archive;
+        if self.is_healed || archive.random.one_in(3) {
+            archive.failures =
+                if self.is_healed { 0 } else { archive.random.pick(&[0, 0, 50, 300, 1_000]) };
+        }
+        let (chains, reported) = (archive.chains(), archive.reported);
+        let last = chains.iter().map(Chain::last_index).max().unwrap_or(0);
+        let lost =
+            format!("index {reported} was reported as restorable, but the archive ends at {last}");
+        self.require(if last >= reported { Ok(()) } else { Err(lost) });
+        if !chains.is_empty() && self.archive.random.one_in(6) {
+            let chain = &chains[self.archive.random.below(chains.len() as u64) as usize];
+            let (root, random) = (chain.root(), &mut self.archive.random);
+            let target = match random.below(3) {
+                0 => Target::Index(random.between(root.at.index, chain.last_index())),
+                1 => Target::Time(random.between(root.ms, chain.last_ms())),
+                _ => Target::Revision(
+                    random.between(root.revision as u64, chain.last_revision() as u64) as i64,
+                ),
+            };
+            let check = self.check_restore(target).map(drop);
+            self.require(check.map_err(|error| format!("restoring {target:?}: {error}")));
+        }
+    }
+
+    /// Restores `target`, and compares it with the reference model. Returns the restored index.
+    fn check_restore(&mut self, target: Target) -> Result<u64, String> {
+        let (chain, plan) = self.archive.choose(target)?;
+        let replay = self.archive.reliably(|archive| archive.restore(&plan))?;
+        let applier = &replay.applier;
+        self.count("moments restored from the archive");
+        let (index, history) = (applier.applied_index(), &self.committed_history);
+        let wanted = history.summary(index).ok_or("the index was never committed")?;
+        let at = At {
+            current: applier.mvcc.current_revision(),
+            compact: applier.mvcc.compact_revision(),
+        };
+        let mut leases: Vec<i64> = applier.lessor.list().iter().map(|lease| lease.0).collect();
+        leases.sort_unstable();
+        let alarms = applier.alarms.all().iter().map(|raised| (raised.member_id, raised.alarm));
+        let found = Summary {
+            members: wanted.members,
+            ..Summary::new(at, leases, alarms, [], applier.level)
+        };
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+        let mut body = Vec::new();
+        applier.mvcc.range(applier.store.view(), &all, &mut body).map_err(|it| it.to_string())?;
+        let keys = RangeResponse::decode(&body[..]).map_err(|error| error.to_string())?.kvs;
+        if found != wanted || keys != history.model.range(&all, at).expect("a revision").kvs {
+            return Err(format!(
+                "at index {index} the state is {found:?}, not {wanted:?}, or keys differ"
+            ));
+        }
+        let applied_ms = self.archive.applied_ms.range(index..).next().map_or(0, |(_, ms)| *ms);
+        let is_right = match target {
+            Target::Time(ms) => {
+                let earlier =
+                    self.archive.applied_ms.iter().rfind(|(_, at_ms)| **at_ms + LATE_MS < ms);
+                let due = earlier.map_or(0, |(index, _)| history.at(*index).current);
+                let is_complete =
+                    at.current >= due || ms == replay.ms() || replay.doubt(ms).is_some();
+                applied_ms <= ms + SKEW_MS && is_complete
+            }
+            Target::Revision(revision) => {
+                index == history.first_with(revision).max(chain.root().at.index)
+            }
+            Target::Index(wanted) => index == wanted,
+            Target::Latest => true,
+        };
+        if is_right { Ok(index) } else { Err(format!("index {index} is another moment")) }
+    }
+
+    fn find_backup_behind(&self) -> Check {
+        for (id, member) in self.members.iter() {
+            let node = member.process.as_ref().expect("everybody runs").server.node();
+            let status = node.backup_status().expect("it backs up");
+            if status.age_ms > 0 || (node.raft().is_leader() && status.oldest_ms.is_none()) {
+                return Err(format!("member {id} does not catch up with its backup: {status:?}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// After all faults and requests, the latest state of the archive must be that of the cluster.
+    pub fn expect_backed_up(&mut self) {
+        if !self.params.backs_up {
+            return;
+        }
+        self.run_until_passed(RECOVERY_US, World::find_backup_behind);
+        let check = self.check_restore(Target::Latest).and_then(|index| {
+            let history = &self.committed_history;
+            let state = |index| history.summary(index).map(|it| (it.at, it.leases));
+            let is_latest = state(index) == state(history.committed());
+            if is_latest {
+                Ok(())
+            } else {
+                Err(format!("the archive ends early, at index {index}"))
+            }
+        });
+        self.require(check);
+        *self.counts.entry("objects pruned").or_default() += self.archive.deleted;
+    }
+}
+
+/// The members keep few entries in memory, so each new leader needs the log that it has held back for the archive.
+#[test]
+fn backup_has_no_gap_across_crashes_of_the_leader_and_keeps_its_window() {
+    for (seed, members) in [(1, 3), (2, 3), (3, 1)] {
+        let quiet = Params { members, think_us: 100_000, ..quiet_params(100_000) };
+        let small =
+            Params { snapshot_count: 20, catch_up_entries: 10, segment_bytes: 64 << 10, ..quiet };
+        let mut world =
+            World::new(seed, Params { backs_up: true, reads_log: true, down_us: 100_000, ..small });
+        for round in 1..=12 {
+            world.run_until(round * 6_000_000);
+            world.crash_leader();
+        }
+        world.is_healed = true;
+        world.run_until(world.now_us + 10_000_000);
+        let chains = world.archive.chains();
+        assert!(chains.iter().all(|it| it.root() == chains[0].root()), "seed {seed}: {chains:#?}");
+        let age_ms = world.unix_ms() - chains[0].root().ms;
+        assert!(
+            (RETENTION_MS - SKEW_MS..3 * RETENTION_MS).contains(&age_ms),
+            "seed {seed}: {age_ms} ms"
+        );
+        world.clients_stop = true;
+        world.run_until(world.now_us + 20_000_000);
+        world.expect_backed_up();
+    }
+}
