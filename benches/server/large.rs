@@ -4,16 +4,14 @@
 //! It writes each key once, and then as many updates to random keys. That takes 31 GB, so it runs only if it is named.
 //! `RINGD_LARGE_KEYS` and `RINGD_LARGE_VALUE_BYTES` change the sizes.
 
-use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use prost::Message;
-use ringd::bench::Report;
 use ringd::proto::etcdserverpb as pb;
 
-use crate::client::Client;
+use crate::drain;
+use crate::load::{Load, revision, status};
 use crate::server::{Kind, Server};
-use crate::{block_on, drain};
 
 const KEYS: u64 = 1_500_000;
 const VALUE_BYTES: u64 = 10_000;
@@ -22,7 +20,6 @@ const QUOTA: &str = "--quota-backend-bytes=137438953472";
 const NO_DEFRAG: &str = "--ringd-defrag-threshold-percent=0";
 /// The server is killed once the load has made this many further updates, in percent of the keys.
 const UPDATES_UNTIL_KILL_PERCENT: u64 = 10;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn measure() {
     let number = |name| std::env::var(name).ok().and_then(|number| number.parse().ok());
@@ -66,60 +63,8 @@ pub fn measure() {
     println!("| file afterwards | {} |", gb(after.db_size));
 }
 
-fn status(server: &Server) -> pb::StatusResponse {
-    block_on(async {
-        let client = Client::connect(server.client).await;
-        client.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.message()
-    })
-}
-
-fn revision(server: &Server) -> i64 {
-    status(server).header.expect("a header").revision
-}
-
 /// Compacts at the current revision, and waits until the old versions are removed.
 fn compact(server: &Server) {
     let request = pb::CompactionRequest { revision: revision(server), physical: true };
     drain(server.client, "/etcdserverpb.KV/Compact", &request.encode_to_vec());
-}
-
-/// A running `ringd bench` process, which is killed on drop.
-struct Load(Child);
-
-impl Load {
-    fn start(words: &str) -> Load {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_ringd"));
-        command.arg("bench").args(words.split(' ')).args(["--quiet", "--json=-"]);
-        Load(command.stdout(Stdio::piped()).spawn().expect("the load generator starts"))
-    }
-
-    /// Waits until the server has applied this many further puts.
-    fn wait_for_puts(&mut self, server: &Server, puts: u64) {
-        let wanted = revision(server) + puts as i64;
-        while revision(server) < wanted {
-            assert!(matches!(self.0.try_wait(), Ok(None)), "the load generator has ended");
-            std::thread::sleep(POLL_INTERVAL);
-        }
-    }
-
-    /// Ends the load early, and returns its report.
-    fn stop(self) -> Report {
-        // SAFETY: plain call; the child has not been waited for, so the pid is its own.
-        unsafe { libc::kill(self.0.id() as libc::pid_t, libc::SIGTERM) };
-        self.wait()
-    }
-
-    fn wait(mut self) -> Report {
-        let output = std::io::BufReader::new(self.0.stdout.take().expect("a pipe"));
-        let report: Report = serde_json::from_reader(output).expect("a report");
-        assert_eq!(report.failed, 0, "{:?}", report.errors);
-        report
-    }
-}
-
-impl Drop for Load {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
 }

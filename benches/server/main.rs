@@ -1,5 +1,5 @@
 //! Whole-server measurements for the documentation: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
-//! `-- sizes`, `-- stalls`, `-- cold`, `-- large`.
+//! `-- sizes`, `-- stalls`, `-- cold`, `-- backup`, `-- large`.
 //!
 //! The results depend on the machine, so nothing is asserted. `RINGD_BIN` selects another binary, such as etcd.
 
@@ -18,10 +18,12 @@ mod proc;
 #[path = "../../tests/wire/server.rs"]
 mod server;
 
+mod backup;
 mod cold;
 mod heap;
 mod idle;
 mod large;
+mod load;
 mod noise;
 mod open_time;
 mod sizes;
@@ -30,13 +32,14 @@ mod steady;
 
 use ringd::proto::etcdserverpb as pb;
 
-const MEASUREMENTS: [(&str, fn()); 6] = [
+const MEASUREMENTS: [(&str, fn()); 7] = [
     ("open-time", open_time::measure),
     ("idle", idle::measure),
     ("steady", steady::measure),
     ("sizes", sizes::measure),
     ("stalls", stalls::measure),
     ("cold", cold::measure),
+    ("backup", backup::measure),
 ];
 
 fn main() {
