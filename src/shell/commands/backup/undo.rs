@@ -226,9 +226,10 @@ impl Earlier {
         };
         let mut body = Vec::new();
         let read = applier.mvcc.range(applier.store.view(), &page_request(key, end, 0), &mut body);
-        read.map_err(|error| Failure::error(error.to_string()))?;
-        pb::RangeResponse::decode(Bytes::from(body))
-            .map_err(|error| Failure::error(error.to_string()))
+        let more = read.map_err(|error| Failure::error(error.to_string()))?.more;
+        // The body has only the keys.
+        let page = pb::RangeResponse::decode(Bytes::from(body));
+        Ok(pb::RangeResponse { more, ..page.map_err(|error| Failure::error(error.to_string()))? })
     }
 }
 
