@@ -119,6 +119,10 @@ fn cluster_is_restored_after_all_members_are_destroyed_under_load() {
     }
     println!("the longest loss was {worst:?}");
     assert!(std::env::var_os(ROUNDS).is_none() || worst <= Duration::from_secs(2));
+    // The entries of the last cluster may arrive before its first snapshot.
+    eventually("the last timeline has a snapshot", || {
+        lab.timelines().into_iter().filter(|it| it["cluster"].is_string()).nth(rounds(ROUNDS, 2))
+    });
     assert!(lab.run("backup verify URL -i key").contains("is sound"));
 }
 
