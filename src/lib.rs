@@ -3,6 +3,8 @@
 pub mod apply;
 pub mod archive;
 pub mod auth;
+#[doc(hidden)]
+pub mod autopilot;
 pub mod bbolt;
 pub mod bench;
 pub mod client;

@@ -46,6 +46,9 @@ fn main() -> ExitCode {
     if args.next_if(|arg| arg == "migrate").is_some() {
         return shell::commands::migrate::run(args);
     }
+    if args.next_if(|arg| arg == "resize").is_some() {
+        return shell::commands::resize::run(args);
+    }
     if args.next_if(|arg| arg == "completion").is_some() {
         let shell = args.next().unwrap_or_default();
         return print(shell::commands::completion::script(&shell.to_string_lossy()));

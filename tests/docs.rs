@@ -37,6 +37,8 @@ const FORMAT_FILES: &[&str] = &[
     "src/apply/state.rs",
     "src/raft/codec.rs",
     "src/shell/disk/data_dir.rs",
+    "src/shell/disk/rejoin.rs",
+    "src/peer/reports.rs",
     "src/peer/frame.rs",
     "src/peer/hello.rs",
     "src/peer/codec.rs",
@@ -52,7 +54,8 @@ const PAGE_BYTES_MAX: usize = 20_000;
 const REFERENCES: &[&str] = &["docs/CONFIGURATION.md", "docs/FORMAT.md"];
 
 /// Pages in which each guarantee must name the tests that check it.
-const GUARANTEES: &[&str] = &["docs/GUARANTEES.md", "docs/GUARANTEES-API.md"];
+const GUARANTEES: &[&str] =
+    &["docs/GUARANTEES.md", "docs/GUARANTEES-OPERATIONS.md", "docs/GUARANTEES-API.md"];
 
 /// README.md, CONTRIBUTING.md and all pages in `docs`.
 fn documents() -> Vec<String> {

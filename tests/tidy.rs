@@ -27,11 +27,26 @@ const EDGES: Edges = &[
     ("gateway", &["proto"]),
     ("version", &[]),
     ("membership", &[]),
+    // The decisions of a cluster that forms, repairs and resizes itself.
+    ("autopilot", &["membership"]),
     // Data model: revisions, leases, and applying entries to them.
     ("mvcc", &["store", "proto", "mutants"]),
     ("lease", &["store", "proto", "mutants"]),
     ("auth", &["proto"]),
-    ("apply", &["mvcc", "lease", "auth", "membership", "store", "proto", "version", "mutants"]),
+    (
+        "apply",
+        &[
+            "mvcc",
+            "lease",
+            "auth",
+            "autopilot",
+            "membership",
+            "store",
+            "proto",
+            "version",
+            "mutants",
+        ],
+    ),
     // The objects of the continuous backup, and the restore from them.
     ("archive", &["apply", "mvcc", "membership", "store", "bbolt", "proto", "version"]),
     // The node combines these layers. The simulator runs it too.
@@ -41,6 +56,7 @@ const EDGES: Edges = &[
             "archive",
             "apply",
             "auth",
+            "autopilot",
             "membership",
             "mvcc",
             "lease",
@@ -61,6 +77,7 @@ const EDGES: Edges = &[
             "node",
             "apply",
             "auth",
+            "autopilot",
             "membership",
             "mvcc",
             "lease",
@@ -79,7 +96,7 @@ const EDGES: Edges = &[
     // etcd's file formats, for `adopt` and `export`.
     ("etcd", &["node", "apply", "membership", "raft", "proto"]),
     // The peer protocol and its connections. For etcd peers, it also converts entries to etcd's format.
-    ("peer", &["node", "raft", "membership", "etcd", "version"]),
+    ("peer", &["node", "autopilot", "raft", "membership", "etcd", "version"]),
     // The client side of HTTP/2 and gRPC.
     ("client", &["config", "h2", "grpc", "proto"]),
     // The load generator, which is just a client of the server.
@@ -96,6 +113,7 @@ const EDGES: Edges = &[
             "node",
             "apply",
             "auth",
+            "autopilot",
             "membership",
             "mvcc",
             "lease",
@@ -133,15 +151,26 @@ const SHELL_EDGES: Edges = &[
     ("network", &["disk", "runtime", "limits", "optional_syscalls"]),
     ("client", &["network"]),
     ("archive", &["runtime"]),
-    ("reactor", &["archive", "network", "disk", "runtime", "fatal", "limits"]),
+    ("reactor", &["archive", "network", "disk", "runtime", "fatal", "log", "limits"]),
     (
         "startup",
         &["reactor", "client", "network", "disk", "runtime", "process_metrics", "log", "limits"],
     ),
+    ("autopilot", &["reactor", "client", "network", "disk", "runtime", "log", "limits"]),
     ("compat", &["disk"]),
     (
         "commands",
-        &["archive", "startup", "client", "disk", "runtime", "compat", "limits", "progress_bar"],
+        &[
+            "archive",
+            "autopilot",
+            "startup",
+            "client",
+            "disk",
+            "runtime",
+            "compat",
+            "limits",
+            "progress_bar",
+        ],
     ),
 ];
 

@@ -67,6 +67,9 @@ pub(super) const OMITTED_FIELD: u32 = 2003;
 /// Number of the protobuf field in which a log entry carries the revision set by a restore with `--bump-revision`. The
 /// field is a ringd extension, sent together with a no-op request.
 pub(super) const BUMP_FIELD: u32 = 2004;
+/// Number of the protobuf field in which a log entry stores the wanted members and the recent repairs. The field is a
+/// ringd extension, sent together with a no-op request.
+pub(super) const SPEC_FIELD: u32 = 2005;
 
 /// The identity of requests that have no authenticated user.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };

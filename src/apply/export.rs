@@ -8,6 +8,7 @@
 use super::state::{LEASE, META};
 use super::{Applier, state};
 use crate::auth;
+use crate::autopilot::REPAIRS_ALARM;
 use crate::membership::Member;
 use crate::mvcc::{MvccError, Revision, Revisions, export};
 use crate::proto::etcdserverpb::AlarmMember;
@@ -277,7 +278,10 @@ fn alarms(view: View<'_>) -> Result<Entries, MvccError> {
     let mut more = cursor.seek(super::alarm::PREFIX)?;
     while more && let Some(key) = cursor.key().strip_prefix(super::alarm::PREFIX) {
         let alarm: AlarmMember = super::alarm::decode(key)?;
-        entries.push((alarm.encode_to_vec(), Vec::new()));
+        // An unknown type would crash etcd 3.5.
+        if alarm.alarm != REPAIRS_ALARM {
+            entries.push((alarm.encode_to_vec(), Vec::new()));
+        }
         more = cursor.next()?;
     }
     Ok(entries)

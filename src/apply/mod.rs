@@ -20,6 +20,7 @@ pub mod import;
 mod members;
 pub(crate) mod omitted;
 pub mod replay;
+pub(crate) mod spec;
 mod state;
 
 use prost::Message;
@@ -32,6 +33,7 @@ pub use state::{adopt, identity, touch};
 use std::cell::Cell;
 
 use crate::auth::{Auth, AuthError, Identity};
+use crate::autopilot::Spec;
 use crate::lease::{LeaseId, Lessor, TTL_MAX_S};
 use crate::membership::{ChangeError, Cluster};
 use crate::mutants::{self, Mutant};
@@ -156,6 +158,7 @@ pub struct Applier {
     release: String,
     history: Option<history::Record>,
     checksum: checksum::Running,
+    spec: Spec,
     member_id: u64,
     /// The last proposal ID that this member has used.
     pub last_proposal: u64,
@@ -221,6 +224,7 @@ impl Applier {
         let proposals = state::proposals(&store)?;
         let (applied_index, applied_term) = state::applied(&store)?;
         let checksum = checksum::Running::load(&store, applied_index)?;
+        let spec = spec::load(&store)?;
         Ok(Applier {
             store,
             mvcc,
@@ -235,6 +239,7 @@ impl Applier {
             release,
             history,
             checksum,
+            spec,
             member_id,
             last_proposal: proposals,
             proposals,
@@ -421,8 +426,9 @@ impl Applier {
             Request::LeaseGrant(request) => self.lease_grant(request, now_ms),
             Request::LeaseRevoke(request) => self.lease_revoke(request),
             Request::Alarm(request) => {
-                // A revision bump travels in an extra field of a request to list the alarms.
+                // A revision bump or a spec travels in an extra field of a request to list the alarms.
                 self.apply_bump(entry)?;
+                self.apply_spec(entry).map_err(MvccError::from)?;
                 let had_no_space = self.alarms.active(AlarmType::Nospace);
                 let reply = self.alarm(request)?;
                 if self.alarms.active(AlarmType::Nospace) != had_no_space {

@@ -20,6 +20,7 @@
 //!                                      the index up to which only empty entries were applied
 //!             "history/parent"         the history id before a restore from an archive or --force-new-cluster, u64 BE
 //!             "checksum"               base index ++ applied index ++ sum, u64 BE each
+//!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "alarm/" ++ member BE ++ alarm BE    empty
 //!             "auth/enabled"           1 or 0, one byte; absent until auth is first enabled
 //!             "auth/revision"          u64 BE; absent before the first change (default 1)
@@ -260,7 +261,11 @@ pub(super) fn forget_cluster(store: &mut Store) -> Result<(), Corruption> {
         }
     }
     let own = [CONFIGURATION, DOWNGRADE, VERSION_GOAL, UNCHECKED, LEVEL, RELEASE, PROPOSALS];
-    let all = own.into_iter().chain([super::history::RECORD, super::checksum::RECORD]);
+    let all = own.into_iter().chain([
+        super::history::RECORD,
+        super::checksum::RECORD,
+        super::spec::RECORD,
+    ]);
     all.chain(keys.iter().map(Vec::as_slice)).try_for_each(|key| store.delete(META, key).map(drop))
 }
 

@@ -90,7 +90,7 @@ pub enum Done {
 }
 
 /// Computes a bcrypt hash in the `$2a$` format, which etcd uses.
-pub(super) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> String {
+pub(crate) fn hash(password: &str, cost: u32, salt: [u8; 16]) -> String {
     // bcrypt fails only for a cost out of range, which the clamp rules out.
     let hashed = bcrypt::hash_with_salt(password, cost.clamp(COST_MIN, COST_MAX), salt);
     hashed.expect("the cost is allowed").format_for_version(bcrypt::Version::TwoA)

@@ -15,6 +15,8 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     ("utl", "Work with backups and the data of stopped members, like etcdutl"),
     ("check", "Verify the data directory of a stopped member"),
     ("snapshot", "Restore a backup, or show what it contains"),
+    ("backup", "List, verify and restore the continuous backup, or undo changes"),
+    ("resize", "Set the size of a self-managed cluster"),
     ("adopt", "Take over the data of a stopped etcd member"),
     ("export", "Write a data directory for etcd"),
     ("migrate", "Check a cluster before and during a migration"),

@@ -1,9 +1,11 @@
 //! The settings that were added after release 0.2.0. They are not fields of `Config`, because programs may construct
 //! that struct field by field.
 
-use super::UsageError;
+use std::path::PathBuf;
+
 use super::args::Settings;
 use super::value::{ns_to_ms, read_duration};
+use super::{SelfManaged, UsageError};
 
 const DAY_MS: u64 = 86_400_000;
 const RETENTION_MIN_MS: u64 = 1_000;
@@ -15,6 +17,11 @@ pub struct Extensions {
     /// Whether large values and the log may be stored compressed.
     pub compression: bool,
     pub backup: Option<Backup>,
+    /// Whether a damaged member joins again. The process then executes itself anew, so the default is false for programs
+    /// that run the server as a library.
+    pub repair: bool,
+    pub(crate) self_managed: Option<SelfManaged>,
+    pub(crate) root_password_file: Option<PathBuf>,
 }
 
 /// The settings of the continuous backup. The URL and the recipients are checked when the server starts.
@@ -28,15 +35,25 @@ pub struct Backup {
 
 impl Default for Extensions {
     fn default() -> Extensions {
-        Extensions { compression: true, backup: None }
+        Extensions {
+            compression: true,
+            backup: None,
+            repair: false,
+            self_managed: None,
+            root_password_file: None,
+        }
     }
 }
 
 impl Extensions {
-    pub(super) fn of(settings: &Settings) -> Result<Extensions, UsageError> {
+    /// Reads the settings. `--ringd-peers` changes the defaults of other flags in `settings`.
+    pub(super) fn of(settings: &mut Settings) -> Result<Extensions, UsageError> {
         Ok(Extensions {
             compression: settings.bool("ringd-compression"),
             backup: backup(settings)?,
+            repair: settings.bool("ringd-repair"),
+            self_managed: SelfManaged::of(settings)?,
+            root_password_file: super::security::path(settings, "ringd-root-password-file"),
         })
     }
 }

@@ -20,6 +20,7 @@ mod gates;
 mod help;
 mod reference;
 mod security;
+mod self_managed;
 #[cfg(test)]
 mod tests;
 mod url;
@@ -37,6 +38,7 @@ use args::{Action, Settings};
 pub use extensions::{Backup, Extensions};
 pub use gates::Gates;
 pub use security::Security;
+pub(crate) use self_managed::{Peer, RestoreBackup, SelfManaged};
 pub use url::{Address, Scheme, Url};
 pub use value::read_duration;
 pub use yaml::decode;
@@ -363,8 +365,8 @@ impl Config {
             Action::Help => Command::Help,
             Action::Version => Command::Version,
             Action::File(path) => Command::ReadFile(path.into()),
-            Action::Run(settings) => {
-                let extensions = Extensions::of(&settings)?;
+            Action::Run(mut settings) => {
+                let extensions = Extensions::of(&mut settings)?;
                 return Ok((Command::Run(Box::new(Self::build(settings)?)), extensions));
             }
         };
@@ -378,8 +380,8 @@ impl Config {
 
     /// Like [`Config::from_file`], but also returns the settings that `Config` has no fields for.
     pub fn from_file_extended(path: &Path, text: &str) -> Result<(Config, Extensions), UsageError> {
-        let settings = file::read(&path.to_string_lossy(), text)?;
-        let extensions = Extensions::of(&settings)?;
+        let mut settings = file::read(&path.to_string_lossy(), text)?;
+        let extensions = Extensions::of(&mut settings)?;
         Ok((Self::build(settings)?, extensions))
     }
 
@@ -447,10 +449,13 @@ impl Config {
         let listen_client_http_urls = bind_urls(&s, "listen-client-http-urls")?;
         let clients: [&[Url]; 3] =
             [&listen_client_urls, &listen_client_http_urls, &listen_metrics_urls];
+        // A join secret takes the place of the certificate that https URLs need.
+        let has_secret = path("ringd-join-secret-file").is_some();
+        let peers: &[Url] = if has_secret { &[] } else { &listen_peer_urls };
 
         Ok(Self {
             client_security: security::client(&s, &clients, &mut warnings)?,
-            peer_security: security::peer(&s, &[&listen_peer_urls], &mut warnings)?,
+            peer_security: security::peer(&s, &[peers], &mut warnings)?,
             tls: security::policy(&s, &mut warnings)?,
             self_signed_cert_years: u32::try_from(s.uint("self-signed-cert-validity"))
                 .unwrap_or(u32::MAX),

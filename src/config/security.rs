@@ -181,7 +181,7 @@ pub fn policy(s: &Settings, warnings: &mut Vec<String>) -> Result<Policy, UsageE
     Policy::new(min, max, supported).map_err(|error| err(error.to_string()))
 }
 
-fn path(s: &Settings, flag: &str) -> Option<PathBuf> {
+pub(super) fn path(s: &Settings, flag: &str) -> Option<PathBuf> {
     Some(s.text(flag)).filter(|text| !text.is_empty()).map(PathBuf::from)
 }
 

@@ -315,19 +315,25 @@ impl Node {
         }
     }
 
-    /// Records a corrupt store page that made a read fail. Raises the CORRUPT alarm, so that no write touches the page.
+    /// Records a corrupt store page that made a read fail. Unless the member is replaced in time, it raises the
+    /// CORRUPT alarm, so that no write touches the page.
     pub fn report_damage(&mut self, corruption: Corruption) {
+        let remedy = match self.can_be_repaired() {
+            true => "asking the leader to replace this member",
+            false => "raising the CORRUPT alarm",
+        };
         tracing::error!(
             page = corruption.page.0,
             offset = corruption.offset,
             error = %corruption,
-            "found a corrupt store page; raising the CORRUPT alarm"
+            "found a corrupt store page; {remedy}"
         );
+        let alarm_ms = self.repair_deadline_ms();
         let background = &mut self.background;
         // One alarm covers all corrupt pages of this member.
         if !background.is_damaged() {
             background.damage = Some(corruption);
-            background.propose_alarm_ms = 0;
+            background.propose_alarm_ms = alarm_ms;
         }
         let known = background.damaged_pages.contains(&corruption.page);
         if !known && background.damaged_pages.len() < DAMAGED_PAGES_MAX {

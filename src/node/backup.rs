@@ -297,7 +297,7 @@ impl Node {
         self.unix_ms_at_zero = unix_ms_at_zero;
     }
 
-    fn unix_ms(&self) -> u64 {
+    pub(crate) fn unix_ms(&self) -> u64 {
         self.unix_ms_at_zero.saturating_add(self.now_ms)
     }
 

@@ -79,8 +79,10 @@ impl Window {
 /// What the leader has learned from comparing its checksums of applied entries with those of one follower.
 #[derive(Default)]
 struct Compared {
-    /// The checksums of the follower and the leader are equal up to this log index.
+    /// The next comparison begins after this log index. Up to it, the checksums are equal, or their alarm was disarmed.
     equal_to: u64,
+    /// The log indexes of the first and of the latest comparison that found the checksums equal.
+    agreed: Option<(u64, u64)>,
     history: History,
     /// The log index at which the follower last reset its running checksum of applied entries.
     base: u64,
@@ -89,6 +91,13 @@ struct Compared {
     differs: Option<(u64, u64)>,
     /// Whether the CORRUPT alarm has been raised for the checksum mismatch in `differs`.
     is_raised: bool,
+}
+
+impl Compared {
+    /// Whether the follower has shown that it has the leader's data at `index`.
+    fn confirms(&self, index: u64) -> bool {
+        self.differs.is_none() && self.agreed.is_some_and(|(_, latest)| latest >= index)
+    }
 }
 
 pub(super) struct Checksums {
@@ -189,6 +198,7 @@ impl Node {
         if own.agrees_with(&theirs) {
             (compared.equal_to, compared.history, compared.base) =
                 (theirs.to, history, theirs.base);
+            compared.agreed = Some((compared.agreed.map_or(theirs.to, |it| it.0), theirs.to));
             return;
         }
         compared.differs = Some((theirs.to, self.now_ms));
@@ -202,20 +212,53 @@ impl Node {
         }
     }
 
+    /// Whether a majority of the voters has confirmed the data that `learner` has copied from the leader. Without this,
+    /// copies of a diverged leader could become voters, and outvote the members that are right.
+    pub(super) fn is_confirmed_copy(&self, learner: NodeId) -> bool {
+        let Checksums { compared, term, .. } = &self.checksums;
+        let copy = compared.get(&learner).filter(|it| it.differs.is_none());
+        let Some((index, _)) = copy.and_then(|it| it.agreed) else { return false };
+        let voters = || self.applier.cluster.voters().map(|member| NodeId(member.id));
+        let confirms = |id: &NodeId| {
+            *id == self.raft.id() || compared.get(id).is_some_and(|it| it.confirms(index))
+        };
+        *term == self.raft.term() && voters().filter(confirms).count() > voters().count() / 2
+    }
+
     /// Raises the CORRUPT alarm after a checksum mismatch. The alarm names the leader if a majority of the members
-    /// differs from the leader. Otherwise it names the followers that differ.
+    /// differs from the leader. Otherwise it names the followers that differ. A member that can be repaired gets none.
     fn evaluate_checksums(&mut self) {
         let (cluster, compared) = (&self.applier.cluster, &self.checksums.compared);
-        let half = cluster.members().len() / 2;
+        // Learners are recent copies of a leader, so they cannot show that it is right.
+        let is_voter = |id: &NodeId| cluster.member(id.0).is_some_and(|it| !it.is_learner);
+        let half = cluster.voters().count() / 2;
         let differing = compared.iter().filter_map(|(id, it)| Some((*id, it.differs?)));
-        let is_outvoted = differing.clone().count() > half;
+        let is_confirmed = |index: u64| {
+            compared.iter().filter(|(id, it)| is_voter(id) && it.confirms(index)).count() >= half
+        };
+        // Learners count only where the voters cannot decide.
+        let is_doubted = differing.clone().count() > cluster.members().len() / 2
+            && (half == 0 || !differing.clone().any(|(_, (index, _))| is_confirmed(index)));
+        let is_outvoted =
+            is_doubted || differing.clone().filter(|(id, _)| is_voter(id)).count() > half;
         // Wait until a majority shows which side is wrong. If none appears in time, trust the leader.
         let is_decided = |(index, found_ms): (u64, u64)| {
-            let equal = compared.values().filter(|it| it.differs.is_none() && it.equal_to >= index);
-            is_outvoted || equal.count() >= half || found_ms + CHECKSUM_VERDICT_MS <= self.now_ms
+            is_outvoted || is_confirmed(index) || found_ms + CHECKSUM_VERDICT_MS <= self.now_ms
         };
         let decided = differing.filter(|(_, it)| is_decided(*it));
         let decided: Vec<NodeId> = decided.map(|(id, _)| id).collect();
+        let mut witnesses: Vec<u64> = match is_outvoted {
+            true => {
+                compared.iter().filter(|(_, it)| it.differs.is_some()).map(|(id, _)| id.0).collect()
+            }
+            false => {
+                let index = compared.values().filter_map(|it| it.differs).map(|it| it.0).max();
+                let equal =
+                    compared.iter().filter(|(_, it)| index.is_some_and(|index| it.confirms(index)));
+                equal.map(|(id, _)| id.0).collect()
+            }
+        };
+        witnesses.extend((!is_outvoted).then_some(self.raft.id().0));
         let mut blamed = Vec::new();
         for follower in decided {
             let member_id = if is_outvoted { self.raft.id().0 } else { follower.0 };
@@ -226,6 +269,7 @@ impl Node {
                 blamed.push(member_id);
             }
         }
+        blamed.retain(|id| !self.repair_differing(*id, &witnesses));
         for member_id in blamed {
             let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
             let request = AlarmRequest { action, member_id, alarm };

@@ -339,10 +339,17 @@ impl Node {
             hashes.iter().map(|(id, hash)| (*id, *hash)).chain([own]).collect();
         let share = |hash: u32| all.iter().filter(|(_, other)| *other == hash).count();
         let is_majority = |hash: u32| share(hash) > self.applier.cluster.members().len() / 2;
-        let right = all.iter().map(|(_, hash)| *hash).find(|hash| is_majority(*hash));
-        let right = right.unwrap_or(own.1);
+        // Learners are recent copies of a leader, so the voters decide first.
+        let voters = || self.applier.cluster.voters();
+        let votes = |hash: u32| voters().filter(|it| all.contains(&(it.id, hash))).count();
+        let hashes = || all.iter().map(|(_, hash)| *hash);
+        let right = hashes().find(|hash| votes(*hash) > voters().count() / 2);
+        let right = right.or_else(|| hashes().find(|hash| is_majority(*hash))).unwrap_or(own.1);
+        let witnesses: Vec<u64> = all.iter().filter(|it| it.1 == right).map(|it| it.0).collect();
         for (member_id, _) in all.into_iter().filter(|(_, hash)| *hash != right) {
-            if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
+            if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt)
+                || self.repair_differing(member_id, &witnesses)
+            {
                 continue;
             }
             let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);

@@ -216,3 +216,20 @@ pub const CONSUMERS_MAX: usize = 8;
 /// backup, that have not fetched them yet. Beyond that, such readers have to use the WAL files. Several requests of the
 /// maximum size fit.
 pub const LOG_UNREAD_BYTES_MAX: usize = 4 << 20;
+
+/// Pause between two rounds of reports of a member that has a leader. Each round costs a TLS handshake per peer.
+pub const REPORT_INTERVAL_MS: u64 = 5_000;
+
+/// A peer's report is forgotten after this time, which spans several rounds.
+pub const REPORT_KEPT_MS: u64 = 4 * REPORT_INTERVAL_MS;
+
+/// A member that has been silent for this long has no say in the wanted size, and is the first to go if that shrinks.
+/// A restart takes much less.
+pub const GONE_MS: u64 = 60_000;
+
+/// Minimum interval between log lines about why the cluster cannot reach its wanted members.
+pub const OBSTACLE_LOG_MS: u64 = 10_000;
+
+/// A damaged member must be removed within this many election timeouts, or it gets the alarm CORRUPT. That leaves time
+/// for a change of the leader.
+pub const REPAIR_ELECTIONS: u64 = 5;

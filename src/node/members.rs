@@ -296,6 +296,9 @@ impl Node {
             self.last_removal = entry.index;
             // The removed member is told only once this commit index is durable; see `settled_removal`.
             self.raft.save_commit();
+        } else if let Change::Promote(_) = of_members {
+            // Otherwise a crash would bring back the old voters, whose majority may need a member that is lost.
+            self.raft.save_commit();
         }
         let outcome = self.applier.apply_change(index, term, &proposed, &encoded)?;
         self.forget_removed_members();
@@ -397,7 +400,9 @@ impl Node {
     pub fn peers(&self) -> impl Iterator<Item = (NodeId, &[String])> {
         let own = self.options.metadata.member_id;
         let others = self.applier.cluster.members().filter(move |member| member.id != own);
-        others.map(|member| (NodeId(member.id), member.peer_urls.as_slice()))
+        // Without a leader, the member list cannot follow new addresses.
+        others
+            .map(|it| (NodeId(it.id), self.autopilot.peer_urls_of(it.id).unwrap_or(&it.peer_urls)))
     }
 
     /// The match index of a follower: its log is known to equal this leader's up to that index.

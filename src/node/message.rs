@@ -106,6 +106,10 @@ pub enum PeerMessage {
         checksum: Checksum,
         history: History,
     },
+    /// `member` must be replaced. The leader tells a member so whose data differs, and a member asks the leader for it.
+    Damaged {
+        member: u64,
+    },
 }
 
 /// Why a proposal was not appended to the log.
@@ -216,6 +220,7 @@ impl PeerMessage {
             | PeerMessage::History(_)
             | PeerMessage::Checksum { .. }
             | PeerMessage::ChecksumIs { .. }
+            | PeerMessage::Damaged { .. }
             | PeerMessage::Gone
             | PeerMessage::Supports { .. }
             | PeerMessage::IsEtcd { .. }

@@ -15,6 +15,7 @@
 
 mod admission;
 mod apply_loop;
+mod autopilot;
 mod background;
 mod backup;
 mod checkpoint;
@@ -50,6 +51,8 @@ mod proposals;
 mod read_back;
 mod record;
 mod recovery;
+mod repair;
+mod root_user;
 mod scrub;
 mod snapshot;
 #[cfg(test)]
@@ -97,6 +100,7 @@ use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
 use crate::raft::{self, Entry, LogIndex, NodeId, Raft, Role, SoftState, StepError, Term};
 use crate::store::{self, Corruption};
 use crate::version::TooOld;
+use autopilot::Autopilot;
 use background::Background;
 use backup::Backup;
 use checksum::Checksums;
@@ -117,6 +121,8 @@ use periodic_checks::PeriodicChecks;
 use prefetch::Cold;
 use proposals::{Deduplicator, Proposals};
 use read_back::ReadBack;
+use repair::Repairs;
+use root_user::RootUser;
 use snapshot::{Incoming, Outgoing};
 
 #[derive(Clone, Debug)]
@@ -269,6 +275,10 @@ pub struct Node {
     histories: Histories,
     checksums: Checksums,
     upkeep: PeriodicChecks,
+    autopilot: Autopilot,
+    repairs: Repairs,
+    /// Set while this member must not serve, because it has not seen authentication on yet.
+    root_user: Option<RootUser>,
     /// Snapshots that are being sent to other members.
     outgoing: Outgoing,
     /// The snapshot that is being received.
@@ -277,7 +287,7 @@ pub struct Node {
     read_back: ReadBack,
     consumers: Consumers,
     backup: Option<Box<Backup>>,
-    /// The Unix time in milliseconds at which `now_ms` was 0. Only the backup uses it.
+    /// The Unix time in milliseconds at which `now_ms` was 0. It only dates backups and repairs.
     unix_ms_at_zero: u64,
     cold: Cold,
     /// Number of store operations in flight.
@@ -433,6 +443,9 @@ impl Node {
             lease_requests,
             hash_check,
             upkeep: PeriodicChecks::default(),
+            autopilot: Autopilot::default(),
+            repairs: Repairs::default(),
+            root_user: None,
             outgoing: Outgoing::default(),
             incoming: None,
             transferred: Vec::new(),
@@ -524,8 +537,12 @@ impl Node {
     /// - If this member is the leader, it has committed an entry in its term.
     /// - The member list has this member's name and client URLs.
     /// - The corruption check at startup is finished or disabled.
+    /// - Authentication is on, if a root password was given.
     pub fn is_ready(&self) -> bool {
-        self.is_caught_up() && self.is_published() && self.permits_serving()
+        self.is_caught_up()
+            && self.is_published()
+            && self.permits_serving()
+            && self.root_user.is_none()
     }
 
     /// Whether the member list has this member's current name and client URLs, so that clients can discover them.

@@ -65,6 +65,7 @@ impl Node {
             PeerMessage::ChecksumIs { checksum, history } => {
                 self.handle_checksum(from, checksum, history);
             }
+            PeerMessage::Damaged { member } => self.handle_damaged(from, member),
             PeerMessage::Snapshot(message) => self.handle_snapshot(from, message),
             PeerMessage::LeaseRenew { context, lease } => {
                 self.handle_lease_renew(from, context, lease);

@@ -1,5 +1,5 @@
 //! Periodic checks that run once per event-loop iteration: cluster version and level, checksums, the storage quota,
-//! member additions that cannot succeed, etcd's learner records, and lease checkpoints.
+//! member additions that cannot succeed, etcd's learner records, lease checkpoints, the root user and the autopilot.
 
 use super::Node;
 use super::cluster_identity::History;
@@ -35,6 +35,8 @@ impl Node {
         self.repair_learner_records();
         self.propose_lease_checkpoints();
         self.announce_bump();
+        self.create_root_user();
+        self.run_autopilot();
     }
 
     /// If this store was restored with `--bump-revision`, proposes an entry that tells all members the bumped revision.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kind  body
-//!    1  hello         see hello.rs, as are 2 to 7
+//!    1  hello         see hello.rs, as are 2 to 7; 8 is in reports.rs
 //!   16  Raft          term u64 | form u8 | fields of that form:
 //!                       0 PreVoteRequest     last position | committed position
 //!                       1 PreVoteResponse    granted u8 | committed position
@@ -41,6 +41,7 @@
 //!   35  ChecksumIs    after index u64 | up to index u64 | sum u32 | revision u32 |
 //!                     base index u64 | sum after the base u32 | history                   from version 3 on
 //!   36  CompressedPiece    transfer u64 | offset u64 | length u32 | lz4 block: the rest   from version 3 on
+//!   37  Damaged       member u64                                                          from version 3 on
 //!
 //! history       form u8: 0 unknown, 1 founding, 2 bound | origin u64 | candidate or id u64
 //! position      index u64 | term u64
@@ -86,6 +87,7 @@ const HISTORY: u8 = 33;
 const CHECKSUM: u8 = 34;
 const CHECKSUM_IS: u8 = 35;
 const COMPRESSED_PIECE: u8 = 36;
+const DAMAGED: u8 = 37;
 
 /// Maximum length in bytes that a compressed chunk of a snapshot may expand to. Chunks have an eighth of this length.
 const COMPRESSED_PIECE_BYTES_MAX: usize = 1 << 20;
@@ -95,7 +97,7 @@ fn since(kind: u8) -> Option<u16> {
     match kind {
         RAFT..=GONE => Some(1),
         SUPPORTS | WINDOW => Some(2),
-        HISTORY..=COMPRESSED_PIECE => Some(3),
+        HISTORY..=DAMAGED => Some(3),
         _ => None,
     }
 }
@@ -232,6 +234,9 @@ pub fn encode(message: &PeerMessage, version: u16, out: &mut Vec<u8>) {
                 out.put_u64_le(*auth_revision);
                 out.put_u32_le(*users_hash);
             });
+        }
+        PeerMessage::Damaged { member } => {
+            put(out, version, DAMAGED, |out| out.put_u64_le(*member))
         }
         PeerMessage::Gone => put(out, version, GONE, |_| {}),
         // These messages are only used within the process or with etcd members.
@@ -512,6 +517,7 @@ fn decode_body(from: NodeId, to: NodeId, frame: Frame) -> Option<PeerMessage> {
             },
             history: history(&mut body)?,
         },
+        DAMAGED => PeerMessage::Damaged { member: u64_of(&mut body)? },
         GONE => PeerMessage::Gone,
         SUPPORTS => PeerMessage::Supports { level: body.try_get_u16_le().ok()? },
         WINDOW => PeerMessage::Snapshot(SnapshotMessage::Window {

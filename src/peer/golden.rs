@@ -133,6 +133,7 @@ pub fn messages() -> Vec<(&'static str, PeerMessage)> {
         ("history-founding", claim(History::Founding { origin: 0x8b, candidate: 0 }, false, true)),
         ("history-bound", claim(bound, true, false)),
         ("checksum", PeerMessage::Checksum { from: 0x8d, to: 0x8e }),
+        ("damaged", PeerMessage::Damaged { member: 0x2a }),
         ("checksum-is", PeerMessage::ChecksumIs { checksum, history: bound }),
     ];
     let snapshots = snapshots.map(|(name, message)| (name, PeerMessage::Snapshot(message)));

@@ -1,4 +1,4 @@
-//! An inbound peer connection. It handles the handshake, messages and pings, or a member list query.
+//! An inbound peer connection. It handles the handshake, messages and pings, or a member list query or a report.
 //!
 //! It also carries messages back to a member that cannot be dialled, or whose address is not known yet. An etcd member
 //! is recognised by its first bytes; messages to it go on the streams that it has opened.
@@ -11,7 +11,8 @@ use super::frame::{Frame, Frames};
 use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, Listing, Refusal, Roster};
 use super::limits::{HANDSHAKE_TIMEOUT_MS, INBOUND_TIMEOUT_MS, PONGS_BYTES_MAX};
 use super::queue::Queue;
-use super::{PeerError, codec};
+use super::{PeerError, codec, reports};
+use crate::autopilot::Report;
 use crate::membership::Cluster;
 use crate::node::{Class, PeerMessage};
 use crate::raft::{NodeId, SnapshotMeta};
@@ -29,6 +30,8 @@ pub struct Inbound {
     /// Messages to send to the peer.
     queue: Queue,
     pub(super) claims: Claims,
+    /// A report that has arrived, and that the transport has to respond to.
+    pub(super) report: Option<Box<Report>>,
     has_sent: bool,
     heard_us: u64,
 }
@@ -78,6 +81,7 @@ impl Inbound {
             output: Vec::new(),
             queue: Queue::new(Class::Urgent),
             claims: Claims::default(),
+            report: None,
             has_sent: false,
             heard_us: now_us,
         }
@@ -198,9 +202,17 @@ impl Inbound {
                 }
                 Err(refusal) => self.refuse(hello::VERSION, refusal),
             },
+            reports::REPORT => {
+                self.report = Some(Box::new(reports::decode(&frame)?));
+                self.stage = Stage::Over;
+            }
             kind => return Err(PeerError::OutOfPlace { kind }),
         }
         Ok(())
+    }
+
+    pub(super) fn respond(&mut self, report: &Report) {
+        self.output.extend(reports::response(report));
     }
 
     fn refuse(&mut self, version: u16, refusal: Refusal) {

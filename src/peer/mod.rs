@@ -15,6 +15,7 @@
 //! frame.rs     framing: header, checksums and reassembly
 //! codec.rs     the wire format of messages
 //! hello.rs     the handshake and the member list query
+//! reports.rs   the exchange of reports in a cluster that manages or repairs itself
 //! claims.rs    which cluster history each end of a connection belongs to
 //! queue.rs     the send queue
 //! outbound.rs  one outbound connection: backoff, handshake, pings
@@ -48,6 +49,7 @@ mod links;
 mod outbound;
 mod probe;
 mod queue;
+pub(crate) mod reports;
 #[cfg(test)]
 mod tests;
 mod transport;

@@ -158,6 +158,7 @@ fn message() -> impl Strategy<Value = PeerMessage> {
             }
         ),
         1 => Just(PeerMessage::Gone),
+        1 => any::<u64>().prop_map(|member| PeerMessage::Damaged { member }),
         1 => any::<u16>().prop_map(|level| PeerMessage::Supports { level }),
         1 => (history(), any::<bool>(), any::<bool>()).prop_map(
             |(history, knows_receiver, has_lost_data)| {

@@ -32,7 +32,7 @@ pub fn disk(operation: &str, path: &Path, offset: Option<u64>, error: &dyn Displ
     std::process::exit(EXIT_FATAL.into())
 }
 
-/// Logs that committed data failed its checksum, and exits. Such data must not be served and cannot be repaired here.
+/// Logs that committed data failed its checksum, and exits. Such data must not be served.
 pub fn corruption(what: &dyn Display) -> ! {
     tracing::error!(
         target: FATAL,

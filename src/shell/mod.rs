@@ -5,6 +5,7 @@
 //!
 //! ```text
 //! commands/     everything but the server: `ringd ctl`, `utl`, `check`, `snapshot`, `backup`, `adopt`, `export`, `bench`
+//! autopilot/    waits for a cluster, and exchanges reports with the peers
 //! startup/      builds the server from the configuration and the data directory
 //! reactor.rs    the main event loop; reactor/ has its accept loops and peer connections
 //! client/       a blocking client for calls to other servers
@@ -21,6 +22,7 @@
 //! process. Only `runtime` uses glommio.
 
 mod archive;
+mod autopilot;
 mod client;
 pub mod commands;
 mod compat;
@@ -36,12 +38,17 @@ mod reactor;
 mod runtime;
 mod startup;
 
+use crate::autopilot::Cause;
 use crate::config::{Config, Extensions};
 use crate::node::StopReason;
 use crate::rpc::ListenerKind;
+use autopilot::round::Asker;
+use autopilot::waiting::Wait;
 use commands::adopt;
-use disk::data_dir::DataDir;
+use commands::backup::founding;
+use disk::data_dir::{DataDir, DataDirError};
 use disk::log_disk::{self, LogDisk};
+use disk::rejoin::{KnownPeers, Rejoin};
 use disk::snapshot_disk::SnapshotDisk;
 use disk::store_disk::StoreDisk;
 use disk::store_file;
@@ -51,7 +58,9 @@ use network::{default_host, tls::Tls};
 use reactor::accept::accept_all;
 use reactor::{Ended, Reactor};
 use runtime::clock::Clock;
+use runtime::restart;
 use runtime::signals;
+use startup::open::Failure;
 use startup::{announce, join, open, systemd};
 use std::cell::RefCell;
 use std::process::ExitCode;
@@ -83,12 +92,25 @@ pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
         return ExitCode::from(fatal::EXIT_FATAL);
     }
     let mut config = config.clone();
-    if let Some(host) = default_host::default_host()
+    if let Some(managed) = &extensions.self_managed {
+        if let Err(line) = autopilot::identity::fill_in(&mut config, managed) {
+            eprintln!("{line}");
+            return ExitCode::from(EXIT_USAGE);
+        }
+    } else if let Some(host) = default_host::default_host()
         && config.advertise_host(host)
     {
         tracing::info!(host = %host, "detected default host for advertise");
     }
-    let code = match serve(&config, extensions, backup) {
+    let served = serve(&config, extensions, backup).or_else(|failure| match failure {
+        Failure::Damaged(line) if is_repairable(&config, extensions) => {
+            tracing::error!(error = line, "the data of this member is damaged");
+            Ok(Some(Cause::Damaged(line)))
+        }
+        Failure::Damaged(line) | Failure::Other(line) => Err(line),
+    });
+    let code = match served.and_then(|cause| cause.map_or(Ok(()), |cause| Err(join_again(&cause))))
+    {
         Ok(()) => ExitCode::SUCCESS,
         Err(line) => {
             // Only removal is logged as fatal. After any other error the data may be intact, or the only copy.
@@ -105,12 +127,30 @@ pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
     code
 }
 
-/// Starts the server and runs the event loop. The steps are ordered so that configuration mistakes fail early.
+/// Whether a member whose data is damaged may have peers that can replace it.
+fn is_repairable(config: &Config, extensions: &Extensions) -> bool {
+    let known = Rejoin::new(&config.data_dir, config.wal_dir.as_deref()).known_peers();
+    let is_one_of_many = || extensions.self_managed.as_ref().is_some_and(|it| it.size > 1);
+    // With `--force-new-cluster`, the operator has said that this data is the last.
+    extensions.repair
+        && !config.force_new_cluster
+        && known.map_or_else(is_one_of_many, |it| !it.urls.is_empty())
+}
+
+/// Restarts the process, so that it asks to join as a new member. Returns the error if that fails.
+fn join_again(cause: &Cause) -> String {
+    tracing::warn!(?cause, "starting again, to join the cluster as a new member");
+    log::flush(limits::LOG_FLUSH_TIMEOUT);
+    format!("cannot start again: {}", restart::now(cause))
+}
+
+/// Starts the server and runs the event loop. The steps are ordered so that configuration mistakes fail early. Returns a
+/// cause if the member has to join its cluster again.
 fn serve(
     config: &Config,
     extensions: &Extensions,
     backup: Option<(archive::Location, crate::archive::Settings)>,
-) -> Result<(), String> {
+) -> Result<Option<Cause>, Failure> {
     let clock = Clock::start();
     for warning in &config.warnings {
         tracing::warn!("{warning}");
@@ -118,25 +158,53 @@ fn serve(
     // This also raises the limit on file descriptors, so it precedes everything that opens files.
     let event_loop = runtime::Loop::make(config.io)?;
     let bound = listener::bind_all(config)?;
-    let mut tls = Tls::open(config)?;
+    let mut tls = Tls::open(config, extensions)?;
+    extensions.root_password_file.as_deref().map(open::read_password).transpose()?;
     // Adopt first: `DataDir::open` rejects a directory that holds etcd's data.
     adopt::at_start(config)?;
+    let restore = &|cluster: &_, id| founding::restore(config, extensions, cluster, id);
+    let wait = Wait { config, extensions, cause: restart::cause(), restore };
+    let has_waited = wait.is_needed();
+    let forced;
+    let config = if has_waited {
+        tls.start(config, &config.data_dir)?;
+        wait.run(&bound, &tls, clock)?;
+        // The flag was meant for the old data.
+        forced = Config { force_new_cluster: false, ..config.clone() };
+        &forced
+    } else {
+        config
+    };
     let is_restart = DataDir::is_initialized(&config.data_dir);
     // Determine the membership before the directory is created. Otherwise a rejected first start would make the next
     // one look like a restart, which skips the check for a member that has lost its data.
     let founding = match is_restart {
         true => None,
+        // Opening the directory reports why the process has not waited.
+        false if extensions.self_managed.is_some() => None,
         false => Some(join::initial_membership(config, &tls.peer_client_config(), true)?),
     };
     let data_dir =
         DataDir::open(&config.data_dir, config.wal_dir.as_deref(), store_file::initial_store)
-            .map_err(|error| error.to_string())?;
+            .map_err(|error| {
+                Failure::new(matches!(error, DataDirError::Damaged { .. }), error.to_string())
+            })?;
+    let is_restart = is_restart && !has_waited;
     announce::starting(config, is_restart);
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     // Self-signed certificates are stored in the data directory, which exists only now.
-    tls.start(config, &config.data_dir)?;
+    if !has_waited {
+        tls.start(config, &config.data_dir)?;
+    }
+    let files = Rejoin::new(&config.data_dir, config.wal_dir.as_deref());
+    restart::set_repairable(is_repairable(config, extensions));
+    let asker = Asker::new(config, extensions, &tls);
+    if config.force_new_cluster && extensions.self_managed.is_some() {
+        autopilot::member::allow_force(&asker, &files.known_peers().unwrap_or_default())?;
+    }
     let (mut server, peers) = open::server(config, extensions, &data_dir, founding, &tls, clock)?;
+    files.joined(server.node().metadata().member_id)?;
     let archive = backup.map(|(location, settings)| {
         let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
         tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
@@ -167,18 +235,62 @@ fn serve(
             started.map_err(|error| format!("cannot start the threads of the backup: {error}"))?;
         }
         drop(waking);
+        let _preparing = runtime::spawn(autopilot::member::prepare_repairs(reactor.clone(), files));
+        let exchange =
+            || runtime::spawn(autopilot::member::exchange_reports(reactor.clone(), asker.clone()));
+        let _exchanging = extensions.self_managed.is_some().then(exchange);
         run_until_stopped(&reactor, bound).await
     });
-    ended?;
+    match ended? {
+        Outcome::Stopped => {}
+        Outcome::Rejoin(cause) => return Ok(Some(cause)),
+        Outcome::Removed { peers, .. }
+            if extensions.repair && autopilot::member::is_being_repaired(&asker, &peers) =>
+        {
+            return Ok(Some(Cause::Removed));
+        }
+        // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at startup.
+        Outcome::Removed { was_ready: true, .. } => {
+            tracing::warn!(error = %StopReason::Removed, "server error");
+            tracing::warn!("data-dir used by this member must be removed");
+        }
+        Outcome::Removed { .. } => return Err(StopReason::Removed.to_string().into()),
+    }
     // Without the mark, the next start merely treats the stop as unclean, which is safe.
     if let Err(error) = data_dir.mark_stopped() {
         tracing::warn!(error = %error, "could not mark the clean stop");
     }
     tracing::info!(name = config.name, "closed etcd server");
-    Ok(())
+    Ok(None)
 }
 
-async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<(), String> {
+/// How the event loop has ended.
+enum Outcome {
+    Stopped,
+    Rejoin(Cause),
+    /// The member was removed from a cluster with ordinary flags, by an operator or for a repair.
+    Removed {
+        peers: KnownPeers,
+        was_ready: bool,
+    },
+}
+
+/// Returns the outcome, if the member cannot go on.
+fn must_end(reactor: &Reactor, was_ready: bool) -> Option<Result<Outcome, String>> {
+    let server = reactor.server().borrow();
+    let node = server.node();
+    if let Some(cause) = node.must_rejoin().filter(|_| !reactor.is_stopping()) {
+        return Some(Ok(Outcome::Rejoin(cause)));
+    }
+    Some(match node.stop_reason()? {
+        StopReason::Removed => {
+            Ok(Outcome::Removed { peers: autopilot::member::known_peers(node), was_ready })
+        }
+        reason => Err(reason.to_string()),
+    })
+}
+
+async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<Outcome, String> {
     let stop = signals::Stop::listen()
         .map_err(|error| format!("cannot install the signal handlers: {error}"))?;
     let stopper = reactor.clone();
@@ -217,18 +329,11 @@ async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<(
     }
     let mut stop_at_ms = None;
     let mut is_ready = false;
-    let mut outcome = Ok(());
+    let mut outcome = Ok(Outcome::Stopped);
     reactor
         .run(|reactor| {
-            if let Some(reason) = reactor.stop_reason() {
-                // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at
-                // startup.
-                if reason == StopReason::Removed && is_ready {
-                    tracing::warn!(error = %reason, "server error");
-                    tracing::warn!("data-dir used by this member must be removed");
-                } else {
-                    outcome = Err(reason.to_string());
-                }
+            if let Some(end) = must_end(reactor, is_ready) {
+                outcome = end;
                 return Ended::Yes;
             }
             if reactor.is_stopping() {

@@ -19,16 +19,16 @@ pub mod accept;
 mod io;
 pub mod peers;
 
-use crate::node::StopReason;
+use crate::autopilot::Cause;
 use crate::node::io::Queue;
 use crate::rpc::{ListenerKind, Server};
 use crate::shell::archive::{ArchiveThreads, Location};
 use crate::shell::disk::log_disk::LogDisk;
 use crate::shell::disk::snapshot_disk::SnapshotDisk;
 use crate::shell::disk::store_disk::StoreDisk;
-use crate::shell::fatal;
 use crate::shell::limits::{
-    CONNECTIONS_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN, WORKER_FDS,
+    CONNECTIONS_MAX, FDS_RESERVED, FENCE_CONNECTIONS_MIN, FENCE_ENTRIES_MIN, LOG_FLUSH_TIMEOUT,
+    WORKER_FDS,
 };
 use crate::shell::network::clients::{Clients, ListenerSettings};
 use crate::shell::network::socket::{Counted, Socket};
@@ -37,8 +37,10 @@ use crate::shell::network::workers::IoWorkers;
 use crate::shell::runtime::clock::{Clock, unix_ms};
 use crate::shell::runtime::mailbox::Wakeup;
 use crate::shell::runtime::net::Stream;
+use crate::shell::runtime::restart;
 use crate::shell::runtime::sleep::Alarm;
 use crate::shell::runtime::{self, Timer, uring};
+use crate::shell::{fatal, log};
 use peers::Peers;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::path::PathBuf;
@@ -171,11 +173,6 @@ impl Reactor {
         self.server.borrow().is_early()
     }
 
-    /// The reason why this member must exit, such as its removal from the cluster. `None` if it can keep running.
-    pub fn stop_reason(&self) -> Option<StopReason> {
-        self.server.borrow().stop_reason()
-    }
-
     pub fn is_stopping(&self) -> bool {
         self.stopping.get()
     }
@@ -246,7 +243,7 @@ impl Reactor {
         // Read the clock again, because the fence may have waited.
         let turned = self.server.borrow_mut().turn(self.clock.now_ms());
         if let Err(corruption) = turned {
-            fatal::corruption(&corruption);
+            self.leave_damaged(&corruption);
         }
         // Start what others wait for first: the log write and the peer messages, then background I/O and responses.
         writes_log |= self.start_log_io();
@@ -267,6 +264,17 @@ impl Reactor {
         self.responses_sent();
         busy += started.elapsed();
         self.server.borrow_mut().metrics().turned(busy.as_secs_f64());
+    }
+
+    /// Ends this process at once, because its state cannot be trusted. It starts again for a repair, if one is possible.
+    fn leave_damaged(&self, corruption: &dyn std::fmt::Display) -> ! {
+        if !self.is_stopping() && self.server.borrow().node().can_be_repaired() {
+            tracing::error!(error = %corruption, "the store is damaged; the member starts again to be repaired");
+            log::flush(LOG_FLUSH_TIMEOUT);
+            let error = restart::now(&Cause::Damaged(corruption.to_string()));
+            tracing::error!(%error, "could not start again");
+        }
+        fatal::corruption(corruption)
     }
 
     /// Assigns an accepted client socket to the main thread or to an I/O worker.

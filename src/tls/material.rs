@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use rustls::client::{ClientConfig, Resumption};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, ServerConfig, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -77,6 +77,16 @@ impl Material {
     /// Builds the rustls server and client configurations from the contents of the TLS files. The error is a single
     /// line that names the faulty file.
     pub fn new(contents: &Contents, rules: &Rules, policy: &Policy) -> Result<Material, String> {
+        Material::with_shared_name(contents, rules, policy, None)
+    }
+
+    /// Like [`Material::new`]. If `shared_name` is given, servers must have that name instead of the dialled one.
+    pub(super) fn with_shared_name(
+        contents: &Contents,
+        rules: &Rules,
+        policy: &Policy,
+        shared_name: Option<ServerName<'static>>,
+    ) -> Result<Material, String> {
         let provider = policy.provider();
         let mut ends = Vec::new();
         let mut note = |role, certificates: &[CertificateDer<'static>]| -> Result<(), String> {
@@ -146,7 +156,8 @@ impl Material {
             None => own,
         };
         let accepts_any = rules.is_self_signed;
-        let servers = ServerVerifier::new(trusted, accepts_any, restrictions, &provider)?;
+        let mut servers = ServerVerifier::new(trusted, accepts_any, restrictions, &provider)?;
+        servers.shared_name = shared_name;
         let client = client(&provider, policy, Arc::new(servers), dialling, rules)?;
         // Keep only the earliest expiry of each file.
         ends.sort();

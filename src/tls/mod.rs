@@ -13,6 +13,7 @@
 //! material.rs     builds server and client configurations from file contents
 //! reload.rs       decides when changed files are stable enough to reload
 //! self_signed.rs  certificates for --auto-tls and --peer-auto-tls
+//! secret.rs       the certificate that members derive from --ringd-join-secret-file
 //! authority.rs    issues certificates, for tests and benchmarks
 //! session.rs      one connection: ciphertext to plaintext and back
 //! ```
@@ -36,6 +37,7 @@ mod pem;
 mod policy;
 mod reload;
 mod revoked;
+mod secret;
 mod self_signed;
 mod session;
 #[cfg(test)]

@@ -198,6 +198,8 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub struct ServerVerifier {
     chain: Chain,
+    /// The name that every server must have, instead of the dialled one.
+    pub(super) shared_name: Option<ServerName<'static>>,
     trusted: Trusted,
     restrictions: Restrictions,
     algorithms: WebPkiSupportedAlgorithms,
@@ -231,7 +233,7 @@ impl ServerVerifier {
             Chain::Verified(verifier.build().map_err(|error| error.to_string())?)
         };
         let algorithms = provider.signature_verification_algorithms;
-        Ok(ServerVerifier { chain, trusted, restrictions, algorithms })
+        Ok(ServerVerifier { chain, shared_name: None, trusted, restrictions, algorithms })
     }
 }
 
@@ -244,6 +246,7 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        let server_name = self.shared_name.as_ref().unwrap_or(server_name);
         match &self.chain {
             Chain::AnyServer => {}
             _ if self.trusted.certificates.contains(end_entity) => {

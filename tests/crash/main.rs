@@ -6,6 +6,7 @@
 //! `RINGD_CLUSTER_FAULTS` and `RINGD_UPGRADE_ORDERS` set their number.
 
 mod alerts;
+mod autopilot;
 mod backup;
 mod busy_join;
 #[allow(dead_code)]

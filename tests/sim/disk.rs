@@ -69,6 +69,18 @@ impl LogDisk {
         Some(Bytes::copy_from_slice(&part[..read.bytes.min(part.len())]))
     }
 
+    /// Flips a bit in a written part of a segment. Returns false if there is none.
+    pub fn rot(&mut self, random: &mut Random) -> bool {
+        let bytes = self.files.values_mut().flatten();
+        let mut written: Vec<&mut u8> = bytes.filter(|byte| **byte != 0).collect();
+        if written.is_empty() {
+            return false;
+        }
+        let at = random.index(written.len());
+        *written[at] ^= 1 << random.below(8);
+        true
+    }
+
     /// Simulates a crash: each operation in flight takes effect fully, partly or not at all.
     pub fn crash(&mut self, random: &mut Random) {
         for (_, op) in std::mem::take(&mut self.in_flight) {
@@ -145,6 +157,8 @@ pub struct StoreDisk {
     memory: Arc<Memory>,
     /// File length as the running process sees it.
     len: u64,
+    /// The greatest length that the file has had in this mapping. The memory after it is still zero.
+    len_max: u64,
     /// The content that is sure to survive a crash.
     durable: Vec<u8>,
     /// Writes that have completed but are not yet synced, each as (file offset, data).
@@ -162,6 +176,7 @@ impl StoreDisk {
         StoreDisk {
             memory,
             len: image.len() as u64,
+            len_max: image.len() as u64,
             durable: image,
             unsynced: Vec::new(),
             cut: None,
@@ -174,9 +189,13 @@ impl StoreDisk {
     /// mapping and the file's length.
     pub fn map(&mut self) -> (Map, u64) {
         let (map, memory) = Map::memory(RESERVE_BYTES);
-        memory.write(0, &self.durable);
+        // Most of a small store is unused, and touching its memory would be the main cost of a run.
+        let pages = (0..).step_by(store::PAGE_SIZE).zip(self.durable.chunks(store::PAGE_SIZE));
+        let used = pages.filter(|(_, page)| *page != &[0; store::PAGE_SIZE][..page.len()]);
+        used.for_each(|(offset, page)| memory.write(offset, page));
         self.memory = memory;
         self.len = self.durable.len() as u64;
+        self.len_max = self.len;
         (map, self.len)
     }
 
@@ -234,7 +253,8 @@ impl StoreDisk {
             store::Op::Grow { .. } if self.is_full => return Done::NoSpace,
             store::Op::Grow { len } => {
                 assert!(self.unsynced.is_empty() && len > self.len);
-                self.memory.write(self.len, &vec![0; (len - self.len) as usize]);
+                self.memory.write(self.len, &vec![0; (len.min(self.len_max) - self.len) as usize]);
+                self.len_max = self.len_max.max(len);
                 self.durable.truncate(self.len as usize);
                 self.cut = None;
                 self.durable.resize(len as usize, 0);
@@ -252,6 +272,19 @@ impl StoreDisk {
     /// Discards the in-flight operation `id`, so that it never completes and never becomes durable.
     pub fn lose(&mut self, id: store::OpId) {
         self.in_flight.retain(|(other, _)| *other != id);
+    }
+
+    pub fn contains(&self, bytes: &[u8]) -> bool {
+        self.durable.windows(bytes.len()).any(|window| window == bytes)
+    }
+
+    /// Flips a bit in about one of four pages. The next mapping shows that.
+    pub fn rot(&mut self, random: &mut Random) {
+        for page in self.durable.chunks_mut(store::PAGE_SIZE) {
+            if random.one_in(4) {
+                page[random.index(page.len())] ^= 1 << random.below(8);
+            }
+        }
     }
 
     /// Simulates a crash: keeps the durable data, and a random part of the unsynced data.

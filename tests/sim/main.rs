@@ -8,6 +8,7 @@
 //! `docs/TESTING.md` lists more settings.
 
 mod archive;
+mod autopilot;
 mod backup;
 mod calls;
 mod catch_up;

@@ -28,7 +28,7 @@ fn faulty_us(seed: u64) -> u64 {
     if seed < LONG { 15_000_000 } else { 60_000_000 }
 }
 
-fn setting<T: FromStr>(name: &str) -> Option<T> {
+pub fn setting<T: FromStr>(name: &str) -> Option<T> {
     let value = std::env::var(name).ok()?;
     Some(value.parse().unwrap_or_else(|_| panic!("{name}={value} is not a valid number")))
 }

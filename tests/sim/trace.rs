@@ -125,6 +125,7 @@ pub fn kind(message: &PeerMessage) -> &'static str {
         PeerMessage::Gone => "Gone",
         PeerMessage::History(_) => "History",
         PeerMessage::Checksum { .. } => "Checksum",
+        PeerMessage::Damaged { .. } => "Damaged",
         PeerMessage::ChecksumIs { .. } => "ChecksumIs",
         PeerMessage::Snapshot(message) => match message {
             SnapshotMessage::Offer { .. } => "Offer",

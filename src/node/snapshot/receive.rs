@@ -425,7 +425,12 @@ impl Node {
             store.no_space(op);
         }
         self.reject_snapshot();
-        self.raise_nospace();
+        // Data that was set aside may fill the disk of a new member. That must not stop the writes of the others.
+        if self.applier.applied_index() == 0 && self.repairs.is_enabled {
+            tracing::warn!("the disk has no space for the data of the cluster; trying again");
+        } else {
+            self.raise_nospace();
+        }
     }
 
     pub(in super::super) fn handle_snapshot_discarded(&mut self) {

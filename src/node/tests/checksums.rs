@@ -125,3 +125,35 @@ fn restarts_snapshots_and_leader_changes_raise_no_false_corrupt_alarm() {
         assert_eq!(corrupt_members(&mut net, away), [0_u64; 0]);
     }
 }
+
+#[test]
+fn member_that_differs_from_the_majority_is_removed_for_a_repair() {
+    for leads in [false, true] {
+        let (mut net, leader, follower) = Net::with_value("before", "v");
+        (1..=3).for_each(|id| net.node(id).enable_repairs());
+        let (odd, sound) = if leads { (leader, follower) } else { (follower, leader) };
+        plant(&mut net, odd, ("k", "right"), ("k", "wrong"));
+        net.node(follower).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+        net.until("it has to join again", |net| net.node(odd).must_rejoin().is_some());
+        assert!(net.node(sound).applier.spec().repair_of(odd).is_some());
+        assert_eq!(corrupt_members(&mut net, sound), [0_u64; 0]);
+    }
+}
+
+#[test]
+fn differing_member_gets_the_corrupt_alarm_if_it_cannot_be_repaired() {
+    for has_majority in [false, true] {
+        let (mut net, leader, follower) = Net::with_value("before", "v");
+        net.node(leader).enable_repairs();
+        plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+        // Either the member has repairs turned off, or nobody confirms the leader's data.
+        if !has_majority {
+            net.node(follower).enable_repairs();
+            net.stop(6 - leader - follower);
+        }
+        net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+        net.run(8_000);
+        assert_eq!(corrupt_members(&mut net, leader), [follower]);
+        assert_eq!(net.node(leader).applier.cluster.members().len(), 3);
+    }
+}

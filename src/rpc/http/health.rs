@@ -3,6 +3,7 @@
 use std::fmt::Write;
 
 use super::{Request, Response};
+use crate::autopilot::REPAIRS_ALARM;
 use crate::proto::etcdserverpb::{AlarmType, RangeRequest};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::metrics::Count;
@@ -41,6 +42,8 @@ impl Core {
             match AlarmType::try_from(raised.alarm) {
                 Ok(AlarmType::Nospace) => (!excluded("NOSPACE")).then_some("ALARM NOSPACE"),
                 Ok(AlarmType::Corrupt) => (!excluded("CORRUPT")).then_some("ALARM CORRUPT"),
+                // The alarm is about one member's past. A probe must not restart all members for it.
+                _ if raised.alarm == REPAIRS_ALARM => None,
                 _ => Some("ALARM UNKNOWN"),
             }
         });
@@ -103,6 +106,10 @@ impl Core {
                 true => writeln!(report, "[+]state {catch_up_status}"),
                 false => writeln!(report, "[-]state failed: {catch_up_status}"),
             };
+        }
+        if let Some(loss) = self.node.lost_majority().filter(|_| only.is_empty() && all != LIVEZ) {
+            healthy = false;
+            let _ = writeln!(report, "[-]majority failed: {loss}");
         }
         for name in all {
             if (!only.is_empty() && *name != only) || (only.is_empty() && excluded(name)) {

@@ -28,6 +28,22 @@ const VALUES: &[Value] = &[
     }),
     (
         Gauge,
+        "ringd_cluster_wanted_size",
+        "Members that the cluster should have; 0 with ordinary flags.",
+        |core| core.node.wanted_size() as f64,
+    ),
+    (Gauge, "ringd_cluster_voters", "Members that vote.", |core| {
+        core.node.applier.cluster.voters().count() as f64
+    }),
+    (
+        Gauge,
+        "ringd_recent_repairs",
+        "Highest number of repairs of one member in the last 24 hours.",
+        |core| core.node.applier.spec().recent_repairs(core.node.unix_ms()) as f64,
+    ),
+    (Gauge, "ringd_waiting_to_join", "Whether this process waits for a cluster.", |_| 0.0),
+    (
+        Gauge,
         "etcd_server_proposals_committed_total",
         "Index of the last committed entry.",
         |core| core.node.raft().commit_index().0 as f64,

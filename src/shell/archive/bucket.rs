@@ -165,7 +165,7 @@ impl Bucket for ObjectBucket {
 }
 
 /// Converts an error, and adds the causes that its text leaves out, such as a refused connection.
-fn describe(error: object_store::Error) -> io::Error {
+pub(super) fn describe(error: object_store::Error) -> io::Error {
     let mut text = error.to_string();
     for cause in std::iter::successors(std::error::Error::source(&error), |cause| cause.source()) {
         let cause = cause.to_string();

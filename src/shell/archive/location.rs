@@ -15,6 +15,7 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
+use super::bucket::describe;
 use crate::archive;
 
 const FORMS: &str =
@@ -104,7 +105,7 @@ impl Location {
                 for (name, value) in &self.options {
                     builder = builder.with_config(name.parse()?, value);
                 }
-                Arc::new(builder.build()?)
+                Arc::new(builder.build().map_err(describe)?)
             }};
         }
         Ok(match &self.kind {
@@ -130,6 +131,12 @@ impl Location {
                 Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))
             }
         })
+    }
+
+    /// Whether this is a directory that the first upload will create.
+    pub fn is_yet_to_be_created(&self) -> bool {
+        let Kind::Directory(path) = &self.kind else { return false };
+        path.try_exists().is_ok_and(|exists| !exists) && path.parent().is_some_and(|it| it.is_dir())
     }
 
     /// Creates the folders of an archive in a directory so that only their owner can enter. The client would make them

@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgAction, Command, CommandFactory, ValueHint};
 
-use super::{adopt, backup, ctl, export, migrate, utl};
+use super::{adopt, backup, ctl, export, migrate, resize, utl};
 use crate::bench::Options;
 use crate::config::{self, UsageError};
 
@@ -18,6 +18,7 @@ pub fn script(shell: &str) -> Result<String, UsageError> {
         utl::command().name("utl"),
         check,
         backup::Backup::command().name("backup"),
+        resize::Arguments::command().name("resize"),
         adopt::Adopt::command().name("adopt"),
         export::Arguments::command().name("export"),
         migrate::Migrate::command().name("migrate"),

@@ -14,5 +14,6 @@ pub mod export;
 pub mod migrate;
 mod offline;
 pub mod out;
+pub mod resize;
 pub mod snapshot;
 pub mod utl;

@@ -5,6 +5,7 @@
 //! <data-dir>/member/snap              a file, where etcd has a directory: it keeps etcd from starting here
 //! <data-dir>/member/ringd.tmp/        the directory during initialization, before its rename
 //! <data-dir>/member/restoring         exists during a restore; no member can start meanwhile
+//! <data-dir>/member/joining, aside/   see `rejoin.rs`
 //! <data-dir>/member/ringd/format      version of the layout, identity of the directory
 //! <data-dir>/member/ringd/running     exists while a process runs; found at startup, it means an unclean stop
 //! <data-dir>/member/ringd/stopped     the same file, renamed by a clean stop (one without a failed write)
@@ -190,7 +191,7 @@ impl DataDir {
     /// Whether `path`, relative to `<data-dir>/member`, collides with a name that ringd uses there, such as `lock` or
     /// `ringd`. Such a path cannot be the `--wal-dir`.
     pub(crate) fn uses_in_member(path: &Path) -> bool {
-        let own = ["lock", "snap", "restoring", "ringd", "ringd.tmp"];
+        let own = ["lock", "snap", "restoring", "joining", "aside", "ringd", "ringd.tmp"];
         path.iter().next().is_none_or(|first| own.iter().any(|name| first == *name))
     }
 
@@ -260,20 +261,20 @@ const STEPS: [Step; 8] = [
 
 type Identity = [u8; 16];
 
-struct Paths {
+pub(super) struct Paths {
     data_dir: PathBuf,
-    member: PathBuf,
+    pub member: PathBuf,
     lock: PathBuf,
     temp: PathBuf,
-    restoring: PathBuf,
-    root: PathBuf,
+    pub restoring: PathBuf,
+    pub root: PathBuf,
     /// The final path of the WAL directory: `--wal-dir`, or else `<data-dir>/member/ringd/wal`.
-    wal: PathBuf,
-    wal_is_separate: bool,
+    pub wal: PathBuf,
+    pub wal_is_separate: bool,
 }
 
 impl Paths {
-    fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Paths {
+    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> Paths {
         let member = data_dir.join("member");
         let root = member.join("ringd");
         // For etcd, `--wal-dir <data-dir>/member/wal` is the same as no flag. So a member that was adopted with one
@@ -302,7 +303,7 @@ impl Paths {
     }
 
     /// Takes the exclusive lock on the data directory. Fails if another process holds it.
-    fn lock(&self) -> Result<File, DataDirError> {
+    pub fn lock(&self) -> Result<File, DataDirError> {
         files::create_dir_durably(&self.member).map_err(self.unusable(&self.member))?;
         let lock = files::open_or_create(&self.lock).map_err(self.unusable(&self.lock))?;
         match lock.try_lock() {
@@ -338,7 +339,7 @@ impl Paths {
         if self.wal_is_separate { self.wal.clone() } else { self.temp.join("wal") }
     }
 
-    fn reject_etcd_data(&self) -> Result<(), DataDirError> {
+    pub fn reject_etcd_data(&self) -> Result<(), DataDirError> {
         let dir = || self.data_dir.clone();
         let db = self.member.join("snap/db");
         if db.exists() {
@@ -389,7 +390,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
     }
 
     /// Fails if the `--wal-dir` of a new member already contains a log.
-    fn reject_existing_log(&self) -> Result<(), DataDirError> {
+    pub fn reject_existing_log(&self) -> Result<(), DataDirError> {
         let used = self.wal_is_separate
             && std::fs::read_dir(&self.wal).is_ok_and(|mut entries| {
                 entries
@@ -436,7 +437,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
     /// WAL directory carries the same random id as the data directory.
     fn check(&self) -> Result<(), DataDirError> {
         let path = self.root.join("format");
-        let text = read_text(&path).map_err(|what| self.damaged(&path, what))?;
+        let text = std::fs::read_to_string(&path).map_err(|error| self.unreadable(&path, error))?;
         let (format, identity) = parse_format(&text)
             .ok_or_else(|| self.damaged(&path, "it cannot be read".to_owned()))?;
         // Check the version first: in another format, the other files may be missing for a good reason.
@@ -444,8 +445,12 @@ To restore from the data directory of a stopped member, or from a copy of all of
             return Err(DataDirError::OtherFormat { dir: self.data_dir.clone(), found: format });
         }
         let store = self.root.join("store");
-        if !store.is_file() {
-            return Err(self.damaged(&store, "the file is missing".to_owned()));
+        match std::fs::metadata(&store) {
+            Ok(found) if found.is_file() => {}
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(self.unreadable(&store, error));
+            }
+            _ => return Err(self.damaged(&store, "the file is missing".to_owned())),
         }
         let log_format = self.wal.join("format");
         match std::fs::read_to_string(&log_format) {
@@ -460,7 +465,16 @@ To restore from the data directory of a stopped member, or from a copy of all of
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(self.mismatch("it does not contain this member's log"))
             }
-            Err(error) => Err(self.damaged(&log_format, error.to_string())),
+            Err(error) => Err(self.unreadable(&log_format, error)),
+        }
+    }
+
+    /// A wrong owner or a wrong path is no damage, and must not begin a repair.
+    fn unreadable(&self, path: &Path, error: io::Error) -> DataDirError {
+        let is_lost = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
+        match is_lost || error.raw_os_error() == Some(libc::EIO) {
+            true => self.damaged(path, error.to_string()),
+            false => self.unusable(path)(error),
         }
     }
 
@@ -484,15 +498,11 @@ fn first_etcd_log(dir: &Path) -> Option<PathBuf> {
         .find(|path| path.extension().is_some_and(|extension| extension == "wal"))
 }
 
-fn remove_tree(path: &Path) -> io::Result<()> {
+pub(super) fn remove_tree(path: &Path) -> io::Result<()> {
     match std::fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     }
-}
-
-fn read_text(path: &Path) -> Result<String, String> {
-    std::fs::read_to_string(path).map_err(|error| error.to_string())
 }
 
 fn format_text(identity: Identity) -> String {

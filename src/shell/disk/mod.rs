@@ -6,6 +6,7 @@ pub mod import;
 pub mod log_disk;
 pub mod log_thread;
 pub mod memory;
+pub mod rejoin;
 pub mod segments;
 pub mod sigbus;
 pub mod snapshot_disk;

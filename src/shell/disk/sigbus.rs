@@ -1,7 +1,8 @@
 //! The SIGBUS handler. The kernel sends SIGBUS if a page of the mapped store file cannot be read, because the disk
-//! failed or the file was truncated. A memory access cannot return an error, so the handler prints the file offset and
-//! aborts.
+//! failed or the file was truncated. A memory access cannot return an error, so the handler prints the file offset. It
+//! then restarts the process for a repair if one is possible, and aborts otherwise.
 
+use crate::shell::runtime::restart;
 use crate::store::Warmer;
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -16,11 +17,12 @@ pub fn install(map: Warmer) {
     BASE.store(base, Ordering::SeqCst);
     LEN.store(len, Ordering::SeqCst);
     // SAFETY: all zeros is a valid `sigaction`. The handler is async-signal-safe: it only reads atomics, writes to a
-    // descriptor and aborts.
+    // descriptor, and executes or aborts.
     let installed = unsafe {
         let mut action: libc::sigaction = std::mem::zeroed();
         action.sa_sigaction = handle as *const () as usize;
-        action.sa_flags = libc::SA_SIGINFO;
+        // Without `SA_NODEFER`, the signal would stay blocked in the restarted process.
+        action.sa_flags = libc::SA_SIGINFO | libc::SA_NODEFER;
         libc::sigaction(libc::SIGBUS, &action, std::ptr::null_mut())
     };
     if installed != 0 {
@@ -35,7 +37,8 @@ extern "C" fn handle(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c
     // An address below the map wraps around to a huge offset, so one comparison checks both ends.
     let offset = address.wrapping_sub(BASE.load(Ordering::SeqCst));
     let mut line = Line { bytes: [0; 128], len: 0 };
-    if offset < LEN.load(Ordering::SeqCst) {
+    let is_store = offset < LEN.load(Ordering::SeqCst);
+    if is_store {
         line.push(b"ringd: the store's file cannot be read at offset ");
         line.number(offset);
         line.push(b": the disk has failed, or the file was cut; the member stops\n");
@@ -43,14 +46,17 @@ extern "C" fn handle(_: libc::c_int, info: *mut libc::siginfo_t, _: *mut libc::c
         line.push(b"ringd: SIGBUS outside of the store's file\n");
     }
     let mut stderr = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
-    // SAFETY: the buffers are local and outlive the calls. The process aborts whatever they return.
+    // SAFETY: the buffers are local and outlive the calls. Their results do not matter.
     unsafe {
         // Poll first, because writing to a full pipe would block forever.
         if libc::poll(&mut stderr, 1, 0) == 1 {
             libc::write(libc::STDERR_FILENO, line.bytes.as_ptr().cast(), line.len);
         }
-        libc::abort();
     }
+    if is_store {
+        restart::after_unreadable_page();
+    }
+    std::process::abort();
 }
 
 /// A fixed-size text buffer, because a signal handler must not allocate.

@@ -25,6 +25,14 @@ pub fn initial_store(random: u64) -> Vec<u8> {
 
 /// Syncs and maps the store file at `path`. `unclean`: the previous process did not shut down cleanly.
 pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
+    open_or_diagnose(path, unclean)?.map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Like [`open_store`]. The outer error concerns the file, and the inner one its content.
+pub fn open_or_diagnose(
+    path: &Path,
+    unclean: bool,
+) -> Result<Result<Store, store::OpenError>, String> {
     let line = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
     let file = files::open_to_read(path).map_err(|error| line(&error))?;
     // Sync before mapping: recovery must not build on pages that a power loss could still undo.
@@ -39,7 +47,7 @@ pub fn open_store(path: &Path, unclean: bool) -> Result<Store, String> {
             Err(error) => return Err(line(&error)),
         }
     };
-    Store::open(map, len, store::Options::default()).map_err(|error| line(&error))
+    Ok(Store::open(map, len, store::Options::default()))
 }
 
 /// How often [`StoreFile`] syncs the store file to disk.

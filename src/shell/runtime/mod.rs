@@ -20,6 +20,7 @@ pub mod file;
 pub mod mailbox;
 pub mod net;
 pub mod notify;
+pub mod restart;
 pub mod signals;
 pub mod sleep;
 #[cfg(test)]

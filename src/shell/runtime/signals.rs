@@ -18,6 +18,24 @@ pub struct Stop {
 /// Whether a SIGTERM or SIGINT has already requested a shutdown. If so, the next such signal exits the process at once.
 static ASKED: AtomicBool = AtomicBool::new(false);
 
+/// Whether [`Stop::listen`] has taken over the signals.
+static LISTENS: AtomicBool = AtomicBool::new(false);
+
+/// Makes SIGTERM and SIGINT end the process with code 0, until [`Stop::listen`] is called. The first process of a
+/// container ignores signals for which it has no handler.
+pub fn exit_until_listening() -> io::Result<()> {
+    for signal in [SIGTERM, SIGINT] {
+        let exit = || {
+            if !LISTENS.load(Ordering::SeqCst) {
+                signal_hook::low_level::exit(0);
+            }
+        };
+        // SAFETY: the handler reads one atomic and calls `_exit`; both are allowed in a signal handler.
+        unsafe { register(signal, exit) }?;
+    }
+    Ok(())
+}
+
 impl Stop {
     pub fn listen() -> io::Result<Stop> {
         // A signal handler cannot wake a task, but it can write to a socket that the loop polls.
@@ -33,6 +51,7 @@ impl Stop {
             // signal handler.
             unsafe { register(signal, again) }?;
         }
+        LISTENS.store(true, Ordering::SeqCst);
         Ok(Stop { pipe: Stream::new(read)? })
     }
 

@@ -5,7 +5,7 @@
 //! synced (`files::settle`) before it is read.
 
 use crate::apply::{self, Applier};
-use crate::auth::jwt::Jwt;
+use crate::auth::{self, jwt::Jwt};
 use crate::config::{AuthToken, AutoCompaction, Config, Extensions, LogLevel};
 use crate::h2;
 use crate::node::{self, Metadata, Node, Retention};
@@ -24,8 +24,8 @@ use crate::shell::reactor::peers::Peers;
 use crate::shell::runtime::clock::{Clock, unix_ms};
 use crate::shell::runtime::uring;
 use crate::shell::startup::join::{self, InitialMembership};
-use crate::version;
-use std::path::PathBuf;
+use crate::{store, version};
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -34,8 +34,30 @@ const REQUEST_TIMEOUT_MS: u64 = 5_000;
 /// Default interval of the corruption check, which compares the KV hashes of the members. Each check reads the whole
 /// MVCC history, which takes about one CPU second for a few million revisions.
 const CORRUPT_CHECK_MS: u64 = 60 * 60 * 1000;
+/// bcrypt ignores the rest of a longer password.
+const PASSWORD_BYTES_MAX: usize = 72;
 
-/// Builds the server and its peer transport. The error is a one-line message. `founding` is the initial membership if
+/// Why a member cannot start or go on, in one line.
+#[derive(Debug)]
+pub enum Failure {
+    /// Its data is damaged, so a new copy from the other members would help.
+    Damaged(String),
+    Other(String),
+}
+
+impl From<String> for Failure {
+    fn from(line: String) -> Failure {
+        Failure::Other(line)
+    }
+}
+
+impl Failure {
+    pub fn new(is_damage: bool, line: String) -> Failure {
+        if is_damage { Failure::Damaged(line) } else { Failure::Other(line) }
+    }
+}
+
+/// Builds the server and its peer transport. `founding` is the initial membership if
 /// the data directory was just created.
 pub fn server(
     config: &Config,
@@ -44,16 +66,22 @@ pub fn server(
     founding: Option<InitialMembership>,
     tls: &Tls,
     clock: Clock,
-) -> Result<(Server, Peers), String> {
+) -> Result<(Server, Peers), Failure> {
     let now_ms = clock.now_ms();
     let store_path = data_dir.store_path();
     SnapshotDisk::clean(&store_path)
         .map_err(|error| format!("{}: {error}", store_path.display()))?;
-    let mut store = store_file::open_store(&store_path, data_dir.was_unclean())?;
+    let mut store =
+        store_file::open_or_diagnose(&store_path, data_dir.was_unclean())?.map_err(|error| {
+            use store::OpenError::{Corruption, Length, NoMeta, Truncated};
+            let is_damage =
+                matches!(error, Corruption(_) | Length(_) | NoMeta(..) | Truncated { .. });
+            Failure::new(is_damage, format!("{}: {error}", store_path.display()))
+        })?;
     // Install the handler before the applier reads its pages through the map.
     sigbus::install(store.warmer());
     warm::begin(store.warmer(), store.file_len());
-    let known = apply::identity(&store).map_err(|error| error.to_string())?;
+    let known = apply::identity(&store).map_err(|error| Failure::Damaged(error.to_string()))?;
     let is_new = known.is_none();
     let InitialMembership { cluster, member_id, joins } = match (known, founding) {
         // The stored membership wins: as in etcd, the `--initial-*` flags only apply to the first start.
@@ -69,10 +97,20 @@ pub fn server(
         // The first run ended before its first checkpoint, so all of its data is in the log.
         (None, None) => join::initial_membership(config, &tls.peer_client_config(), false)?,
     };
+    // Two processes with one ID would break Raft, and a self-managed cluster follows either to its address.
+    let stored = cluster.member(member_id).map_or("", |member| &member.name);
+    if extensions.self_managed.is_some() && !["", &config.name].contains(&stored) {
+        return Err(Failure::Other(format!(
+            "data directory {} belongs to the member {stored}, not to {}; start with --name {stored} if that member \
+             runs nowhere else, or empty the directory",
+            config.data_dir.display(),
+            config.name
+        )));
+    }
     let metadata = Metadata { cluster_id: cluster.id, member_id };
     let (lease_ttl_min_s, level_max) = (lease_ttl_min_s(config), version::LEVEL);
     let applier = apply::Options { lease_ttl_min_s, joins, level_max };
-    let in_store = |error| format!("{}: {error}", data_dir.store_path().display());
+    let in_store = |error| Failure::Damaged(format!("{}: {error}", store_path.display()));
     if is_new && !extensions.compression {
         // A new cluster of one member begins at the highest level, which would end the way back to release 0.2.0.
         let founding = apply::Options { level_max: version::UNCOMPRESSED, ..applier };
@@ -103,7 +141,16 @@ pub fn server(
     let log = wal::recover(&mut segments, &mut |record| {
         recovered.visit(record.kind, record.index, record.bytes());
     })
-    .map_err(|error| in_log(&error))?;
+    .map_err(|error| {
+        // A file that cannot be read may only have the wrong owner.
+        let is_damage = match &error {
+            wal::RecoverError::List(source) | wal::RecoverError::Read { source, .. } => {
+                source.raw_os_error() == Some(libc::EIO)
+            }
+            _ => true,
+        };
+        Failure::new(is_damage, in_log(&error))
+    })?;
     if let Some(torn) = &log.torn {
         tracing::warn!(
             segment = %torn.segment,
@@ -128,8 +175,20 @@ pub fn server(
         None => recovered.first_id(&applier, seed),
     };
     let log = wal::Writer::new(wal::Options::default(), log);
-    let mut node =
-        Node::new(applier, log, recovered, options, now_ms).map_err(|error| in_log(&error))?;
+    let mut node = Node::new(applier, log, recovered, options, now_ms).map_err(|error| {
+        use node::OpenError::{Foreign, Record, TooOld};
+        Failure::new(!matches!(error, Foreign { .. } | Record { .. } | TooOld(_)), in_log(&error))
+    })?;
+    if let Some(managed) = &extensions.self_managed {
+        let urls = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
+        node.manage_members(managed.size, urls.collect());
+    }
+    if extensions.repair {
+        node.enable_repairs();
+    }
+    if let Some(path) = &extensions.root_password_file {
+        node.require_root_user(hash_password(config, &read_password(path)?)?);
+    }
     node.limit_learners(config.max_learners);
     node.set_compression(extensions.compression);
     node.set_memory(memory::free_bytes());
@@ -155,6 +214,24 @@ pub fn server(
     let mut server = Server::new(node, options, metrics, now_ms);
     server.set_wall_clock(unix_ms(), clock.now_ms());
     Ok((server, peers))
+}
+
+/// Reads the file of `--ringd-root-password-file`. The end of the line is not part of the password.
+pub fn read_password(path: &Path) -> Result<String, String> {
+    let line = |what: &dyn std::fmt::Display| {
+        format!("--ringd-root-password-file: {}: {what}", path.display())
+    };
+    let text = std::fs::read_to_string(path).map_err(|error| line(&error))?;
+    let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+    if !(1..=PASSWORD_BYTES_MAX).contains(&password.len()) || password.contains('\n') {
+        return Err(line(&format!("it must have one line of 1 to {PASSWORD_BYTES_MAX} bytes")));
+    }
+    Ok(password.to_owned())
+}
+
+fn hash_password(config: &Config, password: &str) -> Result<String, String> {
+    let salt = files::random().map_err(|error| format!("/dev/urandom: {error}"))?;
+    Ok(auth::encode_hash(&auth::password::hash(password, config.bcrypt_cost, salt)))
 }
 
 /// The minimum lease TTL. As in etcd, it is 1.5 election timeouts, rounded up to whole seconds.

@@ -20,7 +20,7 @@ pub struct Access {
     pub timeline: Option<String>,
 }
 
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 pub struct Moment {
     /// A time such as 2026-12-24T14:05:00Z, "2026-12-24 14:05" (local time) or "10m ago"
     #[arg(long, group = "to", value_name = "TIME")]

@@ -3,11 +3,13 @@
 //! ```text
 //! archive.rs   opens an archive, and restores a state from it
 //! choose.rs    the flags that choose a timeline and a moment
+//! founding.rs  the restore at the founding of a self-managed cluster
 //! list.rs, verify.rs, restore.rs, undo.rs
 //! ```
 
 mod archive;
 mod choose;
+pub(crate) mod founding;
 mod list;
 mod restore;
 mod undo;

@@ -11,7 +11,8 @@ use super::archive::{Archive, Output, Place};
 use super::choose::{self, Access, Moment, show};
 use crate::apply::replay::Rebirth;
 use crate::apply::{self, Applier};
-use crate::archive::{Chain, Plan, Target, Timeline};
+use crate::archive::{Catalog, Chain, Plan, Target, Timeline};
+use crate::config::{Config, Extensions};
 use crate::membership::Cluster;
 use crate::mvcc::Revision;
 use crate::shell::commands::snapshot::{Failure, NewMember};
@@ -51,7 +52,9 @@ pub struct Arguments {
 
 /// What a restore does, once all flags are checked.
 struct Restore<'a> {
-    arguments: &'a Arguments,
+    wal_dir: Option<&'a Path>,
+    compresses: bool,
+    bump: Option<u64>,
     plan: (Chain, Plan),
     /// The highest revision of any timeline. Clients may have seen it.
     highest: i64,
@@ -62,6 +65,8 @@ struct Restored {
     applier: Applier,
     output: Output,
     report: String,
+    /// The flags that restore the same state again.
+    flags: String,
 }
 
 pub fn run(arguments: &Arguments) -> Result<String, String> {
@@ -79,31 +84,63 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let timeline = choose::only(&arguments.access.timelines(&catalog)?)?;
     let plan = arguments.moment.plan(&mut archive, timeline, target)?;
-    let highest = catalog.timelines().iter().map(Timeline::revision).max().unwrap_or(0);
-    let restore = Restore { arguments, plan, highest };
+    let restore = Restore {
+        wal_dir: arguments.member.wal_dir.as_deref(),
+        compresses: arguments.member.ringd_compression,
+        bump: arguments.bump_revision,
+        plan,
+        highest: highest_revision(&catalog),
+    };
     match (member, &arguments.output) {
         (Some((data_dir, cluster, own)), _) => {
-            restore.to_member(&mut archive, &data_dir, (&cluster, own))
+            let (report, flags) = restore.to_member(&mut archive, &data_dir, (&cluster, own))?;
+            let range = arguments.moment.range.map_or(String::new(), |it| format!(" --range {it}"));
+            let hint = format!("\nRestore the other members with: {flags}{range}");
+            Ok(if cluster.members().len() > 1 { report + &hint } else { report })
         }
         (None, path) => restore.to_file(&mut archive, path.as_deref().unwrap_or(Path::new(""))),
     }
 }
 
+/// Makes the data directory of a founder from the latest state of the timeline whose ID begins with `timeline`. The other
+/// members get that state from it.
+pub fn to_founder(
+    (mut archive, catalog): (Archive, Catalog),
+    timeline: String,
+    (config, extensions): (&Config, &Extensions),
+    member: (&Cluster, u64),
+) -> Result<String, String> {
+    let access = Access { identity: Vec::new(), timeline: Some(timeline) };
+    let timeline = choose::only(&access.timelines(&catalog)?)?;
+    let restore = Restore {
+        wal_dir: config.wal_dir.as_deref(),
+        compresses: extensions.compression,
+        bump: None,
+        plan: Moment::default().plan(&mut archive, timeline, Target::Latest)?,
+        highest: highest_revision(&catalog),
+    };
+    restore.to_member(&mut archive, &config.data_dir, member).map(|(report, _)| report)
+}
+
+fn highest_revision(catalog: &Catalog) -> i64 {
+    catalog.timelines().iter().map(Timeline::revision).max().unwrap_or(0)
+}
+
 impl Restore<'_> {
+    /// Returns the report, and the flags that restore the same state again.
     fn to_member(
         &self,
         archive: &mut Archive,
         data_dir: &Path,
         member: (&Cluster, u64),
-    ) -> Result<String, String> {
-        let wal_dir = self.arguments.member.wal_dir.as_deref();
-        let report = DataDir::restore(data_dir, wal_dir, store_file::initial_store, |new| {
-            let Restored { mut applier, output, report } =
+    ) -> Result<(String, String), String> {
+        let done = DataDir::restore(data_dir, self.wal_dir, store_file::initial_store, |new| {
+            let Restored { mut applier, output, report, flags } =
                 self.state(archive, Place::Member(&new.store), member)?;
             output.finish(&mut applier.store)?;
-            Ok::<_, Failure>(report)
+            Ok::<_, Failure>((format!("restored {}: {report}", data_dir.display()), flags))
         });
-        Ok(format!("restored {}: {}", data_dir.display(), report.map_err(|failure| failure.line)?))
+        done.map_err(|failure| failure.line)
     }
 
     fn to_file(&self, archive: &mut Archive, path: &Path) -> Result<String, String> {
@@ -128,15 +165,11 @@ impl Restore<'_> {
         place: Place<'_>,
         (cluster, member_id): (&Cluster, u64),
     ) -> Result<Restored, String> {
-        let (replay, output) =
-            archive.restore(&self.plan, place, self.arguments.member.ringd_compression)?;
+        let (replay, output) = archive.restore(&self.plan, place, self.compresses)?;
         let (ms, applier, parent) = (replay.ms(), replay.applier, self.plan.1.snapshot.timeline);
         let (index, before) = (applier.applied_index(), applier.mvcc.current_revision());
         let behind = self.highest.saturating_sub(before).max(0) as u64;
-        let bump = self
-            .arguments
-            .bump_revision
-            .unwrap_or((behind + BUMP_STEP / 2).next_multiple_of(BUMP_STEP));
+        let bump = self.bump.unwrap_or((behind + BUMP_STEP / 2).next_multiple_of(BUMP_STEP));
         let after = before.checked_add_unsigned(bump).filter(|it| *it <= Revision::IMPORTED_MAX);
         let after = after.ok_or("--bump-revision is too large")?;
         let new = Rebirth { cluster, member_id, parent, revision: (bump > 0).then_some(after) };
@@ -153,18 +186,12 @@ impl Restore<'_> {
             0 => format!("revision {after}, {keys} keys"),
             _ => command::summary(after, keys, members),
         };
-        let mut report = format!(
+        let report = format!(
             "{summary}\nThis is timeline {parent:016x} at {}, revision {before}.",
             show(ms)
         );
-        if members > 1 {
-            let range =
-                self.arguments.moment.range.map_or(String::new(), |it| format!(" --range {it}"));
-            report += &format!(
-                "\nRestore the other members with: --timeline {parent:016x}{range} --to-index {index} --bump-revision {bump}"
-            );
-        }
-        Ok(Restored { applier, output, report })
+        let flags = format!("--timeline {parent:016x} --to-index {index} --bump-revision {bump}");
+        Ok(Restored { applier, output, report, flags })
     }
 }
 

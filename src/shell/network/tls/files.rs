@@ -50,13 +50,15 @@ impl Kind {
 
 struct Source {
     security: Security,
+    /// The file of a join secret, which takes the place of all certificates.
+    secret: Option<PathBuf>,
     policy: Policy,
     rules: Rules,
     system_roots: Vec<CertificateDer<'static>>,
 }
 
 impl Transport {
-    pub fn open(kind: Kind, config: &Config) -> Result<Transport, String> {
+    pub fn open(kind: Kind, config: &Config, secret: Option<&Path>) -> Result<Transport, String> {
         let (security, urls, protocols): (_, Vec<&Url>, Vec<&'static [u8]>) = match kind {
             Kind::Client => {
                 let metrics = &config.listen_metrics_urls;
@@ -75,9 +77,11 @@ impl Transport {
         // Reading the system's roots takes time, so do it only if a certificate may be verified against them.
         let trusts_system = security.trusted_ca_file.is_none()
             && !security.auto
+            && secret.is_none()
             && (dials || security.client_cert_auth);
         let source = Source {
             security: security.clone(),
+            secret: secret.map(Path::to_owned),
             policy: config.tls.clone(),
             rules: Rules {
                 client_cert_auth: security.client_cert_auth,
@@ -140,11 +144,15 @@ impl Transport {
     }
 
     pub fn checks_addresses(&self) -> bool {
-        self.kind == Kind::Peer && !self.source.security.skip_client_san_verification
+        let Source { security, secret, .. } = &self.source;
+        self.kind == Kind::Peer && !security.skip_client_san_verification && secret.is_none()
     }
 
     /// Lists the TLS files and options in the format of etcd's log.
     pub fn describe(&self) -> String {
+        if let Some(secret) = &self.source.secret {
+            return format!("join-secret = {}, client-cert-auth = true", show(secret));
+        }
         let security = &self.source.security;
         let pair = |pair: &Option<(PathBuf, PathBuf)>| match pair {
             Some((certificate, key)) => (show(certificate), show(key)),
@@ -279,7 +287,7 @@ impl Source {
         let security = &self.security;
         let pairs = [&security.certificate, &security.client_certificate];
         let paired = pairs.into_iter().flatten().flat_map(|(certificate, key)| [certificate, key]);
-        let single = [&security.trusted_ca_file, &security.crl_file];
+        let single = [&security.trusted_ca_file, &security.crl_file, &self.secret];
         paired.chain(single.into_iter().flatten()).map(PathBuf::as_path).collect()
     }
 
@@ -295,6 +303,9 @@ impl Source {
     }
 
     fn read(&self) -> Result<Material, String> {
+        if let Some(path) = &self.secret {
+            return Material::of_secret(&read(path)?, &self.policy);
+        }
         let read_pair = |pair: &Option<(PathBuf, PathBuf)>| match pair {
             Some((certificate, key)) => {
                 Ok::<_, String>(Some(Pair { certificate: read(certificate)?, key: read(key)? }))

@@ -15,12 +15,12 @@ mod handshake;
 mod resolver;
 mod stream;
 
-use crate::config::Config;
+use crate::config::{Config, Extensions};
 use crate::shell::limits::{HANDSHAKES_MAX, REJECTIONS_LOGGED_BURST, REJECTIONS_LOGGED_PER_SECOND};
 use crate::shell::network::socket::Socket;
 use crate::shell::runtime::clock::Clock;
 use crate::shell::runtime::mailbox::lock;
-use crate::tls::{Certificate, Session, describe};
+use crate::tls::{Certificate, Material, Session, describe};
 use files::{Kind, Transport};
 use handshake::Handshakes;
 use std::cell::{Cell, RefCell};
@@ -42,10 +42,11 @@ pub struct Tls {
 impl Tls {
     /// Loads all configured TLS files. Self-signed certificates are generated later, by [`Tls::start`]. The error is
     /// one line that names the file.
-    pub fn open(config: &Config) -> Result<Tls, String> {
+    pub fn open(config: &Config, extensions: &Extensions) -> Result<Tls, String> {
+        let secret = extensions.self_managed.as_ref().and_then(|it| it.secret_file.as_deref());
         Ok(Tls {
-            clients: Arc::new(Transport::open(Kind::Client, config)?),
-            peers: Arc::new(Transport::open(Kind::Peer, config)?),
+            clients: Arc::new(Transport::open(Kind::Client, config, None)?),
+            peers: Arc::new(Transport::open(Kind::Peer, config, secret)?),
             handshakes: Handshakes::new(
                 Duration::from_millis(config.tls_handshake_timeout_ms),
                 HANDSHAKES_MAX,
@@ -61,7 +62,7 @@ impl Tls {
         for (kind, transport) in [(Kind::Client, &mut self.clients), (Kind::Peer, &mut self.peers)]
         {
             if transport.needs_self_signed_certificate() {
-                let opened = Transport::open(kind, config)?;
+                let opened = Transport::open(kind, config, None)?;
                 *transport = Arc::new(opened.with_self_signed_certificate(config, data_dir)?);
             }
             if transport.current().server.is_some() {
@@ -89,6 +90,12 @@ impl Tls {
     pub fn metrics(&self) -> impl Fn() -> String + use<> {
         let (clients, peers) = (self.clients.clone(), self.peers.clone());
         move || files::render(&[&clients, &peers])
+    }
+
+    /// Returns a function that gives the current configuration for peers or for clients, on any thread.
+    pub fn current(&self, is_peer: bool) -> impl Fn() -> Arc<Material> + Send + Sync + use<> {
+        let transport = if is_peer { self.peers.clone() } else { self.clients.clone() };
+        move || transport.current()
     }
 
     /// The client configuration for connecting to other members.

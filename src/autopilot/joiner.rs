@@ -1,0 +1,310 @@
+//! A process without a cluster. It exchanges reports with its peers in rounds, and decides after each round.
+//!
+//! It joins once a member list has its ID. Its own report is the request for that.
+//!
+//! The first process by name founds a cluster, with all founders as voters; the others then find their IDs in its list.
+//! It does so only if every peer has responded as empty, their number is the wanted size, and each has named the same
+//! founders. A process names only one set of founders in its life, so two clusters never share a founder.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{FRESH_MS, REPORTS_MAX, Report, State, View, Waiting};
+use super::{join_names, lost_majority, name_order};
+use crate::membership::{self, Cluster, Member};
+
+/// A process founds nothing for this long after its start, and after a member has connected to it. Members dial a
+/// missing member more often than that, so a cluster is noticed even if DNS hides it.
+const QUIET_MS: u64 = 2_000;
+
+const FORCED: &str = "the cluster was continued with --force-new-cluster, and may lack writes that this data \
+                      directory has; to join it, stop this process and empty the directory";
+
+/// Why a member leaves its data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Cause {
+    Damaged(String),
+    Removed,
+    /// It waited for a first snapshot that no member has any more.
+    Orphaned,
+}
+
+/// The result of asking one peer. The error is one line.
+#[derive(Clone, Debug)]
+pub struct Response {
+    pub address: String,
+    pub report: Result<Report, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// Ask again. The text says for whom the process waits.
+    Wait(String),
+    /// Set old data aside, and start as an empty member of this cluster.
+    Join(Cluster),
+    /// Start this new cluster.
+    Found(Cluster),
+    /// The ID was added and removed again. Draw a new one, and start over.
+    NewId,
+    /// An operator has removed this member from a cluster with ordinary flags.
+    Removed,
+    /// The first founder refuses to found the cluster.
+    Refused(String),
+}
+
+pub struct Joiner {
+    /// The name, ID, URLs and size of this process.
+    own: Report,
+    waiting: Waiting,
+    /// The names of the members of the last cluster that was seen. Each must say that it is empty before a founding.
+    last_members: Vec<String>,
+    /// When each name last sent a request as a waiting process.
+    askers: BTreeMap<String, u64>,
+    quiet_from_ms: u64,
+    leader_urls: Vec<String>,
+    is_repair_begun: bool,
+}
+
+impl Joiner {
+    /// `own.state` must be [`State::Waiting`].
+    pub fn new(own: Report, now_ms: u64) -> Joiner {
+        Joiner {
+            waiting: own.waiting().cloned().unwrap_or_default(),
+            own,
+            last_members: Vec::new(),
+            askers: BTreeMap::new(),
+            quiet_from_ms: now_ms,
+            leader_urls: Vec::new(),
+            is_repair_begun: false,
+        }
+    }
+
+    pub fn report(&self) -> Report {
+        Report { state: State::Waiting(self.waiting.clone()), ..self.own.clone() }
+    }
+
+    /// The leader's URLs, if the last round did not reach it. The next round should ask there too.
+    pub fn leader_urls(&self) -> &[String] {
+        &self.leader_urls
+    }
+
+    /// Whether the cluster has agreed to replace the member that this process was.
+    pub fn is_repair_begun(&self) -> bool {
+        self.is_repair_begun
+    }
+
+    /// Makes the other founders stop with `reason`.
+    pub fn refuse(&mut self, reason: String) {
+        self.waiting.refusal = Some(reason);
+    }
+
+    /// Records that a member has tried to open a Raft connection to this process.
+    pub fn greeted(&mut self, now_ms: u64) {
+        self.quiet_from_ms = now_ms;
+    }
+
+    /// Handles the report in a peer's request.
+    pub fn receive(&mut self, report: &Report, now_ms: u64) {
+        self.askers.retain(|_, at_ms| now_ms < *at_ms + FRESH_MS);
+        match &report.state {
+            State::Member(view) => self.saw_cluster(view, now_ms),
+            State::Waiting(_) if self.askers.len() < REPORTS_MAX => {
+                self.askers.insert(report.name.clone(), now_ms);
+            }
+            State::Waiting(_) | State::Command(_) => {}
+        }
+    }
+
+    fn saw_cluster(&mut self, view: &View, now_ms: u64) {
+        self.greeted(now_ms);
+        if view.has_state {
+            self.last_members = view.members.iter().map(|member| member.name.clone()).collect();
+        }
+        if let Some(leader) = view.leader.and_then(|id| view.member(id)) {
+            self.leader_urls.clone_from(&leader.peer_urls);
+        }
+    }
+
+    /// Decides from the responses of one round.
+    pub fn decide(&mut self, responses: &[Response], now_ms: u64) -> Decision {
+        let own = self.report();
+        let mut reports: Vec<&Report> =
+            responses.iter().filter_map(|it| it.report.as_ref().ok()).chain([&own]).collect();
+        // A peer may respond at several addresses, and this process asks itself too.
+        reports.retain(|report| report.id != own.id || std::ptr::eq(*report, &own));
+        reports.sort_by_key(|report| (name_order(&report.name), report.id));
+        reports.dedup_by_key(|report| report.id);
+        // A process with data only returns to the cluster that it came from.
+        let former = self.waiting.former.unwrap_or_default();
+        let is_relevant = |view: &&View| {
+            view.cluster == former.cluster || (self.own.size > 0 && former.cluster == 0)
+        };
+        let mut views: Vec<(u64, &View)> =
+            reports.iter().filter_map(|it| Some((it.id, it.view().filter(is_relevant)?))).collect();
+        // The best informed member comes last.
+        views.sort_by_key(|(id, view)| {
+            (view.leader == Some(*id), view.leader.is_some(), view.has_state)
+        });
+        self.leader_urls.clear();
+        views.iter().for_each(|(_, view)| self.saw_cluster(view, now_ms));
+        let views: Vec<&View> = views.into_iter().map(|(_, view)| view).collect();
+        if !views.is_empty() {
+            return self.join(&views, &reports);
+        }
+        if let Some(refusal) = reports.iter().find_map(|it| it.waiting()?.refusal.as_ref()) {
+            return Decision::Refused(refusal.clone());
+        }
+        match self.founders(responses, &reports, now_ms) {
+            Ok(()) => Decision::Found(cluster_of(&reports)),
+            Err(reason) => Decision::Wait(reason),
+        }
+    }
+
+    fn join(&mut self, views: &[&View], reports: &[&Report]) -> Decision {
+        let (id, former) = (self.own.id, self.waiting.former.unwrap_or_default());
+        let is_managed = self.own.size > 0;
+        if views.iter().any(|view| view.removed.contains(&id)) {
+            return if is_managed { Decision::NewId } else { Decision::Removed };
+        }
+        let view = views[views.len() - 1];
+        if !former.may_join(view.cluster, view.history) {
+            return if is_managed { Decision::Wait(FORCED.to_owned()) } else { Decision::Removed };
+        }
+        if let Some(view) = views.iter().rfind(|view| view.member(id).is_some()) {
+            return Decision::Join(Cluster::restore(view.cluster, view.members.iter().cloned()));
+        }
+        let is_repaired = |view: &&View| view.spec.repair_of(former.id).is_some();
+        self.is_repair_begun |= views.iter().any(is_repaired);
+        // A repair admits only one successor.
+        let is_left_out = |view: &&View| match view.spec.repair_of(former.id) {
+            Some(repair) => view.member(repair.new).is_some() || view.removed.contains(&repair.new),
+            None => view.removed.contains(&former.id),
+        };
+        if !is_managed && views.iter().any(is_left_out) {
+            return Decision::Removed;
+        }
+        Decision::Wait(self.explain(view, reports))
+    }
+
+    fn explain(&self, view: &View, reports: &[&Report]) -> String {
+        let (own, spec, cluster) = (self.report(), &view.spec, view.cluster);
+        if let Some(loss) = lost_majority(view.members.iter(), reports) {
+            return loss;
+        }
+        let Some(leader) = view.leader.and_then(|id| view.member(id)) else {
+            let responds = |id| reports.iter().any(|report| report.id == id);
+            let missing = view.members.iter().filter(|it| !responds(it.id) && !own.replaces(it));
+            let missing = join_names(missing.map(|member| &member.name));
+            let missing = if missing.is_empty() { missing } else { format!(" and for {missing}") };
+            return format!("waiting for a leader of cluster {cluster:x}{missing}");
+        };
+        let is_spare = match spec.names.is_empty() {
+            true => view.members.len() >= spec.size,
+            false => !spec.names.contains(&own.name),
+        };
+        let leader = &leader.name;
+        match view.members.iter().find(|member| own.replaces(member)) {
+            Some(old) if reports.iter().any(|report| report.id == old.id) => {
+                format!(
+                    "a running member has the name {}; give each member its own --name",
+                    old.name
+                )
+            }
+            Some(old) => format!(
+                "waiting for the leader {leader} to replace member {:x}, which needs a healthy majority of the others",
+                old.id
+            ),
+            None if own.size > 0 && is_spare && !spec.names.is_empty() => format!(
+                "waiting as a spare: `ringd resize` has asked for the members {}",
+                join_names(&spec.names)
+            ),
+            None if own.size > 0 && spec.size > 0 && is_spare => format!(
+                "waiting as a spare: cluster {cluster:x} has the wanted size of {} without this member",
+                spec.size
+            ),
+            None => format!("waiting for the leader {leader} to add this member"),
+        }
+    }
+
+    /// Succeeds if this process must found a cluster of `reports`, which are sorted by name and include its own.
+    fn founders(
+        &mut self,
+        responses: &[Response],
+        reports: &[&Report],
+        now_ms: u64,
+    ) -> Result<(), String> {
+        let silent = responses.iter().filter_map(|it| {
+            it.report.as_ref().err().map(|error| format!("{} ({error})", it.address))
+        });
+        let silent: Vec<String> = silent.collect();
+        if !silent.is_empty() {
+            return Err(format!("waiting for {}", silent.join(", ")));
+        }
+        let names_of = |is_meant: &dyn Fn(&Report) -> bool| {
+            let names = reports.iter().filter(|it| is_meant(it)).map(|report| &report.name);
+            Some(join_names(names)).filter(|names| !names.is_empty())
+        };
+        if let Some(names) = names_of(&|it| it.waiting().is_none_or(|waiting| waiting.has_data)) {
+            return Err(format!(
+                "no member of the cluster runs, and no new one is founded over the old data of {names}; restore a \
+                 backup, or empty the data directories"
+            ));
+        }
+        let names: Vec<String> = reports.iter().map(|report| report.name.clone()).collect();
+        if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(format!("two peers have the name {}; give each its own --name", pair[0]));
+        }
+        let urls: Vec<&String> = reports.iter().flat_map(|report| &report.peer_urls).collect();
+        if let Some(at) = (0..urls.len()).find(|at| urls[..*at].contains(&urls[*at])) {
+            return Err(format!("two peers advertise the URL {}", urls[at]));
+        }
+        let askers = self.askers.iter().filter(|(_, at_ms)| now_ms < **at_ms + FRESH_MS);
+        let expected = askers.map(|(name, _)| name).chain(&self.last_members);
+        let expected = expected.chain(&self.waiting.founders);
+        let missing: BTreeSet<&String> = expected.filter(|name| !names.contains(name)).collect();
+        if !missing.is_empty() {
+            return Err(format!(
+                "waiting for {}, which --ringd-peers does not lead to",
+                join_names(missing)
+            ));
+        }
+        let (size, all) = (self.own.size, join_names(&names));
+        if let Some(names) = names_of(&|report| report.size != size) {
+            return Err(format!(
+                "waiting for {names} to have the same --ringd-cluster-size, {size}"
+            ));
+        }
+        if names.len() != size {
+            let found = names.len();
+            return Err(format!(
+                "waiting for exactly {size} first members; --ringd-peers leads to {found}: {all}"
+            ));
+        }
+        if now_ms < self.quiet_from_ms + QUIET_MS {
+            return Err(format!(
+                "{all} are empty; waiting a moment for members of an existing cluster"
+            ));
+        }
+        self.waiting.founders = names;
+        let (founders, own) = (&self.waiting.founders, self.own.id);
+        let disagrees =
+            |it: &Report| it.id != own && it.waiting().is_none_or(|it| it.founders != *founders);
+        if let Some(names) = names_of(&disagrees) {
+            return Err(format!("waiting for {names} to find the same first members: {all}"));
+        }
+        if reports[0].id != own {
+            return Err(format!("waiting for {} to found the cluster", reports[0].name));
+        }
+        Ok(())
+    }
+}
+
+fn cluster_of(founders: &[&Report]) -> Cluster {
+    let member = |report: &&Report| Member {
+        id: report.id,
+        peer_urls: report.peer_urls.clone(),
+        name: report.name.clone(),
+        ..Member::default()
+    };
+    let id = membership::cluster_id(founders.iter().map(|report| report.id));
+    Cluster::restore(id, founders.iter().map(member))
+}

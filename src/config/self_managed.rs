@@ -1,0 +1,232 @@
+//! The flags of a cluster that forms, repairs and resizes itself.
+
+use std::path::PathBuf;
+
+use super::args::{Settings, Source};
+use super::security::path;
+use super::{Address, Url, UsageError, err, flags, list};
+
+const PEERS: &str = "ringd-peers";
+const SIZE: &str = "ringd-cluster-size";
+const SECRET: &str = "ringd-join-secret-file";
+const RESTORE: &str = "ringd-restore-backup";
+
+#[derive(Clone, Debug)]
+pub(crate) struct SelfManaged {
+    pub peers: Vec<Peer>,
+    pub size: usize,
+    pub secret_file: Option<PathBuf>,
+    /// Whether `--name` is unset, so that the host name takes its place.
+    pub uses_host_name: bool,
+    pub restore: RestoreBackup,
+    pub identity_file: Option<PathBuf>,
+}
+
+/// An item of `--ringd-peers`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Peer {
+    /// One peer, at any of the host's addresses.
+    Url(Url),
+    /// One peer for each of the host's addresses.
+    Name(Url),
+}
+
+/// What empty members do if the backup has data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum RestoreBackup {
+    Stop,
+    Ignore,
+    Latest,
+    /// Restore the timeline whose ID begins like this.
+    Timeline(String),
+}
+
+impl SelfManaged {
+    /// Returns `None` without `--ringd-peers`. With it, changes the defaults of the URLs in `s`, so that all members can
+    /// have the same flags.
+    pub(super) fn of(s: &mut Settings) -> Result<Option<SelfManaged>, UsageError> {
+        let is_given = |flag: &&str| s.is_set(flag) && !matches!(s.text(flag).trim(), "" | "0");
+        if list(s.text(PEERS)).is_empty() {
+            return match [SIZE, SECRET, RESTORE].into_iter().find(is_given) {
+                Some(flag) => Err(err(format!("--{flag} needs --{PEERS}"))),
+                None => Ok(None),
+            };
+        }
+        if let Some(flag) =
+            ["initial-cluster", "discovery-srv", "discovery-endpoints"].into_iter().find(is_given)
+        {
+            return Err(err(format!(
+                "--{PEERS} takes the place of --{flag}; give only one of them"
+            )));
+        }
+        let size = s.uint(SIZE) as usize;
+        if ![1, 3, 5, 7].contains(&size) {
+            return Err(s.invalid(SIZE, &format!("must be 1, 3, 5 or 7 with --{PEERS}")));
+        }
+        let secret_file = path(s, SECRET);
+        check_credentials(s, secret_file.is_some())?;
+        set_default_urls(s, secret_file.is_some())?;
+        let peers =
+            list(s.text(PEERS)).into_iter().map(|item| peer(s, &item, secret_file.is_some()));
+        Ok(Some(SelfManaged {
+            peers: peers.collect::<Result<_, _>>().map_err(|rule| s.invalid(PEERS, &rule))?,
+            size,
+            secret_file,
+            uses_host_name: !s.is_set("name") || s.text("name").is_empty(),
+            restore: restore(s)?,
+            identity_file: path(s, "ringd-backup-identity-file"),
+        }))
+    }
+}
+
+/// Whoever reaches the peer port can replace members, so it must authenticate.
+fn check_credentials(s: &Settings, has_secret: bool) -> Result<(), UsageError> {
+    let has_certificate = path(s, "peer-cert-file").is_some();
+    let has_authority = path(s, "peer-trusted-ca-file").is_some();
+    if has_secret && (has_certificate || has_authority || s.bool("peer-auto-tls")) {
+        return Err(err(format!("give either --{SECRET} or peer certificates, not both")));
+    }
+    if !(has_secret || (has_certificate && has_authority)) {
+        return Err(err(format!(
+            "--{PEERS} needs --{SECRET}, or --peer-cert-file, --peer-key-file and --peer-trusted-ca-file"
+        )));
+    }
+    Ok(())
+}
+
+/// Listens on all addresses, and advertises the listeners. The shell replaces a wildcard by the machine's address.
+fn set_default_urls(s: &mut Settings, has_secret: bool) -> Result<(), UsageError> {
+    let has_client_tls = path(s, "cert-file").is_some() || s.bool("auto-tls");
+    let clients = if has_client_tls { "https://0.0.0.0:2379" } else { "http://0.0.0.0:2379" };
+    for (listen, default, advertise) in [
+        ("listen-client-urls", clients, "advertise-client-urls"),
+        ("listen-peer-urls", "https://0.0.0.0:2380", "initial-advertise-peer-urls"),
+    ] {
+        if !s.is_set(listen) {
+            set(s, listen, default.to_owned())?;
+        }
+        if !s.is_set(advertise) {
+            // A loopback listener beside another one is for local tools.
+            let urls = s.urls(listen);
+            let is_local = |url: &&Url| matches!(url.host(), "localhost" | "127.0.0.1" | "::1");
+            let url = urls.iter().find(|url| !is_local(url)).or(urls.first());
+            set(s, advertise, url.map(Url::to_string).unwrap_or_default())?;
+        }
+    }
+    for flag in ["listen-peer-urls", "initial-advertise-peer-urls"] {
+        let urls =
+            s.urls(flag).into_iter().map(|url| secured(url, has_secret).map(|it| it.to_string()));
+        let urls: Vec<String> =
+            urls.collect::<Result<_, _>>().map_err(|rule| s.invalid(flag, &rule))?;
+        set(s, flag, urls.join(","))?;
+    }
+    Ok(())
+}
+
+fn set(s: &mut Settings, flag: &str, text: String) -> Result<(), UsageError> {
+    let (at, spelling) = flags::find(flag).expect("a flag of the table");
+    s.set(at, spelling, Source::Flag(flag.to_owned()), text)
+}
+
+/// Returns the peer URL with TLS. Only with a secret may it have been given without.
+fn secured(url: Url, has_secret: bool) -> Result<Url, String> {
+    match url.as_str().split_once(':') {
+        _ if url.is_tls() => Ok(url),
+        Some((scheme, rest)) if has_secret => Url::parse(&format!("{scheme}s:{rest}")),
+        _ => Err(format!("peer URLs must use https with --{PEERS} and certificates: {url}")),
+    }
+}
+
+fn peer(s: &Settings, item: &str, has_secret: bool) -> Result<Peer, String> {
+    if item.contains('=') {
+        return Err(format!("give URLs without the names of the members: {item}"));
+    }
+    let checked = |url: Url| url.check_host().map(|()| url);
+    if item.contains("://") {
+        return Ok(Peer::Url(checked(secured(Url::parse(item)?, has_secret)?)?));
+    }
+    let port = s.urls("listen-peer-urls").into_iter().find_map(|url| match url.address {
+        Address::Tcp { port, .. } => Some(port),
+        Address::Unix { .. } => None,
+    });
+    let with_port = || Url::parse(&format!("https://{item}:{}", port.unwrap_or(2380)));
+    let url = Url::parse(&format!("https://{item}")).or_else(|_| with_port());
+    let url = url.ok().filter(|_| !item.contains(char::is_whitespace));
+    Ok(Peer::Name(checked(url.ok_or_else(|| format!("{item} is neither a URL nor a DNS name"))?)?))
+}
+
+fn restore(s: &Settings) -> Result<RestoreBackup, UsageError> {
+    let text = s.text(RESTORE).trim().to_lowercase();
+    if !text.is_empty() && s.text("ringd-backup-url").trim().is_empty() {
+        return Err(err(format!("--{RESTORE} needs --ringd-backup-url")));
+    }
+    match text.as_str() {
+        "" => Ok(RestoreBackup::Stop),
+        "none" => Ok(RestoreBackup::Ignore),
+        "latest" => Ok(RestoreBackup::Latest),
+        id if id.len() <= 16 && id.bytes().all(|it| it.is_ascii_hexdigit()) => {
+            Ok(RestoreBackup::Timeline(text))
+        }
+        _ => Err(s.invalid(RESTORE, "must be latest, none, or the ID of a timeline")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::{Command, Config};
+
+    fn parse(flags: &str) -> Result<(Config, SelfManaged), String> {
+        match Config::parse_extended(flags.split(' '), [("", ""); 0])
+            .map_err(|it| it.to_string())?
+        {
+            (Command::Run(config), extensions) => {
+                Ok((*config, extensions.self_managed.expect("peers")))
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn three_flags_are_enough() {
+        let (config, managed) =
+            parse("--ringd-peers=ringd,x:99,http://m1:2380 --ringd-cluster-size=3 --ringd-join-secret-file=s").unwrap();
+        let url = |text| Url::parse(text).unwrap();
+        let names = [url("https://ringd:2380"), url("https://x:99")].map(Peer::Name);
+        assert_eq!(managed.peers, [&names[..], &[Peer::Url(url("https://m1:2380"))]].concat());
+        assert_eq!(config.initial_advertise_peer_urls, [url("https://0.0.0.0:2380")]);
+        assert_eq!(config.advertise_client_urls, [url("http://0.0.0.0:2379")]);
+        assert!(managed.uses_host_name);
+    }
+
+    #[test]
+    fn wrong_flags_are_named() {
+        let (peers, secret) =
+            ("--ringd-peers=x --ringd-cluster-size=3", "--ringd-join-secret-file=s");
+        let certificates = "--peer-cert-file=c --peer-key-file=k";
+        for (flags, cause) in [
+            (secret.to_owned(), "needs --ringd-peers"),
+            (peers.to_owned(), "needs --ringd-join-secret-file"),
+            (format!("{peers} {certificates}"), "--peer-trusted-ca-file"),
+            (format!("{peers} {secret} {certificates}"), "not both"),
+            (
+                format!(
+                    "{peers} {certificates} --peer-trusted-ca-file=a --listen-peer-urls=http://[::]:1"
+                ),
+                "use https",
+            ),
+            (format!("{peers} {secret} --ringd-cluster-size=2"), "1, 3, 5 or 7"),
+            (format!("{peers} {secret} --initial-cluster=a=http://a:1"), "takes the place of"),
+            (format!("{peers} {secret} --ringd-peers=a=http://a:1"), "without the names"),
+            (format!("{peers} {secret} --ringd-peers=a/b"), "neither a URL nor a DNS name"),
+            (format!("{peers} {secret} --ringd-restore-backup=latest"), "needs --ringd-backup-url"),
+            (
+                format!("{peers} {secret} --ringd-backup-url=x --ringd-restore-backup=true"),
+                "latest, none, or",
+            ),
+        ] {
+            let error = parse(&flags).unwrap_err();
+            assert!(error.contains(cause), "{flags}: {error}");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! When a cluster is founded, and from what.
+
+use ringd::tls::authority::Order;
+
+use super::*;
+use crate::tls::{HERE, Pki};
+
+#[test]
+fn cluster_is_founded_only_when_all_first_members_say_that_they_are_empty() {
+    let mut managed = Managed::stopped(3, 3);
+    (0..2).for_each(|at| managed.launch(at));
+    let third = managed.peer_url(2);
+    managed.wait_for_reason(0, &format!("waiting for {third} (connection refused)"));
+    managed.cluster.wait_for_line(0, &third);
+    assert!(get(&managed.cluster, 0, "/livez").contains(" 200 "));
+    assert!(managed.cluster.metrics(0).contains("ringd_waiting_to_join 1"));
+    assert!(ctl(&managed.cluster, 0, "put a 1").is_err());
+
+    // A peer with another secret is silent.
+    let other =
+        managed.file("ringd-join-secret-file", "the secret of another cluster, which is longer");
+    let own = std::mem::replace(&mut managed.credentials, vec![other]);
+    managed.launch(2);
+    managed.wait_for_reason(0, "do all have the same secret");
+    managed.cluster.signal(2, libc::SIGTERM);
+    assert!(managed.cluster.wait_end(2).success());
+
+    managed.credentials = own;
+    managed.launch(2);
+    managed.wait_for_voters(&[0, 1, 2]);
+    assert!(managed.cluster.metrics(0).contains("ringd_cluster_wanted_size 3"));
+}
+
+#[test]
+fn members_with_certificates_create_the_root_user_before_they_serve() {
+    let (mut managed, mut pki) = (Managed::stopped(3, 3), Pki::new());
+    pki.issue("peer", &Order::new("peer", HERE));
+    managed.credentials = pki.mutual("peer");
+    managed.flags = vec![
+        managed.file("ringd-root-password-file", "opensesame\r\n"),
+        "--bcrypt-cost=4".to_owned(),
+    ];
+    managed.launch_first();
+    managed.cluster.wait_ready(1);
+    assert!(ctl(&managed.cluster, 1, "put a 1").unwrap_err().contains("user name is empty"));
+    ctl(&managed.cluster, 1, "--user=root:opensesame put a 1").unwrap();
+    assert!(managed.resize("3", "30s").unwrap().contains("the members are m0, m1, m2"));
+}
+
+#[test]
+fn dns_name_leads_to_the_peers() {
+    let mut managed = Managed::stopped(1, 1);
+    managed.flags = vec!["--ringd-peers=localhost".to_owned()];
+    managed.launch(0);
+    managed.wait_for_voters(&[0]);
+}
+
+#[test]
+fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
+    let mut managed = Managed::stopped(3, 3);
+    let url = format!("file://{}", managed.path("archive").display());
+    managed.flags = vec![format!("--ringd-backup-url={url}")];
+    let write_and_destroy = |managed: &mut Managed, key: &str| {
+        managed.launch_first();
+        managed.wait_for_voters(&[0, 1, 2]);
+        let put = ctl(&managed.cluster, 1, &format!("put {key} 1 -w json")).unwrap();
+        let revision = &serde_json::from_str::<Value>(&put).unwrap()["header"]["revision"];
+        let list = || output(ringd().args(["backup", "list", &url])).ok();
+        eventually("the write is archived", || {
+            list().filter(|it| it.contains(&format!(" to {revision}\n")))
+        });
+        let keys = ctl(&managed.cluster, 2, "get --prefix k --keys-only").unwrap();
+        (0..3).for_each(|at| managed.wipe(at));
+        keys.split_whitespace().collect::<String>()
+    };
+    assert_eq!(write_and_destroy(&mut managed, "k1"), "k1");
+
+    managed.launch_first();
+    for at in 0..3 {
+        managed.cluster.wait_for_line(at, "give --ringd-restore-backup=latest");
+        assert_eq!(managed.cluster.wait_end(at).code(), Some(1));
+    }
+
+    managed.flags.push("--ringd-restore-backup=latest".to_owned());
+    assert_eq!(write_and_destroy(&mut managed, "k2"), "k1k2");
+    assert_eq!(write_and_destroy(&mut managed, "k3"), "k1k2k3", "the newest of two timelines");
+    managed.flags.push("--ringd-restore-backup=none".to_owned());
+    assert_eq!(write_and_destroy(&mut managed, "k4"), "k4");
+
+    managed.flags.pop();
+    managed.launch_first();
+    managed.cluster.wait_for_line(0, "timelines that do not follow each other");
+}
