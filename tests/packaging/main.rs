@@ -1,5 +1,10 @@
 //! Quick checks of the packages that users install. The scripts in this folder do the slower checks.
 
+mod chart;
+#[allow(dead_code)]
+#[path = "../wire/ports.rs"]
+mod ports;
+
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -14,7 +14,12 @@ from pathlib import Path
 from pages import ROOT
 
 CLEAN_ROOT = ROOT / "target/packaging/steps-bookworm"
-PACKAGES = "systemd-sysv,adduser,procps,iproute2,curl,containerd,runc,containernetworking-plugins"
+PACKAGES = (
+    "systemd-sysv,adduser,procps,iproute2,curl,openssl,iptables,conntrack,"
+    "containerd,runc,containernetworking-plugins,docker.io"
+)
+# A test starts those that it needs.
+SERVICES = ("containerd", "docker", "docker.socket")
 TOOLS = ROOT / "tests/tools/bin"
 # Reserved for documentation, and known only in the namespaces of the test.
 NETWORK = "192.0.2"
@@ -52,7 +57,8 @@ def isolate(limit_s: int) -> None:
     if os.geteuid() != 0 or not shutil.which("debootstrap"):
         sys.exit("root and debootstrap are needed")
     if os.environ.get("RINGD_STEPS_ISOLATED") != "1":
-        if not (CLEAN_ROOT / "complete").exists():
+        complete = CLEAN_ROOT / "complete"
+        if not complete.exists() or complete.read_text() != PACKAGES:
             make_clean_root()
         unshare = "unshare --net --mount --pid --fork --kill-child --mount-proc".split()
         environment = {**os.environ, "RINGD_STEPS_ISOLATED": "1"}
@@ -69,8 +75,8 @@ def make_clean_root() -> None:
     CLEAN_ROOT.parent.mkdir(parents=True, exist_ok=True)
     host("debootstrap", "--variant=minbase", f"--include={PACKAGES}", "bookworm", CLEAN_ROOT)
     host("chroot", CLEAN_ROOT, "sh", "-c", "cd /opt && apt-get -qq download etcd-server")
-    host("chroot", CLEAN_ROOT, "systemctl", "--quiet", "disable", "containerd")
-    (CLEAN_ROOT / "complete").touch()
+    host("chroot", CLEAN_ROOT, "systemctl", "--quiet", "disable", *SERVICES)
+    (CLEAN_ROOT / "complete").write_text(PACKAGES)
 
 
 def own_cgroups() -> list[Path]:

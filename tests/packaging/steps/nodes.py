@@ -11,6 +11,8 @@ from pathlib import Path
 from machines import PATH, TOOLS, Machine, host
 from pages import ROOT
 
+AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
+
 # The health check of `kubeadm upgrade` runs it with -v, and expects it to end.
 PAUSE = """
 #include <string.h>
@@ -47,21 +49,29 @@ def add_file(archive: tarfile.TarFile, name: str, content: bytes) -> None:
     archive.addfile(entry, io.BytesIO(content))
 
 
-def write_image(target: Path, name: str, command: str, program: Path) -> None:
-    """Writes an image in the format of `docker save`, with one program and its libraries."""
+def write_image(target: Path, name: str, command: str, program: Path, *links: str) -> None:
+    """Writes an image in the format of `docker save`, with one program and its libraries.
+
+    With `links`, which are more names of the program, it is the default command and no entry point.
+    """
     # The shell adds the loader, which some programs need although ldd calls them static.
     found = subprocess.run(["ldd", program, "/bin/sh"], capture_output=True, text=True).stdout
     libraries = {it for it in found.split() if it.startswith("/") and not it.endswith(":")}
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as files:
         add_file(files, f"usr/local/bin/{command}", program.read_bytes())
+        add_file(files, AUTHORITIES[1:], Path(AUTHORITIES).read_bytes())
+        for link in links:
+            entry = tarfile.TarInfo(f"usr/local/bin/{link}")
+            entry.type, entry.linkname = tarfile.SYMTYPE, command
+            files.addfile(entry)
         for library in sorted(libraries):
             add_file(files, library[1:], Path(library).read_bytes())
     digest = hashlib.sha256(layer.getvalue()).hexdigest()
     config = {
         "os": "linux",
         "architecture": host("dpkg", "--print-architecture").strip(),
-        "config": {"Env": [f"PATH={PATH}"], "Entrypoint": [command]},
+        "config": {"Env": [f"PATH={PATH}"], "Cmd" if links else "Entrypoint": [command]},
         "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
     }
     manifest = [{"Config": "config.json", "RepoTags": [name], "Layers": ["layer.tar"]}]
@@ -81,8 +91,10 @@ def fill_srv(srv: Path, ringd_image: Path, kubernetes: Path, version: str) -> No
     (srv / "pause.c").write_text(PAUSE)
     host("cc", "-static", "-o", srv / "pause", srv / "pause.c")
     (srv / "images").mkdir()
-    # `kubeadm upgrade` needs the deployment of CoreDNS, but nothing needs DNS.
-    programs = {"etcd": TOOLS / "etcd-3.6", "pause": srv / "pause", "coredns": srv / "pause"}
+    programs = {"etcd": TOOLS / "etcd-3.6", "pause": srv / "pause"}
+    if not (kubernetes / "coredns").exists():
+        # `kubeadm upgrade` needs the deployment of CoreDNS, but no DNS.
+        programs["coredns"] = srv / "pause"
     listing = host(srv / "kubeadm", "config", "images", "list", "--kubernetes-version", version)
     for name in listing.split():
         command = name.rsplit("/", 1)[1].split(":")[0]
