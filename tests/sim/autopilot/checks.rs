@@ -257,6 +257,8 @@ impl World {
             self.ledger.voter_lists().any(is_lost),
             "the cluster has a majority, and does not recover"
         );
+        // A CORRUPT alarm that was just disarmed comes back with the next check.
+        self.run_for(if self.ledger.has_diverged { 45_000 } else { 0 });
         let written = self.ledger.acknowledged.len();
         self.run_for(30_000);
         assert_eq!(self.ledger.acknowledged.len(), written, "writes succeed without a majority");
@@ -264,7 +266,9 @@ impl World {
             |host: &Host| host.node().is_some_and(|node| node.applier.applied_index() > 0);
         let says_so = |host: &Host| match &host.process {
             Process::Waiting { status, .. } => status.contains("the majority is lost"),
-            Process::Member { node, .. } => node.lost_majority().is_some(),
+            Process::Member { node, .. } => {
+                node.lost_majority().is_some() || node.applier.alarms.active(AlarmType::Corrupt)
+            }
             Process::Down => false,
         };
         // Without any state, nobody knows of a majority. The processes then say why they found nothing.
