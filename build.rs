@@ -31,6 +31,7 @@ const SCHEMAS: &[&str] = &[
     "leasepb.proto",
     "membershippb.proto",
     "mvccpb.proto",
+    "ringdpb.proto",
     "v3electionpb.proto",
     "v3lockpb.proto",
     "versionpb.proto",

@@ -2,6 +2,7 @@
 
 pub mod apply;
 pub mod archive;
+mod audit;
 pub mod auth;
 #[doc(hidden)]
 pub mod autopilot;
@@ -26,5 +27,7 @@ pub mod raft;
 pub mod rpc;
 pub mod shell;
 pub mod store;
+mod text;
 pub mod tls;
+mod usage;
 pub mod version;

@@ -49,6 +49,9 @@ fn main() -> ExitCode {
     if args.next_if(|arg| arg == "resize").is_some() {
         return shell::commands::resize::run(args);
     }
+    if args.next_if(|arg| arg == "console").is_some() {
+        return shell::commands::console::run(args);
+    }
     if args.next_if(|arg| arg == "completion").is_some() {
         let shell = args.next().unwrap_or_default();
         return print(shell::commands::completion::script(&shell.to_string_lossy()));

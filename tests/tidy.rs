@@ -22,7 +22,10 @@ const EDGES: Edges = &[
     ("wal", &[]),
     ("bbolt", &[]),
     ("tls", &[]),
-    ("config", &["tls"]),
+    ("text", &[]),
+    ("audit", &["text"]),
+    ("usage", &["proto"]),
+    ("config", &["tls", "text"]),
     // JSON instead of protobuf.
     ("gateway", &["proto"]),
     ("version", &[]),
@@ -30,7 +33,7 @@ const EDGES: Edges = &[
     // The decisions of a cluster that forms, repairs and resizes itself.
     ("autopilot", &["membership"]),
     // Data model: revisions, leases, and applying entries to them.
-    ("mvcc", &["store", "proto", "mutants"]),
+    ("mvcc", &["store", "usage", "proto", "mutants"]),
     ("lease", &["store", "proto", "mutants"]),
     ("auth", &["proto"]),
     (
@@ -55,6 +58,7 @@ const EDGES: Edges = &[
         &[
             "archive",
             "apply",
+            "audit",
             "auth",
             "autopilot",
             "membership",
@@ -81,6 +85,9 @@ const EDGES: Edges = &[
             "membership",
             "mvcc",
             "lease",
+            "audit",
+            "usage",
+            "text",
             "gateway",
             "h2",
             "grpc",
@@ -102,7 +109,7 @@ const EDGES: Edges = &[
     // The load generator, which is just a client of the server.
     ("bench", &["client", "config", "h2", "grpc", "proto"]),
     // etcdctl: argument parsing and output formatting.
-    ("ctl", &["client", "config", "gateway", "proto", "version"]),
+    ("ctl", &["client", "config", "gateway", "usage", "text", "proto", "version"]),
     // The I/O layer may import everything.
     (
         "shell",
@@ -129,6 +136,9 @@ const EDGES: Edges = &[
             "bench",
             "client",
             "ctl",
+            "audit",
+            "usage",
+            "text",
             "bbolt",
             "etcd",
         ],

@@ -70,6 +70,9 @@ pub(super) const BUMP_FIELD: u32 = 2004;
 /// Number of the protobuf field in which a log entry stores the wanted members and the recent repairs. The field is a
 /// ringd extension, sent together with a no-op request.
 pub(super) const SPEC_FIELD: u32 = 2005;
+/// Number of the protobuf field that tells the audit log why a member has made a request of its own. The field is a
+/// ringd extension.
+const CAUSE_FIELD: u32 = 2006;
 
 /// The identity of requests that have no authenticated user.
 pub const NOBODY: &auth::Identity = &auth::Identity { user: String::new(), revision: 0 };
@@ -164,6 +167,25 @@ pub fn has_etcd_request(entry: &[u8]) -> bool {
 /// Whether an entry is a compaction, without decoding its request.
 pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
+}
+
+/// Why a member has made a request of its own.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cause {
+    LeaseExpired = 1,
+    /// A Lock or Campaign call has ended without success, so its key is deleted.
+    WaitEnded = 2,
+}
+
+impl Cause {
+    pub fn mark(self, entry: &mut Vec<u8>) {
+        prost::encoding::bytes::encode(CAUSE_FIELD, &vec![self as u8], entry);
+    }
+
+    pub fn of(entry: &[u8]) -> Option<Cause> {
+        let found = field_of(entry, CAUSE_FIELD)?;
+        [Cause::LeaseExpired, Cause::WaitEnded].into_iter().find(|it| found == [*it as u8])
+    }
 }
 
 /// The ID of the lease that an entry grants. `None` for any other entry.

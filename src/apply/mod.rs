@@ -300,6 +300,20 @@ impl Applier {
         data: &bytes::Bytes,
         now_ms: u64,
     ) -> Result<Outcome, Corruption> {
+        self.apply_observed(index, term, data, now_ms, |_, _, _, _| Ok(()))
+    }
+
+    /// Like [`Applier::apply`]. If the request succeeds, `observe` gets the new state, and the proposal ID, the user and
+    /// the request of the entry.
+    #[inline]
+    pub(crate) fn apply_observed(
+        &mut self,
+        index: u64,
+        term: u64,
+        data: &bytes::Bytes,
+        now_ms: u64,
+        observe: impl FnOnce(&Applier, u64, &Identity, &Request) -> Result<(), Corruption>,
+    ) -> Result<Outcome, Corruption> {
         self.advance(index, term);
         if data.is_empty() {
             // The empty entry that a new leader appends to find out what is committed.
@@ -319,6 +333,9 @@ impl Applier {
         let before = self.counters();
         let result = self.dispatch(&who, &request, data, now_ms);
         self.add_effect(before, id);
+        if result.is_ok() {
+            observe(self, id, &who, &request)?;
+        }
         match result {
             // Corruption is local to this member. As an outcome, it would fail an entry that the others apply.
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),

@@ -212,6 +212,14 @@ impl Auth {
         permissions.permitted_until(right, key).ok_or(AuthError::PermissionDenied)
     }
 
+    /// Returns the sorted key ranges that `who` may read, or `None` for the root role and while auth is disabled.
+    pub(crate) fn readable(
+        &self,
+        who: &Identity,
+    ) -> Result<Option<&[permissions::Interval]>, AuthError> {
+        Ok(self.permissions_of(who)?.map(Permissions::readable))
+    }
+
     /// Returns the permissions of `who`, or `None` if everything is permitted (root role, or auth disabled).
     fn permissions_of(&self, who: &Identity) -> Result<Option<&Permissions>, AuthError> {
         if !self.is_enabled {

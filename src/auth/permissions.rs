@@ -54,6 +54,11 @@ impl Permissions {
 }
 
 impl Permissions {
+    /// The sorted ranges that the user may read.
+    pub(super) fn readable(&self) -> &[Interval] {
+        &self.read.0
+    }
+
     /// Returns the end of the key range around `key` on which the user has `right`. Returns `Some(None)` if that range
     /// has no upper bound, and `None` if the user lacks the right on `key`.
     pub fn permitted_until(&self, right: Right, key: &[u8]) -> Option<Option<&[u8]>> {
@@ -72,7 +77,7 @@ pub fn is_valid(key: &[u8], range_end: &[u8]) -> bool {
 }
 
 /// A key range: inclusive start and exclusive end. An end of `None` means unbounded.
-type Interval = (Bytes, Option<Bytes>);
+pub(super) type Interval = (Bytes, Option<Bytes>);
 
 fn interval(permission: &Permission) -> Interval {
     let end = match permission.range_end.as_ref() {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::args::Settings;
 use super::value::{ns_to_ms, read_duration};
-use super::{SelfManaged, UsageError};
+use super::{LogRotation, SelfManaged, UsageError};
 
 const DAY_MS: u64 = 86_400_000;
 const RETENTION_MIN_MS: u64 = 1_000;
@@ -22,6 +22,17 @@ pub struct Extensions {
     pub repair: bool,
     pub(crate) self_managed: Option<SelfManaged>,
     pub(crate) root_password_file: Option<PathBuf>,
+    /// Whether requests are counted for `ringd ctl top`.
+    pub statistics: bool,
+    pub(crate) audit: Option<Audit>,
+}
+
+/// The settings of the audit log.
+#[derive(Clone, Debug)]
+pub(crate) struct Audit {
+    pub path: PathBuf,
+    pub prefixes: Vec<Vec<u8>>,
+    pub rotation: LogRotation,
 }
 
 /// The settings of the continuous backup. The URL and the recipients are checked when the server starts.
@@ -41,6 +52,8 @@ impl Default for Extensions {
             repair: false,
             self_managed: None,
             root_password_file: None,
+            statistics: true,
+            audit: None,
         }
     }
 }
@@ -54,7 +67,31 @@ impl Extensions {
             repair: settings.bool("ringd-repair"),
             self_managed: SelfManaged::of(settings)?,
             root_password_file: super::security::path(settings, "ringd-root-password-file"),
+            statistics: settings.bool("ringd-statistics"),
+            audit: audit(settings)?,
         })
+    }
+}
+
+fn audit(settings: &Settings) -> Result<Option<Audit>, UsageError> {
+    const ROTATION: &str = "ringd-audit-rotation-json";
+    let prefixes = settings.text("ringd-audit-prefixes").split(',').map(str::trim);
+    let prefixes: Vec<Vec<u8>> = prefixes
+        .filter(|it| !it.is_empty())
+        .map(|it| crate::text::unescape(it.as_bytes()))
+        .collect();
+    let rotation = serde_json::from_str::<LogRotation>(settings.text(ROTATION)).ok();
+    let Some(rotation) = rotation.filter(|rotation| rotation.maxsize > 0) else {
+        return Err(settings.invalid(
+            ROTATION,
+            "must be JSON as for --log-rotation-config-json, with a maxsize above 0",
+        ));
+    };
+    match super::security::path(settings, "ringd-audit-log") {
+        None if !prefixes.is_empty() => {
+            Err(settings.invalid("ringd-audit-prefixes", "needs --ringd-audit-log"))
+        }
+        path => Ok(path.map(|path| Audit { path, prefixes, rotation })),
     }
 }
 

@@ -709,6 +709,28 @@ pub const FLAGS: &[Flag] = {
             "Rotation: size in megabytes, days and number of old files to keep (0: no limit), and whether they are compressed.",
         ),
         supported(
+            "ringd-audit-log",
+            Text,
+            "",
+            Logging,
+            "File, or stdout, that gets a JSON line for each change and each refused request.",
+        ),
+        supported(
+            "ringd-audit-prefixes",
+            Text,
+            "",
+            Logging,
+            "Comma-separated prefixes of the keys that the audit log has. If empty, it has all.",
+        ),
+        supported(
+            "ringd-audit-rotation-json",
+            Text,
+            "{\"maxsize\": 100, \"maxbackups\": 10}",
+            Logging,
+            "Rotation of the audit log, with the fields of --log-rotation-config-json.",
+        ),
+        supported("ringd-statistics", Bool, "true", Logging, "Count requests for `ringd ctl top`."),
+        supported(
             "warning-apply-duration",
             Duration,
             "100ms",

@@ -35,6 +35,7 @@ use std::path::{Path, PathBuf};
 
 use crate::tls;
 use args::{Action, Settings};
+pub(crate) use extensions::Audit;
 pub use extensions::{Backup, Extensions};
 pub use gates::Gates;
 pub use security::Security;

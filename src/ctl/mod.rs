@@ -4,6 +4,7 @@
 //! args/       commands, options and the requests built from them; cobra.rs: cobra-compatible parsing
 //! txn.rs      parser for the input of `txn`
 //! print/      responses in the formats of --write-out
+//! inspect/    the commands usage, top and history
 //! failure.rs  exit codes; hint.rs: what to try after an error
 //! quote.rs, number.rs  strings, numbers and durations in Go's syntax
 //! ```
@@ -15,6 +16,7 @@ pub mod cobra;
 mod compat;
 pub mod failure;
 pub mod hint;
+pub(crate) mod inspect;
 pub mod number;
 pub mod print;
 pub mod quote;

@@ -6,7 +6,7 @@
 //! - [`keys`], [`record`], [`revision`]: the byte layout of the trees. [`chunks`], [`compression`], [`lz4`]: how large
 //!   values are stored. [`stored`] hides that from readers.
 //! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`range_stream`], [`count`], [`pagination`], [`compare`],
-//!   [`changes`], [`hash`], [`export`]: reads.
+//!   [`changes`], [`versions`], [`hash`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
 //! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!
@@ -51,6 +51,7 @@ mod response;
 mod revision;
 mod stored;
 mod txn;
+mod versions;
 pub mod watch;
 mod wire;
 mod write;
@@ -69,11 +70,13 @@ pub use large_range::{LargeRange, Measured};
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
 pub use range_stream::{Chunk, RangeStream};
 pub use reader::{GuardedReader, LeaseKeys, Reader, Revisions};
+pub(crate) use record::key_and_value;
 pub use record::key_of as key_in_message;
 pub use residency_probe::ResidencyProbe;
 pub use response::LargeResponse;
 pub use revision::Revision;
 pub use txn::{is_read_only, is_serializable};
+pub(crate) use versions::SizeScan;
 pub use write::Reply;
 
 use crate::proto::etcdserverpb::RangeRequest;

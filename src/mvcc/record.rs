@@ -224,6 +224,11 @@ pub fn value_of(kv: &[u8]) -> Option<&[u8]> {
     Some(&[])
 }
 
+/// The key and the value in an encoded `mvccpb.KeyValue`.
+pub(crate) fn key_and_value(kv: &[u8]) -> Option<(&[u8], &[u8])> {
+    key_of(kv).zip(value_of(kv))
+}
+
 /// A put or delete that is about to be stored, with the revision of the key's previous change.
 #[derive(Clone, Copy, Debug)]
 pub struct NewRecord<'a> {

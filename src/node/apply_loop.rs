@@ -42,7 +42,7 @@ impl Node {
                         requests =
                             Some((requests.map_or(entry.term, |(term, _)| term), entry.index));
                     }
-                    self.applier.apply(entry.index.0, entry.term.0, &entry.data, now_ms)?
+                    self.apply_request(&entry, now_ms)?
                 }
                 EntryKind::ConfChange => {
                     is_changed = true;

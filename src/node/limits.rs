@@ -233,3 +233,8 @@ pub const OBSTACLE_LOG_MS: u64 = 10_000;
 /// A damaged member must be removed within this many election timeouts, or it gets the alarm CORRUPT. That leaves time
 /// for a change of the leader.
 pub const REPAIR_ELECTIONS: u64 = 5;
+
+/// The audit log knows the clients of this many recent proposals, which is more than can be pending.
+pub(super) const AUDIT_ORIGINS_MAX: usize = 1 << 14;
+/// At a start, this many changes after the audit log's last line are searched for one that it lacks.
+pub(super) const AUDIT_GAP_CHANGES_MAX: usize = 10_000;

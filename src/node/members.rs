@@ -303,7 +303,9 @@ impl Node {
         let outcome = self.applier.apply_change(index, term, &proposed, &encoded)?;
         self.forget_removed_members();
         self.note_learner_record(&proposed);
-        Ok(Outcome { id: self.proposal_id_for(&proposed), ..outcome })
+        let id = self.proposal_id_for(&proposed);
+        self.audit_change(id, of_members);
+        Ok(Outcome { id, ..outcome })
     }
 
     /// Enforces `--max-learners` while a membership change is applied: fails if `change` would add one learner too

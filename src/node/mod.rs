@@ -15,6 +15,7 @@
 
 mod admission;
 mod apply_loop;
+mod audit;
 mod autopilot;
 mod background;
 mod backup;
@@ -306,6 +307,7 @@ pub struct Node {
     log_space: LogSpace,
     /// Number of expired leases that this member has proposed to revoke as leader, for metrics.
     expired_leases: u64,
+    audit: Option<Box<audit::Audit>>,
     appends: AppendCounts,
 }
 
@@ -462,6 +464,7 @@ impl Node {
             publish_retry_ms: 0,
             log_space: LogSpace::default(),
             expired_leases: 0,
+            audit: None,
             appends: AppendCounts::default(),
         };
         if forces_new_cluster {

@@ -303,9 +303,24 @@ impl Node {
         kind: u32,
         request: &[u8],
     ) -> Result<u64, ProposeError> {
+        self.propose_because(who, kind, request, None)
+    }
+
+    /// Like [`Node::propose_for`]. With an audit log, the entry also gets the `cause` of a member's own request.
+    #[inline]
+    pub(crate) fn propose_because(
+        &mut self,
+        who: Option<&Identity>,
+        kind: u32,
+        request: &[u8],
+        cause: Option<envelope::Cause>,
+    ) -> Result<u64, ProposeError> {
         self.check_pending_limit()?;
         let id = self.fresh_id();
-        let entry = envelope::wrap_for(who.unwrap_or(envelope::NOBODY), id, kind, request);
+        let mut entry = envelope::wrap_for(who.unwrap_or(envelope::NOBODY), id, kind, request);
+        if let Some(cause) = cause.filter(|_| self.audit.is_some()) {
+            cause.mark(&mut entry);
+        }
         if entry.len() > self.options.request_bytes_max {
             return Err(ProposeError::TooLarge);
         }
@@ -332,7 +347,9 @@ impl Node {
         if !self.raft.is_accepting() {
             return None;
         }
-        let id = self.propose_for(who, kind as u32, request).ok()?;
+        // The only revocations that a leader decides are expiries.
+        let cause = (kind == Kind::LeaseRevoke).then_some(envelope::Cause::LeaseExpired);
+        let id = self.propose_because(who, kind as u32, request, cause).ok()?;
         if self.proposals.find(id)?.is_waiting {
             // The log has no capacity for the entry.
             self.proposals.close(id);

@@ -9,6 +9,7 @@
 //!
 //! This module knows nothing about gRPC, validation, or the meaning of requests.
 
+mod loads;
 mod range;
 mod txn;
 
@@ -56,6 +57,12 @@ pub mod v3lockpb {
 #[allow(clippy::all)]
 pub mod v3electionpb {
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.rs"));
+}
+
+/// Messages of ringd's own service, Inspect.
+#[allow(clippy::all)]
+pub mod ringdpb {
+    include!(concat!(env!("OUT_DIR"), "/ringdpb.rs"));
 }
 
 /// Messages of the gRPC health service, `grpc.health.v1`.

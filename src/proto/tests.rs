@@ -147,7 +147,7 @@ fn schemas() -> impl Iterator<Item = descriptor::File> {
 fn protobuf_schema_has_the_same_names_and_numbers_as_etcd() {
     let mut ours = Vec::new();
     for file in schemas() {
-        if file.package.starts_with("google.") || file.package.starts_with("grpc.") {
+        if ["google.", "grpc.", "ringdpb"].iter().any(|other| file.package.starts_with(other)) {
             continue;
         }
         file.messages.iter().for_each(|ty| type_lines(&file.package, ty, &mut ours));

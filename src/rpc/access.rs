@@ -13,6 +13,7 @@ use super::encode::decode;
 use super::error::{self, RpcError};
 use super::method::Method;
 use super::services::cluster;
+use super::traffic::client::Client;
 use super::transport::connection::{Caller, ConnId, Connection, Connections, StreamKey};
 use super::{Core, Server, limits};
 use crate::apply::ApplyError;
@@ -70,7 +71,9 @@ pub fn rule(method: Method) -> Rule {
         Method::Lock | Method::Unlock | Method::Campaign | Method::Proclaim | Method::Resign => {
             Rule::Entry
         }
-        Method::Leader | Method::Observe => Rule::Read,
+        Method::Leader | Method::Observe | Method::History => Rule::Read,
+        // These responses have only what the user may see.
+        Method::Usage | Method::Top => Rule::User,
         Method::Alarm => Rule::Alarm,
         Method::HealthCheck
         | Method::HealthList
@@ -133,6 +136,8 @@ pub struct Credentials {
     /// The number of bytes that the auth token counts towards the connection's limit on buffered input. It is the
     /// token's length, or 0 for a short token (up to [`limits::TOKEN_BYTES_FREE`] bytes).
     pub token_bytes: usize,
+    /// The caller, for the audit log. `None` if that is off.
+    pub client: Option<Rc<Client>>,
 }
 
 impl Credentials {
@@ -150,7 +155,7 @@ impl Credentials {
         // The client chooses the token's length, and the token is kept until the call ends.
         let len = token.as_ref().map_or(0, |token| token.len());
         let token_bytes = if len > limits::TOKEN_BYTES_FREE { len } else { 0 };
-        Credentials { token, by_gateway, common_name: None, token_bytes }
+        Credentials { token, by_gateway, common_name: None, token_bytes, client: None }
     }
 
     pub fn is_nothing(&self) -> bool {
@@ -266,10 +271,21 @@ impl Core {
 
     /// Returns the credentials (auth token, client certificate name) that came with a call. They are empty while auth
     /// is disabled, or if the call has ended.
-    pub(super) fn credentials(&self, connections: &mut Connections, caller: Caller) -> Credentials {
-        let connection =
-            self.is_auth_enabled().then(|| connections.get(caller.connection)).flatten();
-        connection.map(|connection| connection.credentials(caller.stream)).unwrap_or_default()
+    pub(super) fn credentials(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+    ) -> Credentials {
+        let (is_enabled, is_audited) = (self.is_auth_enabled(), self.node.audit_log().is_some());
+        let connection = (is_enabled || is_audited).then(|| connections.get(caller.connection));
+        let Some(connection) = connection.flatten() else { return Credentials::default() };
+        let mut credentials =
+            if is_enabled { connection.credentials(caller.stream) } else { Credentials::default() };
+        if is_audited {
+            self.identify(connection, caller.stream);
+            credentials.client = Some(connection.client.clone());
+        }
+        credentials
     }
 
     /// Identifies the caller by token or client certificate. Returns `None` without credentials, or if auth is

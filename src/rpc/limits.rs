@@ -261,3 +261,14 @@ pub const BACKUP_SLICE_BYTES: usize = 128 << 10;
 pub const TRACES_LAST_MAX: usize = 256;
 /// Maximum number of calls in the list of slowest calls that `/debug/requests` shows.
 pub const TRACES_SLOWEST_MAX: usize = 64;
+
+/// Maximum number of concurrent Usage calls, and of History calls.
+pub const SCANS_MAX: usize = 4;
+/// Number of versions that one read job of a Usage call sums. That takes about half a millisecond.
+pub const USAGE_STEP_VERSIONS: usize = 4_096;
+/// A History response ends with the version that reaches this size.
+pub const HISTORY_BYTES_MAX: usize = 2 << 20;
+/// The slowest watchers are chosen among this many unsynced ones.
+pub const SLOW_WATCHERS_MAX: usize = 10_000;
+/// Longer keys are cut in the list of the slowest watchers.
+pub const WATCHER_KEY_BYTES_MAX: usize = 1 << 10;

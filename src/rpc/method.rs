@@ -94,6 +94,9 @@ methods! {
     Leader, "v3electionpb.Election", "Leader", Unary;
     Observe, "v3electionpb.Election", "Observe", ServerStream;
     Resign, "v3electionpb.Election", "Resign", Unary;
+    Usage, "ringdpb.Inspect", "Usage", Unary;
+    Top, "ringdpb.Inspect", "Top", Unary;
+    History, "ringdpb.Inspect", "History", Unary;
     HealthCheck, "grpc.health.v1.Health", "Check", Unary;
     HealthList, "grpc.health.v1.Health", "List", Unary;
     HealthWatch, "grpc.health.v1.Health", "Watch", ServerStream;

@@ -31,6 +31,7 @@
 //! | `transport/backpressure/` | delays large requests, and the calls of clients that read slowly |
 //! | `transport/workers/` | I/O workers, which serve connections on other threads |
 //! | `timeouts.rs` | ends calls whose deadline has passed |
+//! | `traffic/` | statistics by prefix, client and method, and refusals for the audit log |
 //! | `method.rs` | the table of all RPCs |
 //! | `encode.rs`, `error.rs` | the wire form of responses and errors |
 //! | `limits.rs` | the limit of every queue |
@@ -50,6 +51,7 @@ mod streaming;
 #[cfg(test)]
 mod tests;
 mod timeouts;
+mod traffic;
 mod transport;
 mod unary;
 
@@ -78,8 +80,9 @@ use http::debug::Traces;
 use http::gateway::GatewayBuffers;
 use metrics::Count;
 use reads::Reads;
-use services::{auth, kv, lease, lock_election, maintenance, watch};
+use services::{auth, inspect, kv, lease, lock_election, maintenance, watch};
 use streaming::read_job::ReadJobQueue;
+use traffic::statistics::Statistics;
 use transport::backpressure::large_requests::LargeRequestQueue;
 use transport::backpressure::slow_readers::BlockedConnections;
 use transport::connection::Connections;
@@ -138,6 +141,8 @@ struct Core {
     auth: auth::Service,
     maintenance: maintenance::Service,
     locks: lock_election::Service,
+    inspect: inspect::Service,
+    statistics: Option<Box<Statistics>>,
     streaming: streaming::Responses,
     /// Connections whose calls are postponed because of too much unsent output.
     blocked: BlockedConnections,
@@ -183,6 +188,8 @@ impl Server {
                 auth: auth::Service::default(),
                 maintenance: maintenance::Service::default(),
                 locks: lock_election::Service::default(),
+                inspect: inspect::Service::default(),
+                statistics: None,
                 streaming: streaming::Responses::default(),
                 blocked: BlockedConnections::default(),
                 large_requests: LargeRequestQueue::default(),
@@ -223,6 +230,17 @@ impl Server {
     /// and its progress in catching up with the cluster.
     pub fn serve_early(&mut self, is_early: bool) {
         self.core.is_early = is_early;
+    }
+
+    /// Keeps the statistics of `ringd ctl top` from now on.
+    pub(crate) fn keep_statistics(&mut self) {
+        self.core.statistics = Some(Box::new(Statistics::new(self.core.now_ms)));
+    }
+
+    /// Logs the largest prefixes whenever NOSPACE is raised. The driver must run read jobs.
+    pub(crate) fn explain_no_space(&mut self) {
+        self.core.inspect.had_no_space = Some(false);
+        self.core.explain_no_space();
     }
 
     pub fn is_early(&self) -> bool {
@@ -330,6 +348,7 @@ impl Server {
         core.feed_backups(&mut self.connections);
         core.step_lease_lists(&mut self.connections);
         core.step_hashes(&mut self.connections);
+        core.step_scans(&mut self.connections);
         core.finish_waiting(&mut self.connections);
         core.notify_progress(&mut self.connections, now_ms);
         core.expire(&mut self.connections, now_ms);
@@ -525,7 +544,8 @@ impl Core {
     /// change or an installed snapshot.
     fn notice(&mut self, connections: &mut Connections, notice: &Notice) {
         match notice {
-            Notice::LeaseRevoked(_) | Notice::AlarmsChanged => {}
+            Notice::LeaseRevoked(_) => {}
+            Notice::AlarmsChanged => self.explain_no_space(),
             Notice::LeaseGranted { ttl_s } => {
                 self.metrics.observe(Timing::LeaseTtl, *ttl_s as f64);
             }
@@ -536,6 +556,7 @@ impl Core {
                 // again.
                 self.watch.hub.replaced(self.node.applier.mvcc.current_revision());
                 self.end_backups(connections);
+                self.end_scans(connections);
                 self.end_large_responses(connections);
                 self.restart_lease_lists();
                 self.restart_search();

@@ -73,6 +73,7 @@ impl Core {
             } else if caller.is_clients_deadline {
                 // The client has stopped waiting, so the stream is only reset.
                 self.metrics.handled(caller.method, Code::DeadlineExceeded);
+                self.note_response(caller.method, caller.tag, caller.since_ms, None);
                 if let Some(call) = connections.cancel(caller.connection, caller.stream) {
                     self.abandon(StreamKey::new(caller.connection, caller.stream), call);
                 }

@@ -37,6 +37,8 @@ pub(crate) enum UnaryResult {
     Range(RangeRequest),
     /// A read-only transaction to run on the applied state now. Its response may be large.
     Txn(TxnRequest),
+    /// A Top request. Its response needs the connections.
+    Top(Bytes),
     Later,
 }
 
@@ -114,6 +116,10 @@ impl Core {
             UnaryResult::Now(result) => self.reply(connections, caller, result),
             UnaryResult::Range(range) => self.serve_range(connections, caller, &range),
             UnaryResult::Txn(txn) => self.serve_txn(connections, caller, txn),
+            UnaryResult::Top(message) => {
+                let result = self.top(connections, credentials, message);
+                self.reply(connections, caller, result);
+            }
             UnaryResult::Later => {}
         }
     }
@@ -155,6 +161,9 @@ impl Core {
             Method::Hash => self.hash(caller, message),
             Method::HashKv => self.hash_kv(caller, message),
             Method::Defragment => self.defragment(caller, message),
+            Method::Usage => self.usage(credentials, caller, message),
+            Method::Top => UnaryResult::Top(message),
+            Method::History => self.history(credentials, caller, message),
             Method::HealthCheck => self.health_check(message),
             Method::HealthList => self.health_list(message),
             Method::Authenticate => self.authenticate(caller, message),
@@ -242,6 +251,9 @@ impl Core {
             return apply_error(&error).into();
         }
         let proposed = self.node.propose_for(who.as_ref(), field, message);
+        if let (Ok(id), Some(client)) = (&proposed, &credentials.client) {
+            self.node.note_origin(*id, client.origin.clone());
+        }
         self.await_outcome(proposed, caller, then)
     }
 
@@ -387,6 +399,12 @@ impl Core {
         caller: Caller,
         result: Result<Message, RpcError>,
     ) {
+        if let Err(error) = &result
+            && caller.waits(connections)
+            && let Some(connection) = connections.get(caller.connection)
+        {
+            self.audit_refusal(connection, caller.stream, caller.method, error);
+        }
         // Every unary response passes through here, so no error path can leak a lock call's watcher or key.
         let result = match caller.method.is_lock_or_election() {
             true => self.end_lock_call(connections, caller, result),
@@ -412,6 +430,8 @@ impl Core {
             );
         }
         self.metrics.sent(caller.method, u64::from(is_ok));
+        let sent_bytes = result.as_ref().ok().map(Message::body_len);
+        self.note_response(caller.method, caller.tag, caller.since_ms, sent_bytes);
         connections.reply(caller, result);
     }
 }

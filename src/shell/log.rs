@@ -8,6 +8,7 @@
 //! that `tracing` lacks: the levels above error are an `error!` with the target [`FATAL`] or [`PANIC`], and a field
 //! whose name ends in `[]` holds preformatted JSON ([`strings`]).
 
+pub(crate) mod audit;
 mod queue;
 mod rotate;
 
@@ -78,6 +79,7 @@ pub fn install(config: &Log) -> Result<(), OpenError> {
 /// Waits up to `timeout` for all queued lines to be written before the process exits. Returns false on timeout.
 pub fn flush(timeout: Duration) -> bool {
     let until = Instant::now() + timeout;
+    audit::flush(until);
     OUTPUTS.get().is_none_or(|outputs| all_flushed(outputs, until))
 }
 

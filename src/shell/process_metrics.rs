@@ -148,6 +148,12 @@ fn text(process: &Process) -> String {
             "Log lines that were dropped because the output was not read fast enough.",
             count(process.dropped_lines),
         ),
+        (
+            "ringd_audit_lines_dropped_total",
+            "counter",
+            "Lines that the audit log lacks, because they could not be written in time.",
+            Some(crate::shell::log::audit::dropped() as f64),
+        ),
     ];
     let mut out = String::new();
     for (name, kind, help, value) in metrics {

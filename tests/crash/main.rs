@@ -31,6 +31,7 @@ mod disk;
 mod faults;
 mod histories;
 mod history;
+mod inspect;
 mod lease;
 mod members;
 mod mixed;

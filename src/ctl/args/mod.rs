@@ -11,10 +11,11 @@ mod tools;
 use std::ffi::{OsStr, OsString};
 
 use clap::builder::PossibleValuesParser;
-use clap::{Command, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use super::cobra::{self, Read};
 use super::failure::Failure;
+use super::inspect::Inspect;
 pub use auth::{Auth, Grant, Revoke, Role, User, UserAdd, UserGet};
 pub use cluster::{
     Alarm, Cluster, Downgrade, Endpoint, HashKv, Lease, Member, MemberAdd, MemberList,
@@ -44,6 +45,7 @@ pub enum Invocation {
     /// Delete a key or a range of keys
     Del(Del),
     /// Run a transaction: compare keys, then read and write atomically
+    #[command(alias = "t")]
     Txn(Txn),
     /// Show changes of keys as they happen
     Watch(Watch),
@@ -94,7 +96,8 @@ pub enum Invocation {
     #[command(subcommand)]
     Auth(Auth),
     /// Manage users and their roles
-    #[command(subcommand)]
+    // etcdctl takes these as abbreviations, since it has no `usage`.
+    #[command(subcommand, aliases = ["u", "us"])]
     User(User),
     /// Manage roles and their permissions on keys
     #[command(subcommand)]
@@ -119,9 +122,10 @@ pub enum Invocation {
 const SHELLS: [&str; 4] = ["bash", "zsh", "fish", "powershell"];
 
 /// The sections of the command list in `--help`. Each entry is a heading and the commands listed under it.
-const GROUPS: [(&str, &[&str]); 5] = [
+const GROUPS: [(&str, &[&str]); 6] = [
     ("Keys", &["get", "put", "del", "txn", "watch", "compaction", "lease"]),
     ("Cluster", &["member", "endpoint", "alarm", "defrag", "move-leader", "downgrade", "snapshot"]),
+    ("Inspection", &["usage", "top", "history"]),
     ("Coordination", &["lock", "elect"]),
     ("Users", &["auth", "user", "role"]),
     ("Tools", &["check", "make-mirror", "completion", "options", "version", "help"]),
@@ -143,19 +147,9 @@ pub fn parse(
     args: Vec<OsString>,
     env: &[(OsString, OsString)],
 ) -> Result<Parsed, Failure> {
-    let command = command(name);
-    let args = cobra::prepare(&command, args)?;
-    // Parse twice: the first pass shows which options the command line sets, to detect conflicts with variables.
-    let first = match cobra::matches(name, &command, &args)? {
-        Read::Matches(matches) => matches,
-        Read::Help(text) => return Ok(Parsed::Print(text)),
-    };
-    // The environment comes first, as if it had been written in front of the command line.
-    let (from_env, warnings) = global::from_environment(&command, &first, env)?;
-    let all = [from_env, args].concat();
-    let matches = match cobra::matches(name, &command, &all)? {
-        Read::Matches(matches) => matches,
-        Read::Help(text) => return Ok(Parsed::Print(text)),
+    let (matches, all, warnings) = match read(name, &command(name), args, env)? {
+        Ok(read) => read,
+        Err(help) => return Ok(Parsed::Print(help)),
     };
     let arguments = Arguments::from_arg_matches(&matches);
     let mut arguments = arguments.map_err(|error| Failure::error(error.to_string()))?;
@@ -175,6 +169,78 @@ pub fn parse(
     Ok(Parsed::Run(Box::new(arguments), warnings))
 }
 
+/// What was parsed, or the help text that was asked for.
+type OrHelp<T> = Result<Result<T, String>, Failure>;
+
+/// Returns the matches, the arguments including those from variables, and warnings about the variables.
+fn read(
+    name: &str,
+    command: &Command,
+    args: Vec<OsString>,
+    env: &[(OsString, OsString)],
+) -> OrHelp<(ArgMatches, Vec<OsString>, Vec<String>)> {
+    let args = cobra::prepare(command, args)?;
+    // Parse twice: the first pass shows which options the command line sets, to detect conflicts with variables.
+    let first = match cobra::matches(name, command, &args)? {
+        Read::Matches(matches) => matches,
+        Read::Help(text) => return Ok(Err(text)),
+    };
+    // The environment comes first, as if it had been written in front of the command line.
+    let (from_env, warnings) = global::from_environment(command, &first, env)?;
+    let all = [from_env, args].concat();
+    Ok(match cobra::matches(name, command, &all)? {
+        Read::Matches(matches) => Ok((matches, all, warnings)),
+        Read::Help(text) => Err(text),
+    })
+}
+
+/// Parses a command line with one of the commands that [`Invocation`] does not have. Returns `None` for any other line;
+/// [`parse`] then also reports errors and prints help.
+pub(crate) fn parse_inspect(
+    name: &'static str,
+    args: Vec<OsString>,
+    env: &[(OsString, OsString)],
+) -> Option<(Inspect, Global, Vec<String>)> {
+    let command = command(name);
+    let (path, _) = cobra::split_commands(&command, args.clone());
+    path.first().filter(|first| Inspect::has_subcommand(first.get_name()))?;
+    let (matches, _, warnings) = read(name, &command, args, env).ok()?.ok()?;
+    Some((
+        Inspect::from_arg_matches(&matches).ok()?,
+        Global::from_arg_matches(&matches).ok()?,
+        warnings,
+    ))
+}
+
+/// Serves a read-only web page about a cluster on loopback, and prints its URL
+#[derive(Debug, Parser)]
+#[command(name = "ringd console", disable_version_flag = true)]
+#[command(
+    after_help = "It takes the endpoints and credentials of `ringd ctl`; see `ringd ctl options`."
+)]
+pub(crate) struct Console {
+    /// The port on 127.0.0.1; 0 takes a free one
+    #[arg(long, default_value_t = 0)]
+    pub port: u16,
+    #[command(flatten)]
+    pub global: Global,
+}
+
+/// Parses the arguments of `ringd console`. Also returns warnings about environment variables.
+pub(crate) fn parse_console(
+    args: Vec<OsString>,
+    env: &[(OsString, OsString)],
+) -> OrHelp<(Console, Vec<String>)> {
+    let (matches, _, warnings) =
+        match read("ringd console", &cobra::adapt(Console::command()), args, env)? {
+            Ok(read) => read,
+            Err(help) => return Ok(Err(help)),
+        };
+    let console =
+        Console::from_arg_matches(&matches).map_err(|error| Failure::error(error.to_string()))?;
+    Ok(Ok((console, warnings)))
+}
+
 /// Parses the words that follow `watch` on an input line in interactive mode.
 pub fn read_watch(words: Vec<OsString>) -> Result<Watch, Failure> {
     let ends_with_separator = words.last().is_some_and(|last| last == "--");
@@ -190,7 +256,8 @@ pub fn read_watch(words: Vec<OsString>) -> Result<Watch, Failure> {
 
 /// Builds the clap command tree, for parsing and for shell completions.
 pub fn command(name: &'static str) -> Command {
-    let command = cobra::adapt(Arguments::command()).name(name).bin_name(name);
+    let command =
+        cobra::adapt(Inspect::augment_subcommands(Arguments::command())).name(name).bin_name(name);
     let overview = overview(name, &command);
     command.override_help(overview)
 }

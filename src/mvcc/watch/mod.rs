@@ -156,6 +156,9 @@ pub struct WatcherSlot {
 /// four billion watchers, and no stale handle lives that long.
 type Generation = NonZeroU32;
 
+/// [`WatchHub::behind`] looks at no more watchers than this, which takes about a millisecond.
+const LISTED_MAX: usize = 500_000;
+
 struct Watcher<S> {
     stream: S,
     id: i64,
@@ -218,6 +221,13 @@ impl<S: Copy> WatchHub<S> {
 
     pub fn unsynced(&self) -> usize {
         self.unsynced
+    }
+
+    /// The unsynced watchers: the stream, the keys and the next revision of each.
+    pub(crate) fn behind(&self) -> impl Iterator<Item = (S, &KeyRange, i64)> {
+        let all = self.watchers.iter().map(|(_, watcher)| watcher).take(LISTED_MAX);
+        let unsynced = all.filter(|watcher| !watcher.synced).take(self.unsynced);
+        unsynced.map(|it| (it.stream, &self.groups.get(it.group).range, it.next))
     }
 
     /// The revision up to which the synced watchers have been sent all their events.

@@ -452,6 +452,7 @@ impl Node {
         // The window of recent checksums must be consecutive, and the snapshot has skipped entries.
         self.checksums = super::super::Checksums::new(&self.applier);
         self.restart_backup();
+        self.audit_gap("snapshot from the leader");
         self.count_snapshot(from).received += 1;
         let took_ms = now_ms.saturating_sub(begun_ms);
         self.transferred.push(Transferred { other: from, is_sent: false, took_ms });

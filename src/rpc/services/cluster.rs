@@ -120,6 +120,12 @@ impl Core {
         // An etcd leader needs the client's token to authorize a promotion.
         let token = credentials.token.as_deref().unwrap_or_default();
         let proposed = self.node.propose_change_for(token, change);
+        if let (Ok(id), Some(client)) = (&proposed, &credentials.client) {
+            // The entry of a change has no user.
+            let mut origin = crate::audit::Fields::default();
+            origin.text("user", &*client.user).extend(&client.origin);
+            self.node.note_origin(*id, origin.into());
+        }
         self.await_outcome(proposed, caller, then)
     }
 

@@ -6,6 +6,7 @@
 pub mod auth;
 pub mod cluster;
 pub mod health;
+pub mod inspect;
 pub mod kv;
 pub mod lease;
 pub mod lock_election;

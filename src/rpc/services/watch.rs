@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use prost::encoding::{bool, encoded_len_varint, int64, string};
@@ -29,6 +30,8 @@ use crate::rpc::method::Method;
 use crate::rpc::metrics::Timing;
 use crate::rpc::streaming::large_watch::LargeWatchResponse;
 use crate::rpc::streaming::read_job::{JobHandle, Runner};
+use crate::rpc::traffic::client::Client;
+use crate::rpc::traffic::statistics::{Statistics, Tag};
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::Corruption;
@@ -50,6 +53,9 @@ pub struct WatchCall {
     due_ms: u64,
     /// The watch response that is being sent on this stream in several steps, because it is too large to build at once.
     pub long: Option<Box<LargeWatchResponse>>,
+    /// The client and its rows in the statistics, once it has sent a request.
+    pub client: Option<Rc<Client>>,
+    pub tag: Tag,
 }
 
 struct Watching {
@@ -61,7 +67,8 @@ struct Watching {
 
 impl WatchCall {
     pub fn new(decoder: grpc::Decoder, due_ms: u64) -> WatchCall {
-        WatchCall { decoder, watchers: FxHashMap::default(), next_id: 0, due_ms, long: None }
+        let (watchers, tag) = (FxHashMap::default(), Tag::NONE);
+        WatchCall { decoder, watchers, next_id: 0, due_ms, long: None, client: None, tag }
     }
 
     /// Returns the ID for a new watcher, or the reason for rejecting it. If `wanted` is 0, the server picks a free ID.
@@ -167,7 +174,9 @@ impl Core {
         let key = StreamKey::new(caller.connection, caller.stream);
         let header = self.current_header();
         let Some((connection, stream)) = connections.touch_stream(key) else { return Ok(()) };
+        self.identify(connection, stream);
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
+        (call.client, call.tag) = (Some(connection.client.clone()), caller.tag.of_client());
         let answer = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 Some(self.create_watch(credentials, call, key, create))
@@ -200,9 +209,16 @@ impl Core {
             None => None,
         };
         if let Some(control) = answer {
+            if !control.cancel_reason.is_empty() {
+                let error =
+                    RpcError { code: grpc::Code::Aborted, message: control.cancel_reason.clone() };
+                self.audit_refusal(connection, stream, Method::Watch, &error);
+            }
             self.metrics.sent(Method::Watch, 1);
             connection.send_message(stream, control.message(&header));
         }
+        // The stream lasts, but its request must not keep the receive buffer alive.
+        connection.audited.remove(&stream);
         Ok(())
     }
 
@@ -277,6 +293,7 @@ impl Core {
             ordered: BTreeMap::new(),
             is_cold: self.node.is_cold(),
             now_ms: self.now_ms,
+            statistics: self.statistics.as_deref_mut(),
         };
         let applier = &self.node.applier;
         let reader = applier.mvcc.reader(applier.store.view());
@@ -397,6 +414,7 @@ struct StreamSink<'a> {
     /// wait for the disk, so it is moved to another thread whenever possible.
     is_cold: bool,
     now_ms: u64,
+    statistics: Option<&'a mut Statistics>,
 }
 
 impl StreamSink<'_> {
@@ -417,7 +435,10 @@ impl StreamSink<'_> {
             message.out().extend_from_slice(event);
         }
         self.sent += 1;
-        connection.send_to_watch(stream, message);
+        let tag = connection.send_to_watch(stream, message);
+        if let Some(statistics) = &mut self.statistics {
+            statistics.sent(self.now_ms, Method::Watch, tag, len);
+        }
     }
 }
 

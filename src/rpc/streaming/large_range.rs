@@ -117,7 +117,13 @@ impl Core {
         let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, budget) else {
             return SliceStatus::Waits;
         };
-        let method = call.caller.method;
+        let Caller { method, tag, since_ms, .. } = call.caller;
+        match &end {
+            None => self.note_sent(method, tag, output.bytes),
+            Some(end) => {
+                self.note_response(method, tag, since_ms, end.is_ok().then_some(output.bytes))
+            }
+        }
         // A read error fails the call, even if part of the response was already sent.
         if let Some(Err(error)) = end {
             self.metrics.handled(method, error.code);

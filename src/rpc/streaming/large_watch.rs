@@ -18,6 +18,7 @@ use crate::mvcc::Reader;
 use crate::mvcc::watch::{LongEvents, Recipient};
 use crate::rpc::encode::{Header, Message};
 use crate::rpc::method::Method;
+use crate::rpc::traffic::statistics::Tag;
 use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
 use crate::rpc::{Core, Server, error, limits};
 
@@ -144,13 +145,17 @@ fn begin_message(header: &Header, watch_id: i64) -> Message {
 
 impl Connection {
     /// Sends a message on a watch stream. If a large response is in progress, the message waits behind it.
-    pub fn send_to_watch(&mut self, stream: StreamId, message: Message) {
-        if let Some(Call::Watch(call)) = self.calls.get_mut(&stream)
-            && let Some(long) = &mut call.long
-        {
-            return long.hold(message);
+    pub fn send_to_watch(&mut self, stream: StreamId, message: Message) -> Tag {
+        let mut tag = Tag::NONE;
+        if let Some(Call::Watch(call)) = self.calls.get_mut(&stream) {
+            tag = call.tag;
+            if let Some(long) = &mut call.long {
+                long.hold(message);
+                return tag;
+            }
         }
         self.send_message(stream, message);
+        tag
     }
 }
 
@@ -200,6 +205,7 @@ impl Core {
             return SliceStatus::Finished;
         }
         long.stall_timeout.record_queued(output.bytes);
+        self.note_sent(Method::Watch, call.tag, output.bytes);
         let held = end.and_then(|_| call.long.take());
         let Some((connection, stream)) = connections.touch_stream(key) else {
             return SliceStatus::Finished;

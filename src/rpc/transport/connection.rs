@@ -30,6 +30,8 @@ use crate::rpc::services::maintenance::backup::BackupCall;
 use crate::rpc::services::reflection::ReflectionCall;
 use crate::rpc::services::watch::WatchCall;
 use crate::rpc::streaming::large_range::LargeRangeCall;
+use crate::rpc::traffic::client::{Client, Identified};
+use crate::rpc::traffic::statistics::Tag;
 use crate::rpc::{ListenerKind, limits};
 
 /// Identifies a connection by its index in the connection table and a generation number. The generation keeps the ID
@@ -59,6 +61,7 @@ pub struct Caller {
     pub is_clients_deadline: bool,
     /// The time at which the request message had been received completely.
     pub since_ms: u64,
+    pub tag: Tag,
 }
 
 impl Caller {
@@ -228,6 +231,11 @@ pub struct Connection {
     pub is_secure: bool,
     /// Common name of the client certificate.
     pub common_name: Option<Rc<str>>,
+    /// The client of the latest call.
+    pub client: Rc<Client>,
+    pub identified: Identified,
+    /// With an audit log: the start of each call's request.
+    pub audited: FxHashMap<StreamId, Bytes>,
     /// Calls that came through the JSON gateway.
     pub gateway: FxHashMap<StreamId, Box<GatewayCall>>,
     pub kind: ListenerKind,
@@ -450,6 +458,9 @@ impl Connection {
         self.needs_leader.remove(&stream);
         self.deadlines.remove(&stream);
         self.large.remove(stream);
+        if !self.audited.is_empty() {
+            self.audited.remove(&stream);
+        }
         if !self.postponed.is_empty() {
             self.postponed.remove(stream);
         }
@@ -623,6 +634,9 @@ impl Connections {
             credentials: FxHashMap::default(),
             is_secure: false,
             common_name: None,
+            client: Client::new(Rc::default(), Rc::default(), Rc::default()),
+            identified: None,
+            audited: FxHashMap::default(),
             gateway: FxHashMap::default(),
             buffered_bytes: 0,
             is_dirty: false,

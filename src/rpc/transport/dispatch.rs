@@ -321,8 +321,16 @@ impl Server {
         };
         let since_ms = self.core.now_ms;
         self.core.metrics.received(method);
-        let mut caller =
-            Caller { connection: id, stream, method, deadline_ms, is_clients_deadline, since_ms };
+        let tag = self.core.note_request(connection, stream, method, &message);
+        let mut caller = Caller {
+            connection: id,
+            stream,
+            method,
+            deadline_ms,
+            is_clients_deadline,
+            since_ms,
+            tag,
+        };
         // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
         let arrived = connection.large.remove(stream);
         if let Some(arrived) = &arrived {
@@ -454,6 +462,9 @@ impl Server {
     /// Ends a call with an error, whether or not its response has started.
     pub(in crate::rpc) fn fail(&mut self, id: ConnId, stream: StreamId, error: RpcError) {
         let Some(connection) = self.connections.touch(id) else { return };
+        if let Some(method) = connection.calls.get(&stream).and_then(Call::method) {
+            self.core.audit_refusal(connection, stream, method, &error);
+        }
         let Some(call) = connection.forget(stream) else { return };
         if let Some(method) = call.method() {
             self.core.metrics.handled(method, error.code);

@@ -9,6 +9,7 @@ use super::connection::{Protocol, StreamKey};
 use crate::grpc::Code;
 use crate::h2::{IoVectors, Sink};
 use crate::rpc::metrics::Count;
+use crate::rpc::traffic::client::Client;
 use crate::rpc::{ConnId, Server};
 
 /// The protocols that a listener serves.
@@ -30,6 +31,8 @@ pub trait Endpoint {
     /// Records that the connection uses TLS. `common_name` is the common name of the client certificate, if that
     /// identifies a user.
     fn secured(&mut self, id: ConnId, common_name: Option<&str>);
+    /// Records the client's address, for the statistics and the audit log.
+    fn addressed(&mut self, _id: ConnId, _address: &str) {}
     fn wants_read(&mut self, id: ConnId) -> bool;
     fn receive(&mut self, id: ConnId, input: Bytes, now_ms: u64);
     /// Records that the client has closed its side. It still gets the responses of the next event-loop iteration, and
@@ -60,6 +63,10 @@ impl Server {
         if let Some(connection) = self.connections.get(id) {
             connection.is_secure = true;
             connection.common_name = common_name.map(Rc::from);
+            let (name, address) =
+                (common_name.unwrap_or_default(), connection.client.address.clone());
+            (connection.client, connection.identified) =
+                (Client::new(Rc::default(), name.into(), address), None);
         }
     }
 
@@ -145,6 +152,13 @@ impl Endpoint for Server {
 
     fn secured(&mut self, id: ConnId, common_name: Option<&str>) {
         self.secured(id, common_name);
+    }
+
+    fn addressed(&mut self, id: ConnId, address: &str) {
+        if let Some(connection) = self.connections.get(id) {
+            let Client { user, certificate, .. } = &*connection.client;
+            connection.client = Client::new(user.clone(), certificate.clone(), address.into());
+        }
     }
 
     fn wants_read(&mut self, id: ConnId) -> bool {

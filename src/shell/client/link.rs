@@ -34,6 +34,28 @@ pub struct Link {
     ping_sent: Option<Instant>,
 }
 
+/// The RPC of a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Rpc {
+    Listed(Method),
+    Path(&'static str),
+}
+
+impl From<Method> for Rpc {
+    fn from(method: Method) -> Rpc {
+        Rpc::Listed(method)
+    }
+}
+
+impl Rpc {
+    pub fn path(self) -> &'static str {
+        match self {
+            Rpc::Listed(method) => method.path(),
+            Rpc::Path(path) => path,
+        }
+    }
+}
+
 impl Link {
     /// Connects and waits for the server's SETTINGS frame, which proves that it speaks HTTP/2.
     pub fn open(settings: &Settings, endpoint: &Endpoint, until: Instant) -> Result<Link, String> {
@@ -82,15 +104,19 @@ impl Link {
     /// `None`, the call waits for as long as the server responds to keepalive pings.
     pub fn call(
         &mut self,
-        method: Method,
+        method: impl Into<Rpc>,
         request: &[u8],
         until: Option<Instant>,
         stop: &AtomicBool,
         on_message: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
         // etcd's proxy ends a keep-alive stream without a response if the client half-closes it first.
-        let is_renewal = method == Method::LeaseKeepAlive;
-        let stream = self.connection.open_stream(method, Want::Message, CALL);
+        let rpc = method.into();
+        let is_renewal = rpc == Rpc::Listed(Method::LeaseKeepAlive);
+        let stream = match rpc {
+            Rpc::Listed(method) => self.connection.open_stream(method, Want::Message, CALL),
+            Rpc::Path(path) => self.connection.open_path(path, Want::Message, CALL),
+        };
         self.connection.send(stream, request, !is_renewal);
         let (mut ended, mut has_response) = (None, false);
         loop {

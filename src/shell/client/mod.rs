@@ -35,7 +35,7 @@ use crate::client::{Endpoint, Method};
 use crate::grpc::Code;
 use crate::proto::etcdserverpb as pb;
 use error::Error;
-use link::Link;
+use link::{Link, Rpc};
 
 /// Minimum keepalive interval. gRPC clients do not ping more often, and servers disconnect clients that do.
 pub const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
@@ -193,7 +193,17 @@ impl Client {
         request: &impl Message,
         until: Instant,
     ) -> Result<R, Error> {
-        self.unary(method, request, until, Retry::of(method))
+        self.unary(method.into(), request, until, Retry::of(method))
+    }
+
+    /// Makes a unary call that changes nothing, of an RPC that [`Method`] does not list.
+    pub fn read<R: Message + Default>(
+        &mut self,
+        path: &'static str,
+        request: &impl Message,
+        until: Instant,
+    ) -> Result<R, Error> {
+        self.unary(Rpc::Path(path), request, until, Retry::Unavailable)
     }
 
     /// Makes a unary call, and resends the request to the next member if the current one is slow to respond. Use it
@@ -204,12 +214,12 @@ impl Client {
         request: &impl Message,
         until: Instant,
     ) -> Result<R, Error> {
-        self.unary(method, request, until, Retry::Slow)
+        self.unary(method.into(), request, until, Retry::Slow)
     }
 
     fn unary<R: Message + Default>(
         &mut self,
-        method: Method,
+        method: Rpc,
         request: &impl Message,
         until: Instant,
         retry: Retry,
@@ -229,12 +239,12 @@ impl Client {
         until: Option<Instant>,
         on_message: &mut dyn FnMut(&[u8]),
     ) -> Result<(), Error> {
-        self.send(method, request, until, Retry::of(method), on_message)
+        self.send(method.into(), request, until, Retry::of(method), on_message)
     }
 
     fn send(
         &mut self,
-        method: Method,
+        method: Rpc,
         request: &[u8],
         until: Option<Instant>,
         retry: Retry,

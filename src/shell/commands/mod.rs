@@ -9,6 +9,7 @@ pub mod bench;
 pub mod check;
 mod command;
 pub mod completion;
+pub mod console;
 pub mod ctl;
 pub mod export;
 pub mod migrate;

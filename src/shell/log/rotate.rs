@@ -3,6 +3,7 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -20,13 +21,39 @@ pub struct RotatingFile {
     len: u64,
     rules: LogRotation,
     now_us: fn() -> u64,
+    /// The permissions of a new file.
+    mode: u32,
+    follows: bool,
 }
 
 impl RotatingFile {
     pub fn open(path: &Path, rules: LogRotation, now_us: fn() -> u64) -> io::Result<RotatingFile> {
-        let file = append_to(path)?;
+        RotatingFile::open_with(path, rules, now_us, 0o666)
+    }
+
+    /// Like [`RotatingFile::open`], but only the owner may read new files.
+    pub fn open_private(
+        path: &Path,
+        rules: LogRotation,
+        now_us: fn() -> u64,
+    ) -> io::Result<RotatingFile> {
+        RotatingFile::open_with(path, rules, now_us, 0o600)
+    }
+
+    fn open_with(
+        path: &Path,
+        rules: LogRotation,
+        now_us: fn() -> u64,
+        mode: u32,
+    ) -> io::Result<RotatingFile> {
+        let file = append_to(path, mode)?;
         let len = file.metadata()?.len();
-        Ok(RotatingFile { path: path.to_owned(), file, len, rules, now_us })
+        Ok(RotatingFile { path: path.to_owned(), file, len, rules, now_us, mode, follows: false })
+    }
+
+    /// Makes each write begin a new file if another program has moved or deleted the old one.
+    pub fn following(self) -> RotatingFile {
+        RotatingFile { follows: true, ..self }
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -35,8 +62,11 @@ impl RotatingFile {
         let stamp = stamp.get(..23).unwrap_or(&stamp).to_owned();
         let (stem, extension) = parts(&self.path);
         let rotated = self.path.with_file_name(format!("{stem}-{stamp}{extension}"));
+        if rotated.exists() {
+            return Err(io::ErrorKind::AlreadyExists.into());
+        }
         fs::rename(&self.path, &rotated)?;
-        self.file = append_to(&self.path)?;
+        self.file = append_to(&self.path, self.mode)?;
         self.len = 0;
         // Compress in the background, so that logging does not wait for it.
         let (path, rules) = (self.path.clone(), self.rules);
@@ -52,6 +82,12 @@ impl RotatingFile {
 
 impl Write for RotatingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        if self.follows
+            && self.path.metadata().map(|it| it.ino()).ok() != Some(self.file.metadata()?.ino())
+        {
+            self.file = append_to(&self.path, self.mode)?;
+            self.len = self.file.metadata()?.len();
+        }
         let max_bytes = self.rules.maxsize.saturating_mul(1 << 20);
         // An empty file is not rotated: a line above the limit would not fit into the next file either.
         if self.len > 0 && self.len + bytes.len() as u64 > max_bytes {
@@ -68,8 +104,8 @@ impl Write for RotatingFile {
     }
 }
 
-fn append_to(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+fn append_to(path: &Path, mode: u32) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(mode).open(path)
 }
 
 /// Splits a file name into its stem and its extension, including the dot.
@@ -84,7 +120,9 @@ fn parts(path: &Path) -> (String, String) {
 fn compress(rotated: &Path) -> io::Result<()> {
     let mut name = rotated.as_os_str().to_owned();
     name.push(".gz");
-    let mut encoder = GzEncoder::new(File::create(&name)?, Compression::default());
+    let file = File::create(&name)?;
+    file.set_permissions(fs::metadata(rotated)?.permissions())?;
+    let mut encoder = GzEncoder::new(file, Compression::default());
     io::copy(&mut File::open(rotated)?, &mut encoder)?;
     // Make the compressed copy durable before the original is deleted.
     encoder.finish()?.sync_all()?;

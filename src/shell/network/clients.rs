@@ -94,6 +94,9 @@ impl Clients {
         let Some(id) = self.endpoint.borrow_mut().connect(kind, self.clock.now_ms()) else {
             return;
         };
+        if let Some(address) = socket.remote() {
+            self.endpoint.borrow_mut().addressed(id, &address.to_string());
+        }
         let (session, common_name) = tls.unzip();
         let connection = Rc::new(Connection::new(id, socket, session));
         self.connections.borrow_mut().insert(id, connection.clone());

@@ -19,11 +19,11 @@ use crate::shell::disk::{files, memory, sigbus, store_file, warm};
 use crate::shell::network::local_address;
 use crate::shell::network::peer_metrics::PeerMetrics;
 use crate::shell::network::tls::Tls;
-use crate::shell::process_metrics;
 use crate::shell::reactor::peers::Peers;
 use crate::shell::runtime::clock::{Clock, unix_ms};
 use crate::shell::runtime::uring;
 use crate::shell::startup::join::{self, InitialMembership};
+use crate::shell::{log, process_metrics};
 use crate::{store, version};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -189,6 +189,11 @@ pub fn server(
     if let Some(path) = &extensions.root_password_file {
         node.require_root_user(hash_password(config, &read_password(path)?)?);
     }
+    if let Some(settings) = &extensions.audit {
+        let (log, last) = log::audit::start(settings)?;
+        node.set_wall_clock(unix_ms().saturating_sub(clock.now_ms()));
+        node.audit_to(log, last);
+    }
     node.limit_learners(config.max_learners);
     node.set_compression(extensions.compression);
     node.set_memory(memory::free_bytes());
@@ -213,6 +218,10 @@ pub fn server(
     let options = rpc::Options { auth, ..rpc_options(config) };
     let mut server = Server::new(node, options, metrics, now_ms);
     server.set_wall_clock(unix_ms(), clock.now_ms());
+    if extensions.statistics {
+        server.keep_statistics();
+    }
+    server.explain_no_space();
     Ok((server, peers))
 }
 

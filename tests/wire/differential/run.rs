@@ -649,7 +649,9 @@ impl Tally {
     /// Guards against a vacuous run: every RPC except those in `exempt` must have succeeded, the main KV RPCs must
     /// also have been rejected, and over 1 % of the requests must have used the gateway.
     pub fn assert_coverage(&self, exempt: &[&str]) {
-        let methods = METHODS.iter().filter(|method| !method.path.starts_with("/grpc.reflection."));
+        let is_compared =
+            |path: &str| !path.starts_with("/grpc.reflection.") && !path.starts_with("/ringdpb.");
+        let methods = METHODS.iter().filter(|method| is_compared(method.path));
         for path in methods.map(|method| method.path).filter(|path| !exempt.contains(path)) {
             assert!(self.responses.contains_key(&(path, 0)), "no {path} succeeded: {self}");
         }

@@ -28,6 +28,7 @@ pub struct RangeStreamCall {
     started: bool,
     /// The auth revision at which the range was authorized; 0 if auth was disabled.
     auth_revision: u64,
+    caller: Caller,
 }
 
 impl RangeStreamCall {
@@ -53,6 +54,7 @@ impl Core {
             streamed: None,
             started: false,
             auth_revision: 0,
+            caller,
         };
         connection.put(caller.stream, Call::RangeStream(Box::new(call)));
         if serializable {
@@ -74,6 +76,8 @@ impl Core {
         };
         let Some(request) = call.request.take() else { return };
         if let Err(error) = self.permit_range(credentials, &request) {
+            self.note_response(caller.method, caller.tag, caller.since_ms, None);
+            self.audit_refusal(connection, caller.stream, caller.method, &error);
             connection.forget(caller.stream);
             return connections.refuse(caller.connection, caller.stream, error);
         }
@@ -101,6 +105,13 @@ impl Core {
         let Some((output, end)) = self.next_slices(streamed, capacity, budget) else {
             return SliceStatus::Waits;
         };
+        let Caller { method, tag, since_ms, .. } = call.caller;
+        match &end {
+            None => self.note_sent(method, tag, output.bytes),
+            Some(end) => {
+                self.note_response(method, tag, since_ms, end.is_ok().then_some(output.bytes))
+            }
+        }
         // The headers wait for the first message, so that an earlier error can be a trailers-only response.
         let starts = !call.started && output.messages > 0;
         call.started |= starts;

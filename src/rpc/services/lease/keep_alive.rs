@@ -112,6 +112,7 @@ impl Core {
                 connection.release(stream);
                 return Ok(());
             };
+            self.note_request(connection, stream, Method::LeaseKeepAlive, &message);
             let request: LeaseKeepAliveRequest = decode(message)?;
             let lease = LeaseId(request.id);
             let credentials = &connection.credentials(stream);
@@ -207,6 +208,9 @@ impl Core {
         if result.is_err() || call.is_over() {
             // `forget` does not remove the stream from the queue for the next iteration.
             self.abandon_keep_alive(call);
+            if let Err(error) = &result {
+                self.audit_refusal(connection, stream, Method::LeaseKeepAlive, error);
+            }
             connection.forget(stream);
             let code = result.as_ref().err().map_or(Code::Ok, |error| error.code);
             self.metrics.handled(Method::LeaseKeepAlive, code);

@@ -419,7 +419,12 @@ impl Core {
     ) {
         match caller.method {
             // etcd ends an Observe stream without an error.
-            Method::Observe => self.end_observing(connections, caller, Ok(())),
+            Method::Observe => {
+                if let Some(connection) = connections.get(caller.connection) {
+                    self.audit_refusal(connection, caller.stream, caller.method, &error);
+                }
+                self.end_observing(connections, caller, Ok(()));
+            }
             _ => self.reply(connections, caller, Err(error)),
         }
     }
@@ -583,6 +588,9 @@ impl Core {
         caller: Caller,
         result: Result<(), RpcError>,
     ) {
+        if let (Err(error), Some(connection)) = (&result, connections.get(caller.connection)) {
+            self.audit_refusal(connection, caller.stream, caller.method, error);
+        }
         if let Some(connection) = connections.touch(caller.connection)
             && let Some(Call::LockOrElection(call)) = connection.forget(caller.stream)
         {

@@ -278,7 +278,8 @@ impl Core {
         // Propose as root, because the caller may have lost its permissions meanwhile.
         let root = self.node.applier.auth.root();
         let txn = prost::Message::encode_to_vec(&txn);
-        let proposed = self.node.propose_for(root.as_ref(), Kind::Txn as u32, &txn);
+        let cause = Some(crate::apply::envelope::Cause::WaitEnded);
+        let proposed = self.node.propose_because(root.as_ref(), Kind::Txn as u32, &txn, cause);
         if let Ok(id) = proposed
             && self.node.has_older_members()
         {

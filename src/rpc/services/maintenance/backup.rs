@@ -19,6 +19,7 @@ use crate::rpc::metrics::Timing;
 use crate::rpc::streaming::SliceStatus;
 use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedResponse};
 use crate::rpc::streaming::stall_timeout::StallTimeout;
+use crate::rpc::traffic::statistics::Tag;
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
@@ -29,6 +30,7 @@ pub struct BackupCall {
     streamed: StreamedResponse,
     stall_timeout: StallTimeout,
     since_ms: u64,
+    tag: Tag,
 }
 
 impl BackupCall {
@@ -91,6 +93,7 @@ impl Core {
             streamed: StreamedResponse::new(backup, Some(pinned)).blocking(),
             stall_timeout: StallTimeout::new(caller, self.now_ms),
             since_ms: caller.since_ms,
+            tag: caller.tag,
         };
         tracing::info!("sending database snapshot to client");
         connection.put(caller.stream, Call::Snapshot(Box::new(call)));
@@ -141,6 +144,7 @@ impl Core {
         let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, &mut 0) else {
             return SliceStatus::Waits;
         };
+        self.note_sent(Method::Snapshot, call.tag, output.bytes);
         let starts = call.stall_timeout.record_queued(output.bytes);
         let (has_started, since_ms) = (call.stall_timeout.has_started(), call.since_ms);
         let Some((connection, stream)) = connections.touch_stream(key) else {

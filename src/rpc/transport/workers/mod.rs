@@ -47,6 +47,7 @@ pub struct WorkerEvents {
 enum WorkerEvent {
     Connected(ListenerKind),
     Secured(Option<String>),
+    Addressed(Box<str>),
     /// Raw input of a connection that does not speak HTTP/2. The worker stops reading the connection until the main
     /// thread sends [`WorkerCommand::Read`].
     Bytes(Bytes),

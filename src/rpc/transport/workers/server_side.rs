@@ -92,6 +92,7 @@ impl Server {
         match report {
             WorkerEvent::Connected(_) => {}
             WorkerEvent::Secured(common_name) => self.secured(id, common_name.as_deref()),
+            WorkerEvent::Addressed(address) => self.addressed(id, &address),
             WorkerEvent::Bytes(input) => {
                 // The worker has paused the connection itself. `take_commands` resumes it when the server wants more
                 // input.

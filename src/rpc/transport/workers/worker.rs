@@ -304,6 +304,10 @@ impl Endpoint for IoWorker {
         }
     }
 
+    fn addressed(&mut self, id: ConnId, address: &str) {
+        self.outbox.push(id, WorkerEvent::Addressed(address.into()));
+    }
+
     fn wants_read(&mut self, id: ConnId) -> bool {
         let Some(connection) = self.connections.get(&id) else { return false };
         let is_backed_up =

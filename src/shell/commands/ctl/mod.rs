@@ -8,6 +8,7 @@ mod check;
 mod context;
 mod coordination;
 mod endpoints;
+pub(super) mod inspect;
 mod kv;
 mod leases;
 mod members;
@@ -34,7 +35,14 @@ type Ended = Result<ExitCode, Failure>;
 
 /// Runs the command. `name` is the program name for messages, and `args` are the arguments after it.
 pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let args: Vec<OsString> = args.into_iter().collect();
+    let mut args: Vec<OsString> = args.into_iter().collect();
+    // etcdctl takes this as an abbreviation, since it has no `history`.
+    args.iter_mut().take(1).filter(|first| *first == "h").for_each(|first| *first = "help".into());
+    let env: Vec<_> = std::env::vars_os().collect();
+    if let Some((command, global, warnings)) = args::parse_inspect(name, args.clone(), &env) {
+        warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+        return exit_code(inspect::run(&command, &global));
+    }
     match offline::arguments(name, &args) {
         Some(args) => utl::run(args.into_iter()),
         None => run_with(name, args, execute),
@@ -77,6 +85,10 @@ fn run_with(
         }
         Err(failure) => Err(failure),
     };
+    exit_code(ended)
+}
+
+fn exit_code(ended: Ended) -> ExitCode {
     ended.unwrap_or_else(|failure| {
         eprintln!("{failure}");
         ExitCode::from(failure.code)
