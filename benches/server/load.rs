@@ -33,6 +33,10 @@ impl Load {
         Load(command.stdout(Stdio::piped()).spawn().expect("the load generator starts"))
     }
 
+    pub fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
     /// Waits until the server has applied this many further puts.
     pub fn wait_for_puts(&mut self, server: &Server, puts: u64) {
         let wanted = revision(server) + puts as i64;

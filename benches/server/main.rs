@@ -1,5 +1,5 @@
 //! Whole-server measurements for the documentation: `cargo bench --bench server -- open-time`, `-- idle`, `-- steady`,
-//! `-- sizes`, `-- stalls`, `-- cold`, `-- backup`, `-- large`.
+//! `-- sizes`, `-- stalls`, `-- cold`, `-- backup`, `-- inspect`, `-- usage`, `-- large`.
 //!
 //! The results depend on the machine, so nothing is asserted. `RINGD_BIN` selects another binary, such as etcd.
 
@@ -22,6 +22,7 @@ mod backup;
 mod cold;
 mod heap;
 mod idle;
+mod inspect;
 mod large;
 mod load;
 mod noise;
@@ -32,7 +33,7 @@ mod steady;
 
 use ringd::proto::etcdserverpb as pb;
 
-const MEASUREMENTS: [(&str, fn()); 7] = [
+const MEASUREMENTS: [(&str, fn()); 9] = [
     ("open-time", open_time::measure),
     ("idle", idle::measure),
     ("steady", steady::measure),
@@ -40,6 +41,8 @@ const MEASUREMENTS: [(&str, fn()); 7] = [
     ("stalls", stalls::measure),
     ("cold", cold::measure),
     ("backup", backup::measure),
+    ("inspect", inspect::costs),
+    ("usage", inspect::usage),
 ];
 
 fn main() {
