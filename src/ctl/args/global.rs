@@ -234,7 +234,9 @@ pub fn from_environment(
             _ => Some(given),
         };
         // Try the value on a command without arguments, so that a bad variable is a warning and not a usage error.
-        let line = |given: &OsString| [OsString::new(), given.clone(), "version".into()];
+        let harmless = command.has_subcommands().then(|| OsString::from("version"));
+        let line =
+            |given: &OsString| [OsString::new(), given.clone()].into_iter().chain(harmless.clone());
         match given.filter(|given| command.clone().try_get_matches_from(line(given)).is_ok()) {
             Some(given) => args.push(given),
             None => warnings

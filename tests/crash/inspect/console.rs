@@ -16,7 +16,7 @@ struct Console {
 impl Console {
     fn start(at: SocketAddr, args: &[&str]) -> Console {
         let mut command = ringd();
-        command.args(["console", &format!("--endpoints={at}"), "-w", "json"]).args(args);
+        command.env("ETCDCTL_ENDPOINTS", at.to_string()).args(["console", "-w", "json"]).args(args);
         let (mut process, mut line) =
             (command.stdout(Stdio::piped()).spawn().unwrap(), String::new());
         BufReader::new(process.stdout.take().unwrap()).read_line(&mut line).unwrap();
