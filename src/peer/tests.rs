@@ -249,7 +249,7 @@ fn one_of_each() -> Vec<PeerMessage> {
         let form = if bytes[4] == 16 { bytes[frame::HEADER_BYTES + 8] } else { 0 };
         kinds.insert((bytes[4], form), message);
     }
-    assert_eq!(kinds.len(), 13 + 19, "{:?}", kinds.keys());
+    assert_eq!(kinds.len(), 13 + 20, "{:?}", kinds.keys());
     kinds.into_values().collect()
 }
 
@@ -291,7 +291,7 @@ fn every_bit_flip_in_a_stream_is_detected() {
         let received = receive_all(&damaged, stream.len());
         assert!(received.is_err(), "bit {bit} of byte {place}: {received:?}");
     }
-    assert_eq!(before.len(), 33);
+    assert_eq!(before.len(), 34);
 }
 
 /// Feeds random frame bodies directly to the message decoder. A hostile peer can send any body with a valid checksum,
