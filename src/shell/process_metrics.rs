@@ -16,6 +16,7 @@ struct Process {
     max_fds: Option<u64>,
     major_faults: Option<u64>,
     dropped_lines: Option<u64>,
+    dropped_audit_lines: Option<u64>,
     virtual_max_bytes: Option<u64>,
     received_bytes: Option<u64>,
     sent_bytes: Option<u64>,
@@ -33,6 +34,7 @@ pub fn render() -> String {
     process.max_fds = Some(soft_limit(libc::RLIMIT_NOFILE));
     process.major_faults = major_faults();
     process.dropped_lines = Some(log::dropped());
+    process.dropped_audit_lines = Some(log::audit::dropped());
     process.virtual_max_bytes = Some(soft_limit(libc::RLIMIT_AS));
     let net = fs::read_to_string("/proc/self/net/netstat").unwrap_or_default();
     process.received_bytes = octets(&net, "InOctets");
@@ -152,7 +154,7 @@ fn text(process: &Process) -> String {
             "ringd_audit_lines_dropped_total",
             "counter",
             "Lines that the audit log lacks, because they could not be written in time.",
-            Some(crate::shell::log::audit::dropped() as f64),
+            count(process.dropped_audit_lines),
         ),
     ];
     let mut out = String::new();
