@@ -279,7 +279,8 @@ impl World {
         self.note(0, format_args!("resize to {size}"));
         let mut hosts = self.existing();
         hosts.extend((0..HOSTS).filter(|at| !self.hosts[*at].exists));
-        if self.random.one_in(2) {
+        // An empty process with the size 1 cannot tell a hidden cluster from none, so the manual demands the command.
+        if self.random.one_in(2) || size == 1 {
             let names: Vec<&str> =
                 hosts[..size].iter().map(|at| self.hosts[*at].name.as_str()).collect();
             self.operator.resizing =
