@@ -23,7 +23,7 @@ use std::collections::BTreeMap;
 use crate::runs::setting;
 use world::World;
 
-const SEEDS: u64 = 60;
+const SEEDS: u64 = 200;
 const DAY_MS: f64 = 86_400e3;
 
 /// What a run with the default seeds must have seen.
