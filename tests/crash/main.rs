@@ -65,3 +65,16 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
 pub fn rounds(variable: &str, default: usize) -> usize {
     std::env::var(variable).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
 }
+
+/// Calls `find` until it returns a value. Panics after the tests' timeout.
+#[track_caller]
+pub fn eventually<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    let begun = std::time::Instant::now();
+    while begun.elapsed() < server::TIMEOUT {
+        if let Some(found) = find() {
+            return found;
+        }
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
+    panic!("timed out: {what}");
+}

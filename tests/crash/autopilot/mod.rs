@@ -17,9 +17,9 @@ use tempfile::TempDir;
 
 use crate::cluster::Cluster;
 use crate::ports::free_ports;
-use crate::server::{Kind, TIMEOUT, choose_io};
+use crate::server::{Kind, choose_io};
 use crate::traffic::Traffic;
-use crate::{block_on, rounds};
+use crate::{block_on, eventually, rounds};
 
 /// Processes that all have the same flags, except for their names, directories and ports.
 struct Managed {
@@ -150,18 +150,6 @@ fn get(cluster: &Cluster, at: usize, path: &str) -> String {
 
 fn readyz(cluster: &Cluster, at: usize) -> String {
     get(cluster, at, "/readyz")
-}
-
-#[track_caller]
-fn eventually<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    while begun.elapsed() < TIMEOUT {
-        if let Some(found) = find() {
-            return found;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    panic!("timed out: {what}");
 }
 
 fn member_list(cluster: &Cluster, at: usize) -> Vec<Value> {

@@ -11,12 +11,13 @@ mod undo;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::server::{Kind, Server, TIMEOUT};
+use crate::eventually;
+use crate::server::{Kind, Server};
 
 /// An age key pair that protects nothing but test data.
 const RECIPIENT: &str = "age1n59p6vssczz56agze72y3h9c6w8qsuhnvy40jaqvf9xxj3xkjassqknzpy";
@@ -134,18 +135,6 @@ impl Lab {
 
 fn json(text: &str) -> Value {
     serde_json::from_str(text).expect("JSON")
-}
-
-#[track_caller]
-fn eventually<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    while begun.elapsed() < TIMEOUT {
-        if let Some(found) = find() {
-            return found;
-        }
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    panic!("timed out before {what}");
 }
 
 /// The current time, with a pause before and after it that is longer than the resolution of the archive.

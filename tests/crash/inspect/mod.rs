@@ -8,7 +8,7 @@ mod usage;
 
 use std::net::SocketAddr;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use prost::Message;
 use ringd::proto::etcdserverpb as pb;
@@ -17,7 +17,8 @@ use serde_json::Value;
 use crate::block_on;
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::server::{Kind, TIMEOUT};
+use crate::eventually;
+use crate::server::Kind;
 
 /// A key that would control a terminal, end a line of JSON or run in a page, and its escaped form.
 const HOSTILE: (&[u8], &str) = (
@@ -106,16 +107,4 @@ fn single(args: &[&str]) -> (Cluster, SocketAddr) {
     let cluster = Cluster::start_direct(1, &[args, &["--bcrypt-cost=4"]].concat());
     let at = cluster.members[0].client;
     (cluster, at)
-}
-
-#[track_caller]
-fn eventually<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
-    let begun = Instant::now();
-    while begun.elapsed() < TIMEOUT {
-        if let Some(found) = find() {
-            return found;
-        }
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    panic!("timed out: {what}");
 }
