@@ -47,7 +47,7 @@ COREFILE = """\
 
 # Its image would need iptables. The limit of connections belongs to the host's kernel.
 KUBE_PROXY = f"""
-    systemd-run --quiet --unit kube-proxy /srv/kube-proxy --kubeconfig /root/.kube/config \\
+    systemd-run --quiet --unit kube-proxy /srv/kube-proxy --kubeconfig ~/.kube/config \\
         --cluster-cidr {PODS}.0/24 --conntrack-max-per-core 0 --oom-score-adj 0
 """
 
