@@ -6,7 +6,7 @@
 use super::{Report, Resize, Spec, join_names, name_order};
 use crate::membership::{Change, Cluster, Member};
 
-/// What the leader knows of one member, including itself.
+/// The health of one member as the leader sees it. The leader has one too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health<'a> {
     pub member: &'a Member,

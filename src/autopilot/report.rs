@@ -60,7 +60,7 @@ impl Former {
     }
 }
 
-/// What a member knows of its cluster.
+/// The cluster's state as one member sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct View {
     pub cluster: u64,

@@ -31,7 +31,7 @@ pub(crate) enum Peer {
     Name(Url),
 }
 
-/// What empty members do if the backup has data.
+/// The value of `--ringd-restore-backup`. It applies if all members are empty and the backup has data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreBackup {
     Stop,
