@@ -28,7 +28,7 @@ const FORMAT_FILES: &[&str] = &[
     "src/store/node.rs",
     "src/store/meta.rs",
     "src/store/overflow.rs",
-    "src/node/record.rs",
+    "src/node/log/record.rs",
     "src/node/snapshot/format.rs",
     "src/mvcc/keys.rs",
     "src/mvcc/record.rs",

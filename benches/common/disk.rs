@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use ringd::store::{Map, Op, OpId, Options, Store, initial_image};
 
 /// Dirty bytes that trigger a checkpoint. This is half the server's threshold for frequently rewritten pages
-/// (`src/node/checkpoint.rs`), so that a sample of a few seconds includes several checkpoints.
+/// (`src/node/background/checkpoint.rs`), so that a sample of a few seconds includes several checkpoints.
 const DIRTY_BYTES: u64 = 64 << 20;
 /// Maximum of dirty bytes: the point at which the server makes its clients wait.
 const DIRTY_BYTES_MAX: u64 = 4 * DIRTY_BYTES;

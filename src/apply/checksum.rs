@@ -1,4 +1,4 @@
-//! A running checksum of the effects of applied entries. `node::checksum` compares it between members.
+//! A running checksum of the effects of applied entries. `node::integrity::checksum` compares it between members.
 //!
 //! The checksum is stored with the applied index, so it survives restarts and is included in snapshots. It is reset at
 //! each history marker, and if an earlier release has changed the store.

@@ -1,5 +1,5 @@
 //! The stored history ID, which tells apart clusters that were bootstrapped with the same flags, and the log entry that
-//! sets it. See `node::cluster_identity`.
+//! sets it. See `node::integrity::cluster_identity`.
 
 use prost::Message;
 

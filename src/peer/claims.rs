@@ -1,5 +1,5 @@
 //! The history claims on one connection. A claim states which cluster history a member belongs to
-//! (`node::cluster_identity`). The local claim is sent before any message, and again whenever it changes. It bypasses
+//! (`node::integrity::cluster_identity`). The local claim is sent before any message, and again whenever it changes. It bypasses
 //! the send queue, which may drop messages.
 
 use super::codec;

@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::super::Node;
-use super::super::consumers::Compacted;
+use crate::node::Node;
+use crate::node::log::consumers::Compacted;
 use super::{Backup, KEPT_BEFORE_END, Stage};
 use crate::archive::{
     Body, Mark, Point, Report, Segment, SegmentName, SnapshotName, SnapshotWriter, Survey, Task,

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::super::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
-use super::super::message::{PeerMessage, SnapshotMessage};
-use super::super::{Node, OpenError, StopReason, members};
+use crate::node::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
+use crate::node::message::{PeerMessage, SnapshotMessage};
+use crate::node::{Node, OpenError, StopReason, cluster::members};
 use super::format::Writer;
 use super::{Arriving, SnapshotOp, Transferred};
 use crate::apply::{self, Applier, Notice};
@@ -450,7 +450,7 @@ impl Node {
         // The snapshot may contain pending proposals. Retrying them could apply them twice.
         self.proposals.forget_attempt_terms();
         // The window of recent checksums must be consecutive, and the snapshot has skipped entries.
-        self.checksums = super::super::Checksums::new(&self.applier);
+        self.checksums = crate::node::Checksums::new(&self.applier);
         self.restart_backup();
         self.audit_gap("snapshot from the leader");
         self.count_snapshot(from).received += 1;

@@ -7,11 +7,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
-use super::super::Node;
-use super::super::limits::{
+use crate::node::Node;
+use crate::node::limits::{
     SNAPSHOT_CHUNK_BYTES, SNAPSHOT_DURATION_MS_MAX, SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOTS_SENT_MAX,
 };
-use super::super::message::{PeerMessage, SnapshotMessage};
+use crate::node::message::{PeerMessage, SnapshotMessage};
 use super::database::Database;
 use super::format::Reader;
 use super::window::Window;

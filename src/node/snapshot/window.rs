@@ -5,8 +5,8 @@
 //! more slowly as the delay rises, and shrinks above `SNAPSHOT_QUEUE_MS`. This is LEDBAT (RFC 6817), using the
 //! transfer's acknowledgements to measure the delay.
 
-use super::super::Node;
-use super::super::limits::{
+use crate::node::Node;
+use crate::node::limits::{
     SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_QUEUE_MS, SNAPSHOT_WINDOW_BYTES, SNAPSHOT_WINDOW_BYTES_MAX,
 };
 use crate::raft::NodeId;

@@ -493,7 +493,7 @@ fn snapshot_from_a_new_leader_replaces_a_stalled_transfer() {
     net.until("another leader", |net| net.find_leader().is_some_and(|found| found != leader));
     net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
     let took_ms = net.now_ms - gone_ms;
-    assert!(took_ms < super::super::limits::SNAPSHOT_IDLE_TIMEOUT_MS / 2, "{took_ms} ms");
+    assert!(took_ms < crate::node::limits::SNAPSHOT_IDLE_TIMEOUT_MS / 2, "{took_ms} ms");
 }
 
 #[test]

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::super::*;
+use crate::node::*;
 use super::fixture::Fixture;
 use crate::proto::etcdserverpb::{
     CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op,

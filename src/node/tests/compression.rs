@@ -1,6 +1,6 @@
 //! Compression in a cluster: when it begins, and how compressed data reaches other members.
 
-use super::super::limits::VERSION_CHECK_MS;
+use crate::node::limits::VERSION_CHECK_MS;
 use super::cluster::{Net, newcomer};
 use super::*;
 use crate::membership::Change;

@@ -1,6 +1,6 @@
 //! Consumers of applied entries: what they read, and how they hold back the log.
 
-use super::super::consumers::{Compacted, ConsumerId};
+use crate::node::log::consumers::{Compacted, ConsumerId};
 use super::cluster::Net;
 use super::disasters::checkpoint;
 use super::*;

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use super::super::*;
+use crate::node::*;
 use super::Random;
 use super::fixture::Fixture;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::super::limits::VERSION_CHECK_MS;
+use crate::node::limits::VERSION_CHECK_MS;
 use super::cluster::Net;
 use crate::apply::envelope::Kind;
 use crate::proto::membershippb::DowngradeInfoSetRequest;

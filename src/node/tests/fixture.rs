@@ -7,8 +7,8 @@ use prost::Message;
 use simdisk::{self as disk, Disk, FileId, Loss, Outcome};
 use wal::{SegmentId, SegmentSource};
 
-use super::super::io::{Done, Io, Now, Queue, Work};
-use super::super::*;
+use crate::node::io::{Done, Io, Now, Queue, Work};
+use crate::node::*;
 use super::{MEMBER, Random};
 use crate::membership::Cluster;
 use crate::mutants::Mutant;

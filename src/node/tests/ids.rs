@@ -1,6 +1,6 @@
 //! Proposal IDs across restarts: old IDs are not reused, and the leader accepts the new ones.
 
-use super::super::limits::DEDUP_IDS_MAX;
+use crate::node::limits::DEDUP_IDS_MAX;
 use super::cluster::Net;
 use super::*;
 

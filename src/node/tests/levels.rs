@@ -1,6 +1,6 @@
 //! The cluster level: when it rises, and what happens to members that do not support it.
 
-use super::super::limits::VERSION_CHECK_MS;
+use crate::node::limits::VERSION_CHECK_MS;
 use super::cluster::{Net, newcomer};
 use super::disasters::checkpoint;
 use super::*;

@@ -2,7 +2,7 @@
 
 use prost::Message;
 
-use super::super::limits::LOG_CHECKPOINT_WAIT_MS;
+use crate::node::limits::LOG_CHECKPOINT_WAIT_MS;
 use super::fixture::Fixture;
 use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest};

@@ -1,6 +1,6 @@
 //! A member's periodic checks: its quota, lease checkpoints, and the corruption check at startup.
 
-use super::super::limits::HASH_REQUESTS_MAX;
+use crate::node::limits::HASH_REQUESTS_MAX;
 use super::cluster::Net;
 use super::leases::grant;
 use super::levels::is_raised;

@@ -19,7 +19,7 @@
 //!
 //! Invariants: network input never causes a panic, and memory is allocated only for bytes that have arrived. This
 //! module knows no Raft rules: it tells the node which peers are etcd members, and the node handles etcd's differences
-//! (`src/node/etcd_interop.rs`).
+//! (`src/node/cluster/etcd_interop.rs`).
 
 mod chunks;
 mod client;

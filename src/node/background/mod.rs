@@ -1,0 +1,384 @@
+//! Background work: compaction, defragmentation, checkpoints and scrubbing.
+//!
+//! Under load, the work gets one slice per millisecond, and each slice is far shorter than that. When the node is idle,
+//! slices run back to back. The work pauses before it dirties more pages than a checkpoint can write under load.
+//!
+//! Compaction is the exception: it keeps pace with the writes. For each change that is written during a compaction, it
+//! processes 1.5 changes, in the same event-loop iteration if there are not too many. If its backlog exceeds a limit,
+//! the server stops reading from clients until the compaction has caught up.
+
+pub(super) mod checkpoint;
+pub(super) mod compactor;
+pub(super) mod defrag;
+pub(super) mod periodic_checks;
+
+use std::ops::Range;
+
+use prost::Message;
+
+use crate::node::Node;
+use crate::node::background::checkpoint::CheckpointPolicy;
+use crate::node::background::defrag::{Defrag, DefragCounts};
+use crate::node::limits::COMPACTION_SLICE;
+use crate::node::requests::prefetch::PageWait;
+use crate::node::integrity::scrub::{Scrub, ScrubCounts};
+use crate::apply::Applier;
+use crate::apply::envelope::Kind;
+use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use crate::store::{Corruption, PageId};
+
+/// Time without any applied log entry after which the node counts as idle. Background work, such as compaction, runs at
+/// full speed on an idle node.
+const IDLE_AFTER_MS: u64 = 50;
+/// Lower and upper bound on the extra work that a running MVCC compaction does per event-loop iteration to keep up with
+/// writes, in key versions. Between the bounds, the compaction processes as many versions as clients have just written.
+/// Clients rarely write more than the upper bound in one iteration, and compacting that many takes a few milliseconds.
+const COMPACTION_PACE: Range<u64> = 2_048..8_192;
+/// Maximum backlog of a running MVCC compaction, in key versions, before the server stops reading from clients. Writes
+/// during the compaction add to the backlog. The backlog is counted only up to twice this value, even if one entry
+/// writes more keys.
+const COMPACTION_BEHIND_MAX: u64 = 32_768;
+/// Number of key versions for which a compaction loads missing store pages at once, although it processes fewer per step.
+/// A disk serves many scattered reads together far faster than a few at a time.
+const COMPACTION_AHEAD: usize = 512;
+/// Threshold, in bytes, for the heap memory taken by outdated store pages that readers of older store versions still
+/// need. Reaching the threshold triggers a store checkpoint.
+const KEPT_BYTES_MAX: u64 = 96 << 20;
+/// Retry interval for proposing the CORRUPT alarm.
+const ALARM_RETRY_MS: u64 = 1_000;
+/// Maximum number of corrupt pages to remember.
+const DAMAGED_PAGES_MAX: usize = 64;
+
+pub(super) struct Background {
+    pub checkpoint: CheckpointPolicy,
+    pub defrag: Defrag,
+    scrub: Scrub,
+    /// The next byte range of the store file for the background verification of page checksums. `poll_scrub` hands the
+    /// range to the event loop, which reads it from disk before the checksums are verified.
+    scrub_window: Option<Range<u64>>,
+    last_slice_ms: u64,
+    last_load_ms: u64,
+    pace: Pace,
+    /// The store pages that the compaction or the defragmentation is waiting for.
+    pages: PageWait,
+    /// Number of further key versions whose pages the compaction has already found in memory.
+    compaction_probed: usize,
+    /// A corrupt store page that was found, and for which the CORRUPT alarm has not been raised yet.
+    damage: Option<Corruption>,
+    /// Corrupt pages, in the order in which they were found.
+    damaged_pages: Vec<PageId>,
+    propose_alarm_ms: u64,
+}
+
+/// Counts how much work an MVCC compaction has to do to keep up with concurrent writes.
+#[derive(Default)]
+struct Pace {
+    /// Total number of key versions that puts and deletes had written at the last call of `step`.
+    written: u64,
+    /// Number of key versions that the compaction still has to process to catch up with concurrent writes.
+    behind: u64,
+}
+
+impl Pace {
+    /// Returns how many key versions the compaction has to process now. `written` is the total number of key versions
+    /// that puts and deletes have written so far.
+    fn step(&mut self, written: u64) -> u64 {
+        // The counter restarts at 0 when a snapshot replaces the store.
+        let new = written.saturating_sub(std::mem::replace(&mut self.written, written));
+        // 1.5 old changes for each new one, so that the compaction gains on the writes.
+        self.behind = (self.behind + new + new / 2).min(2 * COMPACTION_BEHIND_MAX);
+        self.behind.min(new.clamp(COMPACTION_PACE.start, COMPACTION_PACE.end))
+    }
+
+    fn is_far_behind(&self) -> bool {
+        self.behind > COMPACTION_BEHIND_MAX
+    }
+}
+
+impl Background {
+    pub fn new(defrag_threshold_percent: u32, now_ms: u64) -> Background {
+        Background {
+            checkpoint: CheckpointPolicy::new(now_ms),
+            defrag: Defrag::new(defrag_threshold_percent, now_ms),
+            scrub: Scrub::new(now_ms),
+            scrub_window: None,
+            last_slice_ms: now_ms,
+            last_load_ms: now_ms,
+            pace: Pace::default(),
+            pages: PageWait::default(),
+            compaction_probed: 0,
+            damage: None,
+            damaged_pages: Vec::new(),
+            propose_alarm_ms: now_ms,
+        }
+    }
+
+    /// Records that entries were applied, so the node is not idle.
+    pub fn loaded(&mut self, now_ms: u64) {
+        self.last_load_ms = now_ms;
+    }
+
+    /// Forgets the old store's running checkpoint and corrupt pages, after a snapshot has replaced that store.
+    pub fn store_replaced(&mut self, now_ms: u64) {
+        // A running checkpoint of the old store will never complete.
+        self.checkpoint.finished(now_ms);
+        self.damage = None;
+        self.damaged_pages.clear();
+    }
+
+    pub(super) fn is_damaged(&self) -> bool {
+        !self.damaged_pages.is_empty()
+    }
+
+    fn is_idle(&self, now_ms: u64) -> bool {
+        now_ms >= self.last_load_ms + IDLE_AFTER_MS
+    }
+}
+
+impl Node {
+    /// Runs one short step of background work, such as compaction, defragmentation or a checkpoint. Call it only after
+    /// the watchers have been offered the events from the last `Node::turn`. Otherwise a compaction could remove events
+    /// that the watchers have not seen.
+    pub fn background(&mut self, now_ms: u64) -> Result<(), Corruption> {
+        self.applier.store.let_go();
+        self.raise_corrupt(now_ms);
+        self.check_hashes()?;
+        let idle = self.proposals.len() == 0 && self.background.is_idle(now_ms);
+        self.keep_pace()?;
+        let background = &mut self.background;
+        // Skip a corrupt store: changing it reads pages first, and a corrupt page found there ends the process.
+        if (idle || now_ms > background.last_slice_ms) && !background.is_damaged() {
+            background.last_slice_ms = now_ms;
+            // Compaction goes first, because it frees the pages that a defragmentation can then fill.
+            if self.applier.mvcc.compaction_pending() {
+                if background.checkpoint.allows_background_work(&self.applier.store) {
+                    self.compact(COMPACTION_SLICE)?;
+                }
+            } else {
+                self.defragment(now_ms, idle)?;
+            }
+        }
+        let store = &self.applier.store;
+        let keeps_much = store.kept_bytes() >= KEPT_BYTES_MAX && !store.is_durable();
+        if keeps_much && !store.checkpoint_running() {
+            self.background.checkpoint.request_run();
+        }
+        self.background.checkpoint.run(&mut self.applier.store, now_ms, idle);
+        Ok(())
+    }
+
+    /// Does extra work on a running MVCC compaction, so that the compaction keeps up with client writes. The work is
+    /// proportional to the number of key versions just written. So a slow disk, by throttling the writes, also
+    /// throttles the compaction.
+    fn keep_pace(&mut self) -> Result<(), Corruption> {
+        let mvcc = &self.applier.mvcc;
+        let is_damaged = self.background.is_damaged();
+        let pace = &mut self.background.pace;
+        // Step even without a compaction, so that the next one does not start with a backlog of earlier writes.
+        let changes = pace.step(mvcc.counts.changes);
+        // On a full disk a checkpoint has to free pages first.
+        let must_wait = self.applier.store.is_short_of_space();
+        if !mvcc.compaction_pending() || must_wait || is_damaged {
+            pace.behind = 0;
+        } else if changes > 0 && self.compact(changes as usize)? {
+            self.background.pace.behind -= changes;
+        }
+        Ok(())
+    }
+
+    /// Advances the MVCC compaction by up to `changes` key versions. Returns false, and does nothing, if the store
+    /// pages for that step must first be loaded from disk.
+    fn compact(&mut self, changes: usize) -> Result<bool, Corruption> {
+        if self.background.compaction_probed < changes {
+            let ahead = if self.is_cold() { changes.max(COMPACTION_AHEAD) } else { changes };
+            if self.background_waits(|it| it.mvcc.try_compaction(&it.store, ahead)) {
+                return Ok(false);
+            }
+            self.background.compaction_probed = ahead;
+        }
+        self.background.compaction_probed -= changes;
+        self.applier.compact_step(changes)?;
+        self.applier.commit()?;
+        Ok(true)
+    }
+
+    /// Runs one step of defragmentation, unless the store pages for that step must first be loaded from disk.
+    fn defragment(&mut self, now_ms: u64, idle: bool) -> Result<(), Corruption> {
+        let Background { defrag, checkpoint, .. } = &self.background;
+        let step =
+            defrag.next_step().filter(|_| checkpoint.allows_background_work(&self.applier.store));
+        if step.is_some_and(|step| self.background_waits(|it| step.try_on(&it.store))) {
+            return Ok(());
+        }
+        let Background { defrag, checkpoint, .. } = &mut self.background;
+        defrag.run(&mut self.applier, checkpoint, now_ms, idle)
+    }
+
+    /// Whether background work must wait for store pages. `dry_run` does the reads of its next step.
+    fn background_waits(&mut self, dry_run: impl FnOnce(&Applier)) -> bool {
+        // `waits_for_pages` borrows the whole node, so it works on a copy.
+        let mut wait = self.background.pages;
+        let waits = self.waits_for_pages(&mut wait, dry_run);
+        self.background.pages = wait;
+        waits
+    }
+
+    pub(super) fn background_deadline(&self, now_ms: u64) -> u64 {
+        let background = &self.background;
+        let store = &self.applier.store;
+        let compacts = self.applier.mvcc.compaction_pending();
+        let mut deadline = background.checkpoint.next_deadline(store, now_ms);
+        deadline = deadline.min(background.scrub.next_deadline());
+        // Each call of `background` frees only a bounded batch of pages.
+        if store.is_letting_go() {
+            return now_ms;
+        }
+        // A finished page load wakes the node. A deadline would only make it spin until then.
+        let is_loading = self.is_loading(background.pages);
+        if background.pace.behind > 0 && !is_loading {
+            return now_ms;
+        }
+        if !background.is_damaged() && !is_loading {
+            let works = compacts || background.defrag.is_moving();
+            if works && self.background.checkpoint.allows_background_work(store) {
+                let idle = self.proposals.len() == 0 && background.is_idle(now_ms);
+                let slice_ms = if idle { now_ms } else { background.last_slice_ms + 1 };
+                deadline = deadline.min(slice_ms);
+            }
+        }
+        if background.damage.is_some() {
+            deadline = deadline.min(background.propose_alarm_ms);
+        }
+        deadline
+    }
+
+    /// Sets how many bytes of memory the process may use.
+    pub fn set_memory(&mut self, bytes: u64) {
+        self.background.checkpoint.set_memory(bytes);
+    }
+
+    /// Whether the server should stop reading from clients. That is so while pages get dirty faster than the disk
+    /// writes them, or while keys are written faster than a running MVCC compaction can follow.
+    pub fn is_choked(&self) -> bool {
+        let background = &self.background;
+        background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
+    }
+
+    /// Whether the store has so many dirty pages that this leader must reject the proposals that followers forward. The
+    /// followers retry them later.
+    pub(super) fn is_overrun(&self) -> bool {
+        self.background.checkpoint.is_overrun(&self.applier.store)
+    }
+
+    /// Requests a defragmentation. Returns a ticket number; `defragmented(ticket)` tells when the work has finished.
+    pub fn start_defragment(&mut self) -> u64 {
+        self.background.defrag.request_run()
+    }
+
+    pub fn defragmented(&self, ticket: u64) -> bool {
+        // A corrupt store is never defragmented, so do not keep the caller waiting.
+        self.background.defrag.is_past(ticket) || self.background.is_damaged()
+    }
+
+    pub fn defrag_counts(&self) -> DefragCounts {
+        self.background.defrag.counts
+    }
+
+    pub fn scrub_counts(&self) -> ScrubCounts {
+        self.background.scrub.counts
+    }
+
+    /// Begins shutdown with a final checkpoint, so that the next start need not replay the log.
+    pub fn stop(&mut self) {
+        self.background.checkpoint.hurry();
+        self.flush_backup();
+    }
+
+    /// Whether shutdown may complete: the final store checkpoint is durable, or a full disk or a corrupt store prevents
+    /// it; and the backup has the last entries, or cannot take them.
+    pub fn is_stopped(&self) -> bool {
+        let settled = self.background.checkpoint.is_settled(&self.applier.store);
+        (settled || self.background.is_damaged()) && self.is_backup_flushed()
+    }
+
+    /// If the background verification of page checksums is due, queues a disk read of the next byte range of the store
+    /// file, and returns that range.
+    pub(super) fn schedule_scrub(&mut self, now_ms: u64) -> Option<Range<u64>> {
+        let window = self.background.scrub.window(&self.applier.store, now_ms)?;
+        self.background.scrub_window = Some(window.clone());
+        Some(window)
+    }
+
+    pub(super) fn poll_scrub(&mut self) -> Option<Range<u64>> {
+        self.background.scrub_window.take()
+    }
+
+    /// Verifies the page checksums in the part of the store file that was just read for background verification.
+    pub(super) fn handle_scrub(&mut self, now_ms: u64) {
+        if let Err(corruption) = self.background.scrub.verify(&self.applier.store, now_ms) {
+            self.report_damage(corruption);
+        }
+    }
+
+    /// Records a corrupt store page that made a read fail. Unless the member is replaced in time, it raises the
+    /// CORRUPT alarm, so that no write touches the page.
+    pub fn report_damage(&mut self, corruption: Corruption) {
+        let remedy = match self.can_be_repaired() {
+            true => "asking the leader to replace this member",
+            false => "raising the CORRUPT alarm",
+        };
+        tracing::error!(
+            page = corruption.page.0,
+            offset = corruption.offset,
+            error = %corruption,
+            "found a corrupt store page; {remedy}"
+        );
+        let alarm_ms = self.repair_deadline_ms();
+        let background = &mut self.background;
+        // One alarm covers all corrupt pages of this member.
+        if !background.is_damaged() {
+            background.damage = Some(corruption);
+            background.propose_alarm_ms = alarm_ms;
+        }
+        let known = background.damaged_pages.contains(&corruption.page);
+        if !known && background.damaged_pages.len() < DAMAGED_PAGES_MAX {
+            background.damaged_pages.push(corruption.page);
+        }
+    }
+
+    /// Verifies the known corrupt pages again after an operator has disarmed the CORRUPT alarm, because they may not
+    /// have been repaired. If a page is still corrupt, the alarm is raised again. Otherwise background work resumes.
+    fn recheck_corrupt_pages(&mut self) {
+        for page in std::mem::take(&mut self.background.damaged_pages) {
+            if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
+                self.report_damage(corruption);
+            }
+        }
+    }
+
+    fn raise_corrupt(&mut self, now_ms: u64) {
+        if !self.background.is_damaged() {
+            return;
+        }
+        let member_id = self.options.metadata.member_id;
+        if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
+            self.background.damage = None;
+            return;
+        }
+        // Pages are marked as corrupt, but the alarm is neither active nor pending, so an operator has disarmed it.
+        if self.background.damage.is_none() {
+            self.recheck_corrupt_pages();
+        }
+        if self.background.damage.is_none() || now_ms < self.background.propose_alarm_ms {
+            return;
+        }
+        let request = AlarmRequest {
+            action: AlarmAction::Activate as i32,
+            member_id,
+            alarm: AlarmType::Corrupt as i32,
+        };
+        // Retry until the alarm is raised: there may be no leader.
+        let _ = self.propose(Kind::Alarm, &request.encode_to_vec());
+        self.background.propose_alarm_ms = now_ms + ALARM_RETRY_MS;
+    }
+}

@@ -1,0 +1,377 @@
+//! The continuous backup: decides what a member uploads to the archive, and when.
+//!
+//! The leader uploads its applied entries in segments, and a snapshot from time to time (`backup/upload.rs`). Followers
+//! only list the archive, and keep their log and their time marks from its end on. So whichever member leads next can
+//! continue at that end.
+//!
+//! Clients never wait for the archive. If the store fails for too long, the log drops the entries (`consumers.rs`). That
+//! leaves a gap, and a new snapshot follows.
+
+mod marks;
+mod retry;
+mod upload;
+
+use std::sync::Arc;
+
+use crate::node::Node;
+use crate::node::log::consumers::{Compacted, ConsumerId};
+use crate::apply::{checksum, history};
+use crate::archive::{Job, Lane, Outcome, Point, Report, Settings, Tail, Task};
+use crate::raft::{self, LogIndex, Term};
+use marks::Marks;
+use retry::Retry;
+use upload::{Snapshot, Upload};
+
+/// A follower lists the archive early after this many bytes of entries, so that it keeps little log.
+const FOLLOW_BYTES: u64 = 64 << 20;
+const FOLLOW_INTERVAL_MIN_MS: u64 = 2_000;
+/// Entries before the end of the archive that the log keeps. A new leader reads the last one to compare it, and
+/// recovery turns the oldest entry into the start of the log.
+const KEPT_BEFORE_END: u64 = 2;
+
+/// The state of the continuous backup, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupStatus {
+    /// The age of the newest restorable moment; 0 if the current state can be restored.
+    pub age_ms: u64,
+    /// The Unix time of the oldest restorable moment since the last gap, if this member uploads and knows it.
+    pub oldest_ms: Option<u64>,
+    /// The last index that this member knows to be restorable.
+    pub restorable_index: u64,
+    pub uploaded_bytes: u64,
+    pub snapshots: u64,
+    pub failures: u64,
+    pub gaps: u64,
+}
+
+enum Stage {
+    /// Another member uploads. The archive was last listed at this time.
+    Following {
+        listed_ms: Option<u64>,
+    },
+    /// This member leads, and lists the archive to find its end.
+    Listing,
+    /// It compares these ends of the archive with its log, last first.
+    Matching(Vec<Point>),
+    /// Its log continues nothing in the archive, so it must begin with a snapshot. While the store refuses writes, it
+    /// prunes at this time, because the store may be full.
+    Rootless {
+        prune_ms: u64,
+    },
+    Uploading(Box<Upload>),
+}
+
+pub(super) struct Backup {
+    settings: Arc<Settings>,
+    /// A random number of this process, for the names of its objects.
+    writer: u32,
+    /// The history ID of the cluster; 0 until it is known.
+    timeline: u64,
+    stage: Stage,
+    /// Holds back the log, and reads it while this member leads.
+    consumer: Option<(ConsumerId, u64)>,
+    marks: Marks,
+    /// Bytes of the entries that were applied since this member last listed the archive as a follower.
+    unlisted_bytes: u64,
+    /// The Unix time since which nothing new can be restored until a snapshot is complete.
+    broken_since_ms: Option<u64>,
+    /// The snapshot that is being made. It outlasts the leadership, so that leader changes cannot starve snapshots.
+    snapshot: Option<Snapshot>,
+    entries: Retry,
+    upkeep: Retry,
+    /// Whether a small write must succeed before anything expensive is tried.
+    needs_probe: bool,
+    is_stopping: bool,
+    status: BackupStatus,
+}
+
+impl Backup {
+    fn lane(&mut self, lane: Lane) -> &mut Retry {
+        match lane {
+            Lane::Entries => &mut self.entries,
+            Lane::Upkeep => &mut self.upkeep,
+        }
+    }
+
+    /// Makes the consumer continue after the index `after`, and lets the log drop the entries before.
+    fn read_from(&mut self, node: &mut Node, after: u64) -> ConsumerId {
+        self.stop_reading(node);
+        let id = node.add_consumer(LogIndex(after));
+        self.consumer = Some((id, after));
+        id
+    }
+
+    fn stop_reading(&mut self, node: &mut Node) {
+        self.consumer.take().inspect(|(id, _)| node.remove_consumer(*id));
+    }
+
+    /// Keeps the log from the index `end` of the archive on, as far as it is still there.
+    fn hold_log(&mut self, node: &mut Node, end: u64) {
+        let after = end.min(node.applier.applied_index()).saturating_sub(KEPT_BEFORE_END);
+        self.read_from(node, after.max(node.raft.oldest_index().0));
+    }
+
+    fn follow(&mut self, node: &mut Node) {
+        let end = match &self.stage {
+            Stage::Uploading(upload) => upload.uploaded.index,
+            _ => 0,
+        };
+        self.stage = Stage::Following { listed_ms: None };
+        (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
+        self.hold_log(node, end);
+    }
+
+    fn turn(&mut self, node: &mut Node) {
+        let timeline = node.applier.history().map_or(0, |record| record.id);
+        let is_following = matches!(self.stage, Stage::Following { .. });
+        // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
+        let is_replaced = !node.raft.is_leader() && node.raft.leader().is_some();
+        if timeline != self.timeline || (is_replaced && !is_following) {
+            self.timeline = timeline;
+            self.follow(node);
+        }
+        match &mut self.stage {
+            Stage::Following { .. } if timeline != 0 && node.may_upload() => {
+                self.stage = Stage::Listing;
+                self.entries.hurry();
+            }
+            Stage::Matching(ends) => {
+                let ends = std::mem::take(ends);
+                self.match_ends(node, ends);
+            }
+            _ => {}
+        }
+        self.collect(node);
+    }
+
+    /// Continues at the last of `ends` that this member's log has.
+    fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
+        while let Some(&end) = ends.last() {
+            match self.log_has(node, end) {
+                Some(true) => return self.resume(node, end),
+                Some(false) => ends.pop(),
+                None => return self.stage = Stage::Matching(ends),
+            };
+        }
+        self.record_gap(node);
+    }
+
+    /// Whether the log leads through `point`. `None` while the entry is read from the disk.
+    fn log_has(&mut self, node: &mut Node, point: Point) -> Option<bool> {
+        let term = node.raft.term_in_past(LogIndex(point.index));
+        let is_readable =
+            (node.raft.oldest_index().0..=node.applier.applied_index()).contains(&point.index);
+        let Some(term) = term.filter(|_| is_readable) else { return Some(false) };
+        if point == Point::root(point.index, term.0) {
+            return Some(true);
+        }
+        let before = point.index.saturating_sub(1);
+        let id = match self.consumer {
+            Some((id, after)) if after == before => id,
+            _ => self.read_from(node, before),
+        };
+        let entry = match node.poll_entries(id) {
+            Ok(entries) => entries.into_iter().next()?,
+            Err(Compacted) => return Some(false),
+        };
+        // The consumer has moved on, so another end at the same index needs a new one.
+        self.read_from(node, before);
+        Some(point == Point::after(entry.index.0, entry.term.0, &upload::archived(&entry)))
+    }
+
+    /// Notes that the log does not continue the archive.
+    fn lose_track(&mut self, node: &mut Node) {
+        self.broken_since_ms.get_or_insert(self.marks.oldest_ms().unwrap_or(node.unix_ms()));
+        self.stop_reading(node);
+        self.stage = Stage::Rootless { prune_ms: node.now_ms + self.settings.survey_interval_ms() };
+    }
+
+    fn next_task(&mut self, node: &mut Node, lane: Lane) -> Option<Task> {
+        if lane == Lane::Upkeep {
+            return self.next_upkeep(node);
+        }
+        let from = self.consumer.map_or(0, |(_, after)| after).max(node.raft.oldest_index().0);
+        let tail = Task::Tail { timeline: self.timeline, from };
+        match &mut self.stage {
+            Stage::Following { listed_ms } => {
+                let interval_ms = match self.unlisted_bytes {
+                    FOLLOW_BYTES.. => FOLLOW_INTERVAL_MIN_MS,
+                    _ => self.settings.follow_interval_ms,
+                };
+                let next_ms = *listed_ms.get_or_insert(node.now_ms) + interval_ms;
+                let oldest_ms = self.marks.oldest_ms().filter(|_| node.now_ms >= next_ms)?;
+                (*listed_ms, self.unlisted_bytes) = (Some(node.now_ms), 0);
+                if self.timeline == 0 {
+                    self.status.age_ms = node.unix_ms().saturating_sub(oldest_ms);
+                    tracing::warn!("the backup waits until all members run ringd 0.3.0 or later");
+                    return None;
+                }
+                Some(tail)
+            }
+            Stage::Listing => Some(tail),
+            Stage::Uploading(upload) => upload.next_segment().map(Task::Upload),
+            Stage::Matching(_) | Stage::Rootless { .. } => None,
+        }
+    }
+
+    fn handle(&mut self, node: &mut Node, Outcome { lane, action, result }: Outcome) {
+        self.lane(lane).end(action, result.as_ref().err(), node.now_ms);
+        match result {
+            Ok(Report::Probed) => self.needs_probe = false,
+            Ok(Report::Tail(tail)) => self.listed(node, tail),
+            Ok(report) => self.handle_upload(node, report),
+            Err(_) => {
+                self.status.failures += 1;
+                if lane == Lane::Upkeep {
+                    self.needs_probe = true;
+                    self.snapshot.take_if(|snapshot| snapshot.is_in_job());
+                }
+            }
+        }
+        if lane == Lane::Entries {
+            // A follower knows the age only at the moment of a listing.
+            self.status.age_ms = self.age_ms(node);
+        }
+    }
+
+    fn listed(&mut self, node: &mut Node, Tail { ends, newest, is_empty }: Tail) {
+        match (&self.stage, newest) {
+            // This listing was for a follower, and may be older than the last upload of the previous leader.
+            (Stage::Listing, _) if self.entries.is_hurried() => {}
+            (Stage::Listing, _) if is_empty => self.lose_track(node),
+            (Stage::Listing, _) => self.stage = Stage::Matching(ends),
+            (Stage::Following { .. }, Some(end)) => {
+                self.marks.drop_to(end);
+                self.hold_log(node, end);
+            }
+            _ => {}
+        }
+    }
+
+    fn age_ms(&self, node: &Node) -> u64 {
+        let since_ms = self.broken_since_ms.or(self.marks.oldest_ms());
+        since_ms.map_or(0, |since_ms| node.unix_ms().saturating_sub(since_ms))
+    }
+}
+
+impl Node {
+    /// Turns the continuous backup on. Call it before the first turn and after the wall clock is set. The driver must
+    /// then poll `Queue::Archive`.
+    pub fn back_up(&mut self, settings: Settings) {
+        let mut backup = Box::new(Backup {
+            settings: Arc::new(settings),
+            writer: checksum::mix(self.options.seed, self.options.first_id) as u32,
+            timeline: 0,
+            stage: Stage::Following { listed_ms: None },
+            consumer: None,
+            marks: Marks::default(),
+            unlisted_bytes: 0,
+            broken_since_ms: None,
+            snapshot: None,
+            entries: Retry::of_entries(),
+            upkeep: Retry::of_upkeep(),
+            needs_probe: true,
+            is_stopping: false,
+            status: BackupStatus::default(),
+        });
+        if let Some(index) = self.raft.last_applied_request() {
+            // The times of the entries from before this start are lost.
+            backup.marks.add(index.0, self.unix_ms(), true, &self.applier);
+        }
+        backup.hold_log(self, 0);
+        self.backup = Some(backup);
+    }
+
+    /// `None` if the continuous backup is off.
+    pub fn backup_status(&self) -> Option<BackupStatus> {
+        let backup = self.backup.as_ref()?;
+        Some(match backup.stage {
+            Stage::Following { .. } => backup.status,
+            _ => BackupStatus { age_ms: backup.age_ms(self), ..backup.status },
+        })
+    }
+
+    /// Sets the Unix time in milliseconds at which the monotonic clock was 0.
+    pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64) {
+        self.unix_ms_at_zero = unix_ms_at_zero;
+    }
+
+    pub(crate) fn unix_ms(&self) -> u64 {
+        self.unix_ms_at_zero.saturating_add(self.now_ms)
+    }
+
+    /// Whether this member leads, and has applied everything that decides where the archive ends and what its ID is.
+    fn may_upload(&self) -> bool {
+        self.raft.is_leader()
+            && self.applier.applied_term() == self.raft.term().0
+            && !self.histories.is_forced()
+            && !self.raft.unapplied().any(|entry| history::Mark::of(&entry.data).is_some())
+    }
+
+    fn with_backup<T>(&mut self, work: impl FnOnce(&mut Backup, &mut Node) -> T) -> Option<T> {
+        let mut backup = self.backup.take()?;
+        let result = work(&mut backup, self);
+        self.backup = Some(backup);
+        Some(result)
+    }
+
+    /// Notes the time of a batch of `bytes` bytes that was just applied. Its first request has the term `term`, and its
+    /// last one the index `last`.
+    pub(super) fn mark_backup_time(&mut self, (term, last): (Term, LogIndex), bytes: usize) {
+        let (unix_ms, is_own) = (self.unix_ms(), self.raft.is_leader() && self.raft.term() == term);
+        if let Some(backup) = &mut self.backup {
+            let is_late = !is_own && backup.marks.may_be_behind(self.now_ms);
+            backup.marks.add(last.0, unix_ms, is_late, &self.applier);
+            backup.unlisted_bytes += bytes as u64;
+        }
+    }
+
+    pub(super) fn show_to_backup(&mut self, message: &raft::Body) {
+        if let Some(backup) = &mut self.backup {
+            backup.marks.heard(message, self.now_ms);
+        }
+    }
+
+    pub(super) fn continue_backup(&mut self) {
+        self.with_backup(Backup::turn);
+    }
+
+    pub(super) fn poll_archive(&mut self) -> Option<Job> {
+        self.with_backup(|backup, node| {
+            [Lane::Entries, Lane::Upkeep].into_iter().find_map(|lane| {
+                let is_free = backup.lane(lane).is_free(node.now_ms);
+                let task = is_free.then(|| backup.next_task(node, lane))??;
+                backup.lane(lane).begin();
+                Some(Job { task, settings: backup.settings.clone() })
+            })
+        })?
+    }
+
+    pub(super) fn handle_archive(&mut self, outcome: Outcome) {
+        self.with_backup(|backup, node| backup.handle(node, outcome));
+    }
+
+    /// Forgets everything about the old store and log, after a snapshot from the leader has replaced them.
+    pub(super) fn restart_backup(&mut self) {
+        self.with_backup(|backup, node| {
+            (backup.snapshot, backup.marks) = (None, Marks::default());
+            backup.follow(node);
+        });
+    }
+
+    /// Uploads the remaining entries without delay, because the member stops.
+    pub(super) fn flush_backup(&mut self) {
+        self.with_backup(|backup, _| backup.is_stopping = true);
+    }
+
+    /// Whether this member has no entries left that it could upload now.
+    pub(super) fn is_backup_flushed(&self) -> bool {
+        self.backup.as_ref().is_none_or(|backup| {
+            let is_done = backup.marks.oldest_ms().is_none() && backup.broken_since_ms.is_none();
+            is_done
+                || backup.entries.is_failing()
+                || matches!(backup.stage, Stage::Following { .. })
+        })
+    }
+}

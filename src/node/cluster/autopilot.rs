@@ -1,0 +1,366 @@
+//! A member's part in a cluster that manages itself: it keeps the reports of its peers, and as the leader it carries out
+//! the steps that `crate::autopilot` chooses.
+
+use std::collections::BTreeMap;
+
+use prost::Message;
+
+use crate::node::limits::{GONE_MS, OBSTACLE_LOG_MS, REPORT_INTERVAL_MS, REPORT_KEPT_MS};
+use crate::node::{History, Node, StopReason, cluster::members};
+use crate::apply::envelope::Kind;
+use crate::apply::{Notice, spec};
+use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX};
+use crate::autopilot::{Cause, Health, Report, Resize, Situation, State, Step, View, Waiting};
+use crate::membership::{Change, ProposedChange};
+use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use crate::raft::{ConfChange, NodeId, StepError};
+
+#[derive(Default)]
+pub(in crate::node) struct Autopilot {
+    /// The value of `--ringd-cluster-size`; 0 with ordinary flags.
+    size: usize,
+    peer_urls: Vec<String>,
+    /// The latest report of each process by its ID, and the time of its arrival.
+    reports: BTreeMap<u64, (Report, u64)>,
+    /// On the leader: a request that is not stored yet.
+    resize: Option<Resize>,
+    /// On the leader: when each member was last known to run.
+    running_ms: BTreeMap<u64, u64>,
+    /// The log index of this leader's last step.
+    step_index: u64,
+    /// Since when no member is known to have a state.
+    orphaned_since_ms: Option<u64>,
+    next_ms: u64,
+    obstacle: String,
+    next_log_ms: u64,
+}
+
+impl Autopilot {
+    /// The URLs at which a member says that it runs. They may be newer than the member list.
+    pub(in crate::node) fn peer_urls_of(&self, id: u64) -> Option<&[String]> {
+        let (report, _) = self.reports.get(&id).filter(|(report, _)| report.size > 0)?;
+        Some(&report.peer_urls)
+    }
+}
+
+impl Node {
+    /// Makes this a member of a self-managed cluster. Its peer port must accept only authenticated peers.
+    pub fn manage_members(&mut self, size: usize, peer_urls: Vec<String>) {
+        (self.autopilot.size, self.autopilot.peer_urls) = (size, peer_urls);
+    }
+
+    pub fn is_self_managed(&self) -> bool {
+        self.autopilot.size > 0
+    }
+
+    /// The number of members that the cluster should have.
+    pub fn wanted_size(&self) -> usize {
+        let stored = self.applier.spec().size;
+        if stored > 0 && self.is_self_managed() { stored } else { self.autopilot.size }
+    }
+
+    /// The pause until this member should exchange reports with its peers again.
+    pub fn report_interval_ms(&self) -> u64 {
+        if self.hears_leader() {
+            REPORT_INTERVAL_MS
+        } else {
+            self.options.election_ms.min(FRESH_MS / 2)
+        }
+    }
+
+    /// The URLs of the leader, which should get this member's reports even if DNS does not lead to it.
+    pub fn leader_urls(&self) -> &[String] {
+        let mut peers = self.peers();
+        peers.find(|(id, _)| Some(*id) == self.raft.leader()).map_or(&[], |(_, urls)| urls)
+    }
+
+    pub fn report(&self) -> Report {
+        let view = View {
+            cluster: self.applier.cluster.id,
+            history: self.history_id(),
+            members: self.applier.cluster.members().cloned().collect(),
+            leader: self.raft.leader().filter(|_| self.hears_leader()).map(|id| id.0),
+            has_state: self.has_state(),
+            is_settled: self.settled_removal().is_some(),
+            removed: Vec::new(),
+            spec: self.applier.spec().clone(),
+            obstacle: self.autopilot.obstacle.clone(),
+        };
+        Report {
+            name: self.options.name.clone(),
+            id: self.raft.id().0,
+            peer_urls: self.autopilot.peer_urls.clone(),
+            size: self.autopilot.size,
+            state: State::Member(view),
+        }
+    }
+
+    /// The ID of the cluster's history; 0 if it is unknown.
+    pub fn history_id(&self) -> u64 {
+        self.applier.history().map_or(0, |record| record.id)
+    }
+
+    fn has_state(&self) -> bool {
+        self.applier.applied_index() > 0 || self.incoming.is_some()
+    }
+
+    /// Handles a peer's request, and returns the response.
+    pub fn respond_to_report(&mut self, request: Report, now_ms: u64) -> Report {
+        let former = request.waiting().and_then(|waiting| waiting.former).map(|former| former.id);
+        let mut response = self.report();
+        if let State::Member(view) = &mut response.state
+            && view.is_settled
+        {
+            let successor = former.and_then(|id| view.spec.repair_of(id)).map(|repair| repair.new);
+            let asked = former.into_iter().chain(successor).chain([request.id]);
+            view.removed = asked.filter(|id| self.applier.cluster.is_removed(*id)).collect();
+        }
+        self.receive_report(request, now_ms);
+        response
+    }
+
+    /// Handles the report in a request or in a response.
+    pub fn receive_report(&mut self, report: Report, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        let (id, own) = (report.id, self.raft.id().0);
+        match &report.state {
+            State::Command(resize) => {
+                if resize.is_some() && self.is_self_managed() && self.raft.is_leader() {
+                    self.autopilot.resize.clone_from(resize);
+                }
+                return;
+            }
+            State::Waiting(Waiting { former: Some(former), .. })
+                if !former.may_join(self.applier.cluster.id, self.history_id()) =>
+            {
+                return;
+            }
+            // With ordinary flags, the peer port may be open to anyone, and only repairs are served.
+            State::Waiting(waiting) if waiting.former.is_some() || self.is_self_managed() => {}
+            State::Member(view)
+                if view.cluster == self.applier.cluster.id && self.is_self_managed() =>
+            {
+                self.is_removal_confirmed |= view.removed.contains(&own);
+            }
+            _ => return,
+        }
+        let report = if self.is_self_managed() { report } else { Report { size: 0, ..report } };
+        let Autopilot { reports, .. } = &self.autopilot;
+        if id == own || (reports.len() >= REPORTS_MAX && !reports.contains_key(&id)) {
+            return;
+        }
+        self.change_reports(|reports| drop(reports.insert(id, (report, now_ms))));
+    }
+
+    /// Changes the reports, and makes the transport notice new addresses.
+    fn change_reports(&mut self, change: impl FnOnce(&mut BTreeMap<u64, (Report, u64)>)) {
+        let urls = |node: &Node| node.peers().map(|(_, urls)| urls.to_vec()).collect::<Vec<_>>();
+        let before = urls(self);
+        change(&mut self.autopilot.reports);
+        if urls(self) != before {
+            self.applier.notices.push(Notice::MembersChanged);
+        }
+    }
+
+    fn fresh_reports(&self) -> impl Iterator<Item = &Report> {
+        let reports = self.autopilot.reports.values();
+        reports.filter(|(_, at_ms)| self.now_ms < at_ms + FRESH_MS).map(|(report, _)| report)
+    }
+
+    /// Describes the loss, if too many voters have come back without their data.
+    pub fn lost_majority(&self) -> Option<String> {
+        let reports: Vec<&Report> = self.fresh_reports().filter(|_| !self.hears_leader()).collect();
+        autopilot::lost_majority(self.applier.cluster.members(), &reports)
+    }
+
+    /// Returns a cause if this member must end, and join again as a new one. This precedes [`Node::stop_reason`].
+    pub fn must_rejoin(&self) -> Option<Cause> {
+        let Some(reason) = self.stop_reason() else {
+            // A member may have received the state since its last report, so all reports must be renewed first.
+            let since_ms = self.autopilot.orphaned_since_ms.filter(|_| self.is_orphaned());
+            return since_ms.filter(|ms| ms + FRESH_MS < self.now_ms).map(|_| Cause::Orphaned);
+        };
+        let is_damage = match reason {
+            StopReason::Removed => {
+                return (self.is_self_managed() || self.wants_repair()).then_some(Cause::Removed);
+            }
+            // The disk has lost what this member acknowledged. An emptied member has no history, and is not meant.
+            StopReason::Contradiction(StepError::DataLost { .. }) => {
+                self.is_self_managed() || matches!(self.history(), History::Bound { .. })
+            }
+            // With ordinary flags, the feature gate asks for an exit.
+            StopReason::Inconsistent => self.is_self_managed(),
+            _ => false,
+        };
+        (is_damage && self.can_be_repaired()).then(|| Cause::Damaged(reason.to_string()))
+    }
+
+    /// Whether this member waits for a first snapshot that no member has any more.
+    fn is_orphaned(&self) -> bool {
+        if self.has_state() || !self.is_self_managed() {
+            return false;
+        }
+        let mut others = self.applier.cluster.members().filter(|it| it.id != self.raft.id().0);
+        others.all(|member| {
+            self.fresh_reports().any(|report| match &report.state {
+                State::Member(view) => report.id == member.id && !view.has_state,
+                _ => report.replaces(member),
+            })
+        })
+    }
+
+    pub(in crate::node) fn run_autopilot(&mut self) {
+        let now_ms = self.now_ms;
+        if now_ms < self.autopilot.next_ms || !(self.is_self_managed() || self.repairs.is_enabled) {
+            return;
+        }
+        self.autopilot.next_ms = now_ms + self.options.heartbeat_ms;
+        let is_kept = |at_ms: u64| now_ms < at_ms + REPORT_KEPT_MS;
+        if !self.autopilot.reports.values().all(|(_, at_ms)| is_kept(*at_ms)) {
+            self.change_reports(|reports| reports.retain(|_, (_, at_ms)| is_kept(*at_ms)));
+        }
+        let since_ms = self.autopilot.orphaned_since_ms.unwrap_or(now_ms);
+        self.autopilot.orphaned_since_ms = self.is_orphaned().then_some(since_ms);
+        self.continue_repairs();
+        if !self.raft.is_leader() {
+            self.autopilot.resize = None;
+            self.autopilot.running_ms.clear();
+            let loss = self.lost_majority();
+            return self.note_obstacle(loss.unwrap_or_default());
+        }
+        self.note_running_members();
+        // A new leader has not heard all members yet, and may not have applied the steps of its predecessor.
+        let is_informed = self.applier.applied_term() == self.raft.term().0
+            && self.applier.applied_index() >= self.autopilot.step_index;
+        if !is_informed || !self.raft.is_accepting() || self.disarm_repaired() {
+            return;
+        }
+        if self.has_older_members() {
+            let obstacle = "no member is changed while one runs etcd or an earlier release";
+            return self
+                .note_obstacle(if self.is_self_managed() { obstacle } else { "" }.to_owned());
+        }
+        match self.next_step() {
+            Some(Step::Wait(obstacle)) => self.note_obstacle(obstacle),
+            Some(step) => self.take_step(step),
+            None => self.note_obstacle(String::new()),
+        }
+    }
+
+    fn note_obstacle(&mut self, obstacle: String) {
+        if !obstacle.is_empty() && self.autopilot.next_log_ms <= self.now_ms {
+            self.autopilot.next_log_ms = self.now_ms + OBSTACLE_LOG_MS;
+            tracing::warn!(reason = obstacle, "the cluster cannot reach its wanted members");
+        }
+        self.autopilot.obstacle = obstacle;
+    }
+
+    /// A member counts as running when it is first seen, so that a new leader or a new member gets time to be heard.
+    fn note_running_members(&mut self) {
+        let mut running_ms = std::mem::take(&mut self.autopilot.running_ms);
+        running_ms.retain(|id, _| self.applier.cluster.member(*id).is_some());
+        for id in self.applier.cluster.members().map(|member| member.id) {
+            let reported_ms = self.autopilot.reports.get(&id).map_or(0, |(_, at_ms)| *at_ms);
+            let at_ms = running_ms.entry(id).or_insert(self.now_ms);
+            *at_ms = if self.is_heard(NodeId(id)) { self.now_ms } else { reported_ms.max(*at_ms) };
+        }
+        self.autopilot.running_ms = running_ms;
+    }
+
+    fn next_step(&mut self) -> Option<Step> {
+        let resize = self.autopilot.resize.take();
+        // This is the usual case with ordinary flags, and it should cost nothing.
+        if !self.is_self_managed() && self.autopilot.reports.is_empty() && !self.has_repair_work() {
+            return None;
+        }
+        let own = self.report();
+        let members = self.applier.cluster.members().map(|member| {
+            let (id, is_damaged) = (member.id, self.is_reported_damaged(member.id));
+            let silent_ms =
+                self.now_ms - self.autopilot.running_ms.get(&id).unwrap_or(&self.now_ms);
+            let is_heard = self.is_heard(NodeId(id));
+            let report = self.autopilot.reports.get(&id).map(|(report, _)| report);
+            let is_sound =
+                !is_damaged && (!member.is_learner || self.is_confirmed_copy(NodeId(id)));
+            Health {
+                member,
+                is_healthy: is_heard && self.raft.is_following(NodeId(id)) && is_sound,
+                is_heard,
+                is_running: silent_ms < FRESH_MS,
+                is_gone: silent_ms >= GONE_MS,
+                is_damaged,
+                report: if id == own.id { Some(&own) } else { report },
+            }
+        });
+        let situation = Situation {
+            leader: &own,
+            cluster: &self.applier.cluster,
+            spec: self.applier.spec(),
+            members: members.collect(),
+            waiting: self.fresh_reports().filter(|report| report.waiting().is_some()).collect(),
+            resize,
+            unix_ms: self.unix_ms(),
+        };
+        situation.next_step()
+    }
+
+    /// If Raft refuses a step, it is chosen again later.
+    fn take_step(&mut self, step: Step) {
+        match step {
+            Step::Store(new) => {
+                if new.size != self.applier.spec().size {
+                    tracing::info!(size = new.size, "storing the wanted size of the cluster");
+                }
+                let _ = self.raft.propose(spec::entry(&new).into());
+            }
+            Step::Repair { spec: new, id, is_repeated } => {
+                let member = format!("{id:x}");
+                tracing::warn!(member, "replacing a damaged member");
+                let _ = self.raft.propose(spec::entry(&new).into());
+                if is_repeated {
+                    tracing::error!(
+                        member,
+                        "a member is repaired again and again; check its disk and its memory"
+                    );
+                    if self.applier.alarms.get(REPAIRS_ALARM).alarms.is_empty() {
+                        self.propose_alarm(AlarmAction::Activate, id, REPAIRS_ALARM);
+                    }
+                }
+            }
+            Step::Change(change) => self.append_own_change(change),
+            Step::Transfer(to) => drop(self.raft.transfer_leadership(NodeId(to))),
+            Step::Wait(_) => {}
+        }
+        self.autopilot.obstacle.clear();
+        self.autopilot.step_index = self.raft.last_index().0;
+    }
+
+    /// Appends a change without etcd's strict check, which would refuse a learner while a voter is down.
+    fn append_own_change(&mut self, change: Change) {
+        let entry =
+            members::change_entry(&self.applier.cluster, &ProposedChange { proposal: 0, change });
+        let change = ConfChange::decode(&entry).expect("it was just encoded");
+        let _ = self.raft.propose_conf_change(&change);
+    }
+
+    pub(in crate::node) fn propose_alarm(&mut self, action: AlarmAction, member_id: u64, alarm: i32) {
+        let request = AlarmRequest { action: action as i32, member_id, alarm };
+        self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
+    }
+
+    /// Disarms a CORRUPT alarm whose member has left with its damaged data. Returns whether there was one.
+    fn disarm_repaired(&mut self) -> bool {
+        let is_repaired =
+            |id| self.is_self_managed() || self.applier.spec().repair_of(id).is_some();
+        let corrupt =
+            self.applier.alarms.all().iter().filter(|it| it.alarm == AlarmType::Corrupt as i32);
+        let mut ids = corrupt.map(|raised| raised.member_id);
+        let Some(id) = ids.find(|id| self.applier.cluster.is_removed(*id) && is_repaired(*id))
+        else {
+            return false;
+        };
+        self.propose_alarm(AlarmAction::Deactivate, id, AlarmType::Corrupt as i32);
+        self.autopilot.step_index = self.raft.last_index().0;
+        true
+    }
+}

@@ -1,0 +1,164 @@
+//! The node's use of the write-ahead log: what goes into it, when a write begins, and what Raft is told when the write
+//! is durable.
+
+pub(super) mod commit_delay;
+pub(super) mod compression;
+pub(super) mod consumers;
+pub(super) mod founding;
+pub(super) mod read_back;
+pub(super) mod record;
+pub(super) mod recovery;
+pub(super) mod space;
+
+use crate::node::Node;
+use crate::node::limits::LOG_KEPT_BYTES_MAX;
+use crate::node::log::record::{self, ENTRY, HARD_STATE, SNAPSHOT};
+use crate::mutants::{self, Mutant};
+use crate::raft::{HardState, LogIndex, Persist, Token};
+
+/// A log batch that is not durable yet, and that Raft is waiting for.
+pub(super) struct PendingBatch {
+    batch: wal::BatchSeq,
+    token: Token,
+    /// The commit index that becomes durable with this batch.
+    commit: LogIndex,
+}
+
+impl Node {
+    /// Appends Raft's new entries and hard state to the log. Raft is told when they are durable.
+    pub(super) fn write_persist(&mut self, persist: Persist) {
+        let mut batch = None;
+        // The snapshot record goes first, because recovery discards all entries before it.
+        if let Some(snapshot) = &persist.snapshot {
+            let bytes = record::encode_snapshot(snapshot.position);
+            batch = Some(self.log.append(SNAPSHOT, 0, &[&bytes]));
+        }
+        // The hard state goes first: what follows may end up in a later batch, or be torn off by a crash, and an entry
+        // must not be durable without its term.
+        if let Some(state) = &persist.hard_state {
+            batch = Some(self.write_hard_state(state));
+        }
+        // Start loading the pages that these entries will change, so that the loads overlap with the log write.
+        self.load_for_entries(&persist.entries);
+        for entry in &persist.entries {
+            let head = record::entry_header(entry);
+            self.compression.entry_appended(entry.data.len());
+            batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));
+        }
+        if let Some(state) = &persist.hard_state_behind {
+            // A commit index must not be durable before the entries that it covers.
+            batch = Some(self.write_hard_state(state));
+        }
+        // Batches become durable in order, so it is enough to wait for the last one.
+        match batch {
+            Some(_) if mutants::is_on(Mutant::DurableBeforeWritten) => {
+                self.raft.persisted(persist.token);
+            }
+            Some(batch) => self.pending_batches.push_back(PendingBatch {
+                batch,
+                token: persist.token,
+                commit: self.written_commit,
+            }),
+            None => self.raft.persisted(persist.token),
+        }
+    }
+
+    fn write_hard_state(&mut self, state: &HardState) -> wal::BatchSeq {
+        let bytes = record::encode_hard_state(state);
+        let batch = self.log.append(HARD_STATE, 0, &[&bytes]);
+        // Each new segment repeats the hard state, so that it survives the removal of old segments.
+        self.log.set_preamble(HARD_STATE, 0, &bytes);
+        self.written_commit = state.commit;
+        batch
+    }
+
+    /// Drops applied entries from memory that no follower is likely to need. A follower that does need them gets them
+    /// from the log segments, or gets a snapshot.
+    pub(super) fn compact_log(&mut self) {
+        let applied = self.applier.applied_index();
+        let start = self.raft.start_index().0;
+        let catch_up = self.options.catch_up_entries;
+        let until = if self.raft.configuration().is_sole_voter(self.raft.id())
+            && self.applier.cluster.members().len() == 1
+        {
+            // There is no follower to keep entries for.
+            applied
+        } else if self.raft.log_bytes() > LOG_KEPT_BYTES_MAX {
+            // The memory limit wins over slow followers. Round up, so that even a single huge entry is dropped.
+            start + (applied - start).div_ceil(2)
+        } else if applied - start > self.options.snapshot_count + catch_up {
+            applied - catch_up
+        } else {
+            return;
+        };
+        self.raft.compact(LogIndex(until.min(self.read_by_consumers())));
+    }
+
+    /// Returns the next disk operation for the WAL. Returns `None` if there is none, or while the next write is delayed
+    /// so that more entries can join it; `responses_sent` returns the length of that delay. Passing `u64::MAX` as
+    /// `now_us` disables the delay.
+    pub(super) fn poll_log(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
+        // The delay applies only between two writes. While one is in flight, entries join the next batch anyway.
+        if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
+            return None;
+        }
+        let (id, op) = self.log.next_op()?;
+        match &op {
+            wal::Op::Write { data, .. } => {
+                self.log_write = Some((id, now_us));
+                self.compression.write_issued(data.len());
+            }
+            wal::Op::Remove { .. } => self.log_space.has_removed = true,
+            wal::Op::Create { .. } => {}
+        }
+        Some((id, op))
+    }
+
+    /// Returns a WAL write to queue behind the one in flight, so that the disk starts it without waiting for the event
+    /// loop. Entries that arrive later cannot join the queued write, so call this only before a long event-loop
+    /// iteration.
+    pub(super) fn poll_log_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
+        let (id, op) = self.log.next_write_ahead()?;
+        self.log_write_ahead = Some(id);
+        if let wal::Op::Write { data, .. } = &op {
+            self.compression.write_issued(data.len());
+        }
+        Some((id, op))
+    }
+
+    /// Returns how many of this member's proposals will still lack a response after this event-loop iteration. The
+    /// count decides whether the next WAL write waits for more requests.
+    ///
+    /// On a sole voter, committed entries are left out of the count, because they are about to get their responses.
+    /// With several voters they are counted, because they belong to an earlier WAL write than the one that just
+    /// completed.
+    fn unanswered(&self) -> usize {
+        let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
+        let answered = if is_alone { self.committed.len() } else { 0 };
+        self.proposals.len().saturating_sub(answered)
+    }
+
+    /// Tells the node that the responses of this event-loop iteration were sent to the clients. If the next WAL write
+    /// now waits for more requests, returns the maximum wait in microseconds.
+    pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
+        self.commit_delay.answered(now_us)
+    }
+
+    pub(super) fn handle_log_done(&mut self, op: wal::OpId, now_us: u64) {
+        if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
+            let took_us = now_us.saturating_sub(began_us);
+            // The driver starts the queued write as soon as this one is durable.
+            self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));
+            // A write that has already begun cannot be delayed.
+            let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };
+            self.commit_delay.written(took_us, open, now_us);
+            self.adapt_log_compression(took_us, now_us);
+        }
+        let Some(durable) = self.log.op_done(op) else { return };
+        while let Some(written) = self.pending_batches.pop_front_if(|first| first.batch <= durable)
+        {
+            self.durable_commit = written.commit;
+            self.raft.persisted(written.token);
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! Applies committed entries in batches, and reports each outcome for the request that waits for it.
+
+use crate::node::limits::{APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE};
+use crate::node::{Node, Output};
+use crate::apply::envelope;
+use crate::raft::{EntryKind, LogIndex};
+use crate::store::Corruption;
+
+impl Node {
+    /// Applies one batch of committed entries. Returns whether the batch ended with a configuration change.
+    pub(in crate::node) fn apply_committed(
+        &mut self,
+        now_ms: u64,
+        output: &mut Output,
+    ) -> Result<bool, Corruption> {
+        let (mut applied, mut bytes) = (0, 0);
+        // Split large batches, so that the first clients get their responses and send again while the rest is applied.
+        let open = self.proposals.len().max(self.committed.len());
+        let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
+        let (mut is_changed, mut requests) = (false, None);
+        // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
+        self.applier.mvcc.set_compression(self.may_compress());
+        while !is_changed
+            && self.can_apply()
+            && let Some(entry) = self.committed.pop_front()
+        {
+            // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
+            let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
+            if is_enough || (applied > 0 && envelope::is_compaction(&entry.data)) {
+                self.committed.push_front(entry);
+                break;
+            }
+            if self.applier.applied_index() == 0 {
+                // The log of an etcd cluster begins with entries that add its initial members.
+                self.applier.forget_members()?;
+            }
+            applied += 1;
+            bytes += entry.data.len();
+            let outcome = match entry.kind {
+                EntryKind::Normal => {
+                    if !entry.data.is_empty() {
+                        requests =
+                            Some((requests.map_or(entry.term, |(term, _)| term), entry.index));
+                    }
+                    self.apply_request(&entry, now_ms)?
+                }
+                EntryKind::ConfChange => {
+                    is_changed = true;
+                    self.apply_change(&entry)?
+                }
+            };
+            self.checksums.add(&self.applier);
+            self.report_outcome(outcome, output);
+        }
+        if applied > 0 {
+            self.background.loaded(now_ms);
+            self.background.checkpoint.applied(bytes);
+            // Commit once per batch, not per entry. The applied index is part of the same transaction.
+            self.applier.commit()?;
+            requests.inspect(|requests| self.mark_backup_time(*requests, bytes));
+            let index = self.applier.applied_index();
+            self.raft.applied(LogIndex(index));
+            self.compact_log();
+            if self.replays_to.take_if(|last| *last <= index).is_some() {
+                self.background.checkpoint.replayed();
+            }
+        }
+        Ok(is_changed)
+    }
+
+    /// Whether the next committed entry can be applied without waiting for the disk.
+    pub(in crate::node) fn can_apply(&self) -> bool {
+        self.committed.front().is_some_and(|entry| !self.cold.holds(entry.index))
+            && !self.holds_replay()
+    }
+
+    /// Whether log replay at startup has to pause, because it dirties store pages faster than the disk writes them.
+    pub(in crate::node) fn holds_replay(&self) -> bool {
+        self.background.checkpoint.holds_replay(&self.applier.store)
+    }
+}
