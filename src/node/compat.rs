@@ -117,7 +117,7 @@ impl Node {
     #[doc(hidden)]
     #[deprecated(note = "poll `Queue::LogRead`")]
     pub fn log_reads(&self) -> &LogReads {
-        &self.read_back.reads
+        &self.log.read_back.reads
     }
 }
 

@@ -192,13 +192,14 @@ impl Io for Node {
                 Some((id, op)) => Some(Work::Log(id, op)),
                 None => self.poll_log_ahead().map(|(id, op)| Work::LogAhead(id, op)),
             },
-            Queue::LogRead => self.read_back.reads.next().map(Work::LogRead),
+            Queue::LogRead => self.log.read_back.reads.next().map(Work::LogRead),
             Queue::PageLoad => self.poll_page_load().map(Work::PageLoad),
             Queue::Store => self.poll_store().map(|(id, op)| Work::Store(id, op)),
             Queue::Scrub => self.poll_scrub().map(Work::Scrub),
             Queue::Memory => {
-                let is_due = !self.is_preparing_memory && self.applier.store.wants_memory();
-                self.is_preparing_memory |= is_due;
+                let is_due =
+                    !self.background.is_preparing_memory && self.applier.store.wants_memory();
+                self.background.is_preparing_memory |= is_due;
                 is_due.then_some(Work::Memory)
             }
             Queue::Snapshot => self.poll_snapshot().map(Work::Snapshot),
@@ -212,13 +213,13 @@ impl Io for Node {
             Done::Log(id) => self.handle_log_done(id, now.us),
             Done::LogNoSpace(id) => self.handle_log_no_space(id),
             Done::LogWriteBlocked => self.handle_log_write_blocked(),
-            Done::LogRead(data) => self.read_back.reads.done(data),
+            Done::LogRead(data) => self.log.read_back.reads.done(data),
             Done::PageLoad(number) => self.handle_page_load(number),
             Done::Store(id) => self.handle_store_done(id, now.ms),
             Done::StoreNoSpace(id) => self.handle_store_no_space(id, now.ms),
             Done::Scrub => self.handle_scrub(now.ms),
             Done::Memory(memory) => {
-                self.is_preparing_memory = false;
+                self.background.is_preparing_memory = false;
                 if let Some(memory) = memory {
                     self.applier.store.give_memory(memory);
                 }

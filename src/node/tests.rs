@@ -31,9 +31,13 @@ use prost::Message;
 use super::io::{Now, Queue};
 use super::memory_disks::MemoryDisks;
 use super::*;
+use crate::apply::envelope::Kind;
 use crate::membership::Cluster;
 use crate::mvcc::MvccError;
+use crate::proto::etcdserverpb::AlarmType;
+use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use crate::store;
 use crate::store::MemoryDisk;
 use wal::SegmentId;
 

@@ -11,21 +11,27 @@ pub(super) mod checkpoint;
 pub(super) mod compactor;
 pub(super) mod defrag;
 pub(super) mod periodic_checks;
+mod store_io;
 
 use std::ops::Range;
 
 use prost::Message;
 
-use crate::node::Node;
-use crate::node::background::checkpoint::CheckpointPolicy;
-use crate::node::background::defrag::{Defrag, DefragCounts};
-use crate::node::limits::COMPACTION_SLICE;
-use crate::node::requests::prefetch::PageWait;
-use crate::node::integrity::scrub::{Scrub, ScrubCounts};
 use crate::apply::Applier;
 use crate::apply::envelope::Kind;
-use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use crate::node::Node;
+use crate::node::Options;
+use crate::node::integrity::scrub::{Scrub, ScrubCounts};
+use crate::node::limits::COMPACTION_SLICE;
+use crate::node::requests::prefetch::PageWait;
+use crate::proto::etcdserverpb::{
+    AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction,
+};
 use crate::store::{Corruption, PageId};
+use checkpoint::CheckpointPolicy;
+use compactor::Compactor;
+use defrag::{Defrag, DefragCounts};
+use periodic_checks::PeriodicChecks;
 
 /// Time without any applied log entry after which the node counts as idle. Background work, such as compaction, runs at
 /// full speed on an idle node.
@@ -52,6 +58,12 @@ const DAMAGED_PAGES_MAX: usize = 64;
 pub(super) struct Background {
     pub checkpoint: CheckpointPolicy,
     pub defrag: Defrag,
+    pub compactor: Compactor,
+    pub checks: PeriodicChecks,
+    /// Number of store operations in flight.
+    pub store_ops_out: usize,
+    /// Whether another thread is preallocating memory for dirty store pages (`Work::Memory`).
+    pub is_preparing_memory: bool,
     scrub: Scrub,
     /// The next byte range of the store file for the background verification of page checksums. `poll_scrub` hands the
     /// range to the event loop, which reads it from disk before the checksums are verified.
@@ -96,10 +108,14 @@ impl Pace {
 }
 
 impl Background {
-    pub fn new(defrag_threshold_percent: u32, now_ms: u64) -> Background {
+    pub fn new(options: &Options, now_ms: u64) -> Background {
         Background {
             checkpoint: CheckpointPolicy::new(now_ms),
-            defrag: Defrag::new(defrag_threshold_percent, now_ms),
+            defrag: Defrag::new(options.defrag_threshold_percent, now_ms),
+            compactor: Compactor::new(options.retention, now_ms),
+            checks: PeriodicChecks::default(),
+            store_ops_out: 0,
+            is_preparing_memory: false,
             scrub: Scrub::new(now_ms),
             scrub_window: None,
             last_slice_ms: now_ms,
@@ -136,6 +152,17 @@ impl Background {
 }
 
 impl Node {
+    pub(in crate::node) fn auto_compact(&mut self, now_ms: u64) {
+        let mvcc = &self.applier.mvcc;
+        let (current, compacted) = (mvcc.current_revision(), mvcc.compact_revision());
+        let leads = self.raft.is_leader();
+        if let Some(revision) = self.background.compactor.due(now_ms, current, compacted, leads) {
+            let request = CompactionRequest { revision, physical: false };
+            // If this fails, the next interval compacts these revisions too.
+            let _ = self.propose(Kind::Compaction, &request.encode_to_vec());
+        }
+    }
+
     /// Runs one short step of background work, such as compaction, defragmentation or a checkpoint. Call it only after
     /// the watchers have been offered the events from the last `Node::turn`. Otherwise a compaction could remove events
     /// that the watchers have not seen.
@@ -143,7 +170,7 @@ impl Node {
         self.applier.store.let_go();
         self.raise_corrupt(now_ms);
         self.check_hashes()?;
-        let idle = self.proposals.len() == 0 && self.background.is_idle(now_ms);
+        let idle = self.requests.proposals.len() == 0 && self.background.is_idle(now_ms);
         self.keep_pace()?;
         let background = &mut self.background;
         // Skip a corrupt store: changing it reads pages first, and a corrupt page found there ends the process.
@@ -241,7 +268,7 @@ impl Node {
         if !background.is_damaged() && !is_loading {
             let works = compacts || background.defrag.is_moving();
             if works && self.background.checkpoint.allows_background_work(store) {
-                let idle = self.proposals.len() == 0 && background.is_idle(now_ms);
+                let idle = self.requests.proposals.len() == 0 && background.is_idle(now_ms);
                 let slice_ms = if idle { now_ms } else { background.last_slice_ms + 1 };
                 deadline = deadline.min(slice_ms);
             }

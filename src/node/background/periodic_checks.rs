@@ -2,11 +2,11 @@
 //! member additions that cannot succeed, etcd's learner records, lease checkpoints, the root user and the autopilot.
 
 use crate::node::Node;
-use crate::node::integrity::cluster_identity::History;
 use crate::node::cluster::learner_records::LearnerRecords;
 use crate::node::cluster::level::Levels;
-use crate::node::message::PeerMessage;
 use crate::node::cluster::versions::VersionCheck;
+use crate::node::integrity::cluster_identity::History;
+use crate::node::message::PeerMessage;
 use crate::raft::{EntryKind, Term};
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(in crate::node) struct PeriodicChecks {
 impl Node {
     pub(in crate::node) fn run_periodic_checks(&mut self) {
         // The next store commit saves a bound of the used IDs, so that a restart does not reuse them.
-        self.applier.last_proposal = self.next_id;
+        self.applier.last_proposal = self.requests.next_id;
         self.check_versions();
         self.check_level();
         self.compare_checksums();
@@ -45,10 +45,13 @@ impl Node {
     /// outcome is ignored.
     fn announce_bump(&mut self) {
         let (term, kind) = (self.raft.term(), EntryKind::Normal);
-        if self.upkeep.bump_announced_term == term || !self.hears_leader() || !self.is_caught_up() {
+        if self.background.checks.bump_announced_term == term
+            || !self.hears_leader()
+            || !self.is_caught_up()
+        {
             return;
         }
-        self.upkeep.bump_announced_term = term;
+        self.background.checks.bump_announced_term = term;
         let (Some(entry), Some(leader)) = (self.applier.bump_entry(), self.raft.leader()) else {
             return;
         };
@@ -73,7 +76,7 @@ impl Node {
     fn check_quota(&mut self) {
         let Some(quota) = self.options.quota_bytes else { return };
         let grown = self.applier.counts.growing;
-        let before = std::mem::replace(&mut self.upkeep.grown, grown);
+        let before = std::mem::replace(&mut self.background.checks.grown, grown);
         // During replay or catch-up, later entries may already have freed the space.
         if before != grown && self.applier.store.in_use_bytes() >= quota && self.is_caught_up() {
             self.raise_nospace();
@@ -82,8 +85,8 @@ impl Node {
 
     /// Fails pending MemberAdd requests if there is no quorum, instead of letting them time out.
     fn check_additions(&mut self) {
-        if self.now_ms >= self.upkeep.additions_ms {
-            self.upkeep.additions_ms = self.now_ms + self.options.heartbeat_ms;
+        if self.now_ms >= self.background.checks.additions_ms {
+            self.background.checks.additions_ms = self.now_ms + self.options.heartbeat_ms;
             if self.is_cut_off() {
                 self.refuse_additions();
             }

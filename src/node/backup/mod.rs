@@ -13,10 +13,10 @@ mod upload;
 
 use std::sync::Arc;
 
-use crate::node::Node;
-use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::apply::{checksum, history};
 use crate::archive::{Job, Lane, Outcome, Point, Report, Settings, Tail, Task};
+use crate::node::Node;
+use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
 use marks::Marks;
 use retry::Retry;
@@ -305,7 +305,7 @@ impl Node {
     fn may_upload(&self) -> bool {
         self.raft.is_leader()
             && self.applier.applied_term() == self.raft.term().0
-            && !self.histories.is_forced()
+            && !self.integrity.histories.is_forced()
             && !self.raft.unapplied().any(|entry| history::Mark::of(&entry.data).is_some())
     }
 

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::node::Node;
-use crate::node::log::consumers::Compacted;
 use super::{Backup, KEPT_BEFORE_END, Stage};
 use crate::archive::{
     Body, Mark, Point, Report, Segment, SegmentName, SnapshotName, SnapshotWriter, Survey, Task,
 };
 use crate::mutants::{self, Mutant};
+use crate::node::Node;
+use crate::node::log::consumers::Compacted;
 use crate::raft::{Entry, EntryKind, LogIndex};
 
 /// Maximum number of complete segments in memory. Later entries wait in the log.

@@ -5,13 +5,13 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::node::limits::{GONE_MS, OBSTACLE_LOG_MS, REPORT_INTERVAL_MS, REPORT_KEPT_MS};
-use crate::node::{History, Node, StopReason, cluster::members};
 use crate::apply::envelope::Kind;
 use crate::apply::{Notice, spec};
 use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX};
 use crate::autopilot::{Cause, Health, Report, Resize, Situation, State, Step, View, Waiting};
 use crate::membership::{Change, ProposedChange};
+use crate::node::limits::{GONE_MS, OBSTACLE_LOG_MS, REPORT_INTERVAL_MS, REPORT_KEPT_MS};
+use crate::node::{History, Node, StopReason, cluster::members};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::{ConfChange, NodeId, StepError};
 
@@ -46,17 +46,17 @@ impl Autopilot {
 impl Node {
     /// Makes this a member of a self-managed cluster. Its peer port must accept only authenticated peers.
     pub fn manage_members(&mut self, size: usize, peer_urls: Vec<String>) {
-        (self.autopilot.size, self.autopilot.peer_urls) = (size, peer_urls);
+        (self.cluster.autopilot.size, self.cluster.autopilot.peer_urls) = (size, peer_urls);
     }
 
     pub fn is_self_managed(&self) -> bool {
-        self.autopilot.size > 0
+        self.cluster.autopilot.size > 0
     }
 
     /// The number of members that the cluster should have.
     pub fn wanted_size(&self) -> usize {
         let stored = self.applier.spec().size;
-        if stored > 0 && self.is_self_managed() { stored } else { self.autopilot.size }
+        if stored > 0 && self.is_self_managed() { stored } else { self.cluster.autopilot.size }
     }
 
     /// The pause until this member should exchange reports with its peers again.
@@ -84,13 +84,13 @@ impl Node {
             is_settled: self.settled_removal().is_some(),
             removed: Vec::new(),
             spec: self.applier.spec().clone(),
-            obstacle: self.autopilot.obstacle.clone(),
+            obstacle: self.cluster.autopilot.obstacle.clone(),
         };
         Report {
             name: self.options.name.clone(),
             id: self.raft.id().0,
-            peer_urls: self.autopilot.peer_urls.clone(),
-            size: self.autopilot.size,
+            peer_urls: self.cluster.autopilot.peer_urls.clone(),
+            size: self.cluster.autopilot.size,
             state: State::Member(view),
         }
     }
@@ -101,7 +101,7 @@ impl Node {
     }
 
     fn has_state(&self) -> bool {
-        self.applier.applied_index() > 0 || self.incoming.is_some()
+        self.applier.applied_index() > 0 || self.snapshots.incoming.is_some()
     }
 
     /// Handles a peer's request, and returns the response.
@@ -126,7 +126,7 @@ impl Node {
         match &report.state {
             State::Command(resize) => {
                 if resize.is_some() && self.is_self_managed() && self.raft.is_leader() {
-                    self.autopilot.resize.clone_from(resize);
+                    self.cluster.autopilot.resize.clone_from(resize);
                 }
                 return;
             }
@@ -140,12 +140,12 @@ impl Node {
             State::Member(view)
                 if view.cluster == self.applier.cluster.id && self.is_self_managed() =>
             {
-                self.is_removal_confirmed |= view.removed.contains(&own);
+                self.cluster.is_removal_confirmed |= view.removed.contains(&own);
             }
             _ => return,
         }
         let report = if self.is_self_managed() { report } else { Report { size: 0, ..report } };
-        let Autopilot { reports, .. } = &self.autopilot;
+        let Autopilot { reports, .. } = &self.cluster.autopilot;
         if id == own || (reports.len() >= REPORTS_MAX && !reports.contains_key(&id)) {
             return;
         }
@@ -156,14 +156,14 @@ impl Node {
     fn change_reports(&mut self, change: impl FnOnce(&mut BTreeMap<u64, (Report, u64)>)) {
         let urls = |node: &Node| node.peers().map(|(_, urls)| urls.to_vec()).collect::<Vec<_>>();
         let before = urls(self);
-        change(&mut self.autopilot.reports);
+        change(&mut self.cluster.autopilot.reports);
         if urls(self) != before {
             self.applier.notices.push(Notice::MembersChanged);
         }
     }
 
     fn fresh_reports(&self) -> impl Iterator<Item = &Report> {
-        let reports = self.autopilot.reports.values();
+        let reports = self.cluster.autopilot.reports.values();
         reports.filter(|(_, at_ms)| self.now_ms < at_ms + FRESH_MS).map(|(report, _)| report)
     }
 
@@ -177,7 +177,7 @@ impl Node {
     pub fn must_rejoin(&self) -> Option<Cause> {
         let Some(reason) = self.stop_reason() else {
             // A member may have received the state since its last report, so all reports must be renewed first.
-            let since_ms = self.autopilot.orphaned_since_ms.filter(|_| self.is_orphaned());
+            let since_ms = self.cluster.autopilot.orphaned_since_ms.filter(|_| self.is_orphaned());
             return since_ms.filter(|ms| ms + FRESH_MS < self.now_ms).map(|_| Cause::Orphaned);
         };
         let is_damage = match reason {
@@ -211,27 +211,29 @@ impl Node {
 
     pub(in crate::node) fn run_autopilot(&mut self) {
         let now_ms = self.now_ms;
-        if now_ms < self.autopilot.next_ms || !(self.is_self_managed() || self.repairs.is_enabled) {
+        if now_ms < self.cluster.autopilot.next_ms
+            || !(self.is_self_managed() || self.integrity.repairs.is_enabled)
+        {
             return;
         }
-        self.autopilot.next_ms = now_ms + self.options.heartbeat_ms;
+        self.cluster.autopilot.next_ms = now_ms + self.options.heartbeat_ms;
         let is_kept = |at_ms: u64| now_ms < at_ms + REPORT_KEPT_MS;
-        if !self.autopilot.reports.values().all(|(_, at_ms)| is_kept(*at_ms)) {
+        if !self.cluster.autopilot.reports.values().all(|(_, at_ms)| is_kept(*at_ms)) {
             self.change_reports(|reports| reports.retain(|_, (_, at_ms)| is_kept(*at_ms)));
         }
-        let since_ms = self.autopilot.orphaned_since_ms.unwrap_or(now_ms);
-        self.autopilot.orphaned_since_ms = self.is_orphaned().then_some(since_ms);
+        let since_ms = self.cluster.autopilot.orphaned_since_ms.unwrap_or(now_ms);
+        self.cluster.autopilot.orphaned_since_ms = self.is_orphaned().then_some(since_ms);
         self.continue_repairs();
         if !self.raft.is_leader() {
-            self.autopilot.resize = None;
-            self.autopilot.running_ms.clear();
+            self.cluster.autopilot.resize = None;
+            self.cluster.autopilot.running_ms.clear();
             let loss = self.lost_majority();
             return self.note_obstacle(loss.unwrap_or_default());
         }
         self.note_running_members();
         // A new leader has not heard all members yet, and may not have applied the steps of its predecessor.
         let is_informed = self.applier.applied_term() == self.raft.term().0
-            && self.applier.applied_index() >= self.autopilot.step_index;
+            && self.applier.applied_index() >= self.cluster.autopilot.step_index;
         if !is_informed || !self.raft.is_accepting() || self.disarm_repaired() {
             return;
         }
@@ -248,38 +250,42 @@ impl Node {
     }
 
     fn note_obstacle(&mut self, obstacle: String) {
-        if !obstacle.is_empty() && self.autopilot.next_log_ms <= self.now_ms {
-            self.autopilot.next_log_ms = self.now_ms + OBSTACLE_LOG_MS;
+        if !obstacle.is_empty() && self.cluster.autopilot.next_log_ms <= self.now_ms {
+            self.cluster.autopilot.next_log_ms = self.now_ms + OBSTACLE_LOG_MS;
             tracing::warn!(reason = obstacle, "the cluster cannot reach its wanted members");
         }
-        self.autopilot.obstacle = obstacle;
+        self.cluster.autopilot.obstacle = obstacle;
     }
 
     /// A member counts as running when it is first seen, so that a new leader or a new member gets time to be heard.
     fn note_running_members(&mut self) {
-        let mut running_ms = std::mem::take(&mut self.autopilot.running_ms);
+        let mut running_ms = std::mem::take(&mut self.cluster.autopilot.running_ms);
         running_ms.retain(|id, _| self.applier.cluster.member(*id).is_some());
         for id in self.applier.cluster.members().map(|member| member.id) {
-            let reported_ms = self.autopilot.reports.get(&id).map_or(0, |(_, at_ms)| *at_ms);
+            let reported_ms =
+                self.cluster.autopilot.reports.get(&id).map_or(0, |(_, at_ms)| *at_ms);
             let at_ms = running_ms.entry(id).or_insert(self.now_ms);
             *at_ms = if self.is_heard(NodeId(id)) { self.now_ms } else { reported_ms.max(*at_ms) };
         }
-        self.autopilot.running_ms = running_ms;
+        self.cluster.autopilot.running_ms = running_ms;
     }
 
     fn next_step(&mut self) -> Option<Step> {
-        let resize = self.autopilot.resize.take();
+        let resize = self.cluster.autopilot.resize.take();
         // This is the usual case with ordinary flags, and it should cost nothing.
-        if !self.is_self_managed() && self.autopilot.reports.is_empty() && !self.has_repair_work() {
+        if !self.is_self_managed()
+            && self.cluster.autopilot.reports.is_empty()
+            && !self.has_repair_work()
+        {
             return None;
         }
         let own = self.report();
         let members = self.applier.cluster.members().map(|member| {
             let (id, is_damaged) = (member.id, self.is_reported_damaged(member.id));
             let silent_ms =
-                self.now_ms - self.autopilot.running_ms.get(&id).unwrap_or(&self.now_ms);
+                self.now_ms - self.cluster.autopilot.running_ms.get(&id).unwrap_or(&self.now_ms);
             let is_heard = self.is_heard(NodeId(id));
-            let report = self.autopilot.reports.get(&id).map(|(report, _)| report);
+            let report = self.cluster.autopilot.reports.get(&id).map(|(report, _)| report);
             let is_sound =
                 !is_damaged && (!member.is_learner || self.is_confirmed_copy(NodeId(id)));
             Health {
@@ -331,8 +337,8 @@ impl Node {
             Step::Transfer(to) => drop(self.raft.transfer_leadership(NodeId(to))),
             Step::Wait(_) => {}
         }
-        self.autopilot.obstacle.clear();
-        self.autopilot.step_index = self.raft.last_index().0;
+        self.cluster.autopilot.obstacle.clear();
+        self.cluster.autopilot.step_index = self.raft.last_index().0;
     }
 
     /// Appends a change without etcd's strict check, which would refuse a learner while a voter is down.
@@ -343,7 +349,12 @@ impl Node {
         let _ = self.raft.propose_conf_change(&change);
     }
 
-    pub(in crate::node) fn propose_alarm(&mut self, action: AlarmAction, member_id: u64, alarm: i32) {
+    pub(in crate::node) fn propose_alarm(
+        &mut self,
+        action: AlarmAction,
+        member_id: u64,
+        alarm: i32,
+    ) {
         let request = AlarmRequest { action: action as i32, member_id, alarm };
         self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
     }
@@ -360,7 +371,7 @@ impl Node {
             return false;
         };
         self.propose_alarm(AlarmAction::Deactivate, id, AlarmType::Corrupt as i32);
-        self.autopilot.step_index = self.raft.last_index().0;
+        self.cluster.autopilot.step_index = self.raft.last_index().0;
         true
     }
 }

@@ -18,11 +18,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use crate::apply::omitted::Omitted;
+use crate::membership::{Change, ProposedChange};
 use crate::node::message::{PeerMessage, Refusal};
 use crate::node::requests::proposals::Forwarded;
 use crate::node::{Node, cluster::members};
-use crate::apply::omitted::Omitted;
-use crate::membership::{Change, ProposedChange};
 use crate::raft::{
     Body, ConfChange, Entry, EntryKind, LogIndex, MEMBERS_MAX, Message, NodeId, Term,
 };
@@ -131,22 +131,22 @@ fn append_bytes(message: &Message) -> usize {
 impl Node {
     /// Sets the maximum number of learners in a cluster with etcd members.
     pub fn limit_learners(&mut self, max: usize) {
-        self.interop.learners_max = max;
+        self.cluster.interop.learners_max = max;
     }
 
     /// Whether the member runs etcd.
     pub fn is_etcd(&self, id: NodeId) -> bool {
-        self.interop.releases.contains_key(&id)
+        self.cluster.interop.releases.contains_key(&id)
     }
 
     /// The number of members that run etcd.
     pub fn etcd_members(&self) -> usize {
-        self.interop.releases.len()
+        self.cluster.interop.releases.len()
     }
 
     /// Whether any member runs etcd 3.6 or older.
     pub fn has_older_etcd(&self) -> bool {
-        self.interop.releases.values().any(|release| *release < (3, 7))
+        self.cluster.interop.releases.values().any(|release| *release < (3, 7))
     }
 
     /// The keys attached to a lease, or `None` if the store is corrupt. An etcd follower expects them in the leader's
@@ -168,8 +168,8 @@ impl Node {
             return;
         }
         // The member may have been upgraded. If its release still omits checks, `EtcdOmits` follows.
-        self.interop.omitted.remove(&from);
-        if self.interop.releases.insert(from, release).is_none() {
+        self.cluster.interop.omitted.remove(&from);
+        if self.cluster.interop.releases.insert(from, release).is_none() {
             let (major, minor) = release;
             tracing::info!(
                 peer_id = %format_args!("{:x}", from.0),
@@ -183,14 +183,14 @@ impl Node {
 
     pub(in crate::node) fn handle_etcd_omits(&mut self, from: NodeId, omitted: Omitted) {
         if self.is_etcd(from) {
-            self.interop.omitted.insert(from, omitted);
+            self.cluster.interop.omitted.insert(from, omitted);
         }
     }
 
     /// Returns the permission and quota checks that at least one member is known to skip when it applies a request,
     /// because it runs an older etcd release.
     pub(crate) fn omitted_by_etcd(&self) -> Omitted {
-        Omitted(self.interop.omitted.values().fold(0, |all, omitted| all | omitted.0))
+        Omitted(self.cluster.interop.omitted.values().fold(0, |all, omitted| all | omitted.0))
     }
 
     /// Returns the permission and quota checks that some member may skip when it applies a request, because it runs an
@@ -217,7 +217,7 @@ impl Node {
             && self.applier.history().is_some()
             // Only an initial member has a name before it has published its client URLs.
             && cluster.member(from.0).is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty());
-        if must_ignore && self.interop.ignored_founders.insert(from) {
+        if must_ignore && self.cluster.interop.ignored_founders.insert(from) {
             tracing::error!(
                 peer_id = %format_args!("{:x}", from.0),
                 "an etcd member cannot be a founder of a cluster that ringd has founded or restored, and is ignored; \
@@ -235,10 +235,10 @@ impl Node {
     /// Stops treating members as etcd members if `is_over` returns true for their ID. Used when a member has switched
     /// to ringd or was removed.
     pub(in crate::node) fn forget_etcd(&mut self, is_over: impl Fn(NodeId) -> bool) {
-        let before = self.interop.releases.len();
-        self.interop.releases.retain(|id, _| !is_over(*id));
-        self.interop.omitted.retain(|id, _| !is_over(*id));
-        if before > 0 && self.interop.releases.is_empty() {
+        let before = self.cluster.interop.releases.len();
+        self.cluster.interop.releases.retain(|id, _| !is_over(*id));
+        self.cluster.interop.omitted.retain(|id, _| !is_over(*id));
+        if before > 0 && self.cluster.interop.releases.is_empty() {
             tracing::info!("the last etcd member has left; all members now run ringd");
             self.applier.auth.tokens.names_index_before = false;
         }
@@ -246,7 +246,7 @@ impl Node {
 
     /// The lowest version among the etcd members.
     pub(in crate::node) fn lowest_etcd(&self) -> Option<Release> {
-        self.interop.releases.values().min().copied()
+        self.cluster.interop.releases.values().min().copied()
     }
 
     /// Converts a Raft message from an etcd member to the form that ringd members send. Returns `None` for an
@@ -265,7 +265,7 @@ impl Node {
             *context = context.wrapping_sub(*incarnation);
         }
         if let Body::Append { entries, .. } = &mut message.body
-            && let Some(omitted) = self.interop.omitted.get(&from)
+            && let Some(omitted) = self.cluster.interop.omitted.get(&from)
         {
             let requests = entries.iter_mut().filter(|entry| entry.kind == EntryKind::Normal);
             // Mark the entries before they reach the log, so that a replay applies them in the same way.
@@ -280,7 +280,7 @@ impl Node {
                 // With an empty log, reject the append at once, so that the leader learns where to begin.
                 let is_early = follows && last > LogIndex(0) && prev.index > last;
                 let bytes = append_bytes(&message);
-                let interop = &mut self.interop;
+                let interop = &mut self.cluster.interop;
                 let has_capacity = interop.early.len() < EARLY_MAX
                     && interop.early_bytes + bytes <= EARLY_BYTES_MAX;
                 let timeout_ms = EARLY_TIMEOUT_HEARTBEATS * self.options.heartbeat_ms;
@@ -303,19 +303,19 @@ impl Node {
     /// Passes the buffered out-of-order appends from an etcd leader to Raft, once the appends before them have arrived
     /// or their deadline has passed.
     pub(in crate::node) fn step_early(&mut self) {
-        while let Some((&before, _)) = self.interop.early.first_key_value() {
-            let is_late = self.interop.early_until_ms <= self.now_ms;
+        while let Some((&before, _)) = self.cluster.interop.early.first_key_value() {
+            let is_late = self.cluster.interop.early_until_ms <= self.now_ms;
             if before > self.raft.last_index() && !is_late {
                 return;
             }
-            let Some((_, message)) = self.interop.early.pop_first() else { return };
-            self.interop.early_bytes -= append_bytes(&message);
+            let Some((_, message)) = self.cluster.interop.early.pop_first() else { return };
+            self.cluster.interop.early_bytes -= append_bytes(&message);
             if before > self.raft.last_index() {
                 // Raft rejects this append, and the leader then resends the others.
-                self.interop.clear_early();
+                self.cluster.interop.clear_early();
             } else {
                 let timeout_ms = EARLY_TIMEOUT_HEARTBEATS * self.options.heartbeat_ms;
-                self.interop.early_until_ms = self.now_ms + timeout_ms;
+                self.cluster.interop.early_until_ms = self.now_ms + timeout_ms;
             }
             // The term may have changed while the append was buffered.
             if message.term == self.raft.term() {
@@ -327,8 +327,8 @@ impl Node {
 
     pub(in crate::node) fn note_promotion(&mut self, proposal: u64, member: u64, token: &str) {
         // Promotions are removed only here, so this keeps the map bounded.
-        self.interop.promotions.retain(|id, _| self.proposals.is_open(*id));
-        self.interop.promotions.insert(proposal, (member, token.to_owned()));
+        self.cluster.interop.promotions.retain(|id, _| self.requests.proposals.is_open(*id));
+        self.cluster.interop.promotions.insert(proposal, (member, token.to_owned()));
     }
 
     /// Builds the message that proposes a membership change to an etcd leader. Fails if the change risks the quorum.
@@ -338,7 +338,7 @@ impl Node {
         attempt: u64,
         entry: Bytes,
     ) -> Result<PeerMessage, Refusal> {
-        if let Some((member, token)) = self.interop.promotions.get(&id).cloned() {
+        if let Some((member, token)) = self.cluster.interop.promotions.get(&id).cloned() {
             return Ok(PeerMessage::Promote { id, attempt, member, token });
         }
         let change = members::proposed(&entry).ok_or(Refusal::Invalid)?.change;
@@ -355,11 +355,15 @@ impl Node {
     /// the ID in the entry. But an etcd leader promotes a learner under an ID of its own; the result is then the ID of
     /// this member's pending request for that promotion.
     pub(in crate::node) fn proposal_id_for(&self, applied: &ProposedChange) -> u64 {
-        if self.etcd_members() == 0 || self.proposals.is_open(applied.proposal) {
+        if self.etcd_members() == 0 || self.requests.proposals.is_open(applied.proposal) {
             return applied.proposal;
         }
-        let mut open =
-            self.interop.promotions.iter().filter(|(id, _)| self.proposals.is_open(**id));
+        let mut open = self
+            .cluster
+            .interop
+            .promotions
+            .iter()
+            .filter(|(id, _)| self.requests.proposals.is_open(**id));
         let asked = open.find(|(_, (member, _))| applied.change == Change::Promote(*member));
         asked.map_or(applied.proposal, |(id, _)| *id)
     }
@@ -378,7 +382,7 @@ impl Node {
         }
         let Forwarded { id, attempt, kind, mut entry, .. } = proposal;
         if kind == EntryKind::Normal
-            && let Some(omitted) = self.interop.omitted.get(&from)
+            && let Some(omitted) = self.cluster.interop.omitted.get(&from)
         {
             omitted.mark(&mut entry);
         }
@@ -398,7 +402,7 @@ impl Node {
         // Never send a proposal back to its sender, or it could circle between the two members.
         let leader = self.raft.leader().filter(|leader| *leader != from)?;
         let message = PeerMessage::Propose { id, attempt, term, kind, entry };
-        self.interop.relayed.push((leader, message));
+        self.cluster.interop.relayed.push((leader, message));
         None
     }
 }

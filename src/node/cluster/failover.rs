@@ -38,7 +38,7 @@ impl Node {
         let voters = self.applier.cluster.voters();
         // Each voter with a lower ID campaigns one step earlier, so that votes are rarely split.
         let rank = voters.filter(|voter| voter.id != id.0 && voter.id < own.0).count() as u64;
-        self.failover = Some(Failover {
+        self.cluster.failover = Some(Failover {
             term: self.raft.term(),
             campaign_ms: now_ms + rank * self.failover_step_ms(),
             until_ms: now_ms + self.options.election_ms,
@@ -49,16 +49,18 @@ impl Node {
     /// election timeout after the leader's process has exited, or after this member has lost the leadership.
     pub fn expects_leader(&self) -> bool {
         // `leadership` reflects a message of a higher term only after the next `turn`.
-        let is_deposed =
-            self.leadership.leader == Some(self.raft.id()) || self.now_ms < self.deposed_until_ms;
-        self.raft.leader().is_some() || self.failover.is_some() || is_deposed
+        let is_deposed = self.cluster.leadership.leader == Some(self.raft.id())
+            || self.now_ms < self.cluster.deposed_until_ms;
+        self.raft.leader().is_some() || self.cluster.failover.is_some() || is_deposed
     }
 
     pub(in crate::node) fn continue_failover(&mut self) {
         let (now_ms, step_ms) = (self.now_ms, self.failover_step_ms());
-        self.failover
+        self.cluster
+            .failover
             .take_if(|failover| self.raft.leader().is_some() || failover.until_ms <= now_ms);
-        if let Some(failover) = self.failover.as_mut().filter(|it| it.campaign_ms <= now_ms) {
+        if let Some(failover) = self.cluster.failover.as_mut().filter(|it| it.campaign_ms <= now_ms)
+        {
             // The random part separates members whose campaigns have collided.
             failover.campaign_ms = now_ms + step_ms + self.raft.random_below(3 * step_ms);
             self.raft.campaign_after(failover.term);

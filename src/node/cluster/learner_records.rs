@@ -6,9 +6,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::membership::{Change, ProposedChange};
 use crate::node::message::PeerMessage;
 use crate::node::{Node, cluster::members};
-use crate::membership::{Change, ProposedChange};
 use crate::raft::EntryKind;
 
 /// The reserved proposal ID for a membership update that repairs a learner's role on etcd members. etcd up to 3.6
@@ -28,7 +28,8 @@ impl Node {
     /// Tracks which learners need their role repaired on etcd members, after the membership change `applied`. etcd up
     /// to 3.6 wrongly records a learner as a voter when its peer URL changes, until ringd proposes a repair.
     pub(in crate::node) fn note_learner_record(&mut self, applied: &ProposedChange) {
-        let (cluster, records) = (&self.applier.cluster, &mut self.upkeep.learner_records);
+        let (cluster, records) =
+            (&self.applier.cluster, &mut self.background.checks.learner_records);
         if let Change::UpdatePeerUrls { id, .. } = applied.change {
             records.is_repaired.insert(id, applied.proposal == REPAIR);
         }
@@ -40,11 +41,11 @@ impl Node {
     pub(in crate::node) fn may_promote(&mut self, learner: u64) -> bool {
         !self.has_older_etcd()
             // A learner without an entry may have been updated before startup. Inserting `false` schedules its repair.
-            || *self.upkeep.learner_records.is_repaired.entry(learner).or_default()
+            || *self.background.checks.learner_records.is_repaired.entry(learner).or_default()
     }
 
     pub(in crate::node) fn repair_learner_records(&mut self) {
-        let records = &self.upkeep.learner_records;
+        let records = &self.background.checks.learner_records;
         let Some((&id, _)) = records.is_repaired.iter().find(|(_, is_repaired)| !**is_repaired)
         else {
             return;
@@ -69,7 +70,8 @@ impl Node {
             &self.applier.cluster,
             &ProposedChange { proposal: REPAIR, change },
         );
-        self.upkeep.learner_records.next_attempt_ms = self.now_ms + self.options.election_ms;
+        self.background.checks.learner_records.next_attempt_ms =
+            self.now_ms + self.options.election_ms;
         if self.raft.is_leader() {
             // If this is rejected, it is retried at `next_attempt_ms`.
             let _ = self.append_change(&entry);

@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
+use crate::apply::envelope::{self, Kind, LevelSetRequest};
 use crate::node::limits::VERSION_CHECK_MS;
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason, cluster::members};
-use crate::apply::envelope::{self, Kind, LevelSetRequest};
 use crate::raft::{Entry, EntryKind, NodeId};
 use crate::version::{self, TooOld};
 
@@ -41,7 +41,7 @@ impl Node {
         // Only ringd members send this message, so the sender may have just migrated from etcd.
         self.forget_etcd(|id| id == from);
         if self.applier.cluster.member(from.0).is_some() {
-            let levels = &mut self.upkeep.levels;
+            let levels = &mut self.background.checks.levels;
             let before = levels.supported.insert(from, (level, self.now_ms));
             if before.is_none_or(|(before, _)| before != level) {
                 // Check right away: this may be the last member that the leader was waiting for.
@@ -52,19 +52,20 @@ impl Node {
 
     /// Forgets which cluster feature level a member supports, because the member now runs etcd.
     pub(in crate::node) fn forget_support(&mut self, id: NodeId) {
-        self.upkeep.levels.supported.remove(&id);
+        self.background.checks.levels.supported.remove(&id);
     }
 
     /// The highest cluster feature level that this member asks for. Without compression, the level of compression would
     /// bring nothing, and would end the way back to release 0.2.0.
     fn wanted_level(&self) -> u16 {
-        let useful = if self.compression.is_enabled() { u16::MAX } else { version::UNCOMPRESSED };
+        let useful =
+            if self.log.compression.is_enabled() { u16::MAX } else { version::UNCOMPRESSED };
         self.applier.options().level_max.min(useful)
     }
 
     pub(in crate::node) fn check_level(&mut self) {
         let (leader, level) = (self.raft.leader(), self.wanted_level());
-        let levels = &mut self.upkeep.levels;
+        let levels = &mut self.background.checks.levels;
         let is_due = levels.next_ms <= self.now_ms || levels.leader != leader;
         if self.applier.level >= level || !is_due {
             return;
@@ -77,7 +78,9 @@ impl Node {
             }
             Some(_) if self.may_raise_level() => self.raise_level(),
             // The obstacle is brief, so check again sooner than usual.
-            Some(_) => self.upkeep.levels.next_ms = self.now_ms + self.options.heartbeat_ms,
+            Some(_) => {
+                self.background.checks.levels.next_ms = self.now_ms + self.options.heartbeat_ms
+            }
             None => {}
         }
     }
@@ -91,7 +94,7 @@ impl Node {
 
     fn raise_level(&mut self) {
         let cluster = &self.applier.cluster;
-        self.upkeep.levels.supported.retain(|id, _| cluster.member(id.0).is_some());
+        self.background.checks.levels.supported.retain(|id, _| cluster.member(id.0).is_some());
         let level = cluster.members().map(|member| self.supported_by(NodeId(member.id))).min();
         let level = level.filter(|level| *level > self.applier.level);
         let Some((level, release)) =
@@ -111,7 +114,7 @@ impl Node {
 
     /// Whether a member has announced which cluster feature level it supports. Only ringd members announce one.
     pub(in crate::node) fn has_announced_level(&self, id: NodeId) -> bool {
-        self.upkeep.levels.supported.contains_key(&id)
+        self.background.checks.levels.supported.contains_key(&id)
     }
 
     /// The highest cluster feature level that a member supports. 0 if the member has announced none. Also 0 if it has
@@ -120,7 +123,7 @@ impl Node {
         if id == self.raft.id() {
             return self.wanted_level();
         }
-        let supported = self.upkeep.levels.supported.get(&id);
+        let supported = self.background.checks.levels.supported.get(&id);
         let supported = supported.filter(|(_, said_ms)| self.is_heard_since(id, *said_ms));
         supported.map_or(0, |(level, _)| *level)
     }
@@ -130,7 +133,7 @@ impl Node {
     pub(in crate::node) fn can_append(&mut self, from: NodeId, entries: &[Entry]) -> bool {
         if !entries.iter().all(members::is_decodable) {
             // The leader resends the entries again and again, so log this only once.
-            if !std::mem::replace(&mut self.logged_undecodable_entries, true) {
+            if !std::mem::replace(&mut self.cluster.logged_undecodable_entries, true) {
                 tracing::error!(
                     member = %format_args!("{:x}", from.0),
                     "another member sends log entries that this release cannot apply"

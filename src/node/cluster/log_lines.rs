@@ -1,9 +1,9 @@
 //! Log lines about members, leaders and automatic compactions. They use etcd's messages and fields, because scripts
 //! wait for them.
 
+use crate::membership::{Change, Member};
 use crate::node::Node;
 use crate::node::background::compactor::Retention;
-use crate::membership::{Change, Member};
 use crate::raft::{NodeId, Term};
 
 fn hex(id: u64) -> String {
@@ -58,7 +58,12 @@ impl Node {
         }
     }
 
-    pub(in crate::node) fn log_leader(&self, before: Option<NodeId>, now: Option<NodeId>, Term(term): Term) {
+    pub(in crate::node) fn log_leader(
+        &self,
+        before: Option<NodeId>,
+        now: Option<NodeId>,
+        Term(term): Term,
+    ) {
         let own = self.raft.id().0;
         if now == Some(self.raft.id()) {
             tracing::info!(logger = "raft", "{own:x} became leader at term {term}");

@@ -7,11 +7,11 @@
 use bytes::Bytes;
 use smallvec::smallvec;
 
+use crate::apply::{Applier, Outcome, envelope};
+use crate::membership::{Change, ChangeError, Cluster, ProposedChange};
 use crate::node::message::Refusal;
 use crate::node::requests::proposals::{ProposeError, refusal_of};
 use crate::node::{Leadership, Node, OpenError, Output};
-use crate::apply::{Applier, Outcome, envelope};
-use crate::membership::{Change, ChangeError, Cluster, ProposedChange};
 use crate::raft::{
     ChangeStep, ConfChange, Configuration, Entry, EntryKind, LogIndex, NodeId,
     ProposeConfChangeError,
@@ -228,7 +228,7 @@ impl Node {
     /// The reason is that a new leader did not hear from the other followers before its election.
     fn voters_connected(&self) -> usize {
         // Followers do not talk to each other, so a new leader has not heard from the others before its election.
-        let listens_ms = self.leadership.since_ms + self.options.election_ms;
+        let listens_ms = self.cluster.leadership.since_ms + self.options.election_ms;
         let since_ms = self.now_ms.saturating_sub(HEALTH_MS).max(listens_ms).min(self.now_ms);
         let voters = self.applier.cluster.voters();
         voters.filter(|member| self.is_connected_since(NodeId(member.id), since_ms)).count()
@@ -244,7 +244,7 @@ impl Node {
         let heard = cluster.voters().filter(|member| self.is_heard(NodeId(member.id))).count();
         // With more than three voters, a member can be added although one voter is absent. The other voters are heard
         // only once they start an election, so wait for that.
-        let Leadership { leader, since_ms, .. } = self.leadership;
+        let Leadership { leader, since_ms, .. } = self.cluster.leadership;
         let may_elect = leader.is_some() || self.now_ms < since_ms + 2 * self.options.election_ms;
         heard < majority(voters) && !(voters > 3 && may_elect)
     }
@@ -293,7 +293,7 @@ impl Node {
         let encoded = configuration.encode();
         self.log_change(of_members);
         if let Change::Remove(_) = of_members {
-            self.last_removal = entry.index;
+            self.cluster.last_removal = entry.index;
             // The removed member is told only once this commit index is durable; see `settled_removal`.
             self.raft.save_commit();
         } else if let Change::Promote(_) = of_members {
@@ -314,7 +314,7 @@ impl Node {
     fn check_learners(&self, context: &[u8], change: &Change) -> Result<(), ChangeError> {
         let is_learner = matches!(change, Change::Add(member) if member.is_learner);
         let learners = self.applier.cluster.members().filter(|member| member.is_learner).count();
-        let is_too_many = learners >= self.interop.learners_max;
+        let is_too_many = learners >= self.cluster.interop.learners_max;
         if ProposedChange::is_limited(context) && is_learner && is_too_many {
             return Err(ChangeError::TooManyLearners);
         }
@@ -361,7 +361,7 @@ impl Node {
             // Raft releases one change at a time, and the next step depends on the resulting members.
             self.apply_all()?;
         }
-        self.forced_to = self.raft.commit_index();
+        self.cluster.forced_to = self.raft.commit_index();
         self.raft.campaign();
         Ok(())
     }
@@ -371,7 +371,7 @@ impl Node {
         let mut output = Output::default();
         loop {
             self.advance_raft();
-            if self.committed.is_empty() {
+            if self.requests.committed.is_empty() {
                 return Ok(());
             }
             self.apply_committed(self.now_ms, &mut output)?;
@@ -384,7 +384,7 @@ impl Node {
     /// Before that, a crash could make this member forget that the removal was committed. It might then need the
     /// removed member's vote to commit the removal again.
     pub fn settled_removal(&self) -> Option<LogIndex> {
-        (self.durable_commit >= self.last_removal).then_some(self.last_removal)
+        (self.log.durable_commit >= self.cluster.last_removal).then_some(self.cluster.last_removal)
     }
 
     /// Asks the peers whether they know that this member was removed. Does nothing unless this member has applied its
@@ -403,8 +403,9 @@ impl Node {
         let own = self.options.metadata.member_id;
         let others = self.applier.cluster.members().filter(move |member| member.id != own);
         // Without a leader, the member list cannot follow new addresses.
-        others
-            .map(|it| (NodeId(it.id), self.autopilot.peer_urls_of(it.id).unwrap_or(&it.peer_urls)))
+        others.map(|it| {
+            (NodeId(it.id), self.cluster.autopilot.peer_urls_of(it.id).unwrap_or(&it.peer_urls))
+        })
     }
 
     /// The match index of a follower: its log is known to equal this leader's up to that index.

@@ -1,11 +1,78 @@
 //! The other members: who they are, who leads, and what their releases support.
 
+mod attributes;
 pub(super) mod autopilot;
 pub(super) mod etcd_interop;
 pub(super) mod failover;
+pub(super) mod leadership;
 pub(super) mod learner_records;
 pub(super) mod level;
 pub(super) mod log_lines;
 pub(super) mod members;
 pub(super) mod peers;
 pub(super) mod versions;
+
+use std::collections::BTreeSet;
+
+use crate::raft::{LogIndex, NodeId};
+use autopilot::Autopilot;
+use etcd_interop::EtcdInterop;
+use failover::Failover;
+use leadership::Leadership;
+use peers::{AppendCounts, ContactPeriod};
+
+/// What this member knows of the others, besides the replicated member list.
+pub(super) struct ClusterState {
+    pub leadership: Leadership,
+    pub failover: Option<Failover>,
+    /// After being deposed as leader, this member expects a new leader until this time.
+    deposed_until_ms: u64,
+    /// The earliest time at which this leader may again transfer leadership because its disk is slow.
+    next_handover_ms: u64,
+    /// When each peer was last heard from.
+    heard: Vec<ContactPeriod>,
+    /// Members that could not be reached and have not been heard from since.
+    unreached: Vec<NodeId>,
+    /// Members that run a ringd release before 0.3.0.
+    pub older: BTreeSet<NodeId>,
+    /// Members with an open peer connection, and the time at which it was established.
+    linked: Vec<(NodeId, u64)>,
+    pub appends: AppendCounts,
+    pub interop: EtcdInterop,
+    autopilot: Autopilot,
+    /// Index of the last member removal that was applied since startup.
+    last_removal: LogIndex,
+    /// Index of the last entry that `--force-new-cluster` committed without a quorum. No store checkpoint is written
+    /// until this entry is durable in the WAL. Otherwise, after a crash, the store would contain an entry that no log
+    /// ever had.
+    pub forced_to: LogIndex,
+    /// Another member has reported that this member was removed from the cluster.
+    pub is_removal_confirmed: bool,
+    /// The earliest time at which to propose this member's name and client URLs again.
+    publish_retry_ms: u64,
+    /// A peer has sent entries that this release cannot decode, and the error has been logged.
+    logged_undecodable_entries: bool,
+}
+
+impl ClusterState {
+    pub fn new(now_ms: u64) -> ClusterState {
+        ClusterState {
+            leadership: Leadership { since_ms: now_ms, ..Leadership::default() },
+            failover: None,
+            deposed_until_ms: 0,
+            next_handover_ms: now_ms,
+            heard: Vec::new(),
+            unreached: Vec::new(),
+            older: BTreeSet::new(),
+            linked: Vec::new(),
+            appends: AppendCounts::default(),
+            interop: EtcdInterop::default(),
+            autopilot: Autopilot::default(),
+            last_removal: LogIndex(0),
+            forced_to: LogIndex(0),
+            is_removal_confirmed: false,
+            publish_retry_ms: 0,
+            logged_undecodable_entries: false,
+        }
+    }
+}

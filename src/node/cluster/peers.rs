@@ -1,12 +1,12 @@
 //! Dispatches messages from other members, and tracks when each member was last heard from.
 
+use crate::apply::UsersValue;
+use crate::apply::omitted::Omitted;
+use crate::mvcc::HashKvValue;
 use crate::node::message::{PeerMessage, SnapshotMessage};
 use crate::node::requests::proposals::Forwarded;
 use crate::node::snapshot::Response;
 use crate::node::{LeaseResponse, Node, StopReason};
-use crate::apply::UsersValue;
-use crate::apply::omitted::Omitted;
-use crate::mvcc::HashKvValue;
 use crate::raft::{self, Body, NodeId};
 
 /// The latest period during which messages from one member kept arriving, with no gap longer than an election timeout.
@@ -53,7 +53,7 @@ impl Node {
                 self.handle_propose(from, Forwarded { id, attempt, term, kind, entry });
             }
             PeerMessage::Refused { id, attempt, refusal } => self.refused(id, attempt, refusal),
-            PeerMessage::Gone => self.is_removal_confirmed = true,
+            PeerMessage::Gone => self.cluster.is_removal_confirmed = true,
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
             PeerMessage::EtcdOmits(bits) => self.handle_etcd_omits(from, Omitted(bits)),
@@ -100,34 +100,34 @@ impl Node {
 
     /// Reports that messages to a member may have been lost. The member counts as down until it is heard from again.
     pub fn unreachable(&mut self, id: NodeId) {
-        self.heard.retain(|heard| heard.id != id);
+        self.cluster.heard.retain(|heard| heard.id != id);
         self.raft.unreachable(id);
     }
 
     /// Records that the connection that carries heartbeats and votes to member `id` was established (`is_linked` is
     /// true) or lost.
     pub fn set_linked(&mut self, id: NodeId, is_linked: bool) {
-        self.linked.retain(|(other, _)| *other != id);
-        self.linked.extend(is_linked.then_some((id, self.now_ms)));
+        self.cluster.linked.retain(|(other, _)| *other != id);
+        self.cluster.linked.extend(is_linked.then_some((id, self.now_ms)));
     }
 
     /// Records that the ringd member `id` has connected. `is_older` means that it runs a release before 0.3.0, which
     /// has neither random cluster IDs nor checksums of applied entries.
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
         if is_older && self.applier.cluster.member(id.0).is_some() {
-            self.older.insert(id);
+            self.cluster.older.insert(id);
             // Such a member has no checksums, so only a hash can show that its data differs.
-            self.hash_check.expedite(self.now_ms);
+            self.integrity.hash_check.expedite(self.now_ms);
         } else {
-            self.older.remove(&id);
+            self.cluster.older.remove(&id);
             // The member may have just been upgraded from a release that dropped the bump record.
-            self.upkeep.bump_announced_term = raft::Term(0);
+            self.background.checks.bump_announced_term = raft::Term(0);
         }
     }
 
     /// Whether any member runs etcd, or a ringd release before 0.3.0.
     pub(crate) fn has_older_members(&self) -> bool {
-        !self.older.is_empty() || self.etcd_members() > 0
+        !self.cluster.older.is_empty() || self.etcd_members() > 0
     }
 
     /// Whether member `id` has been connected continuously since `since_ms`. The leader judges by the messages that it
@@ -136,25 +136,26 @@ impl Node {
         if self.raft.is_leader() || id == self.raft.id() {
             return self.is_heard_since(id, since_ms);
         }
-        self.linked.iter().any(|(other, up_ms)| *other == id && *up_ms <= since_ms)
+        self.cluster.linked.iter().any(|(other, up_ms)| *other == id && *up_ms <= since_ms)
     }
 
     /// Reports that a member could not be reached at any of its addresses.
     pub fn cannot_reach(&mut self, id: NodeId) {
-        if !self.unreached.contains(&id) {
-            self.unreached.push(id);
+        if !self.cluster.unreached.contains(&id) {
+            self.cluster.unreached.push(id);
         }
     }
 
     /// Whether the reachable voters are too few for a quorum.
     pub fn lacks_majority(&self) -> bool {
         let voters = self.applier.cluster.voters();
-        let reached = voters.filter(|member| !self.unreached.contains(&NodeId(member.id))).count();
+        let reached =
+            voters.filter(|member| !self.cluster.unreached.contains(&NodeId(member.id))).count();
         reached <= self.applier.cluster.voters().count() / 2
     }
 
     pub fn append_counts(&self) -> AppendCounts {
-        self.appends
+        self.cluster.appends
     }
 
     fn handle_raft(&mut self, from: NodeId, message: raft::Message) {
@@ -181,7 +182,7 @@ impl Node {
             // Only the `snapshot` module passes these to Raft, once it has received the data.
             return;
         }
-        self.appends.received += u64::from(matches!(message.body, Body::Append { .. }));
+        self.cluster.appends.received += u64::from(matches!(message.body, Body::Append { .. }));
         if let Some(message) = self.normalize_etcd_message(from, message) {
             self.step(message);
             // This append may be the predecessor that buffered appends are waiting for.
@@ -228,8 +229,8 @@ impl Node {
 
     fn note_heard(&mut self, id: NodeId) {
         let now_ms = self.now_ms;
-        self.unreached.retain(|unreached| *unreached != id);
-        match self.heard.iter_mut().find(|heard| heard.id == id) {
+        self.cluster.unreached.retain(|unreached| *unreached != id);
+        match self.cluster.heard.iter_mut().find(|heard| heard.id == id) {
             Some(heard) => {
                 if heard.last_ms + self.options.election_ms < now_ms {
                     // After a gap, the period of continuous contact begins again.
@@ -239,7 +240,7 @@ impl Node {
             }
             // Track only members, so that unknown senders cannot make the list grow.
             None if self.applier.cluster.member(id.0).is_some() => {
-                self.heard.push(ContactPeriod { id, since_ms: now_ms, last_ms: now_ms });
+                self.cluster.heard.push(ContactPeriod { id, since_ms: now_ms, last_ms: now_ms });
             }
             None => {}
         }
@@ -247,20 +248,20 @@ impl Node {
 
     /// Whether there has been no leader for three election timeouts, so that streams that require a leader must end.
     pub fn is_leaderless(&self) -> bool {
-        self.leadership.leader.is_none()
-            && self.leadership.since_ms + 3 * self.options.election_ms <= self.now_ms
+        self.cluster.leadership.leader.is_none()
+            && self.cluster.leadership.since_ms + 3 * self.options.election_ms <= self.now_ms
     }
 
     /// The likely cause of the timeout of a request that arrived at `since_ms`.
     pub fn why_late(&self, since_ms: u64) -> TimeoutCause {
-        let elected_ms = self.leadership.elected_ms;
+        let elected_ms = self.cluster.leadership.elected_ms;
         // As in etcd, assume that the previous leader failed up to two election timeouts before the last election.
         let lost_ms = elected_ms.saturating_sub(2 * self.options.election_ms);
         if since_ms > lost_ms && since_ms < elected_ms {
             return TimeoutCause::LeaderFailure;
         }
         let is_connected = match self.raft.leader() {
-            None if self.leadership.since_ms <= since_ms => return TimeoutCause::NoLeader,
+            None if self.cluster.leadership.since_ms <= since_ms => return TimeoutCause::NoLeader,
             None => true,
             Some(leader) if leader == self.raft.id() => {
                 let voters = self.applier.cluster.voters();
@@ -275,11 +276,11 @@ impl Node {
     /// Drops the per-peer state of removed members.
     pub(in crate::node) fn forget_removed_members(&mut self) {
         let configuration = self.raft.configuration();
-        self.heard.retain(|heard| configuration.contains(heard.id));
-        self.unreached.retain(|id| configuration.contains(*id));
-        self.older.retain(|id| configuration.contains(*id));
-        self.linked.retain(|(id, _)| !self.applier.cluster.is_removed(id.0));
-        self.dedup.forget_removed_members(|id| configuration.contains(id));
+        self.cluster.heard.retain(|heard| configuration.contains(heard.id));
+        self.cluster.unreached.retain(|id| configuration.contains(*id));
+        self.cluster.older.retain(|id| configuration.contains(*id));
+        self.cluster.linked.retain(|(id, _)| !self.applier.cluster.is_removed(id.0));
+        self.requests.dedup.forget_removed_members(|id| configuration.contains(id));
         self.forget_removed_etcd();
     }
 
@@ -292,7 +293,7 @@ impl Node {
     /// one election timeout. Always true if `id` is this member.
     pub fn is_heard_since(&self, id: NodeId, since_ms: u64) -> bool {
         id == self.raft.id()
-            || self.heard.iter().any(|heard| {
+            || self.cluster.heard.iter().any(|heard| {
                 heard.id == id
                     && heard.since_ms <= since_ms
                     && heard.last_ms + self.options.election_ms >= self.now_ms

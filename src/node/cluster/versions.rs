@@ -6,9 +6,9 @@
 
 use prost::Message;
 
+use crate::apply::envelope::Kind;
 use crate::node::Node;
 use crate::node::limits::VERSION_CHECK_MS;
-use crate::apply::envelope::Kind;
 use crate::proto::membershippb::ClusterVersionSetRequest;
 use crate::raft::{NodeId, Term};
 use crate::version::{CLUSTER_VERSION, OLDEST_ETCD, minor_of};
@@ -23,12 +23,13 @@ pub(in crate::node) struct VersionCheck {
 impl Node {
     pub(in crate::node) fn check_versions(&mut self) {
         let term = self.raft.term();
-        let check = &self.upkeep.versions;
+        let check = &self.background.checks.versions;
         let is_due = check.next_ms <= self.now_ms || check.term != term;
         if !is_due || !self.raft.is_leader() || !self.is_caught_up() {
             return;
         }
-        self.upkeep.versions = VersionCheck { next_ms: self.now_ms + VERSION_CHECK_MS, term };
+        self.background.checks.versions =
+            VersionCheck { next_ms: self.now_ms + VERSION_CHECK_MS, term };
         let applier = &self.applier;
         // A member that is not heard from may run an older etcd, which would exit at a higher version.
         let all_heard = applier.cluster.members().all(|member| self.is_heard(NodeId(member.id)));

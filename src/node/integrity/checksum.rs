@@ -11,11 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 use prost::Message;
 
 use super::cluster_identity::History;
-use crate::node::limits::{CHECKSUM_ENTRIES_MAX, CHECKSUM_INTERVAL_MS, CHECKSUM_VERDICT_MS};
-use crate::node::{Node, PeerMessage};
 use crate::apply::Applier;
 use crate::apply::checksum::Running;
 use crate::apply::envelope::Kind;
+use crate::node::limits::{CHECKSUM_ENTRIES_MAX, CHECKSUM_INTERVAL_MS, CHECKSUM_VERDICT_MS};
+use crate::node::{Node, PeerMessage};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::{NodeId, Term};
 
@@ -147,10 +147,10 @@ impl Node {
     /// Runs the leader's periodic check for diverged members. Raises the CORRUPT alarm if the checksums of applied
     /// entries that followers have sent differ from the leader's. Then asks the followers for new checksums.
     pub(in crate::node) fn compare_checksums(&mut self) {
-        if self.now_ms < self.checksums.next_ms || !self.raft.is_accepting() {
+        if self.now_ms < self.integrity.checksums.next_ms || !self.raft.is_accepting() {
             return;
         }
-        let checksums = &mut self.checksums;
+        let checksums = &mut self.integrity.checksums;
         checksums.next_ms = self.now_ms + CHECKSUM_INTERVAL_MS;
         if std::mem::replace(&mut checksums.term, self.raft.term()) != self.raft.term() {
             // Results from an earlier term are stale, and another leader may have appended a history marker since.
@@ -171,7 +171,7 @@ impl Node {
         // etcd members keep no such checksum.
         let asked: Vec<NodeId> =
             peers.filter(|id| self.is_heard(*id) && !self.is_etcd(*id)).collect();
-        let Checksums { window, compared, .. } = &mut self.checksums;
+        let Checksums { window, compared, .. } = &mut self.integrity.checksums;
         for id in asked {
             let from = compared.entry(id).or_default().equal_to.max(window.first_index());
             self.messages.push((id, PeerMessage::Checksum { from, to: window.last_index }));
@@ -180,14 +180,21 @@ impl Node {
 
     pub(in crate::node) fn send_checksum(&mut self, leader: NodeId, from: u64, to: u64) {
         // A joining member has no data yet.
-        if let Some(checksum) = self.checksums.window.checksum(from, to).filter(|it| it.to > 0) {
+        if let Some(checksum) =
+            self.integrity.checksums.window.checksum(from, to).filter(|it| it.to > 0)
+        {
             let history = self.history();
             self.messages.push((leader, PeerMessage::ChecksumIs { checksum, history }));
         }
     }
 
-    pub(in crate::node) fn handle_checksum(&mut self, member: NodeId, theirs: Checksum, history: History) {
-        let Checksums { window, compared, .. } = &mut self.checksums;
+    pub(in crate::node) fn handle_checksum(
+        &mut self,
+        member: NodeId,
+        theirs: Checksum,
+        history: History,
+    ) {
+        let Checksums { window, compared, .. } = &mut self.integrity.checksums;
         // Keep the first mismatch: its index and time decide the verdict.
         let Some(compared) = compared.get_mut(&member).filter(|it| it.differs.is_none()) else {
             return;
@@ -215,7 +222,7 @@ impl Node {
     /// Whether a majority of the voters has confirmed the data that `learner` has copied from the leader. Without this,
     /// copies of a diverged leader could become voters, and outvote the members that are right.
     pub(in crate::node) fn is_confirmed_copy(&self, learner: NodeId) -> bool {
-        let Checksums { compared, term, .. } = &self.checksums;
+        let Checksums { compared, term, .. } = &self.integrity.checksums;
         let copy = compared.get(&learner).filter(|it| it.differs.is_none());
         let Some((index, _)) = copy.and_then(|it| it.agreed) else { return false };
         let voters = || self.applier.cluster.voters().map(|member| NodeId(member.id));
@@ -228,7 +235,7 @@ impl Node {
     /// Raises the CORRUPT alarm after a checksum mismatch. The alarm names the leader if a majority of the members
     /// differs from the leader. Otherwise it names the followers that differ. A member that can be repaired gets none.
     fn evaluate_checksums(&mut self) {
-        let (cluster, compared) = (&self.applier.cluster, &self.checksums.compared);
+        let (cluster, compared) = (&self.applier.cluster, &self.integrity.checksums.compared);
         // Learners are recent copies of a leader, so they cannot show that it is right.
         let is_voter = |id: &NodeId| cluster.member(id.0).is_some_and(|it| !it.is_learner);
         let half = cluster.voters().count() / 2;
@@ -263,7 +270,7 @@ impl Node {
         for follower in decided {
             let member_id = if is_outvoted { self.raft.id().0 } else { follower.0 };
             if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
-                self.checksums.compared.entry(follower).or_default().is_raised = true;
+                self.integrity.checksums.compared.entry(follower).or_default().is_raised = true;
             } else if !blamed.contains(&member_id) {
                 // The alarm is proposed at each interval until it is applied, because a proposal may be lost.
                 blamed.push(member_id);
@@ -278,21 +285,21 @@ impl Node {
     }
 
     fn share_history_id(&mut self) {
-        let marked_to = self.checksums.marked_to;
+        let marked_to = self.integrity.checksums.marked_to;
         // An unapplied marker may still set an ID. During CORRUPT, it is unknown whose data is right.
         if self.applier.applied_index() < marked_to
             || self.applier.alarms.active(AlarmType::Corrupt)
         {
             return;
         }
-        let compared = self.checksums.compared.values();
+        let compared = self.integrity.checksums.compared.values();
         let equal = compared.filter(|it| it.differs.is_none() && it.equal_to >= marked_to);
         let is_unaligned = equal.clone().any(|it| it.base != self.applier.checksum().base);
         let histories: Vec<History> = equal.map(|it| it.history).collect();
         if self.mark_old_history(&histories, is_unaligned) {
-            self.checksums.marked_to = self.raft.last_index().0;
+            self.integrity.checksums.marked_to = self.raft.last_index().0;
             // No checksum covers the data that these members started with, so compare hashes soon.
-            self.hash_check.expedite(self.now_ms);
+            self.integrity.hash_check.expedite(self.now_ms);
         }
     }
 }

@@ -16,11 +16,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX};
-use crate::node::{Node, PeerMessage, SnapshotMessage};
 use crate::apply::checksum;
 use crate::apply::history::Mark;
 use crate::mutants::{self, Mutant};
+use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX};
+use crate::node::{Node, PeerMessage, SnapshotMessage};
 use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
 /// Identifies the incarnation of the cluster that a member's data belongs to. Each bootstrap or restore starts a new
@@ -168,11 +168,11 @@ impl Node {
     /// The members whose logs are unrelated to this member's log, for example after a second bootstrap or a restore,
     /// each with the reason. This member rejects their messages.
     pub fn other_histories(&self) -> impl Iterator<Item = (NodeId, Conflict)> + '_ {
-        let refused = self.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
-        let contradicted = self
-            .histories
-            .contradicted
-            .filter(|(id, own)| *own == self.history() && !self.histories.refused.contains_key(id));
+        let refused =
+            self.integrity.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
+        let contradicted = self.integrity.histories.contradicted.filter(|(id, own)| {
+            *own == self.history() && !self.integrity.histories.refused.contains_key(id)
+        });
         let all = refused.chain(contradicted.map(|(id, _)| (id, Conflict::Id)));
         all.filter(|(id, _)| !self.applier.cluster.is_removed(id.0))
     }
@@ -184,7 +184,7 @@ impl Node {
             // A member publishes its client URLs only once its marker is durable; see `has_durable_history`.
             knows_receiver: member.is_some_and(|member| !member.client_urls.is_empty()),
             has_lost_data: matches!(
-                self.histories.refused.get(&to),
+                self.integrity.histories.refused.get(&to),
                 Some((Conflict::OwnDataLost, _))
             ),
         }
@@ -202,7 +202,7 @@ impl Node {
             self.refuse(from, conflict);
             return false;
         }
-        self.histories.refused.remove(&from);
+        self.integrity.histories.refused.remove(&from);
         match (own, claim.history) {
             // In this history the sender lacks a committed entry, so it can neither lead nor be elected.
             (History::Bound { id, .. }, History::Founding { candidate, .. }) if candidate != id => {
@@ -214,7 +214,7 @@ impl Node {
             ) if candidate != id && self.confirms_candidate(message) => {
                 // The logs match by index and term but have different markers, so Raft must not see this message.
                 if matches!(claim.history, History::Bound { .. }) {
-                    let before = self.histories.contradicted.replace((from, own));
+                    let before = self.integrity.histories.contradicted.replace((from, own));
                     if before.is_none_or(|(_, history)| history != own) {
                         self.log_conflict(from, Conflict::Id);
                     }
@@ -251,7 +251,7 @@ impl Node {
     }
 
     fn refuse(&mut self, id: NodeId, conflict: Conflict) {
-        let refused = &mut self.histories.refused;
+        let refused = &mut self.integrity.histories.refused;
         if refused.len() >= CONFLICTS_MAX && !refused.contains_key(&id) {
             return;
         }
@@ -277,20 +277,23 @@ impl Node {
     /// Appends the entry that gives a new cluster its random ID, if this member leads and the entry is still needed.
     /// Must run before this leader appends any request.
     pub(in crate::node) fn mark_new_history(&mut self) {
-        if !self.histories.may_need_mark || !self.raft.is_accepting() {
+        if !self.integrity.histories.may_need_mark || !self.raft.is_accepting() {
             return;
         }
         let id = self.random_history_id();
         match self.history() {
-            History::Bound { id: replaces, .. } if self.histories.is_forced => {
-                self.histories.is_forced = !self.append_mark(Mark { id, origin: id, replaces });
+            History::Bound { id: replaces, .. } if self.integrity.histories.is_forced => {
+                self.integrity.histories.is_forced =
+                    !self.append_mark(Mark { id, origin: id, replaces });
             }
             History::Founding { origin, candidate: 0 } => {
                 self.append_mark(Mark { id, origin, replaces: 0 });
             }
             // Keep checking: another leader may replace the candidate, and be deposed before its own marker arrives.
             History::Founding { .. } => {}
-            History::Bound { .. } | History::Unknown => self.histories.may_need_mark = false,
+            History::Bound { .. } | History::Unknown => {
+                self.integrity.histories.may_need_mark = false
+            }
         }
     }
 
@@ -302,7 +305,11 @@ impl Node {
     ///
     /// If `is_wanted` is true, the entry is appended even if all members have the ID. This is useful because the entry
     /// also resets every member's checksum of applied entries at the same index.
-    pub(in crate::node) fn mark_old_history(&mut self, others: &[History], is_wanted: bool) -> bool {
+    pub(in crate::node) fn mark_old_history(
+        &mut self,
+        others: &[History],
+        is_wanted: bool,
+    ) -> bool {
         let own = self.history();
         let mut all = others.iter().chain([&own]);
         if !is_wanted && !all.clone().any(|history| *history == History::Unknown) {

@@ -16,14 +16,14 @@ use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
+use crate::apply::UsersValue;
+use crate::apply::envelope::Kind;
+use crate::mvcc::{HashKv, HashKvValue, MvccError};
 use crate::node::limits::{
     HASH_EXTRA_CHECK_DELAY_MS, HASH_RECHECK_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
 };
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason};
-use crate::apply::UsersValue;
-use crate::apply::envelope::Kind;
-use crate::mvcc::{HashKv, HashKvValue, MvccError};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::NodeId;
 use crate::store::Corruption;
@@ -107,26 +107,26 @@ impl Node {
         let is_alone = self.applier.cluster.members().len() == 1;
         // A joining member has no data yet.
         if !is_alone && self.applier.applied_index() > 0 {
-            self.hash_check.initial = Some(None);
+            self.integrity.hash_check.initial = Some(None);
         }
     }
 
     /// Whether the corruption check at startup is finished or disabled, so that this member may serve clients.
     pub(in crate::node) fn permits_serving(&self) -> bool {
-        self.hash_check.initial.is_none()
+        self.integrity.hash_check.initial.is_none()
     }
 
     /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
     /// the other members, if that is due.
     pub(in crate::node) fn check_hashes(&mut self) -> Result<(), Corruption> {
         let now_ms = self.now_ms;
-        if self.hash_check.initial == Some(None) {
-            self.hash_check.last_context += 1;
-            let context = self.hash_check.last_context;
-            self.hash_check.initial = Some(Some(context));
+        if self.integrity.hash_check.initial == Some(None) {
+            self.integrity.hash_check.last_context += 1;
+            let context = self.integrity.hash_check.last_context;
+            self.integrity.hash_check.initial = Some(Some(context));
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
         }
-        let check = &mut self.hash_check;
+        let check = &mut self.integrity.hash_check;
         if self.raft.is_leader()
             && check.early_ms.take_if(|at_ms| *at_ms <= now_ms).is_some()
             && self.applier.cluster.members().len() > 1
@@ -136,31 +136,31 @@ impl Node {
             check.next_early_ms = now_ms + HASH_RECHECK_MS;
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
         }
-        if let Some(interval_ms) = self.hash_check.interval_ms
-            && now_ms >= self.hash_check.next_ms
+        if let Some(interval_ms) = self.integrity.hash_check.interval_ms
+            && now_ms >= self.integrity.hash_check.next_ms
         {
-            self.hash_check.next_ms = now_ms + interval_ms;
+            self.integrity.hash_check.next_ms = now_ms + interval_ms;
             if self.raft.is_leader() && self.applier.cluster.members().len() > 1 {
-                self.hash_check.last_context += 1;
-                let context = self.hash_check.last_context;
+                self.integrity.hash_check.last_context += 1;
+                let context = self.integrity.hash_check.last_context;
                 let revision = self.applier.mvcc.current_revision();
                 self.take_hash_request(self.raft.id(), context, revision);
             }
         }
         self.hash_slice()?;
         self.retry_hash_requests();
-        if self.hash_check.round.as_ref().is_some_and(|round| {
+        if self.integrity.hash_check.round.as_ref().is_some_and(|round| {
             let members = self.applier.cluster.members().len();
-            let is_initial = self.hash_check.initial == Some(Some(round.context));
+            let is_initial = self.integrity.hash_check.initial == Some(Some(round.context));
             // The check at startup ends as soon as a majority agrees, so that a member that is down does not delay it.
             let equal = round.hashes.values().filter(|hash| **hash == round.own.hash).count();
             round.ends_ms <= now_ms
                 || round.hashes.len() + 1 >= members
                 || (is_initial && equal >= members / 2)
-        }) && let Some(round) = self.hash_check.round.take()
+        }) && let Some(round) = self.integrity.hash_check.round.take()
         {
-            if self.hash_check.initial == Some(Some(round.context)) {
-                self.hash_check.initial = None;
+            if self.integrity.hash_check.initial == Some(Some(round.context)) {
+                self.integrity.hash_check.initial = None;
                 self.evaluate_initial_check(&round);
             } else {
                 self.evaluate_hashes(&round);
@@ -173,19 +173,20 @@ impl Node {
     /// Abandons the corruption check at startup if the revision to hash was compacted meanwhile, so that no hash can be
     /// computed.
     fn abandon_initial_check(&mut self) {
-        let Some(Some(context)) = self.hash_check.initial else { return };
+        let Some(Some(context)) = self.integrity.hash_check.initial else { return };
         let own = self.raft.id();
-        let mut work = self.hash_check.work.iter();
+        let mut work = self.integrity.hash_check.work.iter();
         let is_made = work.any(|work| (work.from, work.context) == (own, context));
-        let is_compared = self.hash_check.round.as_ref().is_some_and(|r| r.context == context);
+        let is_compared =
+            self.integrity.hash_check.round.as_ref().is_some_and(|r| r.context == context);
         if !is_made && !is_compared {
-            self.hash_check.initial = None;
+            self.integrity.hash_check.initial = None;
         }
     }
 
     /// Resends the hash request to members that have not responded. Some peer connections come up late after a start.
     fn retry_hash_requests(&mut self) {
-        let Some(round) = &mut self.hash_check.round else { return };
+        let Some(round) = &mut self.integrity.hash_check.round else { return };
         if round.retry_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_none() {
             return;
         }
@@ -198,28 +199,34 @@ impl Node {
     }
 
     pub(in crate::node) fn take_hash_request(&mut self, from: NodeId, context: u64, revision: i64) {
-        let mut work = self.hash_check.work.iter();
+        let mut work = self.integrity.hash_check.work.iter();
         // The check at startup resends its request, which must not start a second hash.
         let is_known = work.any(|work| (work.from, work.context) == (from, context));
         // Own requests and peer requests have separate limits, so that neither kind can starve the other.
-        let (own, work) = (self.raft.id(), &self.hash_check.work);
+        let (own, work) = (self.raft.id(), &self.integrity.hash_check.work);
         let waiting = work.iter().filter(|work| (work.from == own) == (from == own)).count();
         if !is_known && waiting < HASH_REQUESTS_MAX {
             let until_ms = self.now_ms + self.options.patience_ms;
             let hash = None;
-            self.hash_check.work.push_back(Work { from, context, revision, hash, until_ms });
+            self.integrity.hash_check.work.push_back(Work {
+                from,
+                context,
+                revision,
+                hash,
+                until_ms,
+            });
         }
     }
 
     fn hash_slice(&mut self) -> Result<(), Corruption> {
-        let Some(mut work) = self.hash_check.work.pop_front() else { return Ok(()) };
+        let Some(mut work) = self.integrity.hash_check.work.pop_front() else { return Ok(()) };
         let reader = self.applier.mvcc.reader(self.applier.store.view());
         let step = match &mut work.hash {
             Some(hash) => hash.step(&reader, HASH_SLICE),
             None if reader.revisions().current < work.revision => {
                 // This member lags. Wait for the revision, but no longer than the requester waits.
                 if self.now_ms < work.until_ms {
-                    self.hash_check.work.push_back(work);
+                    self.integrity.hash_check.work.push_back(work);
                 }
                 return Ok(());
             }
@@ -230,7 +237,7 @@ impl Node {
         };
         match step {
             // Requeue at the back, so that several hashes advance in turn.
-            Ok(None) => self.hash_check.work.push_back(work),
+            Ok(None) => self.integrity.hash_check.work.push_back(work),
             Ok(Some(value)) => self.finish_hash(&work, value)?,
             Err(MvccError::Corruption(corruption)) => return Err(corruption),
             // The revision was compacted meanwhile.
@@ -256,7 +263,11 @@ impl Node {
                 compact_revision,
                 hash,
                 // 0 is never a valid auth revision, so the older member skips the comparison.
-                auth_revision: if self.older.contains(&work.from) { 0 } else { users.revision },
+                auth_revision: if self.cluster.older.contains(&work.from) {
+                    0
+                } else {
+                    users.revision
+                },
                 users_hash: users.hash,
             };
             self.messages.push((work.from, response));
@@ -264,8 +275,8 @@ impl Node {
         }
         let ends_ms = self.now_ms + self.options.patience_ms;
         let revision = value.hash_revision;
-        let is_initial = self.hash_check.initial == Some(Some(context));
-        self.hash_check.round = Some(Round {
+        let is_initial = self.integrity.hash_check.initial == Some(Some(context));
+        self.integrity.hash_check.round = Some(Round {
             context,
             own: value,
             own_as_etcd: as_etcd,
@@ -289,7 +300,7 @@ impl Node {
         users: UsersValue,
     ) {
         let is_etcd = self.is_etcd(from);
-        let Some(round) = &mut self.hash_check.round else { return };
+        let Some(round) = &mut self.integrity.hash_check.round else { return };
         if round.context != context || self.applier.cluster.member(from.0).is_none() {
             return;
         }
@@ -300,15 +311,15 @@ impl Node {
             // etcd includes the bump record in its hash. That variant also counts as equal.
             let hash = if value.hash == round.own_as_etcd { round.own.hash } else { value.hash };
             let differs = hash != round.own.hash;
-            if is_etcd && self.interop.is_first_mismatch(from, differs) {
+            if is_etcd && self.cluster.interop.is_first_mismatch(from, differs) {
                 // etcd may have been compacting. Ask again soon, instead of raising an alarm.
-                self.hash_check.next_ms =
-                    self.hash_check.next_ms.min(self.now_ms + HASH_RECHECK_MS);
+                self.integrity.hash_check.next_ms =
+                    self.integrity.hash_check.next_ms.min(self.now_ms + HASH_RECHECK_MS);
             } else {
                 round.hashes.insert(from.0, hash);
             }
         }
-        if round.own_users.revision == users.revision && !self.older.contains(&from) {
+        if round.own_users.revision == users.revision && !self.cluster.older.contains(&from) {
             round.users.insert(from.0, users.hash);
         }
     }

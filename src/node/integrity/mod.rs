@@ -5,3 +5,29 @@ pub(super) mod cluster_identity;
 pub(super) mod hash_check;
 pub(super) mod repair;
 pub(super) mod scrub;
+
+use super::Options;
+use crate::apply::Applier;
+use checksum::Checksums;
+use cluster_identity::Histories;
+use hash_check::HashCheck;
+use repair::Repairs;
+
+/// The state of these checks, and of the repairs that follow from them.
+pub(super) struct Integrity {
+    pub hash_check: HashCheck,
+    pub histories: Histories,
+    pub checksums: Checksums,
+    pub repairs: Repairs,
+}
+
+impl Integrity {
+    pub fn new(applier: &Applier, options: &Options, is_forced: bool, now_ms: u64) -> Integrity {
+        Integrity {
+            hash_check: HashCheck::new(options.corrupt_check_ms, now_ms, options.first_id),
+            histories: Histories::new(is_forced),
+            checksums: Checksums::new(applier),
+            repairs: Repairs::default(),
+        }
+    }
+}

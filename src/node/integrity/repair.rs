@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
+use crate::apply::envelope::Kind;
 use crate::node::limits::REPAIR_ELECTIONS;
 use crate::node::{Node, PeerMessage};
-use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::NodeId;
 
@@ -28,19 +28,19 @@ pub(in crate::node) struct Repairs {
 impl Node {
     /// Lets this member be replaced if it is damaged, and replace others as the leader.
     pub fn enable_repairs(&mut self) {
-        self.repairs.is_enabled = true;
+        self.integrity.repairs.is_enabled = true;
     }
 
     /// Whether other members could replace this one.
     pub fn can_be_repaired(&self) -> bool {
         let has_other_voter = self.applier.cluster.voters().any(|it| it.id != self.raft.id().0);
-        self.repairs.is_enabled && has_other_voter && !self.has_older_members()
+        self.integrity.repairs.is_enabled && has_other_voter && !self.has_older_members()
     }
 
     /// Whether this member has asked to be replaced.
     pub fn wants_repair(&self) -> bool {
-        self.repairs.is_enabled
-            && (self.background.is_damaged() || self.repairs.differs_until_ms.is_some())
+        self.integrity.repairs.is_enabled
+            && (self.background.is_damaged() || self.integrity.repairs.differs_until_ms.is_some())
     }
 
     /// The time at which damage that is found now must raise CORRUPT.
@@ -63,15 +63,17 @@ impl Node {
             self.note_own_difference();
         } else {
             let deadline_ms = self.repair_deadline_ms();
-            self.repairs.differing.entry(id).or_insert(deadline_ms);
+            self.integrity.repairs.differing.entry(id).or_insert(deadline_ms);
         }
         true
     }
 
     fn note_own_difference(&mut self) {
-        if self.repairs.differs_until_ms.is_none() && !self.has_corrupt_alarm(self.raft.id().0) {
+        if self.integrity.repairs.differs_until_ms.is_none()
+            && !self.has_corrupt_alarm(self.raft.id().0)
+        {
             tracing::error!("this member's data differs from that of the majority");
-            self.repairs.differs_until_ms = Some(self.repair_deadline_ms());
+            self.integrity.repairs.differs_until_ms = Some(self.repair_deadline_ms());
         }
     }
 
@@ -80,7 +82,7 @@ impl Node {
     }
 
     pub(in crate::node) fn handle_damaged(&mut self, from: NodeId, member: u64) {
-        if !self.repairs.is_enabled {
+        if !self.integrity.repairs.is_enabled {
             return;
         }
         if member == self.raft.id().0 && self.raft.leader() == Some(from) {
@@ -89,41 +91,45 @@ impl Node {
             && self.raft.is_leader()
             && self.applier.cluster.member(member).is_some()
         {
-            self.repairs.requests.insert(member, self.now_ms);
+            self.integrity.repairs.requests.insert(member, self.now_ms);
         }
     }
 
     pub(in crate::node) fn is_reported_damaged(&self, id: u64) -> bool {
-        self.repairs.requests.contains_key(&id) || (id == self.raft.id().0 && self.wants_repair())
+        self.integrity.repairs.requests.contains_key(&id)
+            || (id == self.raft.id().0 && self.wants_repair())
     }
 
     pub(in crate::node) fn has_repair_work(&self) -> bool {
         let has_learner = || self.applier.cluster.members().any(|member| member.is_learner);
-        self.wants_repair() || !self.repairs.requests.is_empty() || has_learner()
+        self.wants_repair() || !self.integrity.repairs.requests.is_empty() || has_learner()
     }
 
     /// Repeats the messages about damage, and raises CORRUPT where the repair is overdue. Runs once per heartbeat.
     pub(in crate::node) fn continue_repairs(&mut self) {
         let (own, now_ms, leads) = (self.raft.id(), self.now_ms, self.raft.is_leader());
         if self.has_corrupt_alarm(own.0) {
-            self.repairs.differs_until_ms = None;
+            self.integrity.repairs.differs_until_ms = None;
         }
         if let Some(leader) = self.raft.leader().filter(|_| self.wants_repair() && !leads) {
             self.messages.push((leader, PeerMessage::Damaged { member: own.0 }));
         }
-        if self.repairs.differs_until_ms.is_some_and(|until_ms| until_ms <= now_ms) {
-            self.repairs.differs_until_ms = Some(now_ms + self.options.election_ms);
+        if self.integrity.repairs.differs_until_ms.is_some_and(|until_ms| until_ms <= now_ms) {
+            self.integrity.repairs.differs_until_ms = Some(now_ms + self.options.election_ms);
             let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
             let request = AlarmRequest { action, member_id: own.0, alarm };
             let _ = self.propose(Kind::Alarm, &request.encode_to_vec());
         }
         let (cluster, election_ms) = (&self.applier.cluster, self.options.election_ms);
         let is_open = |id: &u64| leads && cluster.member(*id).is_some();
-        self.repairs.requests.retain(|id, at_ms| is_open(id) && now_ms < *at_ms + election_ms);
-        self.repairs.differing.retain(|id, _| is_open(id));
-        for (id, until_ms) in self.repairs.differing.clone() {
+        self.integrity
+            .repairs
+            .requests
+            .retain(|id, at_ms| is_open(id) && now_ms < *at_ms + election_ms);
+        self.integrity.repairs.differing.retain(|id, _| is_open(id));
+        for (id, until_ms) in self.integrity.repairs.differing.clone() {
             if self.has_corrupt_alarm(id) {
-                self.repairs.differing.remove(&id);
+                self.integrity.repairs.differing.remove(&id);
             } else if until_ms <= now_ms {
                 self.propose_alarm(AlarmAction::Activate, id, AlarmType::Corrupt as i32);
             } else {

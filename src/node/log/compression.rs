@@ -85,22 +85,22 @@ impl Node {
     /// Turns compression of the store and the log on or off (`--ringd-compression`). It is off at first. Data that is
     /// already compressed stays readable.
     pub fn set_compression(&mut self, is_enabled: bool) {
-        self.compression.is_enabled = is_enabled;
+        self.log.compression.is_enabled = is_enabled;
     }
 
     /// Makes this member compress its log whenever it may, however fast the disk is. For tests.
     pub fn assume_slow_log(&mut self) {
-        self.compression.log_until_us = Some(u64::MAX);
+        self.log.compression.log_until_us = Some(u64::MAX);
     }
 
     pub(in crate::node) fn may_compress(&self) -> bool {
-        self.compression.is_enabled && self.applier.level >= version::COMPRESSION
+        self.log.compression.is_enabled && self.applier.level >= version::COMPRESSION
     }
 
     /// Decides, after a log write that took `took_us`, whether the next batches are compressed.
     pub(in crate::node) fn adapt_log_compression(&mut self, took_us: u64, now_us: u64) {
-        let pays = self.compression.write_done(took_us, now_us);
-        self.log.set_compression(pays && self.may_compress());
+        let pays = self.log.compression.write_done(took_us, now_us);
+        self.log.writer.set_compression(pays && self.may_compress());
     }
 }
 

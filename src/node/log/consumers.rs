@@ -64,7 +64,7 @@ impl Consumers {
 impl Node {
     /// Registers a reader, such as a backup, that fetches the applied entries after index `after` with `poll_entries`.
     pub(crate) fn add_consumer(&mut self, after: LogIndex) -> ConsumerId {
-        let consumers = &mut self.consumers;
+        let consumers = &mut self.log.consumers;
         assert!(consumers.by_id.len() < CONSUMERS_MAX, "a consumer was not removed");
         consumers.last_id += 1;
         let id = ConsumerId(consumers.last_id);
@@ -74,7 +74,7 @@ impl Node {
     }
 
     pub(crate) fn remove_consumer(&mut self, id: ConsumerId) {
-        self.consumers.by_id.remove(&id);
+        self.log.consumers.by_id.remove(&id);
     }
 
     /// Returns the next applied entries for the registered log reader `id`, at most about as many bytes as fit into one
@@ -83,22 +83,22 @@ impl Node {
     /// The result is empty if the reader is up to date, or if its entries must first be read from disk. Poll again
     /// after the next event-loop iteration.
     pub(crate) fn poll_entries(&mut self, id: ConsumerId) -> Result<Vec<Entry>, Compacted> {
-        let consumer = self.consumers.get(id);
+        let consumer = self.log.consumers.get(id);
         consumer.waits_for_disk = false;
         let delivered = consumer.delivered;
         let entries = if delivered >= self.raft.start_index() {
             self.raft.applied_entries(delivered, APPEND_BYTES_MAX)
-        } else if let Some(entries) = self.read_back.take_entries(id, delivered.next()) {
+        } else if let Some(entries) = self.log.read_back.take_entries(id, delivered.next()) {
             entries
         } else if self.raft.is_read_back(delivered) {
-            self.consumers.get(id).waits_for_disk = true;
+            self.log.consumers.get(id).waits_for_disk = true;
             self.ask_for_entries();
             Vec::new()
         } else {
             return Err(Compacted);
         };
         if let Some(last) = entries.last() {
-            self.consumers.get(id).delivered = last.index;
+            self.log.consumers.get(id).delivered = last.index;
         }
         Ok(entries)
     }
@@ -106,7 +106,7 @@ impl Node {
     /// Records that the log reader `id` has processed all entries up to `index`, so that the log need not keep them for
     /// it. A lower index than before holds older entries back again, if they still exist.
     pub(crate) fn release_entries(&mut self, id: ConsumerId, index: LogIndex) {
-        let consumer = self.consumers.get(id);
+        let consumer = self.log.consumers.get(id);
         assert!(index <= consumer.delivered, "entry {index:?} was not delivered");
         consumer.released = index;
     }
@@ -115,7 +115,7 @@ impl Node {
     /// keep the later entries. `u64::MAX` if no reader needs any.
     pub(in crate::node) fn released_by_consumers(&self) -> u64 {
         // A consumer whose entries are already gone must not hold back newer ones.
-        let consumers = self.consumers.by_id.values();
+        let consumers = self.log.consumers.by_id.values();
         let is_served = |consumer: &&Consumer| !self.has_lost(consumer);
         consumers.filter(is_served).map(|consumer| consumer.released.0).min().unwrap_or(u64::MAX)
     }
@@ -124,10 +124,10 @@ impl Node {
     /// local reader, such as a backup, has yet to fetch. This saves disk reads for readers that keep up. Returns
     /// `u64::MAX` (no limit) if there is no such reader, or if the in-memory log has grown too large.
     pub(in crate::node) fn read_by_consumers(&self) -> u64 {
-        if self.consumers.by_id.is_empty() || self.raft.log_bytes() > LOG_UNREAD_BYTES_MAX {
+        if self.log.consumers.by_id.is_empty() || self.raft.log_bytes() > LOG_UNREAD_BYTES_MAX {
             return u64::MAX;
         }
-        let delivered = self.consumers.by_id.values().map(|consumer| consumer.delivered);
+        let delivered = self.log.consumers.by_id.values().map(|consumer| consumer.delivered);
         delivered
             // A consumer that already reads from disk gains nothing from the entries in memory.
             .filter(|index| *index >= self.raft.start_index())

@@ -10,11 +10,57 @@ pub(super) mod record;
 pub(super) mod recovery;
 pub(super) mod space;
 
+use std::collections::VecDeque;
+
+use crate::mutants::{self, Mutant};
 use crate::node::Node;
 use crate::node::limits::LOG_KEPT_BYTES_MAX;
-use crate::node::log::record::{self, ENTRY, HARD_STATE, SNAPSHOT};
-use crate::mutants::{self, Mutant};
 use crate::raft::{HardState, LogIndex, Persist, Token};
+use commit_delay::CommitDelay;
+use compression::Compression;
+use consumers::Consumers;
+use read_back::ReadBack;
+use record::{ENTRY, HARD_STATE, SNAPSHOT};
+use space::LogSpace;
+
+/// The write-ahead log, and its writes and reads in progress.
+pub(super) struct Log {
+    pub writer: wal::Writer,
+    /// Decides when the next log write begins.
+    commit_delay: CommitDelay,
+    pub compression: Compression,
+    /// The log write in flight, and its start time in microseconds.
+    pub write: Option<(wal::OpId, u64)>,
+    /// The log write that is queued behind the one in flight.
+    write_ahead: Option<wal::OpId>,
+    /// Log batches that are not durable yet and that Raft is waiting for, oldest first.
+    pub pending_batches: VecDeque<PendingBatch>,
+    /// The last commit index that was appended to the WAL, which may not be durable yet.
+    written_commit: LogIndex,
+    /// The last commit index that is durable in the WAL.
+    pub durable_commit: LogIndex,
+    pub space: LogSpace,
+    pub read_back: ReadBack,
+    pub consumers: Consumers,
+}
+
+impl Log {
+    pub fn new(writer: wal::Writer, commit: LogIndex) -> Log {
+        Log {
+            writer,
+            commit_delay: CommitDelay::default(),
+            compression: Compression::default(),
+            write: None,
+            write_ahead: None,
+            pending_batches: VecDeque::new(),
+            written_commit: commit,
+            durable_commit: commit,
+            space: LogSpace::default(),
+            read_back: ReadBack::default(),
+            consumers: Consumers::default(),
+        }
+    }
+}
 
 /// A log batch that is not durable yet, and that Raft is waiting for.
 pub(super) struct PendingBatch {
@@ -31,7 +77,7 @@ impl Node {
         // The snapshot record goes first, because recovery discards all entries before it.
         if let Some(snapshot) = &persist.snapshot {
             let bytes = record::encode_snapshot(snapshot.position);
-            batch = Some(self.log.append(SNAPSHOT, 0, &[&bytes]));
+            batch = Some(self.log.writer.append(SNAPSHOT, 0, &[&bytes]));
         }
         // The hard state goes first: what follows may end up in a later batch, or be torn off by a crash, and an entry
         // must not be durable without its term.
@@ -42,8 +88,8 @@ impl Node {
         self.load_for_entries(&persist.entries);
         for entry in &persist.entries {
             let head = record::entry_header(entry);
-            self.compression.entry_appended(entry.data.len());
-            batch = Some(self.log.append(ENTRY, entry.index.0, &[&head, &entry.data]));
+            self.log.compression.entry_appended(entry.data.len());
+            batch = Some(self.log.writer.append(ENTRY, entry.index.0, &[&head, &entry.data]));
         }
         if let Some(state) = &persist.hard_state_behind {
             // A commit index must not be durable before the entries that it covers.
@@ -54,10 +100,10 @@ impl Node {
             Some(_) if mutants::is_on(Mutant::DurableBeforeWritten) => {
                 self.raft.persisted(persist.token);
             }
-            Some(batch) => self.pending_batches.push_back(PendingBatch {
+            Some(batch) => self.log.pending_batches.push_back(PendingBatch {
                 batch,
                 token: persist.token,
-                commit: self.written_commit,
+                commit: self.log.written_commit,
             }),
             None => self.raft.persisted(persist.token),
         }
@@ -65,10 +111,10 @@ impl Node {
 
     fn write_hard_state(&mut self, state: &HardState) -> wal::BatchSeq {
         let bytes = record::encode_hard_state(state);
-        let batch = self.log.append(HARD_STATE, 0, &[&bytes]);
+        let batch = self.log.writer.append(HARD_STATE, 0, &[&bytes]);
         // Each new segment repeats the hard state, so that it survives the removal of old segments.
-        self.log.set_preamble(HARD_STATE, 0, &bytes);
-        self.written_commit = state.commit;
+        self.log.writer.set_preamble(HARD_STATE, 0, &bytes);
+        self.log.written_commit = state.commit;
         batch
     }
 
@@ -99,16 +145,16 @@ impl Node {
     /// `now_us` disables the delay.
     pub(super) fn poll_log(&mut self, now_us: u64) -> Option<(wal::OpId, wal::Op)> {
         // The delay applies only between two writes. While one is in flight, entries join the next batch anyway.
-        if self.log_write.is_none() && !self.commit_delay.may_begin(self.unanswered(), now_us) {
+        if self.log.write.is_none() && !self.log.commit_delay.may_begin(self.unanswered(), now_us) {
             return None;
         }
-        let (id, op) = self.log.next_op()?;
+        let (id, op) = self.log.writer.next_op()?;
         match &op {
             wal::Op::Write { data, .. } => {
-                self.log_write = Some((id, now_us));
-                self.compression.write_issued(data.len());
+                self.log.write = Some((id, now_us));
+                self.log.compression.write_issued(data.len());
             }
-            wal::Op::Remove { .. } => self.log_space.has_removed = true,
+            wal::Op::Remove { .. } => self.log.space.has_removed = true,
             wal::Op::Create { .. } => {}
         }
         Some((id, op))
@@ -118,10 +164,10 @@ impl Node {
     /// loop. Entries that arrive later cannot join the queued write, so call this only before a long event-loop
     /// iteration.
     pub(super) fn poll_log_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
-        let (id, op) = self.log.next_write_ahead()?;
-        self.log_write_ahead = Some(id);
+        let (id, op) = self.log.writer.next_write_ahead()?;
+        self.log.write_ahead = Some(id);
         if let wal::Op::Write { data, .. } = &op {
-            self.compression.write_issued(data.len());
+            self.log.compression.write_issued(data.len());
         }
         Some((id, op))
     }
@@ -134,30 +180,31 @@ impl Node {
     /// completed.
     fn unanswered(&self) -> usize {
         let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
-        let answered = if is_alone { self.committed.len() } else { 0 };
-        self.proposals.len().saturating_sub(answered)
+        let answered = if is_alone { self.requests.committed.len() } else { 0 };
+        self.requests.proposals.len().saturating_sub(answered)
     }
 
     /// Tells the node that the responses of this event-loop iteration were sent to the clients. If the next WAL write
     /// now waits for more requests, returns the maximum wait in microseconds.
     pub fn responses_sent(&mut self, now_us: u64) -> Option<u64> {
-        self.commit_delay.answered(now_us)
+        self.log.commit_delay.answered(now_us)
     }
 
     pub(super) fn handle_log_done(&mut self, op: wal::OpId, now_us: u64) {
-        if let Some((_, began_us)) = self.log_write.take_if(|(id, _)| *id == op) {
+        if let Some((_, began_us)) = self.log.write.take_if(|(id, _)| *id == op) {
             let took_us = now_us.saturating_sub(began_us);
             // The driver starts the queued write as soon as this one is durable.
-            self.log_write = self.log_write_ahead.take().map(|id| (id, now_us));
+            self.log.write = self.log.write_ahead.take().map(|id| (id, now_us));
             // A write that has already begun cannot be delayed.
-            let open = if self.log_write.is_some() { 0 } else { self.proposals.len() };
-            self.commit_delay.written(took_us, open, now_us);
+            let open = if self.log.write.is_some() { 0 } else { self.requests.proposals.len() };
+            self.log.commit_delay.written(took_us, open, now_us);
             self.adapt_log_compression(took_us, now_us);
         }
-        let Some(durable) = self.log.op_done(op) else { return };
-        while let Some(written) = self.pending_batches.pop_front_if(|first| first.batch <= durable)
+        let Some(durable) = self.log.writer.op_done(op) else { return };
+        while let Some(written) =
+            self.log.pending_batches.pop_front_if(|first| first.batch <= durable)
         {
-            self.durable_commit = written.commit;
+            self.log.durable_commit = written.commit;
             self.raft.persisted(written.token);
         }
     }

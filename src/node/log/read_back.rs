@@ -13,10 +13,10 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use wal::{BatchSeq, Position, SegmentId, Step};
 
-use crate::node::Node;
 use super::consumers::ConsumerId;
-use crate::node::limits::{LOG_HELD_BYTES_MIN, LOG_READ_BYTES, SNAPSHOT_IDLE_TIMEOUT_MS};
 use super::record::{self, ENTRY};
+use crate::node::Node;
+use crate::node::limits::{LOG_HELD_BYTES_MIN, LOG_READ_BYTES, SNAPSHOT_IDLE_TIMEOUT_MS};
 use crate::raft::limits::APPEND_BYTES_MAX;
 use crate::raft::{Entry, LogIndex, NodeId, Raft};
 
@@ -79,7 +79,11 @@ pub(in crate::node) struct ReadBack {
 impl ReadBack {
     /// Removes and returns the entries that were read from disk for the local log reader `id`. Returns `None` unless
     /// they begin at index `first`.
-    pub(in crate::node) fn take_entries(&mut self, id: ConsumerId, first: LogIndex) -> Option<Vec<Entry>> {
+    pub(in crate::node) fn take_entries(
+        &mut self,
+        id: ConsumerId,
+        first: LogIndex,
+    ) -> Option<Vec<Entry>> {
         let scan = self.scans.iter_mut().find(|scan| scan.to == Reader::Consumer(id))?;
         (scan.entries.front()?.index == first).then(|| scan.page())
     }
@@ -201,14 +205,14 @@ impl Node {
     /// Serves lagging members from the WAL files: processes a completed disk read, sends its entries, and requests the
     /// next read.
     pub(in crate::node) fn read_back(&mut self) {
-        let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
+        let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.log.read_back;
         self.raft.set_reads_back(reads.is_served.get());
         let (start, raft) = (self.raft.start_index(), &self.raft);
         // A scan ends when its reader has reached the entries in memory.
         scans.retain(|scan| {
             let last = match scan.to {
                 Reader::Member(id) => raft.matched(id),
-                Reader::Consumer(id) => self.consumers.delivered(id),
+                Reader::Consumer(id) => self.log.consumers.delivered(id),
             };
             last.is_some_and(|last| last < start)
         });
@@ -216,7 +220,7 @@ impl Node {
             *is_reading = false;
             // The reader's scan may have ended during the read. The data is then dropped.
             if let Some(scan) = scans.iter_mut().find(|scan| Some(scan.to) == *reader)
-                && data.is_none_or(|data| scan.take(&data, raft, &self.log).is_err())
+                && data.is_none_or(|data| scan.take(&data, raft, &self.log.writer).is_err())
             {
                 let at = scan.at;
                 return self.abandon_read_back(at);
@@ -233,12 +237,12 @@ impl Node {
     /// any.
     fn send_read(&mut self) -> bool {
         let mut sends = false;
-        for scan in &mut self.read_back.scans {
+        for scan in &mut self.log.read_back.scans {
             let to = match scan.to {
                 Reader::Member(to) => to,
                 // A consumer fetches its entries itself. Until then, nothing more is read for it.
                 Reader::Consumer(id) if !scan.entries.is_empty() => {
-                    self.consumers.stop_waiting(id);
+                    self.log.consumers.stop_waiting(id);
                     continue;
                 }
                 Reader::Consumer(_) => continue,
@@ -256,14 +260,14 @@ impl Node {
     }
 
     pub(in crate::node) fn ask_for_entries(&mut self) {
-        let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.read_back;
+        let ReadBack { reads, scans, reader, is_reading, .. } = &mut self.log.read_back;
         if *is_reading {
             return;
         }
         let members = self.raft.wanted_pages().map(|(id, first)| (Reader::Member(id), first));
         // The log may have dropped a consumer's entries since it began to wait.
         let consumers =
-            self.consumers.waiting().filter(|(_, first)| self.raft.is_read_back(first.prev()));
+            self.log.consumers.waiting().filter(|(_, first)| self.raft.is_read_back(first.prev()));
         let wanted = members.chain(consumers.map(|(id, first)| (Reader::Consumer(id), first)));
         // Serve several readers round-robin.
         let Some((to, first)) = wanted.min_by_key(|(to, _)| (Some(*to) <= *reader, *to)) else {
@@ -273,7 +277,7 @@ impl Node {
         let is_positioned = |scan: &Scan| scan.entries.is_empty() && scan.next == first;
         if !scans.iter().any(|scan| scan.to == to && is_positioned(scan)) {
             scans.retain(|scan| scan.to != to);
-            let Some(scan) = Scan::to(to, first, &self.log) else {
+            let Some(scan) = Scan::to(to, first, &self.log.writer) else {
                 // No segment has the entry any more, so make Raft send a snapshot instead.
                 return self.raft.forget_past(self.raft.start_index());
             };
@@ -291,9 +295,9 @@ impl Node {
     /// those entries gets a snapshot instead.
     fn abandon_read_back(&mut self, at: Position) {
         self.raft.forget_past(self.raft.start_index());
-        self.read_back.scans.clear();
+        self.log.read_back.scans.clear();
         // A segment that was removed during the read is expected, and not worth an error.
-        if self.log.segments().any(|info| info.segment == at.segment) {
+        if self.log.writer.segments().any(|info| info.segment == at.segment) {
             tracing::error!(
                 segment = %at.segment,
                 offset = at.offset,
@@ -304,7 +308,7 @@ impl Node {
 
     /// Whether a completed log read is waiting to be processed.
     pub(in crate::node) fn has_read(&self) -> bool {
-        self.read_back.reads.is_done()
+        self.log.read_back.reads.is_done()
     }
 
     /// Lets the WAL delete the entries that the store has checkpointed, up to index `durable`. Entries that a lagging
@@ -319,20 +323,20 @@ impl Node {
     /// On a full disk, lets the WAL delete the segments that it keeps for lagging members, so that clients can keep
     /// writing. Those members get a snapshot instead. Returns false if no segment can be deleted.
     pub(in crate::node) fn release_held_log(&mut self) -> bool {
-        let before = self.read_back.cut;
+        let before = self.log.read_back.cut;
         self.cut_log(self.applier.store.durable_mark().min(self.raft.start_index().0));
         // Only whole segments are removed, so space is freed only if one ends in the released range.
-        let gone = before + 1..=self.read_back.cut;
-        self.log.segments().any(|segment| gone.contains(&segment.index_max))
+        let gone = before + 1..=self.log.read_back.cut;
+        self.log.writer.segments().any(|segment| gone.contains(&segment.index_max))
     }
 
     /// Lets the WAL delete the entries up to and including index `cut`. The newest entry is always kept.
     pub(in crate::node) fn cut_log(&mut self, cut: u64) {
         // The newest entry stays: without it the log would look like one whose end was lost.
         let cut = (cut + 1).min(self.raft.persisted_index().0).saturating_sub(1);
-        self.log.release(cut + 1);
+        self.log.writer.release(cut + 1);
         self.raft.forget_past(LogIndex(cut));
-        self.read_back.cut = self.read_back.cut.max(cut);
+        self.log.read_back.cut = self.log.read_back.cut.max(cut);
     }
 
     /// Returns the highest index up to which WAL entries may be deleted without losing any that are still needed.
@@ -345,10 +349,10 @@ impl Node {
     }
 
     fn may_hold_log(&self) -> bool {
-        let log_bytes: u64 = self.log.segments().map(|segment| segment.bytes).sum();
-        self.read_back.reads.is_served.get()
+        let log_bytes: u64 = self.log.writer.segments().map(|segment| segment.bytes).sum();
+        self.log.read_back.reads.is_served.get()
             // Writes of clients have priority over lagging members.
-            && !self.log.is_short_of_space()
+            && !self.log.writer.is_short_of_space()
             && log_bytes <= held_bytes_max(self.applier.store.in_use_bytes())
     }
 }

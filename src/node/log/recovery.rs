@@ -14,9 +14,9 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use super::record::{self, ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
-use crate::node::{requests::ids, cluster::members};
 use crate::apply::{Applier, FOUNDING_INDEX, envelope};
 use crate::mvcc::MvccError;
+use crate::node::{cluster::members, requests::ids};
 use crate::raft::{Entry, HardState, LogIndex, LogPosition, RestoreError, Term};
 use crate::version::{self, TooOld};
 

@@ -30,11 +30,11 @@ struct Wait {
 impl Node {
     /// Reports that a log segment could not be created because the disk is full.
     pub(in crate::node) fn handle_log_no_space(&mut self, op: wal::OpId) {
-        self.log.no_space(op);
-        self.log_space.retry_ms = Some(self.now_ms + LOG_RETRY_MS);
-        if std::mem::take(&mut self.log_space.has_removed) {
+        self.log.writer.no_space(op);
+        self.log.space.retry_ms = Some(self.now_ms + LOG_RETRY_MS);
+        if std::mem::take(&mut self.log.space.has_removed) {
             // The creation may have been attempted before that removal finished.
-            return self.log.retry_space();
+            return self.log.writer.retry_space();
         }
         if self.release_held_log() {
             return;
@@ -43,7 +43,7 @@ impl Node {
             Some(index) => {
                 let until_ms = self.now_ms + LOG_CHECKPOINT_WAIT_MS;
                 // Keep the first deadline, so that repeated failures cannot postpone the alarm forever.
-                self.log_space.wait.get_or_insert(Wait { index, until_ms });
+                self.log.space.wait.get_or_insert(Wait { index, until_ms });
             }
             None => self.raise_nospace(),
         }
@@ -62,8 +62,8 @@ impl Node {
     /// index of that segment's last entry, or `None` if a checkpoint would not help.
     fn checkpoint_oldest_segment(&mut self) -> Option<u64> {
         // The newest segment and the newest entry always stay.
-        self.log.segments().nth(1)?;
-        let index = self.log.segments().next()?.index_max;
+        self.log.writer.segments().nth(1)?;
+        let index = self.log.writer.segments().next()?.index_max;
         // `release_log` keeps the entries that are still in memory, so a checkpoint would not free their segment.
         let is_unneeded =
             index <= self.raft.start_index().0 && index < self.raft.persisted_index().0;
@@ -79,13 +79,13 @@ impl Node {
     /// On a full disk, retries the creation of a WAL segment when that is due. Raises NOSPACE if the store checkpoint
     /// that should free a segment takes too long.
     pub(in crate::node) fn check_log_space(&mut self) {
-        if self.log_space.retry_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_some() {
-            self.log.retry_space();
+        if self.log.space.retry_ms.take_if(|at_ms| *at_ms <= self.now_ms).is_some() {
+            self.log.writer.retry_space();
         }
-        let Some(Wait { index, until_ms }) = self.log_space.wait else { return };
+        let Some(Wait { index, until_ms }) = self.log.space.wait else { return };
         let store = &self.applier.store;
-        if store.durable_mark() >= index || !self.log.is_short_of_space() {
-            self.log_space.wait = None;
+        if store.durable_mark() >= index || !self.log.writer.is_short_of_space() {
+            self.log.space.wait = None;
             return;
         }
         // A checkpoint that has not begun may itself run out of space. The alarm and deletions then need space in the
@@ -97,7 +97,8 @@ impl Node {
     }
 
     fn is_log_nearly_full(&self) -> bool {
-        let segment_bytes = self.log.segments().last().map_or(0, |segment| segment.bytes);
-        self.log.room_bytes() < self.log.pending_bytes() as u64 + segment_bytes / LOG_RESERVE_SHARE
+        let segment_bytes = self.log.writer.segments().last().map_or(0, |segment| segment.bytes);
+        self.log.writer.room_bytes()
+            < self.log.writer.pending_bytes() as u64 + segment_bytes / LOG_RESERVE_SHARE
     }
 }

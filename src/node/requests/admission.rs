@@ -56,13 +56,16 @@ impl Node {
     }
 
     pub(crate) fn large_proposal_bytes(&self) -> usize {
-        self.proposals.large.bytes
+        self.requests.proposals.large.bytes
     }
 
     /// Whether a large client request of `bytes` bytes may be proposed now. If not, the request has to wait.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
-        let room =
-            if self.proposals.large.is_slow(self.now_ms) { 0 } else { self.dirty_budget_bytes() };
+        let room = if self.requests.proposals.large.is_slow(self.now_ms) {
+            0
+        } else {
+            self.dirty_budget_bytes()
+        };
         // The lower bound keeps large writes moving, however far behind the checkpoints are.
         let open_max = room.clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
         !self.is_choked()
@@ -95,7 +98,7 @@ impl Node {
     /// uncommitted or not yet on this member's disk.
     fn backlog_allows(&self, bytes: usize, max: usize) -> bool {
         // An entry is usually both uncommitted and unwritten, so the sum would count it twice.
-        let backlog = self.raft.uncommitted_bytes().max(self.log.pending_bytes());
+        let backlog = self.raft.uncommitted_bytes().max(self.log.writer.pending_bytes());
         // Small writes may keep the backlog above zero indefinitely, so a small backlog always admits a proposal.
         backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max
     }

@@ -1,8 +1,8 @@
 //! Applies committed entries in batches, and reports each outcome for the request that waits for it.
 
+use crate::apply::envelope;
 use crate::node::limits::{APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE};
 use crate::node::{Node, Output};
-use crate::apply::envelope;
 use crate::raft::{EntryKind, LogIndex};
 use crate::store::Corruption;
 
@@ -15,19 +15,19 @@ impl Node {
     ) -> Result<bool, Corruption> {
         let (mut applied, mut bytes) = (0, 0);
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
-        let open = self.proposals.len().max(self.committed.len());
+        let open = self.requests.proposals.len().max(self.requests.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
         let (mut is_changed, mut requests) = (false, None);
         // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
         self.applier.mvcc.set_compression(self.may_compress());
         while !is_changed
             && self.can_apply()
-            && let Some(entry) = self.committed.pop_front()
+            && let Some(entry) = self.requests.committed.pop_front()
         {
             // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
             let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
             if is_enough || (applied > 0 && envelope::is_compaction(&entry.data)) {
-                self.committed.push_front(entry);
+                self.requests.committed.push_front(entry);
                 break;
             }
             if self.applier.applied_index() == 0 {
@@ -49,7 +49,7 @@ impl Node {
                     self.apply_change(&entry)?
                 }
             };
-            self.checksums.add(&self.applier);
+            self.integrity.checksums.add(&self.applier);
             self.report_outcome(outcome, output);
         }
         if applied > 0 {
@@ -61,7 +61,7 @@ impl Node {
             let index = self.applier.applied_index();
             self.raft.applied(LogIndex(index));
             self.compact_log();
-            if self.replays_to.take_if(|last| *last <= index).is_some() {
+            if self.requests.replays_to.take_if(|last| *last <= index).is_some() {
                 self.background.checkpoint.replayed();
             }
         }
@@ -70,7 +70,7 @@ impl Node {
 
     /// Whether the next committed entry can be applied without waiting for the disk.
     pub(in crate::node) fn can_apply(&self) -> bool {
-        self.committed.front().is_some_and(|entry| !self.cold.holds(entry.index))
+        self.requests.committed.front().is_some_and(|entry| !self.requests.cold.holds(entry.index))
             && !self.holds_replay()
     }
 

@@ -7,14 +7,14 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::node::Node;
-use crate::node::limits::{AUDIT_GAP_CHANGES_MAX, AUDIT_ORIGINS_MAX};
 use crate::apply::envelope::{Cause, Request};
 use crate::apply::{Applier, FOUNDING_INDEX, Outcome};
 use crate::audit::{Fields, Log, Position};
 use crate::auth::{self, Identity};
 use crate::membership::Change;
 use crate::mvcc::{MvccError, Revision};
+use crate::node::Node;
+use crate::node::limits::{AUDIT_GAP_CHANGES_MAX, AUDIT_ORIGINS_MAX};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::raft::Entry;
 use crate::store::Corruption;
@@ -62,7 +62,7 @@ impl Node {
         };
         let (logged_to, origins) =
             (own.map_or(0, |last| last.index), vec![None; AUDIT_ORIGINS_MAX]);
-        self.audit = Some(Box::new(Audit { log, logged_to, origins }));
+        self.requests.audit = Some(Box::new(Audit { log, logged_to, origins }));
         gap.inspect(|cause| self.audit_gap(cause));
     }
 
@@ -84,16 +84,16 @@ impl Node {
     /// The position for a line that belongs to no entry. `None` while entries are applied again that the log has.
     pub(crate) fn audit_position(&self) -> Option<u64> {
         Some(self.applier.applied_index())
-            .filter(|index| self.audit.as_ref().is_some_and(|it| it.logged_to <= *index))
+            .filter(|index| self.requests.audit.as_ref().is_some_and(|it| it.logged_to <= *index))
     }
 
     pub(crate) fn audit_log(&mut self) -> Option<&mut Log> {
-        self.audit.as_mut().map(|audit| &mut audit.log)
+        self.requests.audit.as_mut().map(|audit| &mut audit.log)
     }
 
     /// Records the fields that describe the client of the proposal `id`.
     pub(crate) fn note_origin(&mut self, id: u64, origin: Arc<Fields>) {
-        if let Some(audit) = &mut self.audit {
+        if let Some(audit) = &mut self.requests.audit {
             audit.origins[id as usize % AUDIT_ORIGINS_MAX] = Some((id, origin));
         }
     }
@@ -105,7 +105,8 @@ impl Node {
         now_ms: u64,
     ) -> Result<Outcome, Corruption> {
         let (index, term, unix_ms) = (entry.index.0, entry.term.0, self.unix_ms());
-        let Some(audit) = self.audit.as_mut().filter(|audit| audit.logged_to < index) else {
+        let Some(audit) = self.requests.audit.as_mut().filter(|audit| audit.logged_to < index)
+        else {
             return self.applier.apply(index, term, &entry.data, now_ms);
         };
         let before = self.applier.mvcc.current_revision();
@@ -118,7 +119,8 @@ impl Node {
 
     pub(in crate::node) fn audit_change(&mut self, id: u64, change: &Change) {
         let (applier, unix_ms) = (&self.applier, self.unix_ms());
-        let Some(audit) = self.audit.as_mut().filter(|it| it.logged_to < applier.applied_index())
+        let Some(audit) =
+            self.requests.audit.as_mut().filter(|it| it.logged_to < applier.applied_index())
         else {
             return;
         };
@@ -136,7 +138,7 @@ impl Node {
     /// Logs that the state may have changes for which the log has no lines.
     pub(in crate::node) fn audit_gap(&mut self, cause: &str) {
         let applied = Applied { applier: &self.applier, id: 0, user: "", unix_ms: self.unix_ms() };
-        if let Some(audit) = &mut self.audit {
+        if let Some(audit) = &mut self.requests.audit {
             audit.write(applied, "gap", |line| _ = line.text("cause", cause));
         }
     }

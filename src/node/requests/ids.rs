@@ -74,7 +74,11 @@ pub(in crate::node) fn by_clock(
 ///
 /// The result leaves a large gap after those IDs, because proposals that were in flight at the last exit may be missing
 /// on disk. The gap is random, so that two starts differ even if the first one wrote no ID to disk.
-pub(in crate::node) fn first_id(member_id: u64, known: impl Iterator<Item = u64>, random: u64) -> u64 {
+pub(in crate::node) fn first_id(
+    member_id: u64,
+    known: impl Iterator<Item = u64>,
+    random: u64,
+) -> u64 {
     let count = match last_count(member_id, known) {
         Some(last) if (COUNT_FIRST..COUNT_LAST).contains(&last) => {
             // The gap is at least 2^20, plus a random number below 2^34.

@@ -19,12 +19,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message;
 
-use crate::node::limits::{LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS};
-use crate::node::message::PeerMessage;
-use crate::node::{Node, Output};
 use crate::apply::Notice;
 use crate::apply::envelope::Kind;
 use crate::lease::LeaseId;
+use crate::node::limits::{LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS};
+use crate::node::message::PeerMessage;
+use crate::node::{Node, Output};
 use crate::proto::etcdserverpb::{LeaseCheckpoint, LeaseCheckpointRequest};
 use crate::raft::{NodeId, Term};
 use crate::version;
@@ -127,7 +127,7 @@ impl Node {
     }
 
     pub fn checkpoint_leases_every(&mut self, interval_ms: u64) {
-        self.lease_requests.checkpoint_ms = Some(interval_ms);
+        self.requests.leases.checkpoint_ms = Some(interval_ms);
     }
 
     pub(in crate::node) fn propose_lease_checkpoints(&mut self) {
@@ -135,16 +135,16 @@ impl Node {
             return;
         }
         let (now_ms, term) = (self.now_ms, self.raft.term());
-        if self.lease_requests.resumed_term != term {
+        if self.requests.leases.resumed_term != term {
             // A leader that is caught up has applied all checkpoints of former leaders.
             if self.is_caught_up() {
-                self.lease_requests.resumed_term = term;
+                self.requests.leases.resumed_term = term;
                 self.applier.lessor.resume(now_ms, self.options.election_ms);
             }
             return;
         }
-        let Some(interval_ms) = self.lease_requests.checkpoint_ms else { return };
-        let renewing = &self.lease_requests.renewing;
+        let Some(interval_ms) = self.requests.leases.checkpoint_ms else { return };
+        let renewing = &self.requests.leases.renewing;
         let due = self.applier.lessor.checkpoints(now_ms, interval_ms);
         // A checkpoint after the entry that clears it would make the next leader expire a renewed lease early.
         let due = due.into_iter().filter(|(lease, _)| !renewing.contains_key(lease));
@@ -159,7 +159,7 @@ impl Node {
 
     fn start_lease_request(&mut self, kind: RequestKind, lease: LeaseId) -> u64 {
         let (from, now_ms) = (self.raft.id(), self.now_ms);
-        let leases = &mut self.lease_requests;
+        let leases = &mut self.requests.leases;
         leases.last_number += 1;
         let number = leases.last_number;
         if leases.pending.len() >= LEASE_REQUESTS_MAX {
@@ -177,13 +177,13 @@ impl Node {
     /// Sends the pending lease request with ID `number` to the leader. Without a known leader, the request waits for
     /// its next retry.
     fn forward_lease_request(&mut self, number: u64) {
-        let Some(pending) = self.lease_requests.pending.get_mut(&number) else { return };
+        let Some(pending) = self.requests.leases.pending.get_mut(&number) else { return };
         pending.retry_ms = self.now_ms + LEASE_RETRY_MS;
         let request = pending.request;
         let LeaseId(lease) = request.lease;
         match self.raft.leader() {
             // The leader's own requests need the confirmation of its leadership too.
-            Some(leader) if leader == self.raft.id() => self.lease_requests.new.push(request),
+            Some(leader) if leader == self.raft.id() => self.requests.leases.new.push(request),
             Some(leader) => {
                 let message = match request.kind {
                     RequestKind::Renew => PeerMessage::LeaseRenew { context: number, lease },
@@ -202,7 +202,12 @@ impl Node {
         self.accept_lease_request(LeaseRequest { from, number, kind: RequestKind::Renew, lease });
     }
 
-    pub(in crate::node) fn handle_lease_time_to_live(&mut self, from: NodeId, number: u64, lease: i64) {
+    pub(in crate::node) fn handle_lease_time_to_live(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        lease: i64,
+    ) {
         let lease = LeaseId(lease);
         self.accept_lease_request(LeaseRequest {
             from,
@@ -214,8 +219,8 @@ impl Node {
 
     fn accept_lease_request(&mut self, request: LeaseRequest) {
         // Dropping a request is safe, because its sender retries.
-        if self.raft.is_leader() && self.lease_requests.new.len() < LEASE_REQUESTS_MAX {
-            self.lease_requests.new.push(request);
+        if self.raft.is_leader() && self.requests.leases.new.len() < LEASE_REQUESTS_MAX {
+            self.requests.leases.new.push(request);
         }
     }
 
@@ -223,24 +228,25 @@ impl Node {
     /// this member still leads before it responds to them.
     pub(in crate::node) fn confirm_lease_requests(&mut self) {
         self.retry_lease_requests();
-        if self.lease_requests.new.is_empty() {
+        if self.requests.leases.new.is_empty() {
             return;
         }
-        let requests = std::mem::take(&mut self.lease_requests.new);
+        let requests = std::mem::take(&mut self.requests.leases.new);
         let read = self.read();
-        self.lease_requests.confirming.push_back((read, requests));
+        self.requests.leases.confirming.push_back((read, requests));
     }
 
     fn retry_lease_requests(&mut self) {
         let now_ms = self.now_ms;
-        if self.lease_requests.pending.is_empty() || now_ms < self.lease_requests.next_scan_ms {
+        if self.requests.leases.pending.is_empty() || now_ms < self.requests.leases.next_scan_ms {
             return;
         }
         // The scan below visits all pending requests, so it runs only once per heartbeat interval.
-        self.lease_requests.next_scan_ms = now_ms + self.options.heartbeat_ms;
+        self.requests.leases.next_scan_ms = now_ms + self.options.heartbeat_ms;
         let patience_ms = self.options.patience_ms;
         let timed_out: Vec<u64> = self
-            .lease_requests
+            .requests
+            .leases
             .pending
             .iter()
             // IDs are in order of arrival, so the requests that have timed out come first.
@@ -251,9 +257,9 @@ impl Node {
             self.complete_lease_request(number, LeaseResponse::Lost);
         }
         let due =
-            self.lease_requests.pending.iter().filter(|(_, pending)| pending.retry_ms <= now_ms);
+            self.requests.leases.pending.iter().filter(|(_, pending)| pending.retry_ms <= now_ms);
         // Requests that wait for a revocation on this member need no retry.
-        let expiring = &self.lease_requests.expiring;
+        let expiring = &self.requests.leases.expiring;
         let due: Vec<u64> = due
             .filter(|(_, pending)| !expiring.contains_key(&pending.request.lease))
             .map(|(number, _)| *number)
@@ -267,7 +273,7 @@ impl Node {
     /// the lease requests that waited for it if `is_confirmed`, and otherwise drops them. Returns false if no lease
     /// request waited for it.
     pub(in crate::node) fn lease_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
-        let confirming = &mut self.lease_requests.confirming;
+        let confirming = &mut self.requests.leases.confirming;
         let Some(index) = confirming.iter().position(|(id, _)| *id == read) else {
             return false;
         };
@@ -288,7 +294,7 @@ impl Node {
             RequestKind::Renew if lessor.is_expired(lease, now_ms) => {
                 // The revocation may already be in the log, so the lease cannot be renewed. And a client must not hear
                 // that it is gone while its keys still exist.
-                let waiting = self.lease_requests.expiring.entry(lease).or_default();
+                let waiting = self.requests.leases.expiring.entry(lease).or_default();
                 // A retry of a request that is already waiting must not add a second copy.
                 if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
                     && waiting.len() < LEASE_REQUESTS_MAX
@@ -316,8 +322,8 @@ impl Node {
             return self.applier.lessor.is_checkpointed(lease);
         }
         // Below that level, only etcd members store checkpoints, and this member cannot see them.
-        let (term, ended) = &self.lease_requests.ended_for_etcd;
-        self.lease_requests.checkpoint_ms.is_some()
+        let (term, ended) = &self.requests.leases.ended_for_etcd;
+        self.requests.leases.checkpoint_ms.is_some()
             && self.etcd_members() > 0
             && self.applier.lessor.contains(lease)
             && !(*term == self.raft.term() && ended.contains(&lease))
@@ -328,15 +334,15 @@ impl Node {
     fn clear_lease_checkpoint(&mut self, request: LeaseRequest) {
         let lease = request.lease;
         // One entry serves all renewals of this lease that arrive until it is applied.
-        if !self.lease_requests.renewing.contains_key(&lease) {
+        if !self.requests.leases.renewing.contains_key(&lease) {
             let checkpoints = vec![LeaseCheckpoint { id: lease.0, remaining_ttl: 0 }];
             let encoded = LeaseCheckpointRequest { checkpoints }.encode_to_vec();
             // If the proposal fails, the requesting member retries.
             let proposal = self.propose_as_leader(None, Kind::LeaseCheckpoint, &encoded);
             let Some(proposal) = proposal else { return };
-            self.lease_requests.renewing.insert(lease, (proposal, Vec::new()));
+            self.requests.leases.renewing.insert(lease, (proposal, Vec::new()));
         }
-        let Some((_, waiting)) = self.lease_requests.renewing.get_mut(&lease) else { return };
+        let Some((_, waiting)) = self.requests.leases.renewing.get_mut(&lease) else { return };
         if !waiting.iter().any(|w| (w.from, w.number) == (request.from, request.number))
             && waiting.len() < LEASE_REQUESTS_MAX
         {
@@ -347,25 +353,25 @@ impl Node {
     /// Resumes the keep-alive requests whose lease checkpoint has now been cleared. A lease checkpoint is a remaining
     /// TTL that was saved in the log; a keep-alive has to wait until a log entry clears it.
     fn renew_after_checkpoints(&mut self) {
-        if self.lease_requests.renewing.is_empty() {
+        if self.requests.leases.renewing.is_empty() {
             return;
         }
-        let renewing = std::mem::take(&mut self.lease_requests.renewing);
+        let renewing = std::mem::take(&mut self.requests.leases.renewing);
         let (waiting, ended): (BTreeMap<_, _>, BTreeMap<_, _>) =
             renewing.into_iter().partition(|(lease, (proposal, _))| {
-                self.may_have_checkpoint(*lease) && self.proposals.is_open(*proposal)
+                self.may_have_checkpoint(*lease) && self.requests.proposals.is_open(*proposal)
             });
         // A deposed leader drops the renewals. Their senders retry with the next leader.
         if self.raft.is_leader() {
             if self.applier.level < version::LEASE_CHECKPOINTS {
-                let (term, leases) = &mut self.lease_requests.ended_for_etcd;
+                let (term, leases) = &mut self.requests.leases.ended_for_etcd;
                 if std::mem::replace(term, self.raft.term()) != *term {
                     // Another leader may have made new checkpoints since that term.
                     leases.clear();
                 }
                 leases.extend(ended.keys());
             }
-            self.lease_requests.renewing = waiting;
+            self.requests.leases.renewing = waiting;
             let requests = ended.into_values().flat_map(|(_, requests)| requests);
             // Run all checks again: the lease may have expired meanwhile.
             requests.for_each(|request| self.serve_lease_request(request));
@@ -391,8 +397,8 @@ impl Node {
     /// Completes one of this member's pending lease requests.
     pub(in crate::node) fn complete_lease_request(&mut self, number: u64, response: LeaseResponse) {
         // A retried request may get two responses. Only the first one counts.
-        if self.lease_requests.pending.remove(&number).is_some() {
-            self.lease_requests.responses.push((number, response));
+        if self.requests.leases.pending.remove(&number).is_some() {
+            self.requests.leases.responses.push((number, response));
         }
     }
 
@@ -403,18 +409,18 @@ impl Node {
         self.renew_after_checkpoints();
         if !self.raft.is_leader() {
             // The next leader extends all leases, so these may never be revoked. The senders retry with it.
-            self.lease_requests.expiring.clear();
+            self.requests.leases.expiring.clear();
         }
-        let LeaseRequests { expiring, ended_for_etcd: (_, ended), .. } = &self.lease_requests;
+        let LeaseRequests { expiring, ended_for_etcd: (_, ended), .. } = &self.requests.leases;
         if !expiring.is_empty() || !ended.is_empty() {
             for notice in &output.notices {
                 let Notice::LeaseRevoked(lease) = notice else { continue };
-                self.lease_requests.ended_for_etcd.1.remove(lease);
-                for request in self.lease_requests.expiring.remove(lease).unwrap_or_default() {
+                self.requests.leases.ended_for_etcd.1.remove(lease);
+                for request in self.requests.leases.expiring.remove(lease).unwrap_or_default() {
                     self.send_lease_response(request, LeaseResponse::Renewed { ttl_s: 0 });
                 }
             }
         }
-        output.lease_answers.append(&mut self.lease_requests.responses);
+        output.lease_answers.append(&mut self.requests.leases.responses);
     }
 }

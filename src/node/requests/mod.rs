@@ -4,7 +4,67 @@ pub(super) mod admission;
 pub(super) mod apply_loop;
 pub(super) mod audit;
 pub(super) mod ids;
+mod lease_expiry;
 pub(super) mod lease_requests;
 pub(super) mod prefetch;
 pub(super) mod proposals;
+mod quota;
+mod reads;
 pub(super) mod root_user;
+
+use std::collections::VecDeque;
+
+use super::Refusal;
+use crate::raft::{Entry, LogIndex};
+use lease_requests::LeaseRequests;
+use prefetch::Cold;
+use proposals::{Deduplicator, Proposals};
+use root_user::RootUser;
+
+/// The requests in progress, and the committed entries that wait to be applied.
+pub(super) struct Requests {
+    /// Committed entries that were not applied yet.
+    pub committed: VecDeque<Entry>,
+    /// The log index at which replay at startup ends: the last entry that was in the log then. `None` once that entry
+    /// is applied.
+    replays_to: Option<u64>,
+    /// Linearizable reads that wait until their read index is applied, as (read ID, read index).
+    pub reads: VecDeque<(u64, LogIndex)>,
+    pub lost_reads: Vec<u64>,
+    last_read: u64,
+    pub proposals: Proposals,
+    pub dedup: Deduplicator,
+    pub refusals: Vec<(u64, Refusal)>,
+    pub next_id: u64,
+    pub leases: LeaseRequests,
+    /// Number of expired leases that this member has proposed to revoke as leader, for metrics.
+    expired_leases: u64,
+    cold: Cold,
+    /// The earliest time at which to propose the NOSPACE alarm again.
+    pub nospace_retry_ms: u64,
+    /// Set while this member must not serve, because it has not seen authentication on yet.
+    pub root_user: Option<RootUser>,
+    audit: Option<Box<audit::Audit>>,
+}
+
+impl Requests {
+    pub fn new(first_id: u64, replays_to: Option<u64>) -> Requests {
+        Requests {
+            committed: VecDeque::new(),
+            replays_to,
+            reads: VecDeque::new(),
+            lost_reads: Vec::new(),
+            last_read: 0,
+            proposals: Proposals::default(),
+            dedup: Deduplicator::default(),
+            refusals: Vec::new(),
+            next_id: first_id,
+            leases: LeaseRequests::new(first_id),
+            expired_leases: 0,
+            cold: Cold::default(),
+            nospace_retry_ms: 0,
+            root_user: None,
+            audit: None,
+        }
+    }
+}

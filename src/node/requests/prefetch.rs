@@ -13,13 +13,13 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use crate::apply::Applier;
+use crate::apply::envelope::{self, Request};
+use crate::mvcc::ResidencyProbe;
 use crate::node::Node;
 use crate::node::limits::{
     COLD_FOUND_MS, COLD_LOADS_MAX, COLD_MS, COLD_PARTS_MAX, COLD_SAMPLE_MS, COLD_TIMEOUT_MS,
 };
-use crate::apply::Applier;
-use crate::apply::envelope::{self, Request};
-use crate::mvcc::ResidencyProbe;
 use crate::raft::{Entry, EntryKind, LogIndex};
 use crate::store::Missing;
 
@@ -86,7 +86,7 @@ impl Node {
     /// keeps the job's state between calls. Call again after each completed prefetch.
     pub fn waits_for_pages(&mut self, wait: &mut PageWait, slice: impl FnOnce(&Applier)) -> bool {
         // Without a driver that loads pages, the job would wait forever.
-        if self.cold.has_loader && !self.is_loading(*wait) {
+        if self.requests.cold.has_loader && !self.is_loading(*wait) {
             // Keep the start time across loads, so that the timeout covers the whole wait.
             let since_ms = wait.0.map_or(self.now_ms, |(_, since_ms)| since_ms);
             wait.0 = self.load_missing(since_ms, slice).map(|load| (load, since_ms));
@@ -96,18 +96,18 @@ impl Node {
 
     /// Whether a request or job has recently needed a store page that was not in memory.
     pub fn is_cold(&self) -> bool {
-        self.now_ms < self.cold.until_ms
+        self.now_ms < self.requests.cold.until_ms
     }
 
     pub fn is_loading(&self, wait: PageWait) -> bool {
         wait.0.is_some_and(|(load, _)| {
             // The load is either still collecting ranges, or in flight.
-            load == self.cold.next || self.cold.in_flight.contains_key(&load)
+            load == self.requests.cold.next || self.requests.cold.in_flight.contains_key(&load)
         })
     }
 
     fn load_missing(&mut self, since_ms: u64, read: impl FnOnce(&Applier)) -> Option<u64> {
-        let (now_ms, cold) = (self.now_ms, &mut self.cold);
+        let (now_ms, cold) = (self.now_ms, &mut self.requests.cold);
         let should_probe = now_ms < cold.until_ms || now_ms >= cold.sample_ms;
         // `None` is always safe: the request then reads its pages itself, and blocks the thread meanwhile.
         if !should_probe
@@ -134,7 +134,7 @@ impl Node {
     }
 
     pub(in crate::node) fn poll_page_load(&mut self) -> Option<PageLoad> {
-        let cold = &mut self.cold;
+        let cold = &mut self.requests.cold;
         cold.has_loader = true;
         if cold.wanted.is_empty() || cold.in_flight.len() == COLD_LOADS_MAX {
             return None;
@@ -145,11 +145,11 @@ impl Node {
     }
 
     pub(in crate::node) fn handle_page_load(&mut self, number: u64) {
-        for part in self.cold.in_flight.remove(&number).unwrap_or_default() {
+        for part in self.requests.cold.in_flight.remove(&number).unwrap_or_default() {
             self.applier.store.note_found(part);
         }
         let loaded: Vec<_> =
-            self.cold.entries.extract_if(.., |_, entry| entry.load == number).collect();
+            self.requests.cold.entries.extract_if(.., |_, entry| entry.load == number).collect();
         for (index, entry) in loaded {
             // A loaded inner node may point to further pages that are missing.
             self.probe_entry(index, &entry.data, entry.since_ms);
@@ -166,7 +166,7 @@ impl Node {
     /// Prefetches the store pages for committed entries that are replayed at startup. Other entries get their prefetch
     /// when they are appended to the log.
     pub(in crate::node) fn load_for_replay(&mut self, entries: &[Entry]) {
-        if let Some(last) = self.replays_to.filter(|_| self.cold.has_loader) {
+        if let Some(last) = self.requests.replays_to.filter(|_| self.requests.cold.has_loader) {
             self.load_for_entries(
                 &entries[..entries.partition_point(|entry| entry.index.0 <= last)],
             );
@@ -183,7 +183,10 @@ impl Node {
             }
         });
         if let Some(load) = load {
-            self.cold.entries.insert(index, Waiting { load, data: data.clone(), since_ms });
+            self.requests
+                .cold
+                .entries
+                .insert(index, Waiting { load, data: data.clone(), since_ms });
         }
     }
 }

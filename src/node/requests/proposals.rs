@@ -18,15 +18,15 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 
 use super::admission::LargeProposals;
+use crate::apply::Outcome;
+use crate::apply::envelope::{self, DecodedEntry, Kind, Request};
+use crate::auth::Identity;
+use crate::mutants::{self, Mutant};
 use crate::node::limits::{
     DEDUP_IDS_MAX, FORWARDED_BYTES_MAX, LARGE_REQUEST_BYTES, LOG_PENDING_BYTES_MAX,
 };
 use crate::node::message::{PeerMessage, Refusal};
 use crate::node::{Node, Output, cluster::members};
-use crate::apply::Outcome;
-use crate::apply::envelope::{self, DecodedEntry, Kind, Request};
-use crate::auth::Identity;
-use crate::mutants::{self, Mutant};
 use crate::raft::{self, EntryKind, NodeId, Term};
 
 /// Why a request did not become an entry.
@@ -280,12 +280,12 @@ impl Deduplicator {
 
 impl Node {
     pub fn pending_proposals(&self) -> usize {
-        self.proposals.len()
+        self.requests.proposals.len()
     }
 
     /// The number of proposals that have failed since startup.
     pub fn failed_proposals(&self) -> u64 {
-        self.proposals.failed_total
+        self.requests.proposals.failed_total
     }
 
     /// Proposes an encoded request of type `kind` through the current leader. Returns the ID that its outcome will
@@ -318,7 +318,7 @@ impl Node {
         self.check_pending_limit()?;
         let id = self.fresh_id();
         let mut entry = envelope::wrap_for(who.unwrap_or(envelope::NOBODY), id, kind, request);
-        if let Some(cause) = cause.filter(|_| self.audit.is_some()) {
+        if let Some(cause) = cause.filter(|_| self.requests.audit.is_some()) {
             cause.mark(&mut entry);
         }
         if entry.len() > self.options.request_bytes_max {
@@ -329,8 +329,8 @@ impl Node {
         self.omitted_by_etcd().mark(&mut entry);
         self.submit(id, EntryKind::Normal, entry)?;
         // `submit` may already have failed the proposal, and then nothing would release these bytes.
-        if request.len() > LARGE_REQUEST_BYTES && self.proposals.find(id).is_some() {
-            self.proposals.large.insert(id, request.len(), self.now_ms);
+        if request.len() > LARGE_REQUEST_BYTES && self.requests.proposals.find(id).is_some() {
+            self.requests.proposals.large.insert(id, request.len(), self.now_ms);
         }
         Ok(id)
     }
@@ -350,19 +350,19 @@ impl Node {
         // The only revocations that a leader decides are expiries.
         let cause = (kind == Kind::LeaseRevoke).then_some(envelope::Cause::LeaseExpired);
         let id = self.propose_because(who, kind as u32, request, cause).ok()?;
-        if self.proposals.find(id)?.is_waiting {
+        if self.requests.proposals.find(id)?.is_waiting {
             // The log has no capacity for the entry.
-            self.proposals.close(id);
+            self.requests.proposals.close(id);
             return None;
         }
         // Without its entry, the proposal cannot be forwarded after this member is deposed.
-        self.proposals.abandon(id);
+        self.requests.proposals.abandon(id);
         Some(id)
     }
 
     /// Sets the time from which the pending proposal `id` is no longer sent to a leader.
     pub(crate) fn set_proposal_deadline(&mut self, id: u64, deadline_ms: u64) {
-        if let Some(open) = self.proposals.find(id)
+        if let Some(open) = self.requests.proposals.find(id)
             && !mutants::is_on(Mutant::AbandonedWriteRepeated)
         {
             open.deadline_ms = deadline_ms;
@@ -372,7 +372,7 @@ impl Node {
     /// Prevents a retry of proposal `id` if it seems lost in a leader change. The proposal still waits if there is no
     /// leader, and is still retried after an explicit rejection.
     pub(crate) fn propose_only_once(&mut self, id: u64) {
-        if let Some(open) = self.proposals.find(id) {
+        if let Some(open) = self.requests.proposals.find(id) {
             (open.is_once, open.term) = (true, None);
         }
     }
@@ -382,12 +382,13 @@ impl Node {
         if mutants::is_on(Mutant::AbandonedWriteRepeated) {
             return;
         }
-        ids.for_each(|id| self.proposals.abandon(id));
+        ids.for_each(|id| self.requests.proposals.abandon(id));
         self.messages.retain(|(_, message)| match message {
             PeerMessage::Propose { id, .. } | PeerMessage::Promote { id, .. } => {
-                let stays = self.proposals.find(*id).is_some_and(|open| open.entry.is_some());
+                let stays =
+                    self.requests.proposals.find(*id).is_some_and(|open| open.entry.is_some());
                 if !stays {
-                    self.proposals.large.remove(*id);
+                    self.requests.proposals.large.remove(*id);
                 }
                 stays
             }
@@ -396,7 +397,7 @@ impl Node {
     }
 
     pub(in crate::node) fn check_pending_limit(&self) -> Result<(), ProposeError> {
-        if self.proposals.len() >= self.options.pending_max {
+        if self.requests.proposals.len() >= self.options.pending_max {
             return Err(ProposeError::TooManyRequests);
         }
         Ok(())
@@ -415,15 +416,17 @@ impl Node {
             kind == EntryKind::Normal && self.raft.is_accepting() && !self.is_log_behind();
         if is_taken && self.raft.propose(entry.clone()).is_ok() {
             // Keep the entry: if this leader is deposed before the commit, it is retried with the next leader.
-            self.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
+            self.requests.proposals.insert(id, self.now_ms, Some((kind, entry))).term =
                 Some(self.raft.term());
             return Ok(());
         }
         // One request may be larger than the whole limit.
-        if self.proposals.bytes + entry.len() > FORWARDED_BYTES_MAX + self.request_bytes_max() {
+        if self.requests.proposals.bytes + entry.len()
+            > FORWARDED_BYTES_MAX + self.request_bytes_max()
+        {
             return Err(ProposeError::TooManyRequests);
         }
-        self.proposals.insert(id, self.now_ms, Some((kind, entry)));
+        self.requests.proposals.insert(id, self.now_ms, Some((kind, entry)));
         self.forward(id);
         Ok(())
     }
@@ -433,11 +436,11 @@ impl Node {
         // etcd ignores the term of a proposal, and may forward it to a later leader. So a new term does not prove it
         // lost.
         let keeps_term = self.raft.leader().is_some_and(|leader| !self.is_etcd(leader));
-        let Some(open) = self.proposals.find(id) else { return };
+        let Some(open) = self.requests.proposals.find(id) else { return };
         // The client has given up and may have written elsewhere since. A late attempt could overwrite that write.
         if open.deadline_ms <= self.now_ms || open.entry.is_none() {
-            self.proposals.large.remove(id);
-            return self.proposals.abandon(id);
+            self.requests.proposals.large.remove(id);
+            return self.requests.proposals.abandon(id);
         }
         open.term = (keeps_term && !open.is_once).then_some(self.raft.term());
         open.is_waiting = false;
@@ -458,9 +461,9 @@ impl Node {
                 let term = self.raft.term();
                 let message = PeerMessage::Propose { id, attempt, term, kind, entry };
                 self.messages.push((leader, message));
-                self.proposals.attempts_sent += 1;
-                let number = self.proposals.attempts_sent;
-                if let Some(open) = self.proposals.find(id).filter(|_| keeps_term) {
+                self.requests.proposals.attempts_sent += 1;
+                let number = self.requests.proposals.attempts_sent;
+                if let Some(open) = self.requests.proposals.find(id).filter(|_| keeps_term) {
                     open.sent_as = number;
                 }
                 return;
@@ -483,11 +486,12 @@ impl Node {
         }
         let term = self.raft.term();
         // The leader may have forgotten older attempts, and would append them twice.
-        let forgotten = self.proposals.attempts_sent.saturating_sub(DEDUP_IDS_MAX as u64 / 2);
-        for open in &mut self.proposals.queue {
+        let forgotten =
+            self.requests.proposals.attempts_sent.saturating_sub(DEDUP_IDS_MAX as u64 / 2);
+        for open in &mut self.requests.proposals.queue {
             if open.entry.is_none() || open.deadline_ms <= self.now_ms {
                 // The proposal is probably lost, and must not block other large writes.
-                self.proposals.large.remove(open.id);
+                self.requests.proposals.large.remove(open.id);
             }
             let is_sent = !open.is_waiting && open.term == Some(term) && open.sent_as > forgotten;
             if is_sent
@@ -514,7 +518,7 @@ impl Node {
     /// Whether this member's disk is too far behind to accept more entries. The followers may commit without it, but
     /// all unwritten entries stay in memory.
     fn is_log_behind(&self) -> bool {
-        self.log.pending_bytes() > LOG_PENDING_BYTES_MAX
+        self.log.writer.pending_bytes() > LOG_PENDING_BYTES_MAX
     }
 
     /// Handles a proposal that another member has forwarded.
@@ -537,11 +541,11 @@ impl Node {
         // attempt.
         let result = if !self.raft.is_leader() || self.raft.term() != term {
             // Do not reject a duplicate of an accepted attempt: the original may be in a log.
-            if self.dedup.is_known(from, id, attempt) {
+            if self.requests.dedup.is_known(from, id, attempt) {
                 return;
             }
             Err(Refusal::NotLeader)
-        } else if !self.dedup.take(from, id, attempt) {
+        } else if !self.requests.dedup.take(from, id, attempt) {
             // Stay silent on a duplicate: a rejection would make the sender retry an attempt that may be in the log.
             return;
         } else if !is_valid {
@@ -561,14 +565,14 @@ impl Node {
     /// Handles the refusal of one attempt to append proposal `id`. Schedules a retry if the reason is temporary, and
     /// otherwise fails the proposal.
     pub(in crate::node) fn refused(&mut self, id: u64, attempt: u64, refusal: Refusal) {
-        let Some(open) = self.proposals.find(id) else { return };
+        let Some(open) = self.requests.proposals.find(id) else { return };
         // A late rejection of an earlier attempt says nothing about the current one.
         if open.attempt != attempt {
             return;
         }
         if open.entry.is_none() {
             // The proposal was abandoned, so there is no retry. It only has to stop blocking other large writes.
-            return self.proposals.large.remove(id);
+            return self.requests.proposals.large.remove(id);
         }
         if open.is_duplicated && refusal == Refusal::NotLeader {
             // The peer may have accepted the first copy before a restart. Wait for the first entry of a later term.
@@ -577,28 +581,28 @@ impl Node {
         if matches!(refusal, Refusal::NotLeader | Refusal::Later) {
             if !std::mem::replace(&mut open.is_waiting, true) {
                 // Later rejections must not postpone the first retry indefinitely.
-                if self.proposals.waiting.is_empty() {
-                    self.proposals.retry_ms = self.now_ms + self.options.heartbeat_ms;
+                if self.requests.proposals.waiting.is_empty() {
+                    self.requests.proposals.retry_ms = self.now_ms + self.options.heartbeat_ms;
                 }
-                self.proposals.waiting.push(id);
+                self.requests.proposals.waiting.push(id);
             }
             return;
         }
-        self.proposals.close(id);
-        self.proposals.failed_total += 1;
-        self.refusals.push((id, refusal));
+        self.requests.proposals.close(id);
+        self.requests.proposals.failed_total += 1;
+        self.requests.refusals.push((id, refusal));
     }
 
     /// Fails the proposals to add a member that are still waiting for a leader.
     pub(in crate::node) fn refuse_additions(&mut self) {
-        let proposals = &mut self.proposals;
+        let proposals = &mut self.requests.proposals;
         for id in std::mem::take(&mut proposals.waiting) {
             let entry = proposals.find(id).and_then(|open| open.entry.as_ref());
             let adds = matches!(entry, Some((EntryKind::ConfChange, data)) if members::adds(data));
             if adds {
                 proposals.close(id);
                 proposals.failed_total += 1;
-                self.refusals.push((id, Refusal::Unhealthy));
+                self.requests.refusals.push((id, Refusal::Unhealthy));
             } else {
                 proposals.waiting.push(id);
             }
@@ -607,8 +611,8 @@ impl Node {
 
     /// Times out old proposals, and retries those that no leader has accepted.
     pub(in crate::node) fn retry_proposals(&mut self) {
-        self.proposals.expire(self.now_ms.saturating_sub(self.options.patience_ms));
-        let proposals = &mut self.proposals;
+        self.requests.proposals.expire(self.now_ms.saturating_sub(self.options.patience_ms));
+        let proposals = &mut self.requests.proposals;
         proposals.retry_lost(Term(self.applier.applied_term()));
         if proposals.waiting.is_empty()
             || self.raft.leader().is_none()
@@ -625,14 +629,14 @@ impl Node {
     /// Reports the outcome of an applied entry if this member proposed it, even if the proposal has timed out.
     pub(in crate::node) fn report_outcome(&mut self, outcome: Outcome, output: &mut Output) {
         if self.is_own(outcome.id) {
-            self.proposals.close(outcome.id);
+            self.requests.proposals.close(outcome.id);
             output.outcomes.push(outcome);
         }
     }
 
     /// Whether the proposal ID `id` is in the range that this process has issued since it started.
     fn is_own(&self, id: u64) -> bool {
-        id > self.options.first_id && id <= self.next_id
+        id > self.options.first_id && id <= self.requests.next_id
     }
 }
 

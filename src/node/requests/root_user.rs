@@ -2,8 +2,8 @@
 
 use prost::Message;
 
-use crate::node::Node;
 use crate::auth::Kind;
+use crate::node::Node;
 use crate::proto::etcdserverpb::{
     AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest, AuthUserGrantRoleRequest,
 };
@@ -20,17 +20,19 @@ impl Node {
     /// Keeps this member from serving until authentication is on. If it is off, sets the password of the user root and
     /// turns it on.
     pub(crate) fn require_root_user(&mut self, hashed_password: String) {
-        self.root_user = Some(RootUser { hashed_password, next_ms: 0 });
+        self.requests.root_user = Some(RootUser { hashed_password, next_ms: 0 });
     }
 
     pub(in crate::node) fn create_root_user(&mut self) {
-        if self.root_user.is_none() || !self.is_caught_up() {
+        if self.requests.root_user.is_none() || !self.is_caught_up() {
             return;
         }
         if self.applier.auth.is_enabled() {
-            self.root_user = None;
+            self.requests.root_user = None;
         }
-        let Some(root) = self.root_user.as_mut().filter(|root| root.next_ms <= self.now_ms) else {
+        let Some(root) =
+            self.requests.root_user.as_mut().filter(|root| root.next_ms <= self.now_ms)
+        else {
             return;
         };
         root.next_ms = self.now_ms + self.options.election_ms;

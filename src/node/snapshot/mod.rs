@@ -89,3 +89,13 @@ pub struct SnapshotCounts {
     pub sending: u64,
     pub receiving: u64,
 }
+
+/// The snapshot transfers of a member.
+#[derive(Default)]
+pub(super) struct Snapshots {
+    /// Snapshots that are being sent to other members.
+    outgoing: Outgoing,
+    /// The snapshot that is being received.
+    pub incoming: Option<Incoming>,
+    pub transferred: Vec<Transferred>,
+}

@@ -4,13 +4,13 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::node::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
-use crate::node::message::{PeerMessage, SnapshotMessage};
-use crate::node::{Node, OpenError, StopReason, cluster::members};
 use super::format::Writer;
 use super::{Arriving, SnapshotOp, Transferred};
 use crate::apply::{self, Applier, Notice};
 use crate::membership::Cluster;
+use crate::node::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
+use crate::node::message::{PeerMessage, SnapshotMessage};
+use crate::node::{Node, OpenError, StopReason, cluster::members};
 use crate::raft::{Body, Message, NodeId, Persist, SnapshotMeta, Term};
 use crate::store::{self, Store};
 
@@ -74,7 +74,7 @@ pub struct Incoming {
     next_ack_ms: u64,
     /// Log writes that Raft has requested since it accepted the snapshot, starting with the SNAPSHOT record. They are
     /// deferred until the snapshot is installed.
-    pub(in super::super) deferred: VecDeque<Persist>,
+    pub(in crate::node) deferred: VecDeque<Persist>,
 }
 
 impl Incoming {
@@ -82,7 +82,7 @@ impl Incoming {
         self.from
     }
 
-    pub(in super::super) fn is_installing(&self) -> bool {
+    pub(in crate::node) fn is_installing(&self) -> bool {
         matches!(self.stage, Stage::Installing { .. })
     }
 
@@ -98,13 +98,13 @@ impl Incoming {
 impl Node {
     /// The progress of the snapshot that this member is receiving, if any.
     pub fn arriving(&self) -> Option<Arriving> {
-        let incoming = self.incoming.as_ref()?;
+        let incoming = self.snapshots.incoming.as_ref()?;
         let (received, length) = (incoming.writer.taken(), incoming.writer.length());
         Some(Arriving { from: incoming.from, received, length })
     }
 
     /// Handles the message with which a leader announces a snapshot transfer. `number` identifies the transfer.
-    pub(in super::super) fn handle_offer(
+    pub(in crate::node) fn handle_offer(
         &mut self,
         from: NodeId,
         number: u64,
@@ -117,7 +117,7 @@ impl Node {
                 .send_snapshot_message(from, SnapshotMessage::Complete { transfer: number });
         }
         let leads = self.raft.leader() == Some(from);
-        if let Some(incoming) = &mut self.incoming {
+        if let Some(incoming) = &mut self.snapshots.incoming {
             if incoming.is(from, number) {
                 // The sender repeats its offer until it gets an acknowledgement, which may have been lost.
                 incoming.heard_ms = self.now_ms;
@@ -136,7 +136,7 @@ impl Node {
             // The new transfer cannot begin before the old file is removed. Its sender will repeat the offer.
             return;
         }
-        self.incoming = Some(Incoming {
+        self.snapshots.incoming = Some(Incoming {
             from,
             number,
             meta,
@@ -159,14 +159,14 @@ impl Node {
     }
 
     /// Handles a complete snapshot file from an etcd leader.
-    pub(in super::super) fn handle_database(
+    pub(in crate::node) fn handle_database(
         &mut self,
         from: NodeId,
         number: u64,
         meta: SnapshotMeta,
         cluster: Cluster,
     ) {
-        if self.incoming.is_some() {
+        if self.snapshots.incoming.is_some() {
             return self.send_snapshot_message(from, SnapshotMessage::Over { transfer: number });
         }
         let own = self.options.metadata;
@@ -179,20 +179,20 @@ impl Node {
         };
         // No chunks follow, so the length is 0.
         self.handle_offer(from, number, meta, 0);
-        if let Some(incoming) = &mut self.incoming {
+        if let Some(incoming) = &mut self.snapshots.incoming {
             incoming.becoming = Some(Box::new(becoming));
         }
     }
 
     /// Reports that the snapshot from an etcd member could not be imported.
-    pub(in super::super) fn handle_snapshot_unusable(&mut self) {
-        if let Some(incoming) = &mut self.incoming {
+    pub(in crate::node) fn handle_snapshot_unusable(&mut self) {
+        if let Some(incoming) = &mut self.snapshots.incoming {
             incoming.ops_out -= 1;
             self.reject_snapshot();
         }
     }
 
-    pub(in super::super) fn handle_chunk(
+    pub(in crate::node) fn handle_chunk(
         &mut self,
         from: NodeId,
         number: u64,
@@ -200,7 +200,8 @@ impl Node {
         data: &Bytes,
     ) {
         let (now_ms, dirty_bytes) = (self.now_ms, self.options.snapshot_dirty_bytes);
-        let Some(incoming) = self.incoming.as_mut().filter(|incoming| incoming.is(from, number))
+        let Some(incoming) =
+            self.snapshots.incoming.as_mut().filter(|incoming| incoming.is(from, number))
         else {
             return self.send_snapshot_message(from, SnapshotMessage::Over { transfer: number });
         };
@@ -229,8 +230,8 @@ impl Node {
     /// Finishes a snapshot whose data has all arrived. Replaces the sender's own records in the new store, such as its
     /// member ID, with this member's, and begins the checkpoint that makes the store durable.
     fn finish_receiving(&mut self) {
-        let (own, last_proposal) = (self.options.metadata, self.next_id);
-        let Some(incoming) = &mut self.incoming else { return };
+        let (own, last_proposal) = (self.options.metadata, self.requests.next_id);
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         let Some(store) = &mut incoming.store else { return };
         let position = incoming.meta.position;
         let at = (position.index.0, position.term.0);
@@ -247,7 +248,7 @@ impl Node {
 
     /// Discards the incoming snapshot as failed, and tells the sender.
     fn reject_snapshot(&mut self) {
-        let Some(incoming) = &mut self.incoming else { return };
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         incoming.discard();
         let (from, transfer) = (incoming.from, incoming.number);
         self.count_snapshot(from).receive_failed += 1;
@@ -255,10 +256,10 @@ impl Node {
     }
 
     /// Advances the incoming snapshot. Called once per event-loop iteration.
-    pub(in super::super) fn receive_snapshot(&mut self) {
+    pub(in crate::node) fn receive_snapshot(&mut self) {
         let (now_ms, heartbeat_ms) = (self.now_ms, self.options.heartbeat_ms);
         let dirty_bytes = self.options.snapshot_dirty_bytes;
-        let Some(incoming) = &mut self.incoming else { return };
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         let waits = now_ms < incoming.next_ack_ms;
         match incoming.stage {
             Stage::Receiving if incoming.acknowledged < incoming.writer.taken() => {
@@ -308,7 +309,7 @@ impl Node {
     fn open_received(&mut self) {
         let (now_ms, member_id) = (self.now_ms, self.options.metadata.member_id);
         let options = self.applier.options().clone();
-        let Some(incoming) = &mut self.incoming else { return };
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         let Some(store) = incoming.store.take() else { return };
         match open_member(store, member_id, options, now_ms) {
             Ok(applier) => {
@@ -333,7 +334,8 @@ impl Node {
     /// Passes a completely received snapshot to Raft, as a message from the current leader. This is safe even if an
     /// earlier leader sent the snapshot, because a snapshot contains only committed entries.
     fn pass_snapshot_to_raft(&mut self) {
-        let Some(incoming) = self.incoming.as_mut().filter(|i| i.stage == Stage::Durable) else {
+        let Some(incoming) = self.snapshots.incoming.as_mut().filter(|i| i.stage == Stage::Durable)
+        else {
             return;
         };
         let Some(leader) = self.raft.leader() else { return };
@@ -350,10 +352,10 @@ impl Node {
         self.send_snapshot_message(from, SnapshotMessage::Complete { transfer });
         // Raft has accepted the snapshot if its log now starts there.
         let is_wanted = self.raft.start_index() == position.index && before != position.index;
-        if let Some(incoming) = &mut self.incoming {
+        if let Some(incoming) = &mut self.snapshots.incoming {
             if is_wanted {
                 // The snapshot includes the committed entries that were waiting to be applied.
-                self.committed.clear();
+                self.requests.committed.clear();
                 incoming.stage = Stage::Installing { asked: false };
             } else {
                 incoming.discard();
@@ -362,9 +364,9 @@ impl Node {
     }
 
     /// The next file operation for the incoming snapshot.
-    pub(in super::super) fn poll_snapshot(&mut self) -> Option<SnapshotOp> {
-        let store_ops_out = self.store_ops_out;
-        let incoming = self.incoming.as_mut()?;
+    pub(in crate::node) fn poll_snapshot(&mut self) -> Option<SnapshotOp> {
+        let store_ops_out = self.background.store_ops_out;
+        let incoming = self.snapshots.incoming.as_mut()?;
         let is_idle = incoming.ops_out == 0;
         match &mut incoming.stage {
             Stage::Creating { asked: asked @ false } => {
@@ -396,8 +398,8 @@ impl Node {
     }
 
     /// Reports that the file for the incoming snapshot was created. `store` is the store in that file.
-    pub(in super::super) fn handle_snapshot_created(&mut self, store: Store) {
-        let Some(incoming) = &mut self.incoming else { return };
+    pub(in crate::node) fn handle_snapshot_created(&mut self, store: Store) {
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         incoming.ops_out -= 1;
         // The transfer may have been discarded while the file was being created.
         if let Stage::Creating { asked: true } = incoming.stage {
@@ -408,8 +410,8 @@ impl Node {
         }
     }
 
-    pub(in super::super) fn handle_snapshot_store_done(&mut self, op: store::OpId) {
-        let Some(incoming) = &mut self.incoming else { return };
+    pub(in crate::node) fn handle_snapshot_store_done(&mut self, op: store::OpId) {
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         incoming.ops_out -= 1;
         if let Some(store) = &mut incoming.store {
             store.op_done(op);
@@ -418,28 +420,28 @@ impl Node {
 
     /// Handles a disk that is too full for the incoming snapshot. `op` is the operation that could not grow the file,
     /// or `None` if the file could not be created. The transfer is aborted, and the sender retries later.
-    pub(in super::super) fn handle_snapshot_no_space(&mut self, op: Option<store::OpId>) {
-        let Some(incoming) = &mut self.incoming else { return };
+    pub(in crate::node) fn handle_snapshot_no_space(&mut self, op: Option<store::OpId>) {
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
         incoming.ops_out -= 1;
         if let (Some(op), Some(store)) = (op, &mut incoming.store) {
             store.no_space(op);
         }
         self.reject_snapshot();
         // Data that was set aside may fill the disk of a new member. That must not stop the writes of the others.
-        if self.applier.applied_index() == 0 && self.repairs.is_enabled {
+        if self.applier.applied_index() == 0 && self.integrity.repairs.is_enabled {
             tracing::warn!("the disk has no space for the data of the cluster; trying again");
         } else {
             self.raise_nospace();
         }
     }
 
-    pub(in super::super) fn handle_snapshot_discarded(&mut self) {
-        self.incoming = None;
+    pub(in crate::node) fn handle_snapshot_discarded(&mut self) {
+        self.snapshots.incoming = None;
     }
 
     /// Reports that the new store file has durably replaced the old one, and switches to it.
-    pub(in super::super) fn handle_snapshot_installed(&mut self, now_ms: u64) {
-        let incoming = self.incoming.take().expect("a snapshot is being installed");
+    pub(in crate::node) fn handle_snapshot_installed(&mut self, now_ms: u64) {
+        let incoming = self.snapshots.incoming.take().expect("a snapshot is being installed");
         let Incoming { applier, deferred, from, begun_ms, .. } = incoming;
         let former =
             std::mem::replace(&mut self.applier, applier.expect("the received store was opened"));
@@ -448,14 +450,14 @@ impl Node {
         self.applier.notices.extend([Notice::StateReplaced, Notice::MembersChanged]);
         self.background.store_replaced(now_ms);
         // The snapshot may contain pending proposals. Retrying them could apply them twice.
-        self.proposals.forget_attempt_terms();
+        self.requests.proposals.forget_attempt_terms();
         // The window of recent checksums must be consecutive, and the snapshot has skipped entries.
-        self.checksums = crate::node::Checksums::new(&self.applier);
+        self.integrity.checksums = crate::node::integrity::checksum::Checksums::new(&self.applier);
         self.restart_backup();
         self.audit_gap("snapshot from the leader");
         self.count_snapshot(from).received += 1;
         let took_ms = now_ms.saturating_sub(begun_ms);
-        self.transferred.push(Transferred { other: from, is_sent: false, took_ms });
+        self.snapshots.transferred.push(Transferred { other: from, is_sent: false, took_ms });
         self.forget_removed_members();
         // The new store is in place, so the log may now refer to it.
         for persist in deferred {
@@ -466,7 +468,7 @@ impl Node {
     /// Asks the sender of a snapshot to begin sending chunks, and tells it the largest flow-control window that this
     /// member accepts. A sender with version 1 of the peer protocol is not told the window.
     fn request_chunks(&mut self) {
-        let Some(incoming) = &self.incoming else { return };
+        let Some(incoming) = &self.snapshots.incoming else { return };
         let (from, transfer) = (incoming.from, incoming.number);
         let bytes = SNAPSHOT_WINDOW_BYTES_MAX as u64;
         self.send_snapshot_message(from, SnapshotMessage::Window { transfer, bytes });
@@ -474,7 +476,7 @@ impl Node {
     }
 
     fn send_acknowledgement(&mut self) {
-        let Some(incoming) = &self.incoming else { return };
+        let Some(incoming) = &self.snapshots.incoming else { return };
         let (from, transfer, offset) = (incoming.from, incoming.number, incoming.acknowledged);
         self.send_snapshot_message(from, SnapshotMessage::Received { transfer, offset });
     }

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 
+use super::database::Database;
+use super::format::Reader;
+use super::window::Window;
+use super::{SnapshotCounts, Transferred};
 use crate::node::Node;
 use crate::node::limits::{
     SNAPSHOT_CHUNK_BYTES, SNAPSHOT_DURATION_MS_MAX, SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOTS_SENT_MAX,
 };
 use crate::node::message::{PeerMessage, SnapshotMessage};
-use super::database::Database;
-use super::format::Reader;
-use super::window::Window;
-use super::{SnapshotCounts, Transferred};
 use crate::raft::{LogIndex, LogPosition, NodeId, SnapshotMeta};
 use crate::store::{Corruption, Store};
 use crate::version;
@@ -141,8 +141,8 @@ impl Transfer {
 
 impl Node {
     /// Queues a snapshot for a member at Raft's request, replacing any running transfer to it.
-    pub(in super::super) fn want_snapshot(&mut self, to: NodeId) {
-        let outgoing = &mut self.outgoing;
+    pub(in crate::node) fn want_snapshot(&mut self, to: NodeId) {
+        let outgoing = &mut self.snapshots.outgoing;
         outgoing.transfers.retain(|transfer| transfer.to != to);
         if !outgoing.waiting.contains(&to) {
             outgoing.waiting.push_back(to);
@@ -150,17 +150,17 @@ impl Node {
     }
 
     /// Starts queued transfers, and sends at most one chunk of each running transfer.
-    pub(in super::super) fn send_snapshots(&mut self) -> Result<(), Corruption> {
+    pub(in crate::node) fn send_snapshots(&mut self) -> Result<(), Corruption> {
         self.end_snapshots();
-        while self.outgoing.transfers.len() < SNAPSHOTS_SENT_MAX
-            && let Some(to) = self.outgoing.waiting.pop_front()
+        while self.snapshots.outgoing.transfers.len() < SNAPSHOTS_SENT_MAX
+            && let Some(to) = self.snapshots.outgoing.waiting.pop_front()
         {
             self.begin_snapshot(to);
         }
         let now_ms = self.now_ms;
         let heartbeat_ms = self.options.heartbeat_ms;
         let term = self.raft.term();
-        for transfer in &mut self.outgoing.transfers {
+        for transfer in &mut self.snapshots.outgoing.transfers {
             let to = transfer.to;
             let mut send = |message| self.messages.push((to, PeerMessage::Snapshot(message)));
             let number = transfer.number;
@@ -228,14 +228,14 @@ impl Node {
         let now_ms = self.now_ms;
         let raft = &self.raft;
         let wants = |to: NodeId| raft.pending_snapshot(to).is_some();
-        self.outgoing.waiting.retain(|to| wants(*to));
-        self.outgoing.transfers.retain(|transfer| wants(transfer.to));
+        self.snapshots.outgoing.waiting.retain(|to| wants(*to));
+        self.snapshots.outgoing.transfers.retain(|transfer| wants(transfer.to));
         let is_over = |transfer: &Transfer| {
             transfer.progress_ms + SNAPSHOT_IDLE_TIMEOUT_MS < now_ms
                 || transfer.begun_ms + SNAPSHOT_DURATION_MS_MAX < now_ms
         };
         let over: Vec<NodeId> =
-            self.outgoing.transfers.iter().filter(|t| is_over(t)).map(|t| t.to).collect();
+            self.snapshots.outgoing.transfers.iter().filter(|t| is_over(t)).map(|t| t.to).collect();
         for to in over {
             self.end_snapshot(to, false);
         }
@@ -243,7 +243,7 @@ impl Node {
 
     fn end_snapshot(&mut self, to: NodeId, arrived: bool) {
         let mut ended = None;
-        self.outgoing.transfers.retain(|transfer| {
+        self.snapshots.outgoing.transfers.retain(|transfer| {
             if transfer.to == to {
                 ended = Some(transfer.begun_ms);
             }
@@ -252,7 +252,7 @@ impl Node {
         self.raft.snapshot_finished(to, arrived);
         if let Some(begun_ms) = ended.filter(|_| arrived) {
             let took_ms = self.now_ms.saturating_sub(begun_ms);
-            self.transferred.push(Transferred { other: to, is_sent: true, took_ms });
+            self.snapshots.transferred.push(Transferred { other: to, is_sent: true, took_ms });
         }
         let counts = self.count_snapshot(to);
         *(if arrived { &mut counts.sent } else { &mut counts.send_failed }) += 1;
@@ -273,12 +273,12 @@ impl Node {
             let expands = self.applier.level < version::COMPRESSION;
             Source::State(Reader::new(self.applier.store.read_view(), expands))
         };
-        self.outgoing.last_number += 1;
-        self.outgoing.transfers.push(Transfer {
+        self.snapshots.outgoing.last_number += 1;
+        self.snapshots.outgoing.transfers.push(Transfer {
             to,
             // `first_id` differs between process starts, so a receiver cannot confuse this with a transfer from before
             // a restart.
-            number: self.options.first_id + self.outgoing.last_number,
+            number: self.options.first_id + self.snapshots.outgoing.last_number,
             meta: SnapshotMeta { position, configuration },
             length: 0,
             source,
@@ -296,14 +296,14 @@ impl Node {
     }
 
     /// Handles the receiver's response in an outgoing transfer.
-    pub(in super::super) fn handle_snapshot_response(
+    pub(in crate::node) fn handle_snapshot_response(
         &mut self,
         from: NodeId,
         number: u64,
         response: Response,
     ) {
         let (now_ms, heartbeat_ms) = (self.now_ms, self.options.heartbeat_ms);
-        let Some(transfer) = self.outgoing.transfer(from, number) else { return };
+        let Some(transfer) = self.snapshots.outgoing.transfer(from, number) else { return };
         match response {
             Response::Received(offset) => {
                 // A repeated offset is valid: it means that the receiver is waiting for its disk.
@@ -326,22 +326,22 @@ impl Node {
         }
     }
 
-    pub(in super::super) fn is_sending(&self) -> bool {
-        self.outgoing.has_work()
+    pub(in crate::node) fn is_sending(&self) -> bool {
+        self.snapshots.outgoing.has_work()
     }
 
     /// Returns the counters of snapshot transfers to and from the peer `other`, so that the caller can increment one.
     pub(super) fn count_snapshot(&mut self, other: NodeId) -> &mut SnapshotCounts {
-        self.outgoing.counts.entry(other).or_default()
+        self.snapshots.outgoing.counts.entry(other).or_default()
     }
 
     /// Snapshot transfer counters since startup, per peer.
     pub fn snapshot_counts_by_member(&self) -> BTreeMap<NodeId, SnapshotCounts> {
-        let mut counts = self.outgoing.counts.clone();
-        for transfer in &self.outgoing.transfers {
+        let mut counts = self.snapshots.outgoing.counts.clone();
+        for transfer in &self.snapshots.outgoing.transfers {
             counts.entry(transfer.to).or_default().sending += 1;
         }
-        if let Some(incoming) = &self.incoming {
+        if let Some(incoming) = &self.snapshots.incoming {
             counts.entry(incoming.from()).or_default().receiving += 1;
         }
         counts

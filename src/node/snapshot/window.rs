@@ -62,13 +62,13 @@ impl Window {
 
 impl Node {
     /// Handles the message in which a snapshot's receiver announces the largest flow-control window that it accepts.
-    pub(in super::super) fn handle_snapshot_window(
+    pub(in crate::node) fn handle_snapshot_window(
         &mut self,
         from: NodeId,
         transfer: u64,
         bytes: u64,
     ) {
-        if let Some(window) = self.outgoing.window(from, transfer) {
+        if let Some(window) = self.snapshots.outgoing.window(from, transfer) {
             window.allow(bytes);
         }
     }

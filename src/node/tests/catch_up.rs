@@ -35,7 +35,7 @@ impl Net {
         self.put_now(id, "last", "v");
         checkpoint(self, id);
         self.run(200);
-        self.node(id).log.segments().map(|segment| segment.bytes).sum()
+        self.node(id).log.writer.segments().map(|segment| segment.bytes).sum()
     }
 
     /// Adds a learner and starts it.
@@ -105,9 +105,9 @@ fn wal_segments_kept_for_lagging_members_are_deleted_on_a_full_disk() {
     net.write_on(leader, 300, 20);
     let held = net.log_bytes(leader);
     net.fixture(leader).disks.log.is_full = true;
-    let segments = net.node(leader).log.segments().count();
+    let segments = net.node(leader).log.writer.segments().count();
     let mut steps = 0;
-    while net.node(leader).log.segments().count() > segments / 2 {
+    while net.node(leader).log.writer.segments().count() > segments / 2 {
         net.write_on(leader, 1, 10);
         steps += 1;
         assert!(steps < 100, "{held} bytes are still held");
@@ -122,7 +122,8 @@ fn leader_falls_back_to_a_snapshot_if_its_wal_is_unreadable() {
     net.add_learner(9);
     net.until("a snapshot chunk", |net| net.node(9).arriving().is_some_and(|a| a.received > 0));
     net.write_on(leader, 50, 40);
-    let segments: Vec<SegmentId> = net.node(leader).log.segments().map(|s| s.segment).collect();
+    let segments: Vec<SegmentId> =
+        net.node(leader).log.writer.segments().map(|s| s.segment).collect();
     for segment in &segments[..segments.len() - 1] {
         let file = net.fixture(leader).disks.log.files.get_mut(segment).unwrap();
         file.iter_mut().step_by(1_000).for_each(|byte| *byte ^= 1);

@@ -2,6 +2,8 @@
 
 use super::cluster::Net;
 use super::*;
+use crate::apply::envelope::Kind;
+use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
 
@@ -97,7 +99,7 @@ fn diverged_members_are_detected_after_a_cluster_restart() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     // Keep the leader from requesting checksums before the restart.
-    net.node(leader).checksums.pause();
+    net.node(leader).integrity.checksums.pause();
     net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
     net.run(200);
     (1..=3).for_each(|id| super::disasters::checkpoint(&mut net, id));

@@ -4,7 +4,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::leases::grant;
 use super::*;
+use crate::apply::envelope::Kind;
 use crate::membership::{Change, Member};
+use crate::proto::etcdserverpb::AlarmType;
+use crate::proto::etcdserverpb::CompactionRequest;
 use crate::raft::NodeId;
 
 pub(super) struct Net {

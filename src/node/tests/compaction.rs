@@ -2,8 +2,8 @@
 
 use prost::Message;
 
-use crate::node::*;
 use super::fixture::Fixture;
+use crate::apply::envelope::Kind;
 use crate::proto::etcdserverpb::{
     CompactionRequest, PutRequest, RequestOp, TxnRequest, request_op,
 };

@@ -1,10 +1,10 @@
 //! Compression in a cluster: when it begins, and how compressed data reaches other members.
 
-use crate::node::limits::VERSION_CHECK_MS;
 use super::cluster::{Net, newcomer};
 use super::*;
 use crate::membership::Change;
 use crate::mvcc::compression::TREE as BASES;
+use crate::node::limits::VERSION_CHECK_MS;
 use crate::version;
 
 /// A cluster of three members that compress as soon as the cluster level allows it.
@@ -83,7 +83,7 @@ fn member_recovers_from_a_compressed_log() {
     net.settle();
     // The upper half of a digest covers the keys. The rest changes with each election.
     let digest = net.common_digest() >> 32;
-    let log_bytes: u64 = net.node(1).log.segments().map(|segment| segment.bytes).sum();
+    let log_bytes: u64 = net.node(1).log.writer.segments().map(|segment| segment.bytes).sum();
     assert!(log_bytes < 200 * 9_000 / 2, "{log_bytes} bytes of log");
     (1..=3).for_each(|id| net.stop(id));
     (1..=3).for_each(|id| net.start(id));

@@ -1,9 +1,10 @@
 //! Consumers of applied entries: what they read, and how they hold back the log.
 
-use crate::node::log::consumers::{Compacted, ConsumerId};
 use super::cluster::Net;
 use super::disasters::checkpoint;
 use super::*;
+use crate::apply::envelope;
+use crate::node::log::consumers::{Compacted, ConsumerId};
 
 /// Starts a cluster whose members can read old entries back from their WAL segments.
 fn cluster(members: u64) -> Net {
@@ -66,7 +67,7 @@ fn segments(net: &mut Net, at: u64) -> usize {
     net.settle();
     checkpoint(net, at);
     net.run(200);
-    net.node(at).log.segments().count()
+    net.node(at).log.writer.segments().count()
 }
 
 #[test]
@@ -110,7 +111,7 @@ fn wal_segments_are_kept_while_a_log_reader_needs_them() {
         assert_eq!(read.pop().as_deref(), Some("last"));
         assert_eq!(Ok(read), keys(400));
         assert!(segments(&mut net, at) >= held, "reading alone must not release the log");
-        let delivered = net.node(at).consumers.delivered(consumer).unwrap();
+        let delivered = net.node(at).log.consumers.delivered(consumer).unwrap();
         net.node(at).release_entries(consumer, delivered);
         assert!(segments(&mut net, at) < held / 2, "{held} segments are still held");
     }
@@ -137,7 +138,7 @@ fn full_disk_drops_entries_that_a_slow_log_reader_needs() {
         net.put(1, &format!("more{number}"), &"v".repeat(20_000));
         net.step();
     }
-    assert!(net.node(1).log.segments().count() < held / 2, "{held} segments are still held");
+    assert!(net.node(1).log.writer.segments().count() < held / 2, "{held} segments are still held");
     net.fixture(1).disks.log.is_full = false;
     net.settle();
     assert_eq!(read_all(&mut net, 1, consumer, after), Err(Compacted));

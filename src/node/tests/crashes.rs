@@ -4,9 +4,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-use crate::node::*;
 use super::Random;
 use super::fixture::Fixture;
+use crate::apply::envelope::Kind;
+use crate::node::*;
+use crate::proto::etcdserverpb::CompactionRequest;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 use prost::Message;
 use simdisk::{self as disk, Fault, FileId, Loss};
@@ -545,7 +547,8 @@ fn segment_with_the_newest_entry_is_never_removed() {
         fixture.disk.fill(Some(Fault { at: 0, for_ever: true }));
         fixture.put("large", &"x".repeat(14_000));
         fixture.settle();
-        let segments: Vec<_> = fixture.node().log.segments().map(|info| info.index_max).collect();
+        let segments: Vec<_> =
+            fixture.node().log.writer.segments().map(|info| info.index_max).collect();
         alone += u32::from(segments.len() == 2 && segments[1] == 0);
         assert!(segments.iter().any(|index_max| *index_max >= durable), "{segments:?}");
         fixture.disk.fill(None);

@@ -2,8 +2,11 @@
 
 use super::cluster::Net;
 use super::*;
+use crate::apply::envelope::Kind;
+use crate::lease::LeaseId;
 use crate::membership::{Change, Member};
 use crate::proto::etcdserverpb::LeaseGrantRequest;
+use crate::store;
 
 /// Simulates a power failure at a member. Its log write in flight is lost.
 fn lose_power(net: &mut Net, id: u64) {

@@ -2,9 +2,9 @@
 
 use prost::Message;
 
-use crate::node::limits::VERSION_CHECK_MS;
 use super::cluster::Net;
 use crate::apply::envelope::Kind;
+use crate::node::limits::VERSION_CHECK_MS;
 use crate::proto::membershippb::DowngradeInfoSetRequest;
 use crate::raft::NodeId;
 

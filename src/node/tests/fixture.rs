@@ -7,12 +7,14 @@ use prost::Message;
 use simdisk::{self as disk, Disk, FileId, Loss, Outcome};
 use wal::{SegmentId, SegmentSource};
 
-use crate::node::io::{Done, Io, Now, Queue, Work};
-use crate::node::*;
 use super::{MEMBER, Random};
+use crate::apply::envelope::Kind;
 use crate::membership::Cluster;
 use crate::mutants::Mutant;
+use crate::node::io::{Done, Io, Now, Queue, Work};
+use crate::node::*;
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use crate::store;
 use crate::store::{Map, Store};
 
 /// The store's file on the simulated disk. Log segments use their segment IDs as file IDs.

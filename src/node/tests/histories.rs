@@ -3,7 +3,9 @@
 use super::cluster::Net;
 use super::disasters::checkpoint;
 use super::*;
+use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::{Body, LogPosition, Message as RaftMessage};
+use crate::store;
 
 /// Asserts that members 1 to 3 have committed the same random ID for this bootstrap of the cluster, and returns their
 /// common identity.

@@ -1,8 +1,8 @@
 //! Proposal IDs across restarts: old IDs are not reused, and the leader accepts the new ones.
 
-use crate::node::limits::DEDUP_IDS_MAX;
 use super::cluster::Net;
 use super::*;
+use crate::node::limits::DEDUP_IDS_MAX;
 
 #[test]
 fn leader_accepts_lower_proposal_ids_after_a_follower_restarts() {

@@ -2,6 +2,8 @@
 
 use super::cluster::Net;
 use super::*;
+use crate::apply::envelope::Kind;
+use crate::lease::LeaseId;
 use crate::proto::etcdserverpb::LeaseGrantRequest;
 
 pub(super) fn grant(net: &mut Net, at: u64, lease: i64, ttl: i64) {

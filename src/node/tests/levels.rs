@@ -1,13 +1,16 @@
 //! The cluster level: when it rises, and what happens to members that do not support it.
 
-use crate::node::limits::VERSION_CHECK_MS;
 use super::cluster::{Net, newcomer};
 use super::disasters::checkpoint;
 use super::*;
+use crate::apply::envelope;
+use crate::apply::envelope::Kind;
 use crate::apply::envelope::LevelSetRequest;
 use crate::apply::export::{Export, Item, Versions};
 use crate::apply::import::Import;
+use crate::lease::LeaseId;
 use crate::membership::Change;
+use crate::node::limits::VERSION_CHECK_MS;
 use crate::proto::leasepb::Lease;
 use crate::raft::EntryKind;
 use crate::version;

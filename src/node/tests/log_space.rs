@@ -2,9 +2,9 @@
 
 use prost::Message;
 
-use crate::node::limits::LOG_CHECKPOINT_WAIT_MS;
 use super::fixture::Fixture;
 use crate::apply::envelope::Kind;
+use crate::node::limits::LOG_CHECKPOINT_WAIT_MS;
 use crate::proto::etcdserverpb::{AlarmType, DeleteRangeRequest};
 
 /// Uses up a twelfth of a WAL segment without growing the store, by proposing a large delete request that matches no
@@ -22,7 +22,7 @@ fn on_full_disk() -> Fixture {
     let mut fixture = Fixture::new();
     fixture.settle();
     fixture.defragment();
-    while fixture.node().log.segments().count() < 2 {
+    while fixture.node().log.writer.segments().count() < 2 {
         write(&mut fixture);
     }
     fixture.disk.space =
@@ -56,7 +56,7 @@ fn checkpoint_frees_wal_space_when_segment_creation_hits_a_full_disk() {
 #[test]
 fn full_disk_raises_nospace_if_freeing_wal_space_takes_too_long() {
     let mut fixture = on_full_disk();
-    while !fixture.node().log.is_short_of_space() {
+    while !fixture.node().log.writer.is_short_of_space() {
         write(&mut fixture);
     }
     fixture.settle();
@@ -88,5 +88,5 @@ fn checkpoint_frees_wal_space_when_a_write_hits_a_full_disk() {
     run_store(&mut fixture);
     fixture.start_log_ops();
     assert!(fixture.is_writing_log());
-    assert_eq!(fixture.node().log.segments().count(), 1);
+    assert_eq!(fixture.node().log.writer.segments().count(), 1);
 }

@@ -1,10 +1,12 @@
 //! A member's periodic checks: its quota, lease checkpoints, and the corruption check at startup.
 
-use crate::node::limits::HASH_REQUESTS_MAX;
 use super::cluster::Net;
 use super::leases::grant;
 use super::levels::is_raised;
 use super::*;
+use crate::lease::LeaseId;
+use crate::node::limits::HASH_REQUESTS_MAX;
+use crate::proto::etcdserverpb::AlarmType;
 
 #[test]
 fn follower_over_its_own_quota_raises_nospace() {

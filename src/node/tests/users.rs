@@ -3,6 +3,7 @@
 use super::cluster::Net;
 use super::*;
 use crate::apply::ApplyError;
+use crate::apply::envelope::Kind;
 use crate::auth::{self, AuthError, Identity};
 use crate::proto::etcdserverpb as pb;
 

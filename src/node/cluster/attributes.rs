@@ -1,0 +1,34 @@
+//! Publishes this member's name and client URLs in the member list.
+
+use prost::Message;
+
+use crate::apply::envelope::Kind;
+use crate::node::{Node, Options};
+use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+
+impl Node {
+    /// Whether the member list has this member's current name and client URLs, so that clients can discover them.
+    pub(crate) fn is_published(&self) -> bool {
+        let Options { metadata, name, client_urls, .. } = &self.options;
+        let known = self.applier.cluster.member(metadata.member_id);
+        known.is_some_and(|own| own.name == *name && own.client_urls == *client_urls)
+    }
+
+    /// Proposes this member's name and client URLs if the member list has different ones.
+    pub(in crate::node) fn publish(&mut self) {
+        let is_due = self.cluster.publish_retry_ms <= self.now_ms && self.is_caught_up();
+        // Peers take published URLs as proof that this member has stored the history marker.
+        if !is_due || self.is_published() || !self.has_durable_history() {
+            return;
+        }
+        let Options { metadata, name, client_urls, .. } = &self.options;
+        let attributes = Attributes { name: name.clone(), client_urls: client_urls.clone() };
+        let request = ClusterMemberAttrSetRequest {
+            member_id: metadata.member_id,
+            member_attributes: Some(attributes),
+        };
+        if self.propose(Kind::MemberAttributes, &request.encode_to_vec()).is_ok() {
+            self.cluster.publish_retry_ms = self.now_ms + self.options.election_ms;
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Linearizable reads: each waits for its read index, and then until that index is applied.
+
+use crate::node::{Node, Output};
+use crate::raft::LogIndex;
+
+impl Node {
+    /// Requests a linearizable read and returns its ID. The ID appears later in `Output::reads`, or in
+    /// `Output::lost_reads` if the read has to be retried.
+    pub fn read(&mut self) -> u64 {
+        self.requests.last_read += 1;
+        if self.raft.read_index(self.requests.last_read).is_err() {
+            // Report the failure through `Output`, so that the caller has only one way to retry.
+            self.requests.lost_reads.push(self.requests.last_read);
+        }
+        self.requests.last_read
+    }
+
+    pub(in crate::node) fn serve_reads(&mut self, output: &mut Output) {
+        for read in std::mem::take(&mut self.requests.lost_reads) {
+            // Lease requests use read indexes too. Those results are consumed here, and never reach `rpc`.
+            if !self.lease_read_done(read, false) {
+                output.lost_reads.push(read);
+            }
+        }
+        let applied = LogIndex(self.applier.applied_index());
+        while let Some((read, _)) = self.requests.reads.pop_front_if(|(_, index)| *index <= applied)
+        {
+            if !self.lease_read_done(read, true) {
+                output.reads.push(read);
+            }
+        }
+    }
+}
