@@ -15,6 +15,8 @@ pub mod etcd;
 pub mod gateway;
 pub mod grpc;
 pub mod h2;
+#[cfg(feature = "internals")]
+pub mod internals;
 pub mod lease;
 pub mod membership;
 #[doc(hidden)]

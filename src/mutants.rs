@@ -7,6 +7,10 @@
 //!
 //! This module has no dependencies: it only names the bugs.
 
+pub(crate) mod old_rules;
+
+pub(crate) use old_rules::{OldRule, follows};
+
 /// A deliberate bug for mutation testing, named after the fault that it injects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {

@@ -31,7 +31,7 @@ const EDGES: Edges = &[
     ("version", &[]),
     ("membership", &[]),
     // The decisions of a cluster that forms, repairs and resizes itself.
-    ("autopilot", &["membership"]),
+    ("autopilot", &["membership", "mutants"]),
     // Data model: revisions, leases, and applying entries to them.
     ("mvcc", &["store", "usage", "proto", "mutants"]),
     ("lease", &["store", "proto", "mutants"]),
@@ -104,6 +104,25 @@ const EDGES: Edges = &[
     ("etcd", &["node", "apply", "membership", "raft", "proto"]),
     // The peer protocol and its connections. For etcd peers, it also converts entries to etcd's format.
     ("peer", &["node", "autopilot", "raft", "membership", "etcd", "version"]),
+    // The life of a member: how it starts, joins, founds and leaves a cluster. The shell and the simulator drive it.
+    (
+        "member",
+        &[
+            "peer",
+            "node",
+            "archive",
+            "apply",
+            "autopilot",
+            "config",
+            "membership",
+            "mvcc",
+            "raft",
+            "store",
+            "wal",
+            "version",
+            "mutants",
+        ],
+    ),
     // The client side of HTTP/2 and gRPC.
     ("client", &["config", "h2", "grpc", "proto"]),
     // The load generator, which is just a client of the server.
@@ -114,6 +133,7 @@ const EDGES: Edges = &[
     (
         "shell",
         &[
+            "member",
             "rpc",
             "peer",
             "archive",
@@ -143,6 +163,8 @@ const EDGES: Edges = &[
             "etcd",
         ],
     ),
+    // Re-exports for the tests.
+    ("internals", &["member", "node", "autopilot", "apply", "store", "mutants"]),
     ("main", &["shell", "config", "version"]),
 ];
 
