@@ -42,7 +42,9 @@ pub use cluster::peers::{AppendCounts, TimeoutCause};
 pub use compat::*;
 pub use integrity::checksum::Checksum;
 pub use integrity::cluster_identity::{Claim, Conflict, History};
+pub(crate) use integrity::replacement::open_outline;
 pub use integrity::scrub::ScrubCounts;
+pub(crate) use integrity::status::Status;
 pub(crate) use limits::LARGE_REQUEST_BYTES;
 pub use limits::{COLD_LOADS_MAX, FORWARDED_BYTES_MAX, REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 pub use log::founding::FoundedLog;
@@ -438,6 +440,7 @@ impl Node {
             self.raft.save_commit();
         }
         self.ask_whether_removed();
+        self.renew_status();
     }
 
     fn advance_raft(&mut self) {

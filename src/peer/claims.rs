@@ -1,9 +1,22 @@
 //! The history claims on one connection. A claim states which cluster history a member belongs to
 //! (`node::integrity::cluster_identity`). The local claim is sent before any message, and again whenever it changes. It bypasses
-//! the send queue, which may drop messages.
+//! the send queue, which may drop messages. The same holds for the member's status (`node::Status`).
+//!
+//! ```text
+//! kind  body
+//!    9  status    the status as JSON                                     from version 4 on
+//! ```
 
-use super::codec;
-use crate::node::{Claim, PeerMessage};
+use std::sync::Arc;
+
+use super::frame::{self, Frame};
+use super::hello::STATUS_SINCE;
+use super::{PeerError, codec};
+use crate::node::{Claim, PeerMessage, Status};
+
+const STATUS: u8 = 9;
+/// Maximum length of an encoded status.
+const STATUS_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct Claims {
@@ -13,6 +26,11 @@ pub(super) struct Claims {
     /// backup. It is used to detect members that share a cluster ID but have unrelated logs. Stays at the default value
     /// for older ringd releases and etcd, which send no report.
     pub theirs: Claim,
+    own_status: Option<Arc<Status>>,
+    is_status_due: bool,
+    pub their_status: Option<Arc<Status>>,
+    /// Whether the transport has yet to pass `their_status` to the node.
+    pub is_status_new: bool,
 }
 
 impl Claims {
@@ -20,22 +38,49 @@ impl Claims {
         self.own = Some(claim);
     }
 
+    pub fn set_own_status(&mut self, status: &Arc<Status>) {
+        if self.own_status.as_ref().is_none_or(|own| !Arc::ptr_eq(own, status)) {
+            (self.own_status, self.is_status_due) = (Some(status.clone()), true);
+        }
+    }
+
+    /// Stores the peer's status if `frame` is one, and returns whether it is.
+    pub fn receive_status(&mut self, version: u16, frame: &Frame) -> Result<bool, PeerError> {
+        if frame.kind != STATUS || version < STATUS_SINCE {
+            return Ok(false);
+        }
+        let body = Some(&frame.body).filter(|body| body.len() <= STATUS_BYTES_MAX);
+        let status = body.and_then(|body| serde_json::from_slice(body).ok());
+        self.their_status = Some(Arc::new(status.ok_or(PeerError::Malformed { kind: STATUS })?));
+        self.is_status_new = true;
+        Ok(true)
+    }
+
     /// Prepares for a new connection to the peer. On each connection, both members report which bootstrap or backup
     /// restore of the cluster their data comes from. This call forgets the peer's report, and makes this member send
     /// its own again.
     pub fn reset(&mut self) {
-        *self = Claims { own: self.own, ..Claims::default() };
+        let (own, own_status) = (self.own, self.own_status.take());
+        *self =
+            Claims { own, is_status_due: own_status.is_some(), own_status, ..Claims::default() };
     }
 
     pub fn has_output(&self) -> bool {
-        self.own != self.sent
+        self.own != self.sent || self.is_status_due
     }
 
     /// Appends to `out` the message that tells the peer which bootstrap or backup restore of the cluster this member's
     /// data comes from. Appends nothing if the peer already has the current information, or if the protocol `version`
     /// lacks that message.
     pub fn take_output(&mut self, version: u16, out: &mut Vec<u8>) {
-        if let Some(claim) = self.own.filter(|_| self.has_output()) {
+        if std::mem::take(&mut self.is_status_due)
+            && let Some(status) = self.own_status.as_ref().filter(|_| version >= STATUS_SINCE)
+        {
+            // This cannot fail: there are only numbers and lists.
+            let json = serde_json::to_vec(&**status).unwrap_or_default();
+            frame::put(out, STATUS, |out| out.extend(json));
+        }
+        if let Some(claim) = self.own.filter(|_| self.own != self.sent) {
             codec::encode(&PeerMessage::History(claim), version, out);
         }
         // Also if the version has no claims, or `has_output` would stay true forever.

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! kind  body
-//!    1  hello         see hello.rs, as are 2 to 7; 8 is in reports.rs
+//!    1  hello         see hello.rs, as are 2 to 7; 8 is in reports.rs, and 9 in claims.rs
 //!   16  Raft          term u64 | form u8 | fields of that form:
 //!                       0 PreVoteRequest     last position | committed position
 //!                       1 PreVoteResponse    granted u8 | committed position

@@ -35,7 +35,7 @@ use crate::node::Class;
 use crate::raft::NodeId;
 
 /// The newest peer protocol version that this build supports.
-pub const VERSION: u16 = 3;
+pub const VERSION: u16 = 4;
 
 /// The oldest supported peer protocol version, used by the first release.
 pub const VERSION_MIN: u16 = 1;
@@ -46,6 +46,9 @@ pub const BIDIRECTIONAL_SINCE: u16 = 2;
 /// The first peer protocol version that has two consistency checks. Members tell each other which bootstrap or backup
 /// restore of the cluster their data comes from, and they compare checksums of their applied entries.
 pub const HISTORY_CLAIMS_SINCE: u16 = 3;
+
+/// The first peer protocol version in which members send their status.
+pub(crate) const STATUS_SINCE: u16 = 4;
 
 pub const HELLO: u8 = 1;
 pub const WELCOME: u8 = 2;

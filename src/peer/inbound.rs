@@ -157,6 +157,7 @@ impl Inbound {
                             &mut self.output,
                         );
                     }
+                    _ if self.claims.receive_status(hello.version, &frame)? => {}
                     _ => {
                         let message = codec::decode(hello.from, hello.to, hello.version, frame)?;
                         into.push(InboundEvent::Message(message));

@@ -1,6 +1,7 @@
 //! The outbound connections to all other members.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use bytes::Bytes;
 
@@ -8,7 +9,7 @@ use super::PeerError;
 use super::hello::{Hello, Identity, Refusal, VERSION, VERSION_MIN};
 use super::limits::COMPLAINT_INTERVAL_MS;
 use super::outbound::{Counters, Outbound, State};
-use crate::node::{Claim, Class, PeerMessage};
+use crate::node::{Claim, Class, PeerMessage, Status};
 use crate::raft::NodeId;
 use crate::version;
 
@@ -219,10 +220,13 @@ impl Links {
         outbound.dial_again(now_us);
     }
 
-    pub(super) fn set_claims(&mut self, claim_for: impl Fn(NodeId) -> Claim) {
+    pub(super) fn set_claims(&mut self, claim_for: impl Fn(NodeId) -> Claim, status: &Arc<Status>) {
         for (member, link) in &mut self.links {
             let claim = claim_for(*member);
-            link.connections.iter_mut().for_each(|(outbound, _)| outbound.claims.set_own(claim));
+            for (outbound, _) in &mut link.connections {
+                outbound.claims.set_own(claim);
+                outbound.claims.set_own_status(status);
+            }
         }
     }
 

@@ -249,6 +249,7 @@ impl Outbound {
             } else if frame.kind == hello::PONG {
                 // The pong echoes the time at which the ping was sent, so no record of pings is needed.
                 round_trip_us = Some(now_us.saturating_sub(hello::read_u64_frame(frame)?));
+            } else if self.claims.receive_status(version, &frame)? {
             } else if version >= BIDIRECTIONAL_SINCE {
                 // `hello` names the ends as seen by this member, so they are swapped for a received message.
                 into.push(codec::decode(to, from, version, frame)?);

@@ -4,17 +4,18 @@
 //! After each call, the caller carries out the [`Effect`]s.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::budget::{self, Budget};
 use super::etcd::{self, LocalState};
-use super::hello::HISTORY_CLAIMS_SINCE;
+use super::hello::{HISTORY_CLAIMS_SINCE, STATUS_SINCE};
 use super::limits::{COMPLAINT_INTERVAL_MS, INBOUND_MAX};
 use super::probe::{Probe, Verdict};
 use super::{Dial, Event, Hello, Identity, Inbound, InboundEvent, Links, OutboundId};
 use super::{PeerError, Refusal, Roster, SnapshotInfo};
-use crate::node::{Claim, Class, History, Node, PeerMessage, SnapshotMessage};
+use crate::node::{Claim, Class, History, Node, PeerMessage, SnapshotMessage, Status};
 use crate::raft::{LogIndex, NodeId};
 
 /// Identifies one of this member's peer connections, outbound or inbound.
@@ -77,6 +78,8 @@ pub struct Transport {
     /// The origin of this member's data (which bootstrap or backup restore of the cluster), as last announced to the
     /// peers. If the origin changes, the new value is announced before any further message is sent.
     claimed: History,
+    /// The status that was last announced.
+    status: Arc<Status>,
 }
 
 impl Transport {
@@ -94,6 +97,7 @@ impl Transport {
             minimum: 0,
             probe: None,
             claimed: History::Unknown,
+            status: Arc::default(),
         }
     }
 
@@ -147,10 +151,12 @@ impl Transport {
 
     fn renew_claims(&mut self, node: &Node) {
         self.claimed = node.history();
-        self.links.set_claims(|to| node.claim_for(to));
+        self.links.set_claims(|to| node.claim_for(to), node.status());
+        self.status = node.status().clone();
         for inbound in self.accepted.values_mut() {
             if let Some(hello) = inbound.ringd_handshake() {
                 inbound.claims.set_own(node.claim_for(hello.from));
+                inbound.claims.set_own_status(node.status());
             }
         }
     }
@@ -200,7 +206,7 @@ impl Transport {
             return;
         }
         // Update the history claims first: a message must never be sent under an outdated claim.
-        if self.claimed != node.history() {
+        if self.claimed != node.history() || !Arc::ptr_eq(&self.status, node.status()) {
             self.renew_claims(node);
         }
         let class = self.links.class_of(to, &message);
@@ -385,8 +391,13 @@ impl Transport {
         self.measure(id.member, Measurement::ReceivedBytes(data.len()));
         let mut messages = Vec::new();
         let received = self.links.receive(id, data, now_us, &mut messages);
-        let mut claim =
-            self.links.outbound(id).map(|outbound| outbound.claims.theirs).unwrap_or_default();
+        let mut claim = Claim::default();
+        if let Some(outbound) = self.links.outbound(id) {
+            claim = outbound.claims.theirs;
+            if std::mem::take(&mut outbound.claims.is_status_new) {
+                node.note_status(id.member, outbound.claims.their_status.as_ref());
+            }
+        }
         // Deliver the messages that were decoded before an error, and only then return it.
         for message in messages {
             self.deliver_if_same_history(node, id.member, &mut claim, message);
@@ -417,6 +428,9 @@ impl Transport {
         }
         let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
         let ringd = inbound.ringd_handshake();
+        if let Some(from) = from.filter(|_| std::mem::take(&mut inbound.claims.is_status_new)) {
+            node.note_status(from, inbound.claims.their_status.as_ref());
+        }
         if let Some(from) = from {
             self.measure(from, Measurement::ReceivedBytes(length));
         }
@@ -436,6 +450,9 @@ impl Transport {
                         other != number && (older.from, older.lane) == (new.from, new.lane)
                     });
                     self.note_connection(node, new.from);
+                    if ringd.is_none_or(|hello| hello.version < STATUS_SINCE) {
+                        node.note_status(new.from, None);
+                    }
                     if let Some(hello) = ringd {
                         node.note_release(hello.from, hello.version < HISTORY_CLAIMS_SINCE);
                         // The member is running again. Dial it now: a probe can only use members with an outbound

@@ -4,7 +4,9 @@ pub(super) mod checksum;
 pub(super) mod cluster_identity;
 pub(super) mod hash_check;
 pub(super) mod repair;
+pub(super) mod replacement;
 pub(super) mod scrub;
+pub(super) mod status;
 
 use super::Options;
 use crate::apply::Applier;
@@ -12,6 +14,7 @@ use checksum::Checksums;
 use cluster_identity::Histories;
 use hash_check::HashCheck;
 use repair::Repairs;
+use status::Statuses;
 
 /// The state of these checks, and of the repairs that follow from them.
 pub(super) struct Integrity {
@@ -19,6 +22,7 @@ pub(super) struct Integrity {
     pub histories: Histories,
     pub checksums: Checksums,
     pub repairs: Repairs,
+    statuses: Statuses,
 }
 
 impl Integrity {
@@ -28,6 +32,7 @@ impl Integrity {
             histories: Histories::new(is_forced),
             checksums: Checksums::new(applier),
             repairs: Repairs::default(),
+            statuses: Statuses::default(),
         }
     }
 }

@@ -1,0 +1,53 @@
+//! What a member tells its peers about its own data. The transport sends the status ahead of all messages on each
+//! connection, and again whenever it changes. So, unlike a message, it is never lost.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::replacement::StoreStatus;
+use crate::node::Node;
+use crate::raft::NodeId;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Status {
+    pub store: StoreStatus,
+}
+
+#[derive(Default)]
+pub(super) struct Statuses {
+    own: Arc<Status>,
+    /// The latest status of each member that sends one. Releases before 0.4.0 and etcd do not.
+    peers: BTreeMap<NodeId, Arc<Status>>,
+}
+
+impl Node {
+    /// This member's status. The pointer changes only with the content.
+    pub(crate) fn status(&self) -> &Arc<Status> {
+        &self.integrity.statuses.own
+    }
+
+    /// Runs once per heartbeat. Call it also if the peers must know of a change before the next message.
+    pub(in crate::node) fn renew_status(&mut self) {
+        let status = Status { store: self.store_status() };
+        if *self.integrity.statuses.own != status {
+            self.integrity.statuses.own = Arc::new(status);
+        }
+    }
+
+    /// The latest status of the member `id`, which may have stopped since.
+    pub(in crate::node) fn status_of(&self, id: NodeId) -> Option<&Status> {
+        self.integrity.statuses.peers.get(&id).map(|status| &**status)
+    }
+
+    /// Records the status of an admitted connection. It is `None` if the peer's release has none.
+    pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
+        let (peers, cluster) = (&mut self.integrity.statuses.peers, &self.applier.cluster);
+        peers.retain(|id, _| *id != from && cluster.member(id.0).is_some());
+        if let Some(status) = status.filter(|_| cluster.member(from.0).is_some()) {
+            peers.insert(from, status.clone());
+        }
+    }
+}
