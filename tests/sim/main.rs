@@ -1,9 +1,9 @@
 //! Deterministic simulation of whole clusters. It runs the production server and transport on one thread in virtual
 //! time, and a seed determines everything. Clients and members exchange real bytes.
 //!
-//! - `cargo test --test sim` runs a fixed set of seeds.
-//! - `SIM_SEED=17 cargo test --release --test sim one_seed -- --nocapture` replays one seed.
-//! - `SIM_MINUTES=600 cargo test --release --test sim for_hours -- --nocapture` runs further seeds for that long.
+//! - `cargo test --features internals --test sim` runs a fixed set of seeds.
+//! - `SIM_SEED=17 cargo test --release --features internals --test sim one_seed -- --nocapture` replays one seed.
+//! - `SIM_MINUTES=600 cargo test --release --features internals --test sim for_hours -- --nocapture` runs further seeds for that long.
 //!
 //! `docs/TESTING.md` lists more settings.
 

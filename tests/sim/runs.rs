@@ -41,7 +41,7 @@ impl Drop for Replay<'_> {
         if std::thread::panicking() {
             self.0.trace.print();
             eprintln!(
-                "replay: SIM_SEED={} cargo test --release --test sim one_seed -- --nocapture",
+                "replay: SIM_SEED={} cargo test --release --features internals --test sim one_seed -- --nocapture",
                 self.0.seed
             );
         }

@@ -314,7 +314,7 @@ impl Drop for World {
             self.trace.iter().for_each(|line| eprintln!("{line}"));
             self.hosts.iter().for_each(|host| eprintln!("{}", host.describe()));
             eprintln!(
-                "replay: AUTOPILOT_SEED={} cargo test --release --test sim autopilot -- --nocapture",
+                "replay: AUTOPILOT_SEED={} cargo test --release --features internals --test sim autopilot -- --nocapture",
                 self.seed
             );
         }
