@@ -18,6 +18,7 @@ pub mod h2;
 #[cfg(feature = "internals")]
 pub mod internals;
 pub mod lease;
+mod member;
 pub mod membership;
 #[doc(hidden)]
 pub mod mutants;

@@ -108,6 +108,7 @@ const EDGES: Edges = &[
     (
         "member",
         &[
+            "rpc",
             "peer",
             "node",
             "archive",
@@ -188,7 +189,7 @@ const SHELL_EDGES: Edges = &[
         "startup",
         &["reactor", "client", "network", "disk", "runtime", "process_metrics", "log", "limits"],
     ),
-    ("autopilot", &["reactor", "client", "network", "disk", "runtime", "log", "limits"]),
+    ("autopilot", &["archive", "reactor", "client", "network", "disk", "runtime", "log", "limits"]),
     ("compat", &["disk"]),
     (
         "commands",

@@ -70,6 +70,9 @@ pub(super) const BUMP_FIELD: u32 = 2004;
 /// Number of the protobuf field in which a log entry stores the wanted members and the recent repairs. The field is a
 /// ringd extension, sent together with a no-op request.
 pub(super) const SPEC_FIELD: u32 = 2005;
+
+/// The field of an entry that stores start tokens (`apply::starts`).
+pub(super) const START_FIELD: u32 = 2010;
 /// Number of the protobuf field that tells the audit log why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;

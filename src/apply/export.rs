@@ -8,7 +8,7 @@
 use super::state::{LEASE, META};
 use super::{Applier, state};
 use crate::auth;
-use crate::autopilot::REPAIRS_ALARM;
+use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
 use crate::membership::Member;
 use crate::mvcc::{MvccError, Revision, Revisions, export};
 use crate::proto::etcdserverpb::AlarmMember;
@@ -279,7 +279,7 @@ fn alarms(view: View<'_>) -> Result<Entries, MvccError> {
     while more && let Some(key) = cursor.key().strip_prefix(super::alarm::PREFIX) {
         let alarm: AlarmMember = super::alarm::decode(key)?;
         // An unknown type would crash etcd 3.5.
-        if alarm.alarm != REPAIRS_ALARM {
+        if ![REPAIRS_ALARM, SPLIT_ALARM].contains(&alarm.alarm) {
             entries.push((alarm.encode_to_vec(), Vec::new()));
         }
         more = cursor.next()?;

@@ -21,7 +21,9 @@ mod members;
 pub(crate) mod omitted;
 pub mod replay;
 pub(crate) mod spec;
+pub(crate) mod starts;
 mod state;
+pub(crate) mod terms;
 
 use prost::Message;
 
@@ -159,6 +161,8 @@ pub struct Applier {
     history: Option<history::Record>,
     checksum: checksum::Running,
     spec: Spec,
+    starts: starts::Starts,
+    terms: terms::Terms,
     member_id: u64,
     /// The last proposal ID that this member has used.
     pub last_proposal: u64,
@@ -225,6 +229,8 @@ impl Applier {
         let (applied_index, applied_term) = state::applied(&store)?;
         let checksum = checksum::Running::load(&store, applied_index)?;
         let spec = spec::load(&store)?;
+        let starts = starts::Starts::load(&store)?;
+        let terms = terms::Terms::load(&store, (applied_index, applied_term))?;
         Ok(Applier {
             store,
             mvcc,
@@ -240,6 +246,8 @@ impl Applier {
             history,
             checksum,
             spec,
+            starts,
+            terms,
             member_id,
             last_proposal: proposals,
             proposals,
@@ -443,9 +451,10 @@ impl Applier {
             Request::LeaseGrant(request) => self.lease_grant(request, now_ms),
             Request::LeaseRevoke(request) => self.lease_revoke(request),
             Request::Alarm(request) => {
-                // A revision bump or a spec travels in an extra field of a request to list the alarms.
+                // A revision bump, a spec or start tokens travel in an extra field of a request to list the alarms.
                 self.apply_bump(entry)?;
                 self.apply_spec(entry).map_err(MvccError::from)?;
+                self.apply_starts(entry).map_err(MvccError::from)?;
                 let had_no_space = self.alarms.active(AlarmType::Nospace);
                 let reply = self.alarm(request)?;
                 if self.alarms.active(AlarmType::Nospace) != had_no_space {

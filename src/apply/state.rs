@@ -21,6 +21,8 @@
 //!             "history/parent"         the history id before a restore from an archive or --force-new-cluster, u64 BE
 //!             "checksum"               base index ++ applied index ++ sum, u64 BE each
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
+//!             "starts"                 the latest start of each member, JSON (starts.rs)
+//!             "terms"                  where the latest terms begin, JSON (terms.rs)
 //!             "alarm/" ++ member BE ++ alarm BE    empty
 //!             "auth/enabled"           1 or 0, one byte; absent until auth is first enabled
 //!             "auth/revision"          u64 BE; absent before the first change (default 1)
@@ -137,6 +139,8 @@ pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
         || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD, super::history::PARENT]
             .contains(&key)
+            // Earlier releases do not keep these two.
+            && ![super::starts::RECORD, super::terms::RECORD].contains(&key)
             && !key.starts_with(b"mvcc/"))
 }
 
@@ -265,6 +269,8 @@ pub(super) fn forget_cluster(store: &mut Store) -> Result<(), Corruption> {
         super::history::RECORD,
         super::checksum::RECORD,
         super::spec::RECORD,
+        super::starts::RECORD,
+        super::terms::RECORD,
     ]);
     all.chain(keys.iter().map(Vec::as_slice)).try_for_each(|key| store.delete(META, key).map(drop))
 }

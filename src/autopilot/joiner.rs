@@ -51,6 +51,7 @@ pub enum Decision {
     Refused(String),
 }
 
+#[cfg_attr(test, derive(Clone, Debug))]
 pub struct Joiner {
     /// The name, ID, URLs and size of this process.
     own: Report,
@@ -210,7 +211,8 @@ impl Joiner {
                 )
             }
             Some(old) => format!(
-                "waiting for the leader {leader} to replace member {:x}, which needs a healthy majority of the others",
+                "waiting for the leader {leader} to replace member {:x}, which needs a healthy majority of the others, \
+                 and a minute of silence if its address was another",
                 old.id
             ),
             None if own.size > 0 && is_spare && !spec.names.is_empty() => format!(

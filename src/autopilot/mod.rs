@@ -39,6 +39,8 @@ pub(crate) const FRESH_MS: u64 = 2 * (WAITING_INTERVAL_MS + ROUND_TIMEOUT_MS);
 pub(crate) const REPORTS_MAX: usize = 64;
 /// The type of the alarm for repeated repairs. etcd's types are 1 (NOSPACE) and 2 (CORRUPT); this one stops no request.
 pub const REPAIRS_ALARM: i32 = 3;
+/// The type of the alarm for a second cluster or a forked history. It stops no request either.
+pub(crate) const SPLIT_ALARM: i32 = 4;
 
 /// The key that sorts names, so that `ringd-9` precedes `ringd-10`.
 fn name_order(name: &str) -> (usize, &str) {

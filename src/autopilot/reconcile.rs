@@ -3,8 +3,9 @@
 //! The step depends only on the replicated state and on what the leader has heard lately, so any later leader continues
 //! an interrupted repair or resize. The caller asks again only when the previous step is applied.
 
-use super::{Report, Resize, Spec, join_names, name_order};
+use super::{Former, Report, Resize, Spec, join_names, name_order};
 use crate::membership::{Change, Cluster, Member};
+use crate::mutants::{self, OldRule};
 
 /// The health of one member as the leader sees it. The leader has one too.
 #[derive(Clone, Copy, Debug)]
@@ -30,6 +31,10 @@ pub(crate) struct Situation<'a> {
     pub members: Vec<Health<'a>>,
     /// The recent reports of waiting processes.
     pub waiting: Vec<&'a Report>,
+    /// Each URL of a member at which the leader has just reached a waiting process, with the ID of that process.
+    pub reached: Vec<(&'a str, u64)>,
+    /// Whether a repair may begin. One that has begun is always finished.
+    pub begins_repairs: bool,
     pub resize: Option<Resize>,
     pub unix_ms: u64,
 }
@@ -105,13 +110,26 @@ impl<'a> Situation<'a> {
         }
     }
 
+    /// Whether `joiner` is the process at the address of `it`. An old copy or a stranger can claim any name and ID.
+    fn has_address_of(&self, joiner: &Report, it: &Health) -> bool {
+        let is_there = |url: &String| self.reached.contains(&(url, joiner.id));
+        it.member.peer_urls.iter().any(is_there)
+    }
+
     /// Removes a damaged member. The repair is stored first, so that the member can come back.
     fn repair(&self) -> Option<Step> {
         let has_left = |it: &Health| {
-            let formers = self.joiners().filter_map(|report| report.waiting()?.former);
-            !it.is_heard && formers.filter(|old| old.is_damaged).any(|old| old.id == it.member.id)
+            let is_damaged = |old: Former| old.is_damaged && old.id == it.member.id;
+            let mut asking = self.joiners().filter(|joiner| {
+                joiner.waiting().and_then(|waiting| waiting.former).is_some_and(is_damaged)
+            });
+            let is_believed = mutants::follows(OldRule::AnyRequestBelieved);
+            !it.is_heard && asking.any(|joiner| is_believed || self.has_address_of(joiner, it))
         };
-        let mut damaged = self.members.iter().filter(|it| it.is_damaged || has_left(it));
+        let is_allowed =
+            |it: &&Health| self.begins_repairs || self.spec.repair_of(it.member.id).is_some();
+        let mut damaged =
+            self.members.iter().filter(is_allowed).filter(|it| it.is_damaged || has_left(it));
         let damaged = damaged.find(|it| self.can_spare(it))?;
         let Member { id, name, .. } = damaged.member;
         if *id == self.leader.id || self.spec.repair_of(*id).is_some() {
@@ -170,9 +188,13 @@ impl<'a> Situation<'a> {
         follows_flags.then(|| store(size, Vec::new(), false))?
     }
 
-    /// Removes a member that has come back without its data.
+    /// Removes a member that has come back without its data. At another address, it must have been silent for long.
     fn replace(&self) -> Option<Step> {
-        let is_replaced = |it: &&Health| self.joiners().any(|joiner| joiner.replaces(it.member));
+        let is_replaced = |it: &&Health| {
+            let is_anywhere = it.is_gone || mutants::follows(OldRule::NameIsEnough);
+            let mut successors = self.joiners().filter(|joiner| joiner.replaces(it.member));
+            successors.any(|joiner| is_anywhere || self.has_address_of(joiner, it))
+        };
         let mut lost = self.members.iter().filter(|it| !it.is_running).filter(is_replaced);
         lost.find(|it| self.can_spare(it)).map(|lost| self.remove(lost))
     }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::{SIZES, View, name_order};
-use crate::membership::Member;
+use crate::membership::{Cluster, Member};
 
 /// A repair counts towards the alarm for this long.
 const RECENT_MS: u64 = 24 * 3_600_000;
@@ -122,6 +122,19 @@ impl Spec {
         spec.repairs.push(Repair { old, new: 0, unix_ms });
         spec.repairs.drain(..spec.repairs.len().saturating_sub(REPAIRS_MAX));
         spec
+    }
+
+    /// Ends the repairs whose new member is not in `cluster` yet. Returns `None` if there are none.
+    pub(crate) fn without_open_repairs(&self, cluster: &Cluster) -> Option<Spec> {
+        let mut spec = self.clone();
+        spec.repairs.retain(|repair| cluster.member(repair.old.id).is_none());
+        for repair in &mut spec.repairs {
+            if cluster.member(repair.new).is_none() && !cluster.is_removed(repair.new) {
+                // A removed ID marks the repair as used, also for release 0.3.0.
+                repair.new = repair.old.id;
+            }
+        }
+        (spec != *self).then_some(spec)
     }
 
     fn recent_repairs_of(&self, name: &str, unix_ms: u64) -> usize {

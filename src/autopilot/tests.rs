@@ -156,7 +156,18 @@ fn step(
     });
     let leader = &Report { id: 1, ..empty(1, size, &[]) };
     let (members, waiting) = (members.collect(), waiting.iter().collect());
-    Situation { leader, cluster, spec, members, waiting, resize: None, unix_ms: 0 }.next_step()
+    Situation {
+        leader,
+        cluster,
+        spec,
+        members,
+        waiting,
+        reached: Vec::new(),
+        begins_repairs: true,
+        resize: None,
+        unix_ms: 0,
+    }
+    .next_step()
 }
 
 #[test]

@@ -17,9 +17,11 @@ pub struct Extensions {
     /// Whether large values and the log may be stored compressed.
     pub compression: bool,
     pub backup: Option<Backup>,
-    /// Whether a damaged member joins again. The process then executes itself anew, so the default is false for programs
+    /// Whether a damaged member is repaired. The process then executes itself anew, so the default is false for programs
     /// that run the server as a library.
     pub repair: bool,
+    /// Whether repairs leave the member list alone.
+    pub(crate) repairs_only_stores: bool,
     pub(crate) self_managed: Option<SelfManaged>,
     pub(crate) root_password_file: Option<PathBuf>,
     /// Whether requests are counted for `ringd ctl top`.
@@ -50,6 +52,7 @@ impl Default for Extensions {
             compression: true,
             backup: None,
             repair: false,
+            repairs_only_stores: false,
             self_managed: None,
             root_password_file: None,
             statistics: true,
@@ -61,11 +64,14 @@ impl Default for Extensions {
 impl Extensions {
     /// Reads the settings. `--ringd-peers` changes the defaults of other flags in `settings`.
     pub(super) fn of(settings: &mut Settings) -> Result<Extensions, UsageError> {
+        let (self_managed, is_repair_given) =
+            (SelfManaged::of(settings)?, settings.is_set("ringd-repair"));
         Ok(Extensions {
             compression: settings.bool("ringd-compression"),
             backup: backup(settings)?,
-            repair: settings.bool("ringd-repair"),
-            self_managed: SelfManaged::of(settings)?,
+            repair: !is_repair_given || settings.bool("ringd-repair"),
+            repairs_only_stores: !is_repair_given && self_managed.is_none(),
+            self_managed,
             root_password_file: super::security::path(settings, "ringd-root-password-file"),
             statistics: settings.bool("ringd-statistics"),
             audit: audit(settings)?,

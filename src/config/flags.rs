@@ -357,9 +357,9 @@ pub const FLAGS: &[Flag] = {
         supported(
             "ringd-repair",
             Bool,
-            "true",
+            "false",
             Cluster,
-            "If this member is damaged or its data differs from the majority's, set the data aside and join again.",
+            "true: replace damaged stores, and members that cannot go on. false: replace neither. Not given: replace stores, and with --ringd-peers also members.",
         ),
         supported(
             "initial-cluster",

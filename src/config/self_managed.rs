@@ -31,12 +31,15 @@ pub(crate) enum Peer {
     Name(Url),
 }
 
-/// The value of `--ringd-restore-backup`. It applies if all members are empty and the backup has data.
+/// The value of `--ringd-restore-backup`. It applies if all members are empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RestoreBackup {
     Stop,
     Ignore,
+    /// Restore the newest timeline, and wait if there is none.
     Latest,
+    /// Restore the newest timeline, and start empty if there is none.
+    IfPresent,
     /// Restore the timeline whose ID begins like this.
     Timeline(String),
 }
@@ -164,10 +167,11 @@ fn restore(s: &Settings) -> Result<RestoreBackup, UsageError> {
         "" => Ok(RestoreBackup::Stop),
         "none" => Ok(RestoreBackup::Ignore),
         "latest" => Ok(RestoreBackup::Latest),
+        "if-present" => Ok(RestoreBackup::IfPresent),
         id if id.len() <= 16 && id.bytes().all(|it| it.is_ascii_hexdigit()) => {
             Ok(RestoreBackup::Timeline(text))
         }
-        _ => Err(s.invalid(RESTORE, "must be latest, none, or the ID of a timeline")),
+        _ => Err(s.invalid(RESTORE, "must be latest, if-present, none, or the ID of a timeline")),
     }
 }
 

@@ -440,6 +440,7 @@ impl Node {
             self.raft.save_commit();
         }
         self.ask_whether_removed();
+        self.check_copies();
         self.renew_status();
     }
 

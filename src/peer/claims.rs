@@ -29,8 +29,6 @@ pub(super) struct Claims {
     own_status: Option<Arc<Status>>,
     is_status_due: bool,
     pub their_status: Option<Arc<Status>>,
-    /// Whether the transport has yet to pass `their_status` to the node.
-    pub is_status_new: bool,
 }
 
 impl Claims {
@@ -52,7 +50,6 @@ impl Claims {
         let body = Some(&frame.body).filter(|body| body.len() <= STATUS_BYTES_MAX);
         let status = body.and_then(|body| serde_json::from_slice(body).ok());
         self.their_status = Some(Arc::new(status.ok_or(PeerError::Malformed { kind: STATUS })?));
-        self.is_status_new = true;
         Ok(true)
     }
 
@@ -73,15 +70,16 @@ impl Claims {
     /// data comes from. Appends nothing if the peer already has the current information, or if the protocol `version`
     /// lacks that message.
     pub fn take_output(&mut self, version: u16, out: &mut Vec<u8>) {
+        if let Some(claim) = self.own.filter(|_| self.own != self.sent) {
+            codec::encode(&PeerMessage::History(claim), version, out);
+        }
+        // The status follows the claim, because it means nothing to a member of another history.
         if std::mem::take(&mut self.is_status_due)
             && let Some(status) = self.own_status.as_ref().filter(|_| version >= STATUS_SINCE)
         {
             // This cannot fail: there are only numbers and lists.
             let json = serde_json::to_vec(&**status).unwrap_or_default();
             frame::put(out, STATUS, |out| out.extend(json));
-        }
-        if let Some(claim) = self.own.filter(|_| self.own != self.sent) {
-            codec::encode(&PeerMessage::History(claim), version, out);
         }
         // Also if the version has no claims, or `has_output` would stay true forever.
         self.sent = self.own;

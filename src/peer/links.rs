@@ -230,6 +230,12 @@ impl Links {
         }
     }
 
+    /// The status of the process at a member's address, if it is connected and has sent one.
+    pub(super) fn status(&self, of: NodeId) -> Option<&Status> {
+        let (outbound, _) = &self.links.get(&of)?.connections[Class::Urgent as usize];
+        outbound.claims.their_status.as_deref().filter(|_| outbound.takes_messages())
+    }
+
     /// The protocol version in use with a member, if it is a connected ringd member.
     pub(super) fn version(&self, to: NodeId) -> Option<u16> {
         let (outbound, _) = &self.links.get(&to)?.connections[Class::Urgent as usize];

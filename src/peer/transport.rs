@@ -391,12 +391,11 @@ impl Transport {
         self.measure(id.member, Measurement::ReceivedBytes(data.len()));
         let mut messages = Vec::new();
         let received = self.links.receive(id, data, now_us, &mut messages);
-        let mut claim = Claim::default();
-        if let Some(outbound) = self.links.outbound(id) {
-            claim = outbound.claims.theirs;
-            if std::mem::take(&mut outbound.claims.is_status_new) {
-                node.note_status(id.member, outbound.claims.their_status.as_ref());
-            }
+        let claims = self.links.outbound(id).map(|outbound| &outbound.claims);
+        let (mut claim, status) =
+            claims.map(|claims| (claims.theirs, claims.their_status.clone())).unwrap_or_default();
+        if !self.admits_process(node, id.member, status, last_claim(claim, messages.iter())) {
+            messages.retain(|message| matches!(message, PeerMessage::History(_)));
         }
         // Deliver the messages that were decoded before an error, and only then return it.
         for message in messages {
@@ -428,11 +427,19 @@ impl Transport {
         }
         let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
         let ringd = inbound.ringd_handshake();
-        if let Some(from) = from.filter(|_| std::mem::take(&mut inbound.claims.is_status_new)) {
-            node.note_status(from, inbound.claims.their_status.as_ref());
-        }
+        let status = inbound.claims.their_status.clone();
         if let Some(from) = from {
             self.measure(from, Measurement::ReceivedBytes(length));
+            let messages = arrived.iter().filter_map(|event| match event {
+                InboundEvent::Message(message) => Some(message),
+                _ => None,
+            });
+            if !self.admits_process(node, from, status, last_claim(claim, messages)) {
+                arrived.retain(|event| match event {
+                    InboundEvent::Message(message) => matches!(message, PeerMessage::History(_)),
+                    _ => true,
+                });
+            }
         }
         for arrived in arrived {
             match arrived {
@@ -491,6 +498,23 @@ impl Transport {
             inbound.claims.theirs = claim;
         }
         received
+    }
+
+    /// Whether the messages of a connection with this status and this claim come from the right process of `from`.
+    fn admits_process(
+        &self,
+        node: &mut Node,
+        from: NodeId,
+        status: Option<Arc<Status>>,
+        claim: Claim,
+    ) -> bool {
+        // The messages of another history are refused one by one.
+        let Some(status) = status.filter(|_| node.shares_history(claim)) else { return true };
+        let is_admitted = node.admits_process(from, &status, self.links.status(from));
+        if is_admitted {
+            node.note_status(from, Some(&status));
+        }
+        is_admitted
     }
 
     /// Passes a peer's message to the local node, unless the two members have unrelated logs. The logs are unrelated if
@@ -622,6 +646,11 @@ impl Transport {
         }
         true
     }
+}
+
+/// The claim that holds on a connection after `messages`.
+fn last_claim<'a>(before: Claim, messages: impl Iterator<Item = &'a PeerMessage>) -> Claim {
+    messages.fold(before, |claim, it| if let PeerMessage::History(new) = it { *new } else { claim })
 }
 
 /// Logs a refused peer handshake with the same text as etcd. Scripts that wrap etcd look for that text to detect a data

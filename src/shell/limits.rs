@@ -200,16 +200,11 @@ pub(super) const START_WAKE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of peers that one round of reports asks, and of addresses of one name in `--ringd-peers`.
 pub const ROUND_PEERS_MAX: usize = 64;
-/// How often a running member looks whether its peers have changed, or whether a round of reports is due.
-pub const MEMBER_LOOK_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a running member measures the free space of its disk.
+pub const FREE_SPACE_INTERVAL_MS: u64 = 1_000;
 /// Maximum number of connections per listener of a process that waits for a cluster. Each has a thread.
 pub const WAITING_CONNECTIONS_MAX: usize = 64;
 /// Pause of such a process after each accepted connection.
 pub const WAITING_ACCEPT_PAUSE: Duration = Duration::from_millis(2);
 /// Interval at which such a process repeats an unchanged reason in the log.
 pub const WAITING_LOG_MS: u64 = 10_000;
-/// A founder that refuses to found stays for this long, so that the others learn why. Several rounds fit into it.
-pub const REFUSAL_SHOWN: Duration = Duration::from_secs(2);
-/// A damaged member with ordinary flags exits if the others have not begun its repair after this time. It is far
-/// longer than an election.
-pub const REPAIR_TIMEOUT_MS: u64 = 30_000;

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! commands/     everything but the server: `ringd ctl`, `utl`, `check`, `snapshot`, `backup`, `adopt`, `export`, `bench`
-//! autopilot/    waits for a cluster, and exchanges reports with the peers
+//! autopilot/    drives `crate::member`: waits for a cluster, and exchanges reports with the peers
 //! startup/      builds the server from the configuration and the data directory
 //! reactor.rs    the main event loop; reactor/ has its accept loops and peer connections
 //! client/       a blocking client for calls to other servers
@@ -38,17 +38,19 @@ mod reactor;
 mod runtime;
 mod startup;
 
-use crate::autopilot::Cause;
 use crate::config::{Config, Extensions};
+use crate::member::failure::{Classified, Failure};
+use crate::member::life::{Begin, End, Life};
+use crate::member::serving::{self, Stop};
+use crate::member::settings::Settings;
 use crate::node::StopReason;
 use crate::rpc::ListenerKind;
 use autopilot::round::Asker;
-use autopilot::waiting::Wait;
+use autopilot::volume::Directory;
 use commands::adopt;
 use commands::backup::founding;
-use disk::data_dir::{DataDir, DataDirError};
+use disk::data_dir::DataDir;
 use disk::log_disk::{self, LogDisk};
-use disk::rejoin::{KnownPeers, Rejoin};
 use disk::snapshot_disk::SnapshotDisk;
 use disk::store_disk::StoreDisk;
 use disk::store_file;
@@ -60,7 +62,6 @@ use reactor::{Ended, Reactor};
 use runtime::clock::Clock;
 use runtime::restart;
 use runtime::signals;
-use startup::open::Failure;
 use startup::{announce, join, open, systemd};
 use std::cell::RefCell;
 use std::process::ExitCode;
@@ -102,55 +103,35 @@ pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
     {
         tracing::info!(host = %host, "detected default host for advertise");
     }
-    let served = serve(&config, extensions, backup).or_else(|failure| match failure {
-        Failure::Damaged(line) if is_repairable(&config, extensions) => {
-            tracing::error!(error = line, "the data of this member is damaged");
-            Ok(Some(Cause::Damaged(line)))
-        }
-        Failure::Damaged(line) | Failure::Other(line) => Err(line),
-    });
-    let code = match served.and_then(|cause| cause.map_or(Ok(()), |cause| Err(join_again(&cause))))
-    {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(line) => {
-            // Only removal is logged as fatal. After any other error the data may be intact, or the only copy.
-            if line == StopReason::Removed.to_string() {
-                tracing::error!(target: log::FATAL, "{line}");
-            } else {
-                tracing::error!(target: log::EXIT, "{line}");
-            }
-            ExitCode::from(fatal::EXIT_FATAL)
-        }
-    };
+    let code = serve(&config, extensions, backup).map_or_else(finish, |()| ExitCode::SUCCESS);
     // Background threads write the log, and returning from `main` does not wait for them.
     log::flush(limits::LOG_FLUSH_TIMEOUT);
     code
 }
 
-/// Whether a member whose data is damaged may have peers that can replace it.
-fn is_repairable(config: &Config, extensions: &Extensions) -> bool {
-    let known = Rejoin::new(&config.data_dir, config.wal_dir.as_deref()).known_peers();
-    let is_one_of_many = || extensions.self_managed.as_ref().is_some_and(|it| it.size > 1);
-    // With `--force-new-cluster`, the operator has said that this data is the last.
-    extensions.repair
-        && !config.force_new_cluster
-        && known.map_or_else(is_one_of_many, |it| !it.urls.is_empty())
+/// Restarts the process, or returns its exit code.
+fn finish(end: End) -> ExitCode {
+    // Only removal is logged as fatal. After any other error the data may be intact, or the only copy.
+    match end {
+        End::Restart(cause) => {
+            tracing::warn!(?cause, "starting again");
+            log::flush(limits::LOG_FLUSH_TIMEOUT);
+            tracing::error!(target: log::EXIT, "cannot start again: {}", restart::now(&cause));
+        }
+        End::Removed { was_ready: true } => return ExitCode::SUCCESS,
+        End::Removed { .. } => tracing::error!(target: log::FATAL, "{}", StopReason::Removed),
+        End::Failed(line) => tracing::error!(target: log::EXIT, "{line}"),
+    }
+    ExitCode::from(fatal::EXIT_FATAL)
 }
 
-/// Restarts the process, so that it asks to join as a new member. Returns the error if that fails.
-fn join_again(cause: &Cause) -> String {
-    tracing::warn!(?cause, "starting again, to join the cluster as a new member");
-    log::flush(limits::LOG_FLUSH_TIMEOUT);
-    format!("cannot start again: {}", restart::now(cause))
-}
-
-/// Starts the server and runs the event loop. The steps are ordered so that configuration mistakes fail early. Returns a
-/// cause if the member has to join its cluster again.
+/// Starts the server and runs the event loop, until a signal stops it or the member ends. The steps are ordered so that
+/// configuration mistakes fail early.
 fn serve(
     config: &Config,
     extensions: &Extensions,
     backup: Option<(archive::Location, crate::archive::Settings)>,
-) -> Result<Option<Cause>, Failure> {
+) -> Result<(), End> {
     let clock = Clock::start();
     for warning in &config.warnings {
         tracing::warn!("{warning}");
@@ -162,18 +143,23 @@ fn serve(
     extensions.root_password_file.as_deref().map(open::read_password).transpose()?;
     // Adopt first: `DataDir::open` rejects a directory that holds etcd's data.
     adopt::at_start(config)?;
-    let restore = &|cluster: &_, id| founding::restore(config, extensions, cluster, id);
-    let wait = Wait { config, extensions, cause: restart::cause(), restore };
-    let has_waited = wait.is_needed();
-    let forced;
-    let config = if has_waited {
+    let mut life = Life::new(Settings::of(config, extensions), restart::cause());
+    let mut directory = Directory::new(config, extensions, founding::restore);
+    let begin = life.begin(&directory)?;
+    let has_waited = begin != Begin::Open;
+    if let Begin::Wait(reason) = begin {
         tls.start(config, &config.data_dir)?;
-        wait.run(&bound, &tls, clock)?;
-        // The flag was meant for the old data.
-        forced = Config { force_new_cluster: false, ..config.clone() };
-        &forced
-    } else {
-        config
+        let asker = Asker::new(config, extensions, &tls);
+        autopilot::waiting::run((&life, reason), &mut directory, (&bound, &tls, &asker), clock)?;
+        life.created();
+    }
+    let failed = |failure: Failure, directory: &Directory| {
+        let line = failure.line.clone();
+        let end = life.after_failure(failure, directory);
+        if matches!(end, End::Restart(_)) {
+            tracing::error!(error = line, "the data of this member is damaged");
+        }
+        end
     };
     let is_restart = DataDir::is_initialized(&config.data_dir);
     // Determine the membership before the directory is created. Otherwise a rejected first start would make the next
@@ -187,7 +173,10 @@ fn serve(
     let data_dir =
         DataDir::open(&config.data_dir, config.wal_dir.as_deref(), store_file::initial_store)
             .map_err(|error| {
-                Failure::new(matches!(error, DataDirError::Damaged { .. }), error.to_string())
+                failed(
+                    Failure { kind: error.kind_of_failure(), line: error.to_string() },
+                    &directory,
+                )
             })?;
     let is_restart = is_restart && !has_waited;
     announce::starting(config, is_restart);
@@ -197,14 +186,21 @@ fn serve(
     if !has_waited {
         tls.start(config, &config.data_dir)?;
     }
-    let files = Rejoin::new(&config.data_dir, config.wal_dir.as_deref());
-    restart::set_repairable(is_repairable(config, extensions));
+    restart::prepare(&life.store_damaged("a page of the store cannot be read".to_owned()));
+    restart::set_repairable(life.may_be_repaired(&directory));
     let asker = Asker::new(config, extensions, &tls);
-    if config.force_new_cluster && extensions.self_managed.is_some() {
-        autopilot::member::allow_force(&asker, &files.known_peers().unwrap_or_default())?;
+    if let Some(round) = serving::round_before_force(&life, &directory) {
+        serving::allow_force(&directory, &asker.round(&round.report, &round.urls))?;
     }
-    let (mut server, peers) = open::server(config, extensions, &data_dir, founding, &tls, clock)?;
-    files.joined(server.node().metadata().member_id)?;
+    let (mut server, peers, serving) = open::server(
+        (config, extensions),
+        (&life, &mut directory),
+        &data_dir,
+        founding,
+        &tls,
+        clock,
+    )
+    .map_err(|failure| failed(failure, &directory))?;
     let archive = backup.map(|(location, settings)| {
         let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
         tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
@@ -228,69 +224,42 @@ fn serve(
             .map_err(|error| format!("cannot open {}: {error}", store_path.display()))?;
         let snapshot_disk = SnapshotDisk::new(&store_path, config.unsafe_no_fsync);
         let disks = (log_disk, store_disk, snapshot_disk);
-        let reactor = Reactor::new(server, config.threads, clock, disks, peers, tls)
+        let reactor = Reactor::new((server, serving), config.threads, clock, disks, peers, tls)
             .map_err(|error| format!("cannot start {} threads: {error}", config.threads))?;
         if let Some(location) = &archive {
             let started = reactor.start_archive(location);
             started.map_err(|error| format!("cannot start the threads of the backup: {error}"))?;
         }
         drop(waking);
-        let _preparing = runtime::spawn(autopilot::member::prepare_repairs(reactor.clone(), files));
-        let exchange =
-            || runtime::spawn(autopilot::member::exchange_reports(reactor.clone(), asker.clone()));
-        let _exchanging = extensions.self_managed.is_some().then(exchange);
+        let _saving =
+            runtime::spawn(autopilot::member::save_files(reactor.clone(), directory.files.clone()));
+        let _exchanging =
+            runtime::spawn(autopilot::member::exchange_reports(reactor.clone(), asker));
         run_until_stopped(&reactor, bound).await
     });
-    match ended? {
-        Outcome::Stopped => {}
-        Outcome::Rejoin(cause) => return Ok(Some(cause)),
-        Outcome::Removed { peers, .. }
-            if extensions.repair && autopilot::member::is_being_repaired(&asker, &peers) =>
-        {
-            return Ok(Some(Cause::Removed));
-        }
-        // As in etcd: exit with 0 if the member is removed while serving, and with 1 if it finds out at startup.
-        Outcome::Removed { was_ready: true, .. } => {
+    let result = match ended? {
+        None => Ok(()),
+        Some(Stop::End(end @ End::Removed { was_ready: true })) => {
             tracing::warn!(error = %StopReason::Removed, "server error");
             tracing::warn!("data-dir used by this member must be removed");
+            Err(end)
         }
-        Outcome::Removed { .. } => return Err(StopReason::Removed.to_string().into()),
-    }
+        Some(Stop::End(end)) => return Err(end),
+        Some(Stop::Retire(retirement)) => return Err(life.retire(retirement, &mut directory)),
+    };
     // Without the mark, the next start merely treats the stop as unclean, which is safe.
     if let Err(error) = data_dir.mark_stopped() {
         tracing::warn!(error = %error, "could not mark the clean stop");
     }
     tracing::info!(name = config.name, "closed etcd server");
-    Ok(None)
+    result
 }
 
-/// How the event loop has ended.
-enum Outcome {
-    Stopped,
-    Rejoin(Cause),
-    /// The member was removed from a cluster with ordinary flags, by an operator or for a repair.
-    Removed {
-        peers: KnownPeers,
-        was_ready: bool,
-    },
-}
-
-/// Returns the outcome, if the member cannot go on.
-fn must_end(reactor: &Reactor, was_ready: bool) -> Option<Result<Outcome, String>> {
-    let server = reactor.server().borrow();
-    let node = server.node();
-    if let Some(cause) = node.must_rejoin().filter(|_| !reactor.is_stopping()) {
-        return Some(Ok(Outcome::Rejoin(cause)));
-    }
-    Some(match node.stop_reason()? {
-        StopReason::Removed => {
-            Ok(Outcome::Removed { peers: autopilot::member::known_peers(node), was_ready })
-        }
-        reason => Err(reason.to_string()),
-    })
-}
-
-async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<Outcome, String> {
+/// Returns `None` after a signal.
+async fn run_until_stopped(
+    reactor: &Rc<Reactor>,
+    bound: Vec<Bound>,
+) -> Result<Option<Stop>, String> {
     let stop = signals::Stop::listen()
         .map_err(|error| format!("cannot install the signal handlers: {error}"))?;
     let stopper = reactor.clone();
@@ -329,11 +298,14 @@ async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<O
     }
     let mut stop_at_ms = None;
     let mut is_ready = false;
-    let mut outcome = Ok(Outcome::Stopped);
+    let mut outcome = None;
     reactor
         .run(|reactor| {
-            if let Some(end) = must_end(reactor, is_ready) {
-                outcome = end;
+            if let Some(stop) = reactor.with_life(|serving, node| serving.must_stop(node, is_ready))
+            {
+                outcome = Some(stop).filter(|stop| {
+                    !reactor.is_stopping() || !matches!(stop, Stop::End(End::Restart(_)))
+                });
                 return Ended::Yes;
             }
             if reactor.is_stopping() {
@@ -374,5 +346,5 @@ async fn run_until_stopped(reactor: &Rc<Reactor>, bound: Vec<Bound>) -> Result<O
         })
         .await;
     drop(accepting_peers);
-    outcome
+    Ok(outcome)
 }

@@ -19,7 +19,8 @@ pub mod accept;
 mod io;
 pub mod peers;
 
-use crate::autopilot::Cause;
+use crate::member::serving::Serving;
+use crate::node::Node;
 use crate::node::io::Queue;
 use crate::rpc::{ListenerKind, Server};
 use crate::shell::archive::{ArchiveThreads, Location};
@@ -50,6 +51,7 @@ use std::time::{Duration, Instant};
 /// The state shared by all tasks of the main thread.
 pub struct Reactor {
     server: Rc<RefCell<Server>>,
+    serving: RefCell<Serving>,
     clock: Clock,
     log_disk: LogDisk,
     store_disk: RefCell<Rc<StoreDisk>>,
@@ -67,7 +69,7 @@ pub struct Reactor {
 
 impl Reactor {
     pub fn new(
-        mut server: Server,
+        (mut server, serving): (Server, Serving),
         threads: usize,
         clock: Clock,
         (log_disk, store_disk, snapshot_disk): (LogDisk, StoreDisk, SnapshotDisk),
@@ -86,6 +88,7 @@ impl Reactor {
         Ok(Rc::new(Reactor {
             clients: Clients::new(server.clone(), tls, clock),
             server,
+            serving: RefCell::new(serving),
             clock,
             log_disk,
             store_disk: RefCell::new(Rc::new(store_disk)),
@@ -113,6 +116,10 @@ impl Reactor {
 
     pub fn server(&self) -> &RefCell<Server> {
         &self.server
+    }
+
+    pub fn with_life<T>(&self, call: impl FnOnce(&mut Serving, &mut Node) -> T) -> T {
+        call(&mut self.serving.borrow_mut(), self.server.borrow_mut().node_mut())
     }
 
     pub fn peers(&self) -> &Peers {
@@ -160,7 +167,9 @@ impl Reactor {
     /// Whether this member has rejected a peer because the two members' data has diverged. Such members cannot
     /// replicate the same Raft log.
     pub(crate) fn has_met_other_history(&self) -> bool {
-        self.server.borrow().node().other_histories().next().is_some()
+        let server = self.server.borrow();
+        server.node().other_histories().next().is_some()
+            || server.node().forked_members().next().is_some()
     }
 
     /// Turns status-only mode on or off. In this mode, a member that is not ready yet already accepts clients, but only
@@ -268,10 +277,13 @@ impl Reactor {
 
     /// Ends this process at once, because its state cannot be trusted. It starts again for a repair, if one is possible.
     fn leave_damaged(&self, corruption: &dyn std::fmt::Display) -> ! {
-        if !self.is_stopping() && self.server.borrow().node().can_be_repaired() {
+        if !self.is_stopping()
+            && self.with_life(|serving, node| serving.restarts_after_damage(node))
+        {
             tracing::error!(error = %corruption, "the store is damaged; the member starts again to be repaired");
             log::flush(LOG_FLUSH_TIMEOUT);
-            let error = restart::now(&Cause::Damaged(corruption.to_string()));
+            let cause = self.serving.borrow().life().store_damaged(corruption.to_string());
+            let error = restart::now(&cause);
             tracing::error!(%error, "could not start again");
         }
         fatal::corruption(corruption)

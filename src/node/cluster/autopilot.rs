@@ -7,9 +7,11 @@ use prost::Message;
 
 use crate::apply::envelope::Kind;
 use crate::apply::{Notice, spec};
-use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX};
+use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX, SPLIT_ALARM};
 use crate::autopilot::{Cause, Health, Report, Resize, Situation, State, Step, View, Waiting};
 use crate::membership::{Change, ProposedChange};
+use crate::mutants::{self, OldRule};
+use crate::node::Refusal;
 use crate::node::limits::{GONE_MS, OBSTACLE_LOG_MS, REPORT_INTERVAL_MS, REPORT_KEPT_MS};
 use crate::node::{History, Node, StopReason, cluster::members};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
@@ -22,6 +24,12 @@ pub(in crate::node) struct Autopilot {
     peer_urls: Vec<String>,
     /// The latest report of each process by its ID, and the time of its arrival.
     reports: BTreeMap<u64, (Report, u64)>,
+    /// On the leader: the ID of the process that was last reached at each URL of a member, and when.
+    reached: BTreeMap<String, (u64, u64)>,
+    /// Whether this member, as the leader, finishes repairs that it would not begin.
+    finishes_repairs: bool,
+    /// The earliest time at which to propose an alarm for a second cluster or a fork again.
+    next_alarm_ms: u64,
     /// On the leader: a request that is not stored yet.
     resize: Option<Resize>,
     /// On the leader: when each member was last known to run.
@@ -47,6 +55,25 @@ impl Node {
     /// Makes this a member of a self-managed cluster. Its peer port must accept only authenticated peers.
     pub fn manage_members(&mut self, size: usize, peer_urls: Vec<String>) {
         (self.cluster.autopilot.size, self.cluster.autopilot.peer_urls) = (size, peer_urls);
+    }
+
+    pub(crate) fn finish_open_repairs(&mut self) {
+        self.cluster.autopilot.finishes_repairs = true;
+    }
+
+    /// On the leader: the URLs of members that a waiting process wants to replace. A round must ask who is there.
+    pub(crate) fn urls_to_verify(&self) -> Vec<String> {
+        let members = self.applier.cluster.members().filter(|_| self.raft.is_leader());
+        let silent = members.filter(|member| !self.is_heard(NodeId(member.id)));
+        let claimed = silent.filter(|member| self.fresh_reports().any(|it| it.replaces(member)));
+        claimed.flat_map(|member| member.peer_urls.clone()).collect()
+    }
+
+    /// Records that the process with the ID `id` has responded at `url`.
+    pub(crate) fn note_reached(&mut self, url: &str, id: u64) {
+        let (reached, now_ms) = (&mut self.cluster.autopilot.reached, self.now_ms);
+        reached.retain(|_, (_, at_ms)| now_ms < *at_ms + FRESH_MS);
+        reached.insert(url.to_owned(), (id, now_ms));
     }
 
     pub fn is_self_managed(&self) -> bool {
@@ -141,7 +168,16 @@ impl Node {
                 if view.cluster == self.applier.cluster.id && self.is_self_managed() =>
             {
                 self.cluster.is_removal_confirmed |= view.removed.contains(&own);
+                // A copy of a connected member must not draw that member's connections to itself.
+                let known = self.status_of(NodeId(id)).map(|status| &status.start.peer_urls);
+                if known.is_some_and(|urls| !urls.is_empty() && *urls != report.peer_urls)
+                    && self.cluster.linked.iter().any(|(other, _)| other.0 == id)
+                    && !mutants::follows(OldRule::CopiesAccepted)
+                {
+                    return;
+                }
             }
+            State::Member(view) if self.is_self_managed() => return self.meet_other_cluster(view),
             _ => return,
         }
         let report = if self.is_self_managed() { report } else { Report { size: 0, ..report } };
@@ -150,6 +186,76 @@ impl Node {
             return;
         }
         self.change_reports(|reports| drop(reports.insert(id, (report, now_ms))));
+    }
+
+    /// Handles a member of another cluster with the same secret. One of the two was founded by mistake, as when an empty
+    /// process of the size 1 could not reach its peers.
+    fn meet_other_cluster(&mut self, other: &View) {
+        if !other.has_state || !self.has_state() || mutants::follows(OldRule::OtherClusterIgnored) {
+            return;
+        }
+        let own = &self.applier.cluster;
+        let is_duplicate = other.leader.is_some()
+            && other.members.iter().filter(|it| !it.is_learner).count() > own.voters().count()
+            && other.members.iter().any(|it| own.by_name(&it.name).is_some());
+        if self.raise_split_alarm() {
+            tracing::error!(
+                other_cluster_id = format!("{:x}", other.cluster),
+                remedy = "both keep their data; stop the members of the wrong one, and empty their directories",
+                "met another cluster with the same secret or authority"
+            );
+        }
+        // Writes to the smaller cluster would be lost with it.
+        if is_duplicate && !self.applier.alarms.active(AlarmType::Corrupt) {
+            self.raise_own_alarm(AlarmType::Corrupt as i32);
+        }
+    }
+
+    /// Proposes the alarm for a second cluster or a fork, unless it is active or was just proposed. Returns whether it did.
+    pub(in crate::node) fn raise_split_alarm(&mut self) -> bool {
+        let is_active = self.applier.alarms.all().iter().any(|it| it.alarm == SPLIT_ALARM);
+        let is_due = self.cluster.autopilot.next_alarm_ms <= self.now_ms && !is_active;
+        // Earlier releases and etcd take an unknown alarm for bad health.
+        if !is_due || self.has_older_members() || self.raft.leader().is_none() {
+            return false;
+        }
+        self.cluster.autopilot.next_alarm_ms = self.now_ms + self.options.patience_ms;
+        self.raise_own_alarm(SPLIT_ALARM);
+        true
+    }
+
+    fn raise_own_alarm(&mut self, alarm: i32) {
+        let (action, member_id) = (AlarmAction::Activate as i32, self.raft.id().0);
+        let _ =
+            self.propose(Kind::Alarm, &AlarmRequest { action, member_id, alarm }.encode_to_vec());
+    }
+
+    /// Called before the leader appends a change that a person has asked for. That person replaces the member, so a
+    /// repair must not add another one.
+    pub(super) fn end_open_repairs(&mut self) -> Result<(), Refusal> {
+        if self.is_self_managed() || mutants::follows(OldRule::RepairOutlivesChange) {
+            return Ok(());
+        }
+        if !self.is_informed() {
+            return Err(Refusal::Later);
+        }
+        if let Some(ended) = self.applier.spec().without_open_repairs(&self.applier.cluster) {
+            self.take_step(Step::Store(ended));
+        }
+        Ok(())
+    }
+
+    /// Whether this leader has applied its own last step, and all steps of its predecessors.
+    fn is_informed(&self) -> bool {
+        self.applier.applied_term() == self.raft.term().0
+            && self.applier.applied_index() >= self.cluster.autopilot.step_index
+    }
+
+    /// Whether this member has waited in vain for a first snapshot, and must become an empty process again.
+    pub(crate) fn must_start_over(&self) -> bool {
+        // A member may have received the state since its last report, so all reports must be renewed first.
+        let since_ms = self.cluster.autopilot.orphaned_since_ms.filter(|_| self.is_orphaned());
+        since_ms.is_some_and(|ms| ms + FRESH_MS < self.now_ms)
     }
 
     /// Changes the reports, and makes the transport notice new addresses.
@@ -176,9 +282,7 @@ impl Node {
     /// Returns a cause if this member must end, and join again as a new one. This precedes [`Node::stop_reason`].
     pub fn must_rejoin(&self) -> Option<Cause> {
         let Some(reason) = self.stop_reason() else {
-            // A member may have received the state since its last report, so all reports must be renewed first.
-            let since_ms = self.cluster.autopilot.orphaned_since_ms.filter(|_| self.is_orphaned());
-            return since_ms.filter(|ms| ms + FRESH_MS < self.now_ms).map(|_| Cause::Orphaned);
+            return self.must_start_over().then_some(Cause::Orphaned);
         };
         let is_damage = match reason {
             StopReason::Removed => {
@@ -212,7 +316,9 @@ impl Node {
     pub(in crate::node) fn run_autopilot(&mut self) {
         let now_ms = self.now_ms;
         if now_ms < self.cluster.autopilot.next_ms
-            || !(self.is_self_managed() || self.integrity.repairs.is_enabled)
+            || !(self.is_self_managed()
+                || self.integrity.repairs.is_enabled
+                || self.cluster.autopilot.finishes_repairs)
         {
             return;
         }
@@ -226,15 +332,13 @@ impl Node {
         self.continue_repairs();
         if !self.raft.is_leader() {
             self.cluster.autopilot.resize = None;
+            self.cluster.autopilot.step_index = 0;
             self.cluster.autopilot.running_ms.clear();
             let loss = self.lost_majority();
             return self.note_obstacle(loss.unwrap_or_default());
         }
         self.note_running_members();
-        // A new leader has not heard all members yet, and may not have applied the steps of its predecessor.
-        let is_informed = self.applier.applied_term() == self.raft.term().0
-            && self.applier.applied_index() >= self.cluster.autopilot.step_index;
-        if !is_informed || !self.raft.is_accepting() || self.disarm_repaired() {
+        if !self.is_informed() || !self.raft.is_accepting() || self.disarm_repaired() {
             return;
         }
         if self.has_older_members() {
@@ -298,12 +402,16 @@ impl Node {
                 report: if id == own.id { Some(&own) } else { report },
             }
         });
+        let reached = self.cluster.autopilot.reached.iter();
+        let reached = reached.filter(|(_, (_, at_ms))| self.now_ms < at_ms + FRESH_MS);
         let situation = Situation {
             leader: &own,
             cluster: &self.applier.cluster,
             spec: self.applier.spec(),
             members: members.collect(),
             waiting: self.fresh_reports().filter(|report| report.waiting().is_some()).collect(),
+            reached: reached.map(|(url, (id, _))| (url.as_str(), *id)).collect(),
+            begins_repairs: self.integrity.repairs.is_enabled,
             resize,
             unix_ms: self.unix_ms(),
         };

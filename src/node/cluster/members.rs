@@ -156,6 +156,9 @@ impl Node {
             {
                 return Err(Refusal::Later);
             }
+            if matches!(proposed.change, Change::Add(_) | Change::Remove(_)) {
+                self.end_open_repairs()?;
+            }
         }
         match self.raft.propose_conf_change(&change) {
             Ok(_) => Ok(()),

@@ -190,6 +190,11 @@ impl Node {
         }
     }
 
+    /// Whether `claim` shows no other history than this member's.
+    pub(crate) fn shares_history(&self, claim: Claim) -> bool {
+        conflict(self.history(), claim).is_none()
+    }
+
     /// Whether `message` may be passed to [`Node::receive`]. It may not if the sender's log is unrelated to this
     /// member's log, for example after a second bootstrap. `claim` is the cluster identity that the sender last
     /// announced on the message's connection.

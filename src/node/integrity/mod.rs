@@ -2,6 +2,7 @@
 
 pub(super) mod checksum;
 pub(super) mod cluster_identity;
+mod copies;
 pub(super) mod hash_check;
 pub(super) mod repair;
 pub(super) mod replacement;
@@ -12,6 +13,7 @@ use super::Options;
 use crate::apply::Applier;
 use checksum::Checksums;
 use cluster_identity::Histories;
+use copies::Copies;
 use hash_check::HashCheck;
 use repair::Repairs;
 use status::Statuses;
@@ -23,6 +25,7 @@ pub(super) struct Integrity {
     pub checksums: Checksums,
     pub repairs: Repairs,
     statuses: Statuses,
+    copies: Copies,
 }
 
 impl Integrity {
@@ -33,6 +36,7 @@ impl Integrity {
             checksums: Checksums::new(applier),
             repairs: Repairs::default(),
             statuses: Statuses::default(),
+            copies: Copies::default(),
         }
     }
 }

@@ -6,14 +6,22 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::copies::StartStatus;
 use super::replacement::StoreStatus;
+use crate::apply::terms::Terms;
 use crate::node::Node;
 use crate::raft::NodeId;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Status {
+    /// Rises with each change in one process, because a status may overtake an earlier one on another connection.
+    number: u64,
+    /// Differs between processes.
+    process: u64,
     pub store: StoreStatus,
+    pub start: StartStatus,
+    pub terms: Terms,
 }
 
 #[derive(Default)]
@@ -31,9 +39,15 @@ impl Node {
 
     /// Runs once per heartbeat. Call it also if the peers must know of a change before the next message.
     pub(in crate::node) fn renew_status(&mut self) {
-        let status = Status { store: self.store_status() };
-        if *self.integrity.statuses.own != status {
-            self.integrity.statuses.own = Arc::new(status);
+        let status = Status {
+            number: self.status().number,
+            process: self.options.seed,
+            store: self.store_status(),
+            start: self.integrity.copies.own.clone(),
+            terms: self.applier.terms().clone(),
+        };
+        if **self.status() != status {
+            self.integrity.statuses.own = Arc::new(Status { number: status.number + 1, ..status });
         }
     }
 
@@ -45,6 +59,12 @@ impl Node {
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.
     pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
         let (peers, cluster) = (&mut self.integrity.statuses.peers, &self.applier.cluster);
+        let is_known = |(new, old): (&Arc<Status>, &Arc<Status>)| {
+            new.process == old.process && new.number <= old.number
+        };
+        if status.zip(peers.get(&from)).is_some_and(is_known) {
+            return;
+        }
         peers.retain(|id, _| *id != from && cluster.member(id.0).is_some());
         if let Some(status) = status.filter(|_| cluster.member(from.0).is_some()) {
             peers.insert(from, status.clone());

@@ -36,6 +36,7 @@ impl Node {
             }
             applied += 1;
             bytes += entry.data.len();
+            let term_before = self.applier.applied_term();
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     if !entry.data.is_empty() {
@@ -49,6 +50,10 @@ impl Node {
                     self.apply_change(&entry)?
                 }
             };
+            if self.applier.note_term(term_before, outcome.id)? {
+                // A peer must learn of the term before it can get a snapshot with it.
+                self.renew_status();
+            }
             self.integrity.checksums.add(&self.applier);
             self.report_outcome(outcome, output);
         }

@@ -3,7 +3,7 @@
 use std::fmt::Write;
 
 use super::{Request, Response};
-use crate::autopilot::REPAIRS_ALARM;
+use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
 use crate::proto::etcdserverpb::{AlarmType, RangeRequest};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::metrics::Count;
@@ -42,8 +42,8 @@ impl Core {
             match AlarmType::try_from(raised.alarm) {
                 Ok(AlarmType::Nospace) => (!excluded("NOSPACE")).then_some("ALARM NOSPACE"),
                 Ok(AlarmType::Corrupt) => (!excluded("CORRUPT")).then_some("ALARM CORRUPT"),
-                // The alarm is about one member's past. A probe must not restart all members for it.
-                _ if raised.alarm == REPAIRS_ALARM => None,
+                // These alarms stop no request. A probe must not restart all members for them.
+                _ if [REPAIRS_ALARM, SPLIT_ALARM].contains(&raised.alarm) => None,
                 _ => Some("ALARM UNKNOWN"),
             }
         });

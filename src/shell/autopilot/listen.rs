@@ -12,9 +12,11 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::Socket;
 
 use super::round::{Timed, read_first};
-use crate::autopilot::{Joiner, ROUND_TIMEOUT_MS};
+use crate::autopilot::ROUND_TIMEOUT_MS;
+use crate::member::waiting::Waiting;
 use crate::peer::reports::{self, First, Reader};
 use crate::shell::client::socket::ByteStream;
+use crate::shell::disk::volume::MemberFiles;
 use crate::shell::limits::{WAITING_ACCEPT_PAUSE, WAITING_CONNECTIONS_MAX};
 use crate::shell::network::listener::{Bound, Serves};
 use crate::shell::network::tls::Tls;
@@ -25,9 +27,8 @@ use crate::shell::runtime::mailbox::lock;
 const HEAD_BYTES_MAX: usize = 16 << 10;
 
 pub(super) struct Shared {
-    pub joiner: Mutex<Joiner>,
-    /// For whom or what the process waits.
-    pub status: Mutex<String>,
+    pub waiting: Mutex<Waiting>,
+    pub files: Arc<MemberFiles>,
     pub clock: Clock,
 }
 
@@ -120,14 +121,13 @@ fn accept_tls(
 
 fn to_peer(wire: &mut dyn Read, shared: &Shared) -> io::Result<Vec<u8>> {
     let first = read_first(wire, Reader::of_request())?;
-    let mut joiner = lock(&shared.joiner);
+    let mut waiting = lock(&shared.waiting);
     match first {
         First::Report(report) => {
-            joiner.receive(&report, shared.clock.now_ms());
-            Ok(reports::response(&joiner.report()))
+            Ok(reports::response(&waiting.respond(&report, shared.clock.now_ms())))
         }
         First::Hello => {
-            joiner.greeted(shared.clock.now_ms());
+            waiting.greeted(shared.clock.now_ms());
             Ok(Vec::new())
         }
     }
@@ -152,10 +152,10 @@ fn to_client(wire: &mut dyn Read, shared: &Shared) -> io::Result<Vec<u8>> {
                 .to_owned();
         }
     };
-    let status = lock(&shared.status).clone();
+    let status = lock(&shared.waiting).status().to_owned();
     let (code, body) = match path.as_str() {
         "/livez" => ("200 OK", "ok\n".to_owned()),
-        "/metrics" => ("200 OK", METRICS.to_owned()),
+        "/metrics" => ("200 OK", METRICS.to_owned() + &shared.files.metrics()),
         "/health" => (
             UNAVAILABLE,
             format!("{}\n", serde_json::json!({ "health": "false", "reason": status })),

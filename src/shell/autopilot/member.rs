@@ -1,99 +1,62 @@
-//! The tasks beside a running member. They do their blocking work on other threads.
+//! The tasks beside a running member (`member::serving`). They do their blocking work on other threads.
 
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::round::Asker;
-use crate::autopilot::{self, Report};
-use crate::node::{Metadata, Node};
-use crate::shell::disk::rejoin::{KnownPeers, Rejoin};
-use crate::shell::limits::MEMBER_LOOK_INTERVAL;
+use crate::autopilot::{Report, Response};
+use crate::member::serving::POLL_INTERVAL_MS;
+use crate::shell::disk::volume::MemberFiles;
+use crate::shell::limits::FREE_SPACE_INTERVAL_MS;
 use crate::shell::reactor::Reactor;
-use crate::shell::runtime::{self, on_own_thread, restart};
+use crate::shell::runtime::{self, blocking, on_own_thread, restart};
 
-pub fn known_peers(node: &Node) -> KnownPeers {
-    let urls = node.peers().flat_map(|(_, urls)| urls).cloned().collect();
-    let Metadata { cluster_id: cluster, member_id: id } = node.metadata();
-    KnownPeers { cluster, id, history: node.history_id(), urls }
-}
+const POLL_INTERVAL: Duration = Duration::from_millis(POLL_INTERVAL_MS);
 
-/// Keeps ready what a repair needs once the store cannot be read.
-pub async fn prepare_repairs(reactor: Rc<Reactor>, files: Rejoin) {
-    let (mut written, files) = (files.known_peers(), Arc::new(files));
+/// Writes the files that a repair needs once the store cannot be read, forever.
+pub async fn save_files(reactor: Rc<Reactor>, files: Arc<MemberFiles>) {
+    let (mut free_bytes, mut measure_ms) = (0, 0);
     loop {
-        let (mut peers, can_be_repaired) = {
-            let server = reactor.server().borrow();
-            (known_peers(server.node()), server.node().can_be_repaired())
-        };
-        // After a crash, the store may lack the history's ID until a leader has confirmed the log.
-        if peers.history == 0 {
-            peers.history = written.as_ref().map_or(0, |written| written.history);
+        if measure_ms <= reactor.clock().now_ms() {
+            let files = files.clone();
+            free_bytes = blocking(move || Ok(files.space().free)).await.unwrap_or(free_bytes);
+            measure_ms = reactor.clock().now_ms() + FREE_SPACE_INTERVAL_MS;
         }
-        if written.as_ref().map_or(!peers.urls.is_empty(), |written| *written != peers) {
-            let (files, new) = (files.clone(), peers.clone());
-            let error =
-                on_own_thread(move || files.set_known_peers(&new).err().unwrap_or_default()).await;
-            // On a full disk, the next look tries again.
-            written = if error.is_ok_and(|it| it.is_empty()) { Some(peers) } else { written };
+        let write = reactor.with_life(|serving, node| {
+            restart::set_repairable(serving.restarts_after_damage(node) && !reactor.is_stopping());
+            serving.next_write(node, free_bytes)
+        });
+        if let Some((file, content)) = write {
+            let files = files.clone();
+            let write = move || files.write(file, &content).err().unwrap_or_default();
+            let is_durable = on_own_thread(write).await.is_ok_and(|error| error.is_empty());
+            reactor.with_life(|serving, node| serving.written(node, is_durable));
+            reactor.wake();
         }
-        restart::set_repairable(can_be_repaired && !reactor.is_stopping());
-        runtime::sleep(MEMBER_LOOK_INTERVAL).await;
+        runtime::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Exchanges reports with the peers of a self-managed cluster, forever.
+/// Exchanges reports with the peers whenever a round is due, forever.
 pub async fn exchange_reports(reactor: Rc<Reactor>, asker: Asker) {
     loop {
-        let (report, leader_urls, leader) = {
-            let server = reactor.server().borrow();
-            let node = server.node();
-            (node.report(), node.leader_urls().to_vec(), node.raft().leader())
-        };
-        let asker = asker.clone();
-        let round = move || {
-            let responses = asker.round(&report, &leader_urls).into_iter();
-            let reports = responses.filter_map(|response| response.report.ok());
-            // JSON has no line breaks of its own.
-            reports
-                .map(|report| String::from_utf8_lossy(&report.encode()).into_owned() + "\n")
-                .collect()
-        };
-        let lines = on_own_thread(round).await.unwrap_or_default();
-        let ended_ms = reactor.clock().now_ms();
-        for report in lines.lines().filter_map(|line| Report::decode(line.as_bytes())) {
-            reactor.server().borrow_mut().node_mut().receive_report(report, ended_ms);
+        let now_ms = reactor.clock().now_ms();
+        if let Some(round) = reactor.with_life(|serving, node| serving.next_round(node, now_ms)) {
+            let (asker, request) = (asker.clone(), round.clone());
+            let ask = move || {
+                let responses = asker.round(&request.report, &request.urls).into_iter();
+                let reports = responses.filter_map(|it| Some((it.address, it.report.ok()?)));
+                serde_json::to_string(&reports.collect::<Vec<_>>()).unwrap_or_default()
+            };
+            let json = on_own_thread(ask).await.unwrap_or_default();
+            let reports: Vec<(String, Report)> = serde_json::from_str(&json).unwrap_or_default();
+            let response = |(address, report)| Response { address, report: Ok(report) };
+            let (responses, now_ms) =
+                (reports.into_iter().map(response).collect(), reactor.clock().now_ms());
+            reactor.with_life(|serving, node| serving.end_round(node, round, responses, now_ms));
+            reactor.wake();
         }
-        reactor.wake();
-        let is_due = || {
-            let server = reactor.server().borrow();
-            let node = server.node();
-            node.raft().leader() != leader
-                || ended_ms + node.report_interval_ms() <= reactor.clock().now_ms()
-        };
-        loop {
-            runtime::sleep(MEMBER_LOOK_INTERVAL).await;
-            if is_due() {
-                break;
-            }
-        }
+        runtime::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Asks the former peers of a removed member whether they wait for its repair.
-pub fn is_being_repaired(asker: &Asker, peers: &KnownPeers) -> bool {
-    let responses = asker.round(&Report::of_command(peers.id, None), &peers.urls);
-    let mut views = responses.iter().filter_map(|response| response.report.as_ref().ok()?.view());
-    views.any(|view| view.cluster == peers.cluster && view.spec.repair_of(peers.id).is_some())
-}
-
-/// Fails if the cluster still has a majority. `--force-new-cluster` would drop its latest writes.
-pub fn allow_force(asker: &Asker, peers: &KnownPeers) -> Result<(), String> {
-    let responses = asker.round(&Report::of_command(0, None), &peers.urls);
-    let reports: Vec<&Report> = responses.iter().filter_map(|it| it.report.as_ref().ok()).collect();
-    autopilot::running_majority(peers.cluster, peers.id, &reports).map_or(Ok(()), |names| {
-        Err(format!(
-            "--force-new-cluster is refused, because the majority is not lost (running: {names}); start without \
-             the flag, or stop those members first"
-        ))
-    })
 }

@@ -10,12 +10,12 @@ use wal::{SegmentId, SegmentSource};
 
 use crate::apply::{self, Applier};
 use crate::config::{Command, Config};
+use crate::member::settings;
 use crate::node::io::{Done, Io, Now, Queue, Work};
 use crate::node::{self, Metadata, Node, Output};
 use crate::shell::commands::command;
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::disk::{segments, store_file};
-use crate::shell::startup::open;
 use crate::store::Store;
 
 /// A partly loaded member: its store is open, but its log has not been read yet.
@@ -37,7 +37,7 @@ impl PartialMember {
             Ok(_) | Err(_) => return Err("the defaults of the flags cannot be used".to_owned()),
         };
         let metadata = Metadata { cluster_id: cluster.id, member_id };
-        let mut options = open::node_options(&config, metadata, 0);
+        let mut options = settings::node_options(&config, metadata);
         if let Some(own) = cluster.member(member_id) {
             // Use the stored name and URLs, so that the member does not propose an update of them.
             options.name.clone_from(&own.name);
@@ -46,7 +46,7 @@ impl PartialMember {
         // No checkpoint is ever written here, so the replay must not pause for one.
         options.replay_dirty_bytes = u64::MAX / 2;
         let of_applier = apply::Options {
-            lease_ttl_min_s: open::lease_ttl_min_s(&config),
+            lease_ttl_min_s: settings::lease_ttl_min_s(&config),
             joins: false,
             level_max: crate::version::LEVEL,
         };

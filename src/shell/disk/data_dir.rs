@@ -5,7 +5,7 @@
 //! <data-dir>/member/snap              a file, where etcd has a directory: it keeps etcd from starting here
 //! <data-dir>/member/ringd.tmp/        the directory during initialization, before its rename
 //! <data-dir>/member/restoring         exists during a restore; no member can start meanwhile
-//! <data-dir>/member/joining, aside/   see `rejoin.rs`
+//! <data-dir>/member/joining, aside/   see `volume.rs`
 //! <data-dir>/member/ringd/format      version of the layout, identity of the directory
 //! <data-dir>/member/ringd/running     exists while a process runs; found at startup, it means an unclean stop
 //! <data-dir>/member/ringd/stopped     the same file, renamed by a clean stop (one without a failed write)
@@ -22,6 +22,8 @@
 //! This file handles paths, not contents: the caller provides the initial store image, and `segments.rs` handles the
 //! log's segments.
 
+use crate::member::failure::{Classified, Kind, is_bad_sector};
+use crate::shell::disk::volume::is_aside;
 use crate::shell::disk::{files, segments};
 use std::fs::{File, TryLockError};
 use std::io;
@@ -76,6 +78,21 @@ pub enum DataDirError {
          --data-dir and --wal-dir of the first start"
     )]
     Mismatch { dir: PathBuf, wal: PathBuf, what: String },
+}
+
+impl Classified for DataDirError {
+    fn kind_of_failure(&self) -> Kind {
+        use DataDirError::*;
+        match self {
+            Damaged { .. } => Kind::Log,
+            Etcd { .. }
+            | EtcdLog { .. }
+            | OtherFormat { .. }
+            | Restoring { .. }
+            | Mismatch { .. } => Kind::Refused,
+            Locked { .. } | Missing { .. } | Unusable { .. } => Kind::Environment,
+        }
+    }
 }
 
 /// An open data directory. Its lock file stays locked until this value is dropped or the process ends.
@@ -191,8 +208,10 @@ impl DataDir {
     /// Whether `path`, relative to `<data-dir>/member`, collides with a name that ringd uses there, such as `lock` or
     /// `ringd`. Such a path cannot be the `--wal-dir`.
     pub(crate) fn uses_in_member(path: &Path) -> bool {
-        let own = ["lock", "snap", "restoring", "joining", "aside", "ringd", "ringd.tmp"];
-        path.iter().next().is_none_or(|first| own.iter().any(|name| first == *name))
+        let own = ["lock", "snap", "restoring", "joining", "ringd", "ringd.tmp"];
+        path.iter()
+            .next()
+            .is_none_or(|first| own.iter().any(|name| first == *name) || is_aside(first))
     }
 
     /// Whether the directory has been initialized for a ringd member.
@@ -472,7 +491,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
     /// A wrong owner or a wrong path is no damage, and must not begin a repair.
     fn unreadable(&self, path: &Path, error: io::Error) -> DataDirError {
         let is_lost = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData);
-        match is_lost || error.raw_os_error() == Some(libc::EIO) {
+        match is_lost || is_bad_sector(&error) {
             true => self.damaged(path, error.to_string()),
             false => self.unusable(path)(error),
         }

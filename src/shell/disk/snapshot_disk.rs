@@ -84,6 +84,14 @@ impl SnapshotDisk {
         }
     }
 
+    /// Sets the current store aside, before a snapshot replaces it.
+    pub async fn keep_old_store(&self) {
+        let path = self.store.clone();
+        if let Err(error) = blocking(move || super::volume::keep_store(&path)).await {
+            fatal::disk("set the store aside", &self.store, None, &error);
+        }
+    }
+
     /// Converts the bbolt snapshot received from an etcd member into a ringd store file. This can take long, so it runs
     /// on its own thread.
     async fn import(&self, becoming: ImportParams) -> SnapshotDone {

@@ -128,6 +128,11 @@ impl Reactor {
             }
             Work::Snapshot(op) => {
                 let is_sync = matches!(op, SnapshotOp::Store(_, store::Op::Sync));
+                if matches!(op, SnapshotOp::Install)
+                    && self.server.borrow().node().keeps_replaced_store()
+                {
+                    self.snapshot_disk.keep_old_store().await;
+                }
                 let started = Instant::now();
                 let done = self.snapshot_disk.run(op, &self.log_disk).await;
                 self.snapshot_disk.set_busy(false);

@@ -9,17 +9,13 @@ use std::os::unix::ffi::OsStringExt;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::autopilot::Cause;
+use crate::member::life::Cause;
 
 const VARIABLE: &str = "_RINGD_REJOIN";
 
 /// The cause with which this process was restarted, if it was.
 pub fn cause() -> Option<Cause> {
-    match std::env::var(VARIABLE).ok()?.as_str() {
-        "removed" => Some(Cause::Removed),
-        "orphaned" => Some(Cause::Orphaned),
-        text => text.strip_prefix("damaged: ").map(|what| Cause::Damaged(what.to_owned())),
-    }
+    Cause::decode(&std::env::var(VARIABLE).ok()?)
 }
 
 /// Returns only if the program cannot be executed.
@@ -31,11 +27,13 @@ pub fn now(cause: &Cause) -> io::Error {
 static UNREADABLE: OnceLock<Exec> = OnceLock::new();
 static IS_REPAIRABLE: AtomicBool = AtomicBool::new(false);
 
+/// Prepares the restart after an unreadable page, because a signal handler must not allocate.
+pub fn prepare(cause: &Cause) {
+    UNREADABLE.get_or_init(|| Exec::new(cause));
+}
+
 /// Sets whether [`after_unreadable_page`] restarts the process.
 pub fn set_repairable(is_repairable: bool) {
-    UNREADABLE.get_or_init(|| {
-        Exec::new(&Cause::Damaged("a page of the store cannot be read".to_owned()))
-    });
     IS_REPAIRABLE.store(is_repairable, Ordering::SeqCst);
 }
 
@@ -54,13 +52,8 @@ struct Exec {
 
 impl Exec {
     fn new(cause: &Cause) -> Exec {
-        let cause = match cause {
-            Cause::Damaged(what) => format!("damaged: {}", what.replace('\0', " ")),
-            Cause::Removed => "removed".to_owned(),
-            Cause::Orphaned => "orphaned".to_owned(),
-        };
         let others = std::env::vars_os().filter(|(name, _)| name != VARIABLE);
-        let env = others.chain([(VARIABLE.into(), cause.into())]);
+        let env = others.chain([(VARIABLE.into(), cause.encode().into())]);
         let env = env.map(|(name, value)| [name, "=".into(), value].into_iter().collect());
         Exec { args: addresses(std::env::args_os()), env: addresses(env) }
     }

@@ -6,6 +6,7 @@
 //! before the event loop starts.
 
 use crate::config::{ClusterState, Config, Url, UsageError};
+use crate::member::bootstrap::{InitialMembership, join, reject_if_bootstrapped};
 use crate::membership::Cluster;
 use crate::peer::{Listing, PeerError, Query};
 use crate::shell::client::socket::{ByteStream, connect};
@@ -19,15 +20,6 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-
-/// The initial membership and the id of a new member.
-#[derive(Debug)]
-pub struct InitialMembership {
-    pub cluster: Cluster,
-    pub member_id: u64,
-    /// Whether the member joins an existing cluster, which will send it a snapshot, instead of founding a new one.
-    pub joins: bool,
-}
 
 /// Settings for connecting to other members.
 #[derive(Clone)]
@@ -90,7 +82,8 @@ pub fn initial_membership(
                 )
             })?;
             let own: Vec<String> = own.iter().flat_map(|(_, urls)| urls).cloned().collect();
-            let founding = join(&listing, &members, &own, &matcher)?;
+            let founding =
+                join(&listing, &members, &own, &[&are_identical, &|a, b| matcher.are_same(a, b)])?;
             // After an earlier start, the client URLs that the cluster knows may be this member's own, and no data was
             // lost.
             if is_first_start {
@@ -116,58 +109,6 @@ fn members(config: &Config, matcher: &UrlMatcher) -> Result<Vec<(String, Vec<Str
         let agrees = own.is_some_and(|(_, urls)| matcher.are_same(urls, &advertised));
         if agrees { Ok(members) } else { Err(text(error)) }
     })
-}
-
-/// Fails if the cluster's member list has client URLs for the member `id`, which proves that the member has run before.
-/// It must not restart with an empty data directory, because it would forget its votes and acknowledged entries.
-fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
-    let known = listing.members.iter().find(|member| member.id == id);
-    match known {
-        Some(member) if !member.client_urls.is_empty() => Err(format!(
-            "member {id:x} has already been bootstrapped: the cluster knows it as {:?}, and its data \
-             directory is empty; remove it from the cluster, add it again, and start it with \
-             --initial-cluster-state=existing",
-            member.name
-        )),
-        _ => Ok(()),
-    }
-}
-
-/// Builds the initial membership of a member that joins an existing cluster. `listing` is that cluster's member list,
-/// in which this member finds its id by its peer URLs `own`. `members` comes from `--initial-cluster`; the call fails
-/// if their peer URLs differ from those in `listing`.
-fn join(
-    listing: &Listing,
-    members: &[(String, Vec<String>)],
-    own: &[String],
-    matcher: &UrlMatcher,
-) -> Result<InitialMembership, String> {
-    let invalid = |what: &str| {
-        let there: Vec<_> =
-            listing.members.iter().map(|member| member.peer_urls.join(",")).collect();
-        format!(
-            "error validating peerURLs: {what}; the members of cluster {:x} are {}",
-            listing.cluster,
-            there.join("; ")
-        )
-    };
-    if listing.members.len() != members.len() {
-        return Err(invalid("member count is unequal"));
-    }
-    let find = |urls: &[String]| {
-        // Try the exact text on all members first, because comparing addresses may wait for DNS.
-        let alike = listing.members.iter().find(|m| are_identical(&m.peer_urls, urls));
-        alike.or_else(|| listing.members.iter().find(|m| matcher.are_same(&m.peer_urls, urls)))
-    };
-    for (name, urls) in members {
-        if find(urls).is_none() {
-            return Err(invalid(&format!("{name}={} is not one of them", urls.join(","))));
-        }
-    }
-    let member_id = find(own).map(|member| member.id);
-    let member_id = member_id.ok_or_else(|| invalid("this member is missing"))?;
-    let cluster = Cluster::restore(listing.cluster, listing.members.iter().cloned());
-    Ok(InitialMembership { cluster, member_id, joins: true })
 }
 
 /// Asks all `urls` for the member list in parallel, and returns the first response.
@@ -246,43 +187,7 @@ fn exchange(
 mod tests {
     use super::*;
     use crate::config::Command;
-    use crate::membership::Member;
-    use crate::raft::NodeId;
     use crate::tls::{Contents, Material, Policy, Rules};
-
-    fn listing() -> Listing {
-        let member = |id: u64, started: bool| Member {
-            id,
-            peer_urls: vec![format!("http://10.0.0.{id}:2380")],
-            name: if started { format!("m{id}") } else { String::new() },
-            client_urls: started.then(|| "http://c:2379".to_owned()).into_iter().collect(),
-            ..Member::default()
-        };
-        let members = vec![member(1, true), member(2, true), member(3, false)];
-        Listing { cluster: 9, member: NodeId(1), members }
-    }
-
-    fn given(ids: &[u64]) -> Vec<(String, Vec<String>)> {
-        ids.iter().map(|id| (format!("m{id}"), vec![format!("http://10.0.0.{id}:2380")])).collect()
-    }
-
-    #[test]
-    fn joining_member_finds_its_id_by_peer_urls() {
-        let members = given(&[3, 1, 2]);
-        let founding = join(&listing(), &members, &members[0].1, &UrlMatcher::default()).unwrap();
-        assert_eq!((founding.cluster.id, founding.member_id, founding.joins), (9, 3, true));
-        assert_eq!(founding.cluster.members().len(), 3);
-    }
-
-    #[test]
-    fn join_matches_peer_urls_by_resolved_address() {
-        let mut listing = listing();
-        listing.members[0].peer_urls = vec!["http://127.0.0.1:1".to_owned()];
-        let mut members = given(&[1, 2, 3]);
-        members[0].1 = vec!["http://localhost:1".to_owned()];
-        let founding = join(&listing, &members, &members[0].1, &UrlMatcher::default()).unwrap();
-        assert_eq!(founding.member_id, 1);
-    }
 
     /// Calls `members` for a one-member cluster, with `advertised` as `--initial-advertise-peer-urls` and `in_cluster`
     /// as the member's URL in `--initial-cluster`.
@@ -304,24 +209,6 @@ mod tests {
         assert_eq!(founded("http://127.0.0.1:2380", url), Ok(expected));
         let refused = founded("http://127.0.0.1:2380", "http://127.0.0.9:2380").unwrap_err();
         assert!(refused.contains("missing from --initial-advertise-peer-urls"), "{refused}");
-    }
-
-    #[test]
-    fn join_fails_if_initial_cluster_differs_from_the_actual_member_list() {
-        let unequal = join(&listing(), &given(&[1, 2]), &[], &UrlMatcher::default()).unwrap_err();
-        assert!(unequal.contains("member count is unequal"), "{unequal}");
-        let members = given(&[1, 2, 4]);
-        let unmatched =
-            join(&listing(), &members, &members[2].1, &UrlMatcher::default()).unwrap_err();
-        assert!(unmatched.contains("m4=http://10.0.0.4:2380 is not one of them"), "{unmatched}");
-    }
-
-    #[test]
-    fn already_bootstrapped_member_cannot_start_with_empty_data() {
-        let refused = reject_if_bootstrapped(&listing(), 2).unwrap_err();
-        assert!(refused.starts_with("member 2 has already been bootstrapped"), "{refused}");
-        assert_eq!(reject_if_bootstrapped(&listing(), 3), Ok(()));
-        assert_eq!(reject_if_bootstrapped(&listing(), 4), Ok(()));
     }
 
     #[test]

@@ -142,7 +142,12 @@ impl Core {
     /// a backup.
     pub(crate) fn other_histories(&self) -> impl Iterator<Item = String> + '_ {
         let refused = self.node.other_histories();
-        refused.map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
+        let forked = self.node.forked_members().map(|id| {
+            format!("member {:x} has committed other entries: a data directory was copied or rolled back", id.0)
+        });
+        refused
+            .map(|(id, cause)| format!("member {:x} belongs to another history: {cause}", id.0))
+            .chain(forked)
     }
 
     /// Describes this member's progress, if it is receiving a snapshot or still catching up after joining.

@@ -1,0 +1,144 @@
+//! Start tokens, which show that a data directory is a copy or was rolled back.
+//!
+//! Each start draws a random token, and appends it to a [`Chain`] in the data directory. The leader stores each member's
+//! latest token in the replicated state. A chain that lacks the stored token has missed a start of its member. A counter
+//! would not do, because a copy that restarts often overtakes the original.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Applier;
+use super::envelope::{self, Kind, START_FIELD};
+use super::state::META;
+use crate::store::{Corruption, Store};
+
+pub(super) const RECORD: &[u8] = b"starts";
+/// Maximum length of a chain. Further starts use the last token again, until the cluster has stored one.
+const TOKENS_MAX: usize = 64;
+
+/// One start of a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Start {
+    /// The first token of the data directory.
+    origin: u64,
+    /// The number of starts before this one.
+    number: u64,
+    pub token: u64,
+}
+
+/// The latest starts of a data directory, from the last one that the cluster is known to have stored.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Chain {
+    origin: u64,
+    /// The number of the start with the first token.
+    first: u64,
+    tokens: Vec<u64>,
+}
+
+impl Chain {
+    /// Appends `token`, and drops the starts before `stored`.
+    pub fn extended(&self, token: u64, stored: Option<Start>) -> Chain {
+        if self.tokens.is_empty() {
+            return Chain { origin: token, first: 0, tokens: vec![token] };
+        }
+        let mut chain = self.clone();
+        if let Some(stored) = stored.filter(|stored| self.get(stored.number) == Some(*stored)) {
+            chain.tokens.drain(..(stored.number - self.first) as usize);
+            chain.first = stored.number;
+        }
+        if chain.tokens.len() < TOKENS_MAX {
+            chain.tokens.push(token);
+        }
+        chain
+    }
+
+    fn get(&self, number: u64) -> Option<Start> {
+        let token = *self.tokens.get(usize::try_from(number.checked_sub(self.first)?).ok()?)?;
+        Some(Start { origin: self.origin, number, token })
+    }
+
+    pub fn last(&self) -> Option<Start> {
+        self.get(self.first.checked_add(self.tokens.len().checked_sub(1)? as u64)?)
+    }
+
+    /// Whether the directory has missed the start `stored`. One of another origin was made anew, as by `ringd adopt`, and
+    /// its chain shows nothing.
+    pub fn has_missed(&self, stored: Start) -> bool {
+        self.origin == stored.origin
+            && stored.number >= self.first
+            && self.get(stored.number) != Some(stored)
+    }
+}
+
+/// The latest stored start of each member.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Starts(BTreeMap<u64, Start>);
+
+impl Starts {
+    pub(super) fn load(store: &Store) -> Result<Starts, Corruption> {
+        let record = store.view().get(META, RECORD)?;
+        Ok(record.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default())
+    }
+
+    pub fn of(&self, member: u64) -> Option<Start> {
+        self.0.get(&member).copied()
+    }
+}
+
+/// Builds the entry that stores starts. etcd and earlier releases read it as a request to list the alarms.
+pub(crate) fn entry(starts: BTreeMap<u64, Start>) -> Vec<u8> {
+    let mut entry = envelope::wrap(0, Kind::Alarm, &[]);
+    // This cannot fail: there are only numbers.
+    let json = serde_json::to_vec(&Starts(starts)).unwrap_or_default();
+    prost::encoding::bytes::encode(START_FIELD, &json, &mut entry);
+    entry
+}
+
+impl Applier {
+    pub(crate) fn starts(&self) -> &Starts {
+        &self.starts
+    }
+
+    pub(super) fn apply_starts(&mut self, entry: &[u8]) -> Result<(), Corruption> {
+        let field = envelope::field_of(entry, START_FIELD);
+        let Some(Starts(new)) = field.and_then(|json| serde_json::from_slice(json).ok()) else {
+            return Ok(());
+        };
+        self.starts.0.extend(new);
+        self.starts.0.retain(|id, _| self.cluster.member(*id).is_some());
+        self.store.put(META, RECORD, &serde_json::to_vec(&self.starts).unwrap_or_default(), false)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_has_missed_the_next_start_however_often_it_restarts() {
+        let mut copy = Chain::default().extended(1, None).extended(2, None);
+        let common = copy.last();
+        let original = copy.extended(3, common);
+        let stored = original.last().unwrap();
+        for token in 100..300 {
+            assert!(copy.has_missed(stored), "before token {token}");
+            copy = copy.extended(token, common);
+        }
+        assert_eq!(copy.tokens.len(), TOKENS_MAX);
+    }
+
+    #[test]
+    fn original_has_missed_none_of_its_own_starts() {
+        let (mut chain, mut all) = (Chain::default(), Vec::new());
+        for token in 1..300 {
+            // The cluster stores nothing for a long time, and later lags a little.
+            let stored = all.iter().rev().nth(3).copied().filter(|_| token > 150);
+            chain = chain.extended(token, stored);
+            all.extend(chain.last());
+            assert!(all.iter().all(|start| !chain.has_missed(*start)), "at token {token}");
+        }
+        assert!(chain.tokens.len() < 10);
+        assert!(!Chain::default().extended(7, None).has_missed(all[9]), "a new directory");
+    }
+}

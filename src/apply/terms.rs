@@ -1,0 +1,117 @@
+//! Where the latest terms begin among the applied entries.
+//!
+//! Raft makes all members commit the same entries, unless a member forgets a vote or an acknowledgement. After a
+//! rollback or a copy of a data directory, two members may therefore have committed different entries: the history has
+//! *forked*. A fork begins with a new term on at least one side, so comparing these lists shows it.
+
+use serde::{Deserialize, Serialize};
+
+use super::Applier;
+use super::state::META;
+use crate::store::{Corruption, Store};
+
+pub(super) const RECORD: &[u8] = b"terms";
+const TERMS_MAX: usize = 64;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct TermStart {
+    term: u64,
+    index: u64,
+    /// The index and the ID of an early proposal in the term. It tells two leaders of one term apart.
+    proposal: Option<(u64, u64)>,
+}
+
+/// The latest terms without a gap, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Terms(Vec<TermStart>);
+
+impl Terms {
+    pub(super) fn load(store: &Store, applied: (u64, u64)) -> Result<Terms, Corruption> {
+        let record = store.view().get(META, RECORD)?;
+        let terms: Terms =
+            record.and_then(|it| serde_json::from_slice(it).ok()).unwrap_or_default();
+        // An earlier release or an offline command may have applied entries without keeping the list.
+        let is_current =
+            terms.0.last().is_some_and(|it| it.index <= applied.0 && it.term == applied.1);
+        Ok(if is_current { terms } else { Terms::default() })
+    }
+
+    /// Whether `other` shows different entries than this list, which is complete up to the index `applied`.
+    pub fn contradicts(&self, applied: u64, other: &Terms) -> bool {
+        let known_to = other.0.last().map_or(0, |last| last.index);
+        self.lacks_one_of(other, applied) || other.lacks_one_of(self, known_to)
+    }
+
+    fn lacks_one_of(&self, other: &Terms, known_to: u64) -> bool {
+        let Some(first) = self.0.first() else { return false };
+        let mut comparable =
+            other.0.iter().filter(|it| (first.index..=known_to).contains(&it.index));
+        comparable.any(|theirs| {
+            let Ok(at) = self.0.binary_search_by_key(&theirs.index, |own| own.index) else {
+                return true;
+            };
+            let proposals = self.0[at].proposal.zip(theirs.proposal);
+            self.0[at].term != theirs.term
+                || proposals.is_some_and(|(own, theirs)| own.0 == theirs.0 && own.1 != theirs.1)
+        })
+    }
+}
+
+impl Applier {
+    pub(crate) fn terms(&self) -> &Terms {
+        &self.terms
+    }
+
+    /// Records the entry that was just applied. `term_before` is that of its predecessor, and `proposal` its ID or 0.
+    /// Returns whether the list has changed.
+    #[inline]
+    pub(crate) fn note_term(
+        &mut self,
+        term_before: u64,
+        proposal: u64,
+    ) -> Result<bool, Corruption> {
+        let (term, index, list) = (self.applied_term, self.applied_index, &mut self.terms.0);
+        let proposal = (proposal != 0).then_some((index, proposal));
+        if term != term_before {
+            list.drain(..list.len().saturating_sub(TERMS_MAX - 1));
+            list.push(TermStart { term, index, proposal });
+        } else if let Some(last) =
+            list.last_mut().filter(|it| it.proposal.is_none() && proposal.is_some())
+        {
+            last.proposal = proposal;
+        } else {
+            return Ok(false);
+        }
+        // This cannot fail: there are only numbers.
+        let json = serde_json::to_vec(&self.terms).unwrap_or_default();
+        self.store.put(META, RECORD, &json, false).map(|()| true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn terms(starts: &[(u64, u64, u64)]) -> Terms {
+        let start = |&(term, index, id)| TermStart { term, index, proposal: Some((index + 1, id)) };
+        Terms(starts.iter().map(start).collect())
+    }
+
+    #[test]
+    fn lagging_and_shortened_lists_do_not_contradict() {
+        let whole = terms(&[(2, 2, 7), (3, 10, 8), (5, 20, 9)]);
+        for (part, applied) in [(&whole.0[..1], 9), (&whole.0[1..], 30), (&[][..], 30)] {
+            let part = Terms(part.to_vec());
+            assert!(!part.contradicts(applied, &whole) && !whole.contradicts(30, &part));
+        }
+    }
+
+    #[test]
+    fn forks_contradict() {
+        let (old, new) = (terms(&[(2, 2, 7)]), terms(&[(2, 2, 7), (3, 10, 8)]));
+        assert!(old.contradicts(10, &new), "term 2 has the entry 10 on one side only");
+        for other in [(4, 10, 8), (3, 11, 8), (3, 10, 9)] {
+            assert!(new.contradicts(15, &terms(&[(2, 2, 7), other])), "{other:?}");
+        }
+    }
+}

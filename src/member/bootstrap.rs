@@ -1,0 +1,128 @@
+//! The first start of a member with etcd's flags: whether it may found a cluster, and with which ID it joins one.
+
+use crate::membership::Cluster;
+use crate::peer::Listing;
+
+/// A test of whether two lists of URLs name one member. Cheap tests come first, because the others may wait for DNS.
+pub type AreSame<'a> = &'a dyn Fn(&[String], &[String]) -> bool;
+
+/// The initial membership and the id of a new member.
+#[derive(Debug)]
+pub struct InitialMembership {
+    pub cluster: Cluster,
+    pub member_id: u64,
+    /// Whether the member joins an existing cluster, which will send it a snapshot, instead of founding a new one.
+    pub joins: bool,
+}
+
+/// Fails if the cluster's member list has client URLs for the member `id`, which proves that the member has run before.
+/// It must not restart with an empty data directory, because it would forget its votes and acknowledged entries.
+pub fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
+    let known = listing.members.iter().find(|member| member.id == id);
+    match known {
+        Some(member) if !member.client_urls.is_empty() => Err(format!(
+            "member {id:x} has already been bootstrapped: the cluster knows it as {:?}, and its data \
+             directory is empty; remove it from the cluster, add it again, and start it with \
+             --initial-cluster-state=existing",
+            member.name
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Builds the initial membership of a member that joins an existing cluster. `listing` is that cluster's member list,
+/// in which this member finds its id by its peer URLs `own`. `members` comes from `--initial-cluster`; the call fails
+/// if their peer URLs differ from those in `listing`.
+pub fn join(
+    listing: &Listing,
+    members: &[(String, Vec<String>)],
+    own: &[String],
+    tests: &[AreSame],
+) -> Result<InitialMembership, String> {
+    let invalid = |what: &str| {
+        let there: Vec<_> =
+            listing.members.iter().map(|member| member.peer_urls.join(",")).collect();
+        format!(
+            "error validating peerURLs: {what}; the members of cluster {:x} are {}",
+            listing.cluster,
+            there.join("; ")
+        )
+    };
+    if listing.members.len() != members.len() {
+        return Err(invalid("member count is unequal"));
+    }
+    let find = |urls: &[String]| {
+        tests.iter().find_map(|test| listing.members.iter().find(|m| test(&m.peer_urls, urls)))
+    };
+    for (name, urls) in members {
+        if find(urls).is_none() {
+            return Err(invalid(&format!("{name}={} is not one of them", urls.join(","))));
+        }
+    }
+    let member_id = find(own).map(|member| member.id);
+    let member_id = member_id.ok_or_else(|| invalid("this member is missing"))?;
+    let cluster = Cluster::restore(listing.cluster, listing.members.iter().cloned());
+    Ok(InitialMembership { cluster, member_id, joins: true })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::Member;
+    use crate::raft::NodeId;
+
+    fn listing() -> Listing {
+        let member = |id: u64, started: bool| Member {
+            id,
+            peer_urls: vec![format!("http://10.0.0.{id}:2380")],
+            name: if started { format!("m{id}") } else { String::new() },
+            client_urls: started.then(|| "http://c:2379".to_owned()).into_iter().collect(),
+            ..Member::default()
+        };
+        let members = vec![member(1, true), member(2, true), member(3, false)];
+        Listing { cluster: 9, member: NodeId(1), members }
+    }
+
+    const TESTS: &[AreSame] = &[&|one, other| one == other, &|one, other| {
+        one.iter().map(|url| url.replace("127.0.0.1", "localhost")).eq(other.iter().cloned())
+    }];
+
+    fn given(ids: &[u64]) -> Vec<(String, Vec<String>)> {
+        ids.iter().map(|id| (format!("m{id}"), vec![format!("http://10.0.0.{id}:2380")])).collect()
+    }
+
+    #[test]
+    fn joining_member_finds_its_id_by_peer_urls() {
+        let members = given(&[3, 1, 2]);
+        let founding = join(&listing(), &members, &members[0].1, TESTS).unwrap();
+        assert_eq!((founding.cluster.id, founding.member_id, founding.joins), (9, 3, true));
+        assert_eq!(founding.cluster.members().len(), 3);
+    }
+
+    #[test]
+    fn join_matches_peer_urls_by_resolved_address() {
+        let mut listing = listing();
+        listing.members[0].peer_urls = vec!["http://127.0.0.1:1".to_owned()];
+        let mut members = given(&[1, 2, 3]);
+        members[0].1 = vec!["http://localhost:1".to_owned()];
+        let founding = join(&listing, &members, &members[0].1, TESTS).unwrap();
+        assert_eq!(founding.member_id, 1);
+    }
+
+    #[test]
+    fn join_fails_if_initial_cluster_differs_from_the_actual_member_list() {
+        let unequal = join(&listing(), &given(&[1, 2]), &[], TESTS).unwrap_err();
+        assert!(unequal.contains("member count is unequal"), "{unequal}");
+        let members = given(&[1, 2, 4]);
+        let unmatched = join(&listing(), &members, &members[2].1, TESTS).unwrap_err();
+        assert!(unmatched.contains("m4=http://10.0.0.4:2380 is not one of them"), "{unmatched}");
+    }
+
+    #[test]
+    fn already_bootstrapped_member_cannot_start_with_empty_data() {
+        let refused = reject_if_bootstrapped(&listing(), 2).unwrap_err();
+        assert!(refused.starts_with("member 2 has already been bootstrapped"), "{refused}");
+        assert_eq!(reject_if_bootstrapped(&listing(), 3), Ok(()));
+        assert_eq!(reject_if_bootstrapped(&listing(), 4), Ok(()));
+    }
+}

@@ -1,0 +1,90 @@
+//! What the founder of a self-managed cluster does with the backup: `--ringd-restore-backup`.
+
+use super::settings::Settings;
+use super::volume::Volume;
+use crate::archive::{Catalog, Timeline};
+use crate::config::RestoreBackup;
+use crate::membership::Cluster;
+use crate::mutants::{self, OldRule};
+
+pub(super) enum Founded {
+    /// The data was made from the backup.
+    FromBackup,
+    /// There is nothing to restore, or the flags say so.
+    Empty,
+    /// The backup cannot be reached, or is not there yet. The founder tries again.
+    Later(String),
+    /// The backup must not or cannot be restored. The founders stop.
+    Never(String),
+}
+
+/// Creates the data of the member `id` from the backup, if the flags ask for that.
+pub(super) fn restore(
+    settings: &Settings,
+    volume: &mut dyn Volume,
+    cluster: &Cluster,
+    id: u64,
+) -> Founded {
+    if !settings.backs_up || settings.restore == RestoreBackup::Ignore {
+        return Founded::Empty;
+    }
+    let catalog = match volume.list_backup() {
+        Ok(catalog) => catalog,
+        Err(failure) => return Founded::Later(failure.line),
+    };
+    let timelines = catalog.as_ref().map_or(&[][..], Catalog::timelines);
+    let timeline = match (&settings.restore, timelines) {
+        (RestoreBackup::Timeline(id), _) if catalog.is_some() => Ok(id.clone()),
+        // A volume that is not mounted yet looks like an empty backup.
+        (RestoreBackup::Latest | RestoreBackup::Timeline(_), [])
+            if !mutants::follows(OldRule::LatestFoundsEmpty) =>
+        {
+            let hint = "for a first installation, give --ringd-restore-backup=if-present";
+            return Founded::Later(format!("it has no data; {hint}"));
+        }
+        (_, []) => return Founded::Empty,
+        (RestoreBackup::Latest | RestoreBackup::IfPresent, _) => {
+            latest(timelines).map(|id| format!("{id:016x}"))
+        }
+        (RestoreBackup::Stop | RestoreBackup::Ignore | RestoreBackup::Timeline(_), _) => {
+            return Founded::Never(
+                "all members are empty, but the backup has data; give --ringd-restore-backup=latest to restore it, \
+                 or --ringd-restore-backup=none to start empty"
+                    .to_owned(),
+            );
+        }
+    };
+    match timeline.and_then(|it| volume.restore(&it, cluster, id).map_err(|failure| failure.line)) {
+        Ok(report) => {
+            tracing::warn!(report, "restored the backup, because all members are empty");
+            Founded::FromBackup
+        }
+        Err(error) => Founded::Never(format!(
+            "all members are empty, and the backup cannot be restored: {error}"
+        )),
+    }
+}
+
+/// The ID of the newest timeline, if all others are its ancestors and ended before it began. Any other choice would be a
+/// guess: the URL may be shared with another cluster, or with a copy that was restored for a test.
+fn latest(timelines: &[Timeline]) -> Result<u64, String> {
+    let span = |timeline: &Timeline| {
+        let chains = timeline.chains();
+        let last_ms = chains.iter().map(|chain| chain.last_ms()).max()?;
+        Some((chains.iter().map(|chain| chain.root().ms).min()?, last_ms))
+    };
+    // A timeline without a snapshot has nothing to restore.
+    let mut spans: Vec<_> = timelines.iter().filter_map(|it| Some((span(it)?, it))).collect();
+    spans.sort_by_key(|(span, _)| *span);
+    let is_one_line = spans.windows(2).all(|pair| {
+        let [((_, ended_ms), parent), ((began_ms, _), child)] = pair else { return false };
+        ended_ms <= began_ms && child.origin().and_then(|(_, parent)| parent) == Some(parent.id())
+    });
+    match spans.last() {
+        Some((_, newest)) if is_one_line => Ok(newest.id()),
+        Some(_) => Err("it has timelines that do not follow each other; choose one from `ringd backup list`, and give \
+                        its ID in --ringd-restore-backup"
+            .to_owned()),
+        None => Err("it has no complete snapshot".to_owned()),
+    }
+}

@@ -1,0 +1,245 @@
+//! How a process begins and ends.
+
+use serde::{Deserialize, Serialize};
+
+use super::failure::{Failure, Kind};
+use super::settings::{Repair, Settings};
+use super::volume::{File, Joining, KnownPeers, Volume, read_json, to_json};
+use super::waiting::Reason;
+use crate::mutants::{self, OldRule};
+
+/// Why a process has started itself again. Any other start has no cause, and reads all its data afresh.
+///
+/// `waited_ms` is for how long the member has been suspended so far.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The member runs without its store, until it has a new one.
+    StoreDamaged {
+        damage: String,
+        waited_ms: u64,
+    },
+    /// The member cannot run with its data.
+    Suspended {
+        damage: String,
+        waited_ms: u64,
+    },
+    /// The damage may have been a passing read error.
+    ReadAgain {
+        waited_ms: u64,
+    },
+    StoreReplaced,
+    Retired(Retirement),
+    Removed,
+    /// The member waited for a first snapshot that no member has any more.
+    Orphaned,
+}
+
+impl Cause {
+    pub fn encode(&self) -> String {
+        String::from_utf8_lossy(&to_json(self)).into_owned()
+    }
+
+    /// Also reads the causes of release 0.3.0, whose process may execute a newer program.
+    pub fn decode(text: &str) -> Option<Cause> {
+        match (text, text.strip_prefix("damaged: ")) {
+            ("removed", _) => Some(Cause::Removed),
+            ("orphaned", _) => Some(Cause::Orphaned),
+            (_, Some(damage)) => Some(Cause::Suspended { damage: damage.to_owned(), waited_ms: 0 }),
+            _ => serde_json::from_str(text).ok(),
+        }
+    }
+}
+
+/// The content of [`File::Retired`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Retirement {
+    /// The evidence that the member has lost acknowledged writes, or is a copy.
+    pub evidence: String,
+    /// False for a member that was emptied under etcd's flags. It has never known its cluster.
+    pub may_be_replaced: bool,
+}
+
+impl Retirement {
+    fn explain(&self, settings: &Settings) -> String {
+        format!(
+            "{}; the data in {} is kept, but must never vote again: remove the member, and add it again with an \
+             empty data directory",
+            self.evidence, settings.data_dir
+        )
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum End {
+    Restart(Cause),
+    /// The member was removed from its cluster. As in etcd, that is no error if it was ready.
+    Removed {
+        was_ready: bool,
+    },
+    /// The process exits with this error.
+    Failed(String),
+}
+
+impl From<String> for End {
+    fn from(line: String) -> End {
+        End::Failed(line)
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Begin {
+    Open,
+    Wait(Reason),
+}
+
+/// One process of a member.
+#[derive(Clone, Debug)]
+pub struct Life {
+    pub settings: Settings,
+    pub(super) cause: Option<Cause>,
+}
+
+impl Life {
+    pub fn new(settings: Settings, cause: Option<Cause>) -> Life {
+        Life { settings, cause }
+    }
+
+    /// Decides whether the process opens its data at once. This changes nothing on the volume.
+    pub fn begin(&self, volume: &dyn Volume) -> Result<Begin, End> {
+        let contents = volume.contents();
+        if let Some(retirement) = self.retirement(volume)? {
+            let is_replaced = retirement.may_be_replaced
+                && self.settings.repair == Repair::Members
+                && self.has_peers(volume);
+            let line = retirement.explain(&self.settings);
+            // A repair that release 0.3.0 or another flag has begun must be finished.
+            return match is_replaced || self.has_asked_to_join(volume) {
+                true => Ok(Begin::Wait(Reason::Retired(line))),
+                false => Err(End::Failed(line)),
+            };
+        }
+        let joining: Option<Joining> = read_json(volume, File::Joining);
+        // Joining or founding would hide a restore by hand that was interrupted.
+        let is_restore = contents.is_half_made && joining.is_none();
+        // A crash may have come between setting the old data aside and creating the new member.
+        let is_under_way = joining.is_some_and(|joining| joining.former.is_some());
+        let is_joining = is_under_way || (self.settings.is_self_managed() && !is_restore);
+        Ok(match self.cause.clone() {
+            Some(Cause::Suspended { damage, waited_ms }) => {
+                Begin::Wait(Reason::Suspended { damage, waited_ms })
+            }
+            Some(Cause::Removed) => Begin::Wait(Reason::Removed),
+            Some(Cause::Orphaned) => Begin::Wait(Reason::Orphaned),
+            _ if !contents.has_data && is_joining => Begin::Wait(Reason::Empty),
+            _ => Begin::Open,
+        })
+    }
+
+    fn retirement(&self, volume: &dyn Volume) -> Result<Option<Retirement>, End> {
+        if let Some(Cause::Retired(retirement)) = &self.cause {
+            return Ok(Some(retirement.clone()));
+        }
+        // With `--force-new-cluster`, the operator has said that this data is the last.
+        if self.settings.force_new_cluster {
+            return Ok(None);
+        }
+        let file = volume.read(File::Retired).map_err(|failure| End::Failed(failure.line))?;
+        Ok(file.map(|bytes| {
+            serde_json::from_slice(&bytes).unwrap_or_else(|_| Retirement {
+                evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
+                may_be_replaced: true,
+            })
+        }))
+    }
+
+    /// Records durably that the member must never vote again.
+    pub fn retire(&self, retirement: Retirement, volume: &mut dyn Volume) -> End {
+        let recorded = match mutants::follows(OldRule::LossForgotten) {
+            true => Ok(()),
+            // The file's existence is enough, and a full disk has room for a rename.
+            false => volume
+                .write(File::Retired, &to_json(&retirement))
+                .or_else(|_| volume.rename(File::Starts, File::Retired)),
+        };
+        if let Err(error) = recorded {
+            tracing::error!(%error, "could not record that this member must never vote again");
+        }
+        match self.settings.repair == Repair::Members && retirement.may_be_replaced {
+            true => End::Restart(Cause::Retired(retirement)),
+            false => End::Failed(retirement.explain(&self.settings)),
+        }
+    }
+
+    /// Decides what follows if the data cannot be opened.
+    pub fn after_failure(&self, Failure { kind, line }: Failure, volume: &dyn Volume) -> End {
+        let waited_ms = self.waited_ms();
+        let has_tried_outline = matches!(self.cause, Some(Cause::StoreDamaged { .. }));
+        match kind {
+            Kind::Refused | Kind::Environment => End::Failed(line),
+            Kind::Store | Kind::Log if !self.may_be_repaired(volume) => End::Failed(line),
+            Kind::Store if !has_tried_outline => End::Restart(self.store_damaged(line)),
+            Kind::Store | Kind::Log => End::Restart(Cause::Suspended { damage: line, waited_ms }),
+        }
+    }
+
+    /// The cause with which a member restarts after it could not read its store.
+    pub fn store_damaged(&self, damage: String) -> Cause {
+        let waited_ms = self.waited_ms();
+        match mutants::follows(OldRule::DamagedStoreReplacesMember) {
+            true => Cause::Suspended { damage, waited_ms },
+            false => Cause::StoreDamaged { damage, waited_ms },
+        }
+    }
+
+    /// Whether damaged data is worth a restart, because peers may be able to replace it.
+    pub fn may_be_repaired(&self, volume: &dyn Volume) -> bool {
+        self.settings.repair > Repair::Nothing
+            && !self.settings.force_new_cluster
+            && self.has_peers(volume)
+    }
+
+    fn has_peers(&self, volume: &dyn Volume) -> bool {
+        let known: Option<KnownPeers> = read_json(volume, File::Peers);
+        known.map_or(self.settings.size > 1, |known| !known.urls.is_empty())
+    }
+
+    /// Whether an earlier process has asked for the replacement of the member whose data is on `volume`.
+    pub(super) fn has_asked_to_join(&self, volume: &dyn Volume) -> bool {
+        let former = read_json::<Joining>(volume, File::Joining).and_then(|it| it.former);
+        let known: Option<KnownPeers> = read_json(volume, File::Peers);
+        former.zip(known).is_some_and(|(former, known)| former.id == known.id)
+    }
+
+    pub(super) fn waited_ms(&self) -> u64 {
+        match self.cause {
+            Some(Cause::StoreDamaged { waited_ms, .. })
+            | Some(Cause::Suspended { waited_ms, .. })
+            | Some(Cause::ReadAgain { waited_ms }) => waited_ms,
+            _ => 0,
+        }
+    }
+
+    /// Records that the process has created new data. Its cause and `--force-new-cluster` were meant for the old data.
+    pub fn created(&mut self) {
+        (self.cause, self.settings.force_new_cluster) = (None, false);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn causes_round_trip_and_those_of_release_0_3_are_understood() {
+        let damaged = Cause::StoreDamaged { damage: "a\0\"b".to_owned(), waited_ms: 7 };
+        for cause in [damaged, Cause::Removed, Cause::StoreReplaced] {
+            assert!(!cause.encode().contains('\0'), "it must fit into a variable");
+            assert_eq!(Cause::decode(&cause.encode()), Some(cause));
+        }
+        assert_eq!(Cause::decode("orphaned"), Some(Cause::Orphaned));
+        let suspended = Cause::Suspended { damage: "page 3".to_owned(), waited_ms: 0 };
+        assert_eq!(Cause::decode("damaged: page 3"), Some(suspended));
+        assert_eq!(Cause::decode("other"), None);
+    }
+}

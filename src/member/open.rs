@@ -1,0 +1,176 @@
+//! Makes a member from a store and a log. The store is opened first, since its applied index determines which entries
+//! of the log are still needed.
+
+use super::bootstrap::InitialMembership;
+use super::failure::{Failure, Kind};
+use super::life::{Cause, Life};
+use super::serving::Serving;
+use super::settings::{Repair, Settings};
+use super::volume::{Data, File, Joining, Volume};
+use super::volume::{read_checked, read_json, to_json, with_checksum};
+use crate::apply::starts::Chain;
+use crate::apply::{self, Applier};
+use crate::node::{self, ClockId, Metadata, Node, Recovered};
+
+/// The clocks and the randomness of one start.
+#[derive(Clone, Copy, Debug)]
+pub struct Moment {
+    pub now_ms: u64,
+    pub unix_ms: u64,
+    pub random: u64,
+}
+
+pub struct Opened {
+    pub node: Node,
+    pub serving: Serving,
+    /// The driver must wait this long before the first turn.
+    pub wait_ms: u64,
+}
+
+impl Life {
+    pub fn open(
+        &self,
+        volume: &mut dyn Volume,
+        data: &mut dyn Data,
+        moment: Moment,
+    ) -> Result<Opened, Failure> {
+        let settings = &self.settings;
+        let (mut node, wait_ms) = match &self.cause {
+            Some(Cause::StoreDamaged { damage, .. }) => {
+                let damaged = Failure { kind: Kind::Store, line: damage.clone() };
+                let outline = read_checked(volume, File::Outline).ok().flatten();
+                let options = applier_options(settings, false);
+                let open =
+                    |outline: Vec<u8>| node::open_outline(&outline, options, moment.now_ms).ok();
+                let applier = outline.and_then(open).ok_or_else(|| damaged.clone())?;
+                // An outline that does not fit the log is no further damage.
+                recover(settings, applier, data, moment).map_err(|failure| match failure.kind {
+                    Kind::Environment => failure,
+                    Kind::Store | Kind::Log | Kind::Refused => damaged,
+                })?
+            }
+            _ => recover(settings, open_store(settings, data, moment.now_ms)?, data, moment)?,
+        };
+        configure(&mut node, settings);
+        let id = node.metadata().member_id;
+        if read_json::<Joining>(volume, File::Joining).is_none_or(|joining| joining.id == id) {
+            // Even if the file is gone: an earlier process may have removed it without a sync.
+            volume.remove(File::Joining)?;
+        }
+        if settings.force_new_cluster {
+            volume.remove(File::Retired)?;
+        }
+        let chain = record_start(&node, volume, moment.random)?;
+        node.set_start(chain, settings.peer_urls.clone());
+        let serving = Serving::new(self.clone(), volume);
+        Ok(Opened { node, serving, wait_ms })
+    }
+}
+
+fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
+    let Settings { lease_ttl_min_s, level_max, .. } = *settings;
+    apply::Options { lease_ttl_min_s, joins, level_max }
+}
+
+fn open_store(settings: &Settings, data: &mut dyn Data, now_ms: u64) -> Result<Applier, Failure> {
+    let (mut store, (name, _)) = (data.open_store()?, data.names());
+    let in_store = |error| Failure::at(&name, &error);
+    let known = apply::identity(&store).map_err(in_store)?;
+    let is_new = known.is_none();
+    let InitialMembership { cluster, member_id, joins } = match known {
+        // The stored membership wins: as in etcd, the `--initial-*` flags only apply to the first start.
+        Some((cluster, member_id)) => InitialMembership { cluster, member_id, joins: false },
+        None => data.initial_membership()?,
+    };
+    // Two processes with one ID would break Raft, and a self-managed cluster follows either to its address.
+    let (stored, own) = (cluster.member(member_id).map_or("", |it| &it.name), &settings.node.name);
+    if settings.is_self_managed() && !["", own].contains(&stored) {
+        return Err(Failure::refused(format!(
+            "data directory {} belongs to the member {stored}, not to {own}; start with --name {stored} if that \
+             member runs nowhere else, or empty the directory",
+            settings.data_dir
+        )));
+    }
+    let options = applier_options(settings, joins);
+    if is_new && settings.founding_level() != options.level_max {
+        let founding = apply::Options { level_max: settings.founding_level(), ..options };
+        let applier = Applier::open(store, cluster.clone(), member_id, founding, now_ms);
+        store = applier.map_err(in_store)?.store;
+    }
+    Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)
+}
+
+/// Returns the node, and the time that must pass before it runs.
+fn recover(
+    settings: &Settings,
+    applier: Applier,
+    data: &mut dyn Data,
+    Moment { now_ms, unix_ms, random }: Moment,
+) -> Result<(Node, u64), Failure> {
+    let metadata = Metadata { cluster_id: applier.cluster.id, member_id: applier.member_id() };
+    let mut options = node::Options { metadata, seed: random, ..settings.node.clone() };
+    let (applied, (_, name)) = (applier.applied_index(), data.names());
+    let (entries, bytes) = options.kept_log(applier.cluster.members().len());
+    // The archive may lack entries that the last checkpoint has.
+    let entries = if settings.backs_up { usize::MAX } else { entries };
+    let mut recovered = Recovered::new((applied, applier.applied_term()), entries, bytes);
+    if settings.force_new_cluster {
+        recovered = recovered.forcing_new_cluster();
+    }
+    let mut visit = |it: wal::RecordRef<'_>| recovered.visit(it.kind, it.index, it.bytes());
+    let log = wal::recover(data.log()?, &mut visit).map_err(|error| Failure::at(&name, &error))?;
+    if let Some(torn) = &log.torn {
+        tracing::warn!(
+            segment = %torn.segment,
+            offset = torn.offset,
+            bytes = torn.bytes,
+            "the log ends in a write that was interrupted; it was never acknowledged and is dropped"
+        );
+    }
+    // A leader of release 0.1.0 drops proposals whose IDs are below those that it has seen, and that release derives
+    // them from the clock. While a downgrade is possible, the IDs must therefore follow the clock too.
+    let ClockId { id, wait_ms } = recovered
+        .first_id_by_clock(&applier, unix_ms)
+        .unwrap_or_else(|| ClockId { id: recovered.first_id(&applier, random), wait_ms: 0 });
+    options.first_id = id;
+    let log = wal::Writer::new(settings.wal.clone(), log);
+    let node = Node::new(applier, log, recovered, options, now_ms);
+    Ok((node.map_err(|error| Failure::at(&name, &error))?, wait_ms))
+}
+
+fn configure(node: &mut Node, settings: &Settings) {
+    if settings.is_self_managed() {
+        node.manage_members(settings.size, settings.peer_urls.clone());
+    }
+    if settings.repair >= Repair::Stores {
+        node.enable_store_replacement();
+        node.finish_open_repairs();
+    }
+    if settings.repair == Repair::Members {
+        node.enable_repairs();
+    }
+    node.limit_learners(settings.max_learners);
+    node.set_compression(settings.compression);
+    if settings.checkpoints_leases {
+        node.checkpoint_leases();
+    }
+    if settings.checks_before_serving {
+        node.check_before_serving();
+    }
+}
+
+/// Makes a token for this start durable, and returns the chain that ends with it.
+fn record_start(node: &Node, volume: &mut dyn Volume, random: u64) -> Result<Chain, Failure> {
+    let earlier = read_checked(volume, File::Starts)?;
+    let earlier: Chain =
+        earlier.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
+    let chain = earlier.extended(random, node.applier.starts().of(node.metadata().member_id));
+    match volume.write(File::Starts, &with_checksum(to_json(&chain))) {
+        Ok(()) => Ok(chain),
+        // A member must start on a full disk. The cluster must never learn of a token that the directory lacks.
+        Err(error) => {
+            tracing::warn!(%error, "could not record this start; a copy of the directory may go unnoticed");
+            Ok(earlier)
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! A running member: the files that it keeps ready for a repair, the reports that it exchanges, and why it ends.
+
+use super::life::{Cause, End, Life, Retirement};
+use super::settings::Repair;
+use super::volume::{File, KnownPeers, Volume, read_json, to_json, with_checksum};
+use crate::autopilot::{self, Report, Response};
+use crate::config::Url;
+use crate::node::{History, Metadata, Node, StopReason};
+use crate::raft::{NodeId, StepError};
+
+/// Interval at which the driver calls [`Serving::next_write`] and [`Serving::next_round`].
+pub const POLL_INTERVAL_MS: u64 = 250;
+/// Pause between two rounds while the leader looks for the process at a member's address.
+const VERIFY_INTERVAL_MS: u64 = 500;
+
+/// Why a member must stop running.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Stop {
+    End(End),
+    /// The driver must call [`Life::retire`], before the member takes another turn.
+    Retire(Retirement),
+}
+
+/// One exchange of reports: `report` goes to the peers of `--ringd-peers`, and to `urls`.
+#[derive(Clone, Debug)]
+pub struct Round {
+    pub report: Report,
+    pub urls: Vec<String>,
+}
+
+pub struct Serving {
+    life: Life,
+    has_asked_to_join: bool,
+    saved_peers: Option<KnownPeers>,
+    /// The content of the write of [`File::Peers`] in progress.
+    saving_peers: Option<KnownPeers>,
+    /// When the last round ended, and the leader at its beginning.
+    last_round: Option<(u64, Option<NodeId>)>,
+}
+
+impl Serving {
+    pub(super) fn new(life: Life, volume: &dyn Volume) -> Serving {
+        Serving {
+            has_asked_to_join: life.has_asked_to_join(volume),
+            saved_peers: read_json(volume, File::Peers),
+            saving_peers: None,
+            last_round: None,
+            life,
+        }
+    }
+
+    pub fn life(&self) -> &Life {
+        &self.life
+    }
+
+    /// Returns why the member must stop. Call it after each turn.
+    pub fn must_stop(&self, node: &Node, was_ready: bool) -> Option<Stop> {
+        let restart = |cause| Some(Stop::End(End::Restart(cause)));
+        let is_managed = self.life.settings.is_self_managed();
+        if let Some(evidence) = node.evidence_of_copy() {
+            return Some(Stop::Retire(Retirement { evidence, may_be_replaced: true }));
+        }
+        let Some(reason) = node.stop_reason() else {
+            return if node.has_replaced_store() {
+                restart(Cause::StoreReplaced)
+            } else if node.waits_for_store_in_vain() {
+                restart(Cause::ReadAgain { waited_ms: self.life.waited_ms() })
+            } else {
+                node.must_start_over().then(|| restart(Cause::Orphaned))?
+            };
+        };
+        match reason {
+            StopReason::Removed if is_managed || self.is_being_repaired(node) => {
+                restart(Cause::Removed)
+            }
+            StopReason::Removed => Some(Stop::End(End::Removed { was_ready })),
+            StopReason::Contradiction(StepError::DataLost { .. }) => {
+                let may_be_replaced = is_managed || matches!(node.history(), History::Bound { .. });
+                Some(Stop::Retire(Retirement { evidence: reason.to_string(), may_be_replaced }))
+            }
+            // None of these shows whose data is right.
+            StopReason::Contradiction(_) | StopReason::TooOld(_) | StopReason::Inconsistent => {
+                Some(Stop::End(End::Failed(reason.to_string())))
+            }
+        }
+    }
+
+    fn is_being_repaired(&self, node: &Node) -> bool {
+        let is_listed = node.applier.spec().repair_of(node.metadata().member_id).is_some();
+        self.life.settings.repair > Repair::Nothing
+            && (self.has_asked_to_join || is_listed || node.wants_repair())
+    }
+
+    /// Whether the member restarts with [`Life::store_damaged`] if it cannot read its store. Otherwise it exits.
+    pub fn restarts_after_damage(&self, node: &Node) -> bool {
+        node.can_replace_store() || node.can_be_repaired()
+    }
+
+    /// Returns a file that has to be written. The driver must call [`Serving::written`] before it asks again.
+    pub fn next_write(&mut self, node: &mut Node, free_bytes: u64) -> Option<(File, Vec<u8>)> {
+        node.set_free_disk_bytes(free_bytes);
+        let urls = node.peers().flat_map(|(_, urls)| urls).cloned().collect();
+        let Metadata { cluster_id: cluster, member_id: id } = node.metadata();
+        // After a crash, the store may lack the history's ID until a leader has confirmed the log.
+        let history = match node.history_id() {
+            0 => self.saved_peers.as_ref().map_or(0, |saved| saved.history),
+            history => history,
+        };
+        let peers = KnownPeers { cluster, id, history, urls };
+        if self.saved_peers.as_ref().map_or(!peers.urls.is_empty(), |saved| *saved != peers) {
+            return Some((File::Peers, to_json(self.saving_peers.insert(peers))));
+        }
+        Some((File::Outline, with_checksum(node.poll_outline()?)))
+    }
+
+    /// Reports the end of a write. A failed one, as on a full disk, is repeated later.
+    pub fn written(&mut self, node: &mut Node, is_durable: bool) {
+        match self.saving_peers.take() {
+            Some(peers) if is_durable => self.saved_peers = Some(peers),
+            Some(_) => {}
+            None => node.outline_saved(is_durable),
+        }
+    }
+
+    /// Returns a round if one is due. The driver must call [`Serving::end_round`] before it asks again.
+    pub fn next_round(&mut self, node: &Node, now_ms: u64) -> Option<Round> {
+        let mut urls = node.urls_to_verify();
+        let interval_ms = match (urls.is_empty(), self.life.settings.is_self_managed()) {
+            (false, _) => VERIFY_INTERVAL_MS,
+            (true, true) => node.report_interval_ms(),
+            (true, false) => return None,
+        };
+        let leader = node.raft().leader();
+        if self.last_round.is_some_and(|(ms, led)| led == leader && now_ms < ms + interval_ms) {
+            return None;
+        }
+        self.last_round = Some((now_ms, leader));
+        urls.extend_from_slice(node.leader_urls());
+        Some(Round { report: node.report(), urls })
+    }
+
+    pub fn end_round(
+        &mut self,
+        node: &mut Node,
+        round: Round,
+        responses: Vec<Response>,
+        now_ms: u64,
+    ) {
+        self.last_round = self.last_round.map(|(_, leader)| (now_ms, leader));
+        for Response { address, report } in responses {
+            let Ok(report) = report else { continue };
+            let is_asked =
+                |url: &&String| Url::parse(url).is_ok_and(|it| it.to_string() == address);
+            let id = report.id;
+            node.receive_report(report, now_ms);
+            round.urls.iter().filter(is_asked).for_each(|url| node.note_reached(url, id));
+        }
+    }
+}
+
+/// The round that must precede `--force-new-cluster` in a self-managed cluster, if one is needed.
+pub fn round_before_force(life: &Life, volume: &dyn Volume) -> Option<Round> {
+    let KnownPeers { urls, .. } = read_json(volume, File::Peers).unwrap_or_default();
+    let is_needed = life.settings.force_new_cluster && life.settings.is_self_managed();
+    is_needed.then(|| Round { report: Report::of_command(0, None), urls })
+}
+
+/// Fails if the cluster still has a majority. `--force-new-cluster` would drop its latest writes.
+pub fn allow_force(volume: &dyn Volume, responses: &[Response]) -> Result<(), End> {
+    let KnownPeers { cluster, id, .. } = read_json(volume, File::Peers).unwrap_or_default();
+    let reports: Vec<&Report> = responses.iter().filter_map(|it| it.report.as_ref().ok()).collect();
+    autopilot::running_majority(cluster, id, &reports).map_or(Ok(()), |names| {
+        Err(End::Failed(format!(
+            "--force-new-cluster is refused, because the majority is not lost (running: {names}); start without \
+             the flag, or stop those members first"
+        )))
+    })
+}

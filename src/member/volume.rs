@@ -1,0 +1,126 @@
+//! The durable steps of a member's life, and the small files beside its store and log.
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::bootstrap::InitialMembership;
+use super::failure::Failure;
+use crate::archive::Catalog;
+use crate::autopilot::Former;
+use crate::membership::Cluster;
+use crate::store::Store;
+
+/// A small file. All except `Joining` belong to the data, and move with it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum File {
+    /// The ID with which the process asks to join. It is durably gone before a member runs with that ID.
+    Joining,
+    /// The IDs and the other members' URLs, for when the store cannot be read.
+    Peers,
+    /// What the member needs to run without its store.
+    Outline,
+    /// The tokens of the latest starts.
+    Starts,
+    /// Exists if the member must never vote again.
+    Retired,
+}
+
+/// What a data directory holds.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Contents {
+    pub has_data: bool,
+    /// The number of the last copy that was set aside, counted from 1; 0 if there is none.
+    pub last_aside: usize,
+    /// Whether the creation of the data, or a restore by hand, was interrupted.
+    pub is_half_made: bool,
+}
+
+/// The disk space of a data directory, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub struct Space {
+    pub free: u64,
+    pub store: u64,
+}
+
+/// A member's data directory and backup. Each change is durable when its call returns. A crash may come between any two
+/// calls, and an interrupted call can be repeated.
+pub trait Volume {
+    fn contents(&self) -> Contents;
+    fn space(&self) -> Space;
+    /// Returns `None` if the file does not exist.
+    fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure>;
+    fn write(&mut self, file: File, content: &[u8]) -> Result<(), Failure>;
+    /// Needs no free space.
+    fn rename(&mut self, from: File, to: File) -> Result<(), Failure>;
+    fn remove(&mut self, file: File) -> Result<(), Failure>;
+
+    /// Moves the data aside as the copy `number`, in place of any copy with that number.
+    fn set_aside(&mut self, number: usize) -> Result<(), Failure>;
+    fn discard(&mut self) -> Result<(), Failure>;
+    /// Creates the data. `fill` gets an empty store, and returns it with its first records.
+    fn create(&mut self, fill: &dyn Fn(Store) -> Result<Store, Failure>) -> Result<(), Failure>;
+
+    /// Lists the continuous backup. Returns `None` if its directory does not exist.
+    fn list_backup(&mut self) -> Result<Option<Catalog>, Failure>;
+    /// Creates the data of the member `id` from the timeline whose ID begins with `timeline`. Returns a summary.
+    fn restore(&mut self, timeline: &str, cluster: &Cluster, id: u64) -> Result<String, Failure>;
+
+    /// Returns a member ID that has never been used.
+    fn new_member_id(&mut self) -> Result<u64, Failure>;
+}
+
+/// The store and the log of a data directory that this process has locked.
+pub trait Data {
+    fn open_store(&mut self) -> Result<Store, Failure>;
+    fn log(&mut self) -> Result<&mut dyn wal::SegmentSource, Failure>;
+    /// The members that the flags name, for a store that has none yet.
+    fn initial_membership(&mut self) -> Result<InitialMembership, Failure>;
+    /// The names of the store and of the log in messages.
+    fn names(&self) -> (String, String);
+}
+
+/// The content of [`File::Peers`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KnownPeers {
+    pub cluster: u64,
+    pub id: u64,
+    pub history: u64,
+    pub urls: Vec<String>,
+}
+
+/// The content of [`File::Joining`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joining {
+    pub id: u64,
+    /// The name for which the ID was drawn. A copy of the directory under another name needs its own ID.
+    pub name: String,
+    pub former: Option<Former>,
+    /// Whether [`Volume::discard`] has yet to finish.
+    pub is_discarding: bool,
+    /// The URLs of the former member's peers.
+    pub urls: Vec<String>,
+}
+
+/// Reads a file of JSON. One that is missing or cannot be read gives `None`.
+pub fn read_json<T: DeserializeOwned>(volume: &dyn Volume, file: File) -> Option<T> {
+    serde_json::from_slice(&volume.read(file).ok()??).ok()
+}
+
+pub(super) fn to_json(content: &impl Serialize) -> Vec<u8> {
+    // This cannot fail: there are only strings, numbers and lists.
+    serde_json::to_vec(content).unwrap_or_default()
+}
+
+/// Appends a CRC-32C, for the files in which a flipped bit would lead to a wrong decision.
+pub(super) fn with_checksum(mut content: Vec<u8>) -> Vec<u8> {
+    content.extend(crc32c::crc32c(&content).to_le_bytes());
+    content
+}
+
+/// Reads a file from [`with_checksum`]. One that is missing or damaged gives `None`.
+pub(super) fn read_checked(volume: &dyn Volume, file: File) -> Result<Option<Vec<u8>>, Failure> {
+    let bytes = volume.read(file)?.unwrap_or_default();
+    let parts = bytes.split_last_chunk::<4>();
+    let sound = parts.filter(|(content, sum)| crc32c::crc32c(content).to_le_bytes() == **sum);
+    Ok(sound.map(|(content, _)| content.to_vec()))
+}

@@ -1,0 +1,339 @@
+//! A process that is no member. It exchanges reports with its peers in rounds, until it may join or found a cluster.
+//!
+//! After each round, the driver calls [`Waiting::decide`]. If that returns a [`Plan`], the driver carries it out, which
+//! may take long. Requests of peers are served meanwhile.
+
+use super::failure::Failure;
+use super::founding::{self, Founded};
+use super::life::{Cause, End, Life};
+use super::settings::{Repair, Settings};
+use super::volume::{File, Joining, KnownPeers, Space, Volume, read_json, to_json};
+use crate::apply::{self, Applier};
+use crate::autopilot::{self, Decision, Former, Joiner, Report, Response, State};
+use crate::membership::Cluster;
+use crate::mutants::{self, OldRule};
+use crate::node::StopReason;
+
+/// With etcd's flags, a process exits after this time unless its repair has begun, as it would without repairs.
+const REPAIR_TIMEOUT_MS: u64 = 30_000;
+/// The least and the greatest pause before a suspended member reads its data again. In between, the pauses double.
+const READ_AGAIN_MS: (u64, u64) = (2_000, 60_000);
+/// A founder that refuses to found the cluster waits this long, so that the others hear its reason.
+const REFUSAL_SHOWN_MS: u64 = 2_000;
+
+/// Why a process waits.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Reason {
+    Empty,
+    Removed,
+    Orphaned,
+    Suspended {
+        damage: String,
+        waited_ms: u64,
+    },
+    /// The text says why, and what a person can do.
+    Retired(String),
+}
+
+#[derive(Clone, Debug)]
+pub enum Step {
+    /// Begin another round after a pause.
+    Wait,
+    CarryOut(Plan),
+    /// The volume has the data of a new member. Call [`Life::created`], and open it.
+    Open,
+    End(End),
+}
+
+/// Durable steps that follow from a round.
+#[derive(Clone, Debug)]
+pub struct Plan {
+    action: Action,
+    joining: Joining,
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Join(Cluster),
+    Found(Cluster),
+    NewId,
+}
+
+/// The result of a [`Plan`].
+#[derive(Debug)]
+pub struct Outcome(Result<Done, Failure>);
+
+#[derive(Debug)]
+enum Done {
+    Created,
+    NewId(u64),
+    Postponed(String),
+    Refused(String),
+}
+
+#[cfg_attr(test, derive(Clone, Debug))]
+pub struct Waiting {
+    reason: Reason,
+    /// The name, URLs and size of this process.
+    own: Report,
+    joiner: Joiner,
+    joining: Joining,
+    has_data: bool,
+    /// Why the process does not ask for its own replacement, if it does not.
+    obstacle: Option<String>,
+    began_ms: u64,
+    /// When and with which error a founder exits that has refused to found the cluster.
+    refusal: Option<(u64, String)>,
+    status: String,
+}
+
+impl Waiting {
+    /// Makes the ID durable with which this process asks to join, before any peer sees it.
+    pub fn begin(
+        life: &Life,
+        reason: Reason,
+        volume: &mut dyn Volume,
+        now_ms: u64,
+    ) -> Result<Waiting, Failure> {
+        let Settings { node, peer_urls, size, .. } = &life.settings;
+        let obstacle = obstacle(life, &reason, volume);
+        let joining = match obstacle {
+            None => begin_joining(&node.name, &reason, volume)?,
+            Some(_) => Joining::default(),
+        };
+        let contents = volume.contents();
+        let has_data = contents.has_data || contents.last_aside > 0;
+        let (name, peer_urls) = (node.name.clone(), peer_urls.clone());
+        let own = Report { name, peer_urls, size: *size, ..Report::of_command(0, None) };
+        Ok(Waiting {
+            joiner: joiner(&own, &joining, has_data, now_ms),
+            reason,
+            own,
+            joining,
+            has_data,
+            obstacle,
+            began_ms: now_ms,
+            refusal: None,
+            status: "asking the peers".to_owned(),
+        })
+    }
+
+    /// For whom or what the process waits.
+    pub fn status(&self) -> &str {
+        &self.status
+    }
+
+    /// The report for the next round, and the URLs to ask besides those of `--ringd-peers`.
+    pub fn request(&self) -> (Report, Vec<String>) {
+        let former_peers = self.joining.urls.iter().filter(|_| self.own.size == 0);
+        (self.report(), self.joiner.leader_urls().iter().chain(former_peers).cloned().collect())
+    }
+
+    /// A waiting report is the request for a replacement. Any other says only that the process is not empty.
+    fn report(&self) -> Report {
+        if self.obstacle.is_some() { self.own.clone() } else { self.joiner.report() }
+    }
+
+    /// Handles a peer's request, and returns the response.
+    pub fn respond(&mut self, request: &Report, now_ms: u64) -> Report {
+        self.joiner.receive(request, now_ms);
+        self.report()
+    }
+
+    /// Records that a member has tried to open a Raft connection to this process.
+    pub fn greeted(&mut self, now_ms: u64) {
+        self.joiner.greeted(now_ms);
+    }
+
+    /// Decides from the responses of one round.
+    pub fn decide(&mut self, responses: &[Response], now_ms: u64) -> Step {
+        if let Some((at_ms, line)) = &self.refusal {
+            return if now_ms < *at_ms { Step::Wait } else { Step::End(End::Failed(line.clone())) };
+        }
+        let decision = match &self.obstacle {
+            Some(obstacle) => Decision::Wait(obstacle.clone()),
+            None => self.joiner.decide(responses, now_ms),
+        };
+        let action = match decision {
+            Decision::Wait(status) => return self.wait(status, now_ms),
+            Decision::Join(cluster) => Action::Join(cluster),
+            Decision::Found(cluster) => {
+                "founding the cluster".clone_into(&mut self.status);
+                Action::Found(cluster)
+            }
+            Decision::NewId => Action::NewId,
+            Decision::Removed => return Step::End(End::Removed { was_ready: false }),
+            Decision::Refused(reason) => return Step::End(End::Failed(reason)),
+        };
+        Step::CarryOut(Plan { action, joining: self.joining.clone() })
+    }
+
+    fn wait(&mut self, status: String, now_ms: u64) -> Step {
+        let (damage, before_ms) = match &self.reason {
+            Reason::Suspended { damage, waited_ms } => (damage.clone(), *waited_ms),
+            Reason::Retired(line) => (line.clone(), 0),
+            Reason::Removed if self.own.size == 0 => (StopReason::Removed.to_string(), 0),
+            Reason::Empty | Reason::Removed | Reason::Orphaned => {
+                self.status = status;
+                return Step::Wait;
+            }
+        };
+        self.status = format!("{status} ({damage})");
+        let waited_ms = before_ms + (now_ms - self.began_ms);
+        if self.own.size == 0 && waited_ms >= REPAIR_TIMEOUT_MS && !self.joiner.is_repair_begun() {
+            let line = format!("{damage}; the other members have not repaired this one: {status}");
+            return Step::End(End::Failed(line));
+        }
+        // A repair that has begun may be stuck, if the others have lost their majority since.
+        let least_ms =
+            if self.joiner.is_repair_begun() { READ_AGAIN_MS.1 } else { READ_AGAIN_MS.0 };
+        let is_due = now_ms - self.began_ms >= before_ms.clamp(least_ms, READ_AGAIN_MS.1);
+        let is_suspended = matches!(self.reason, Reason::Suspended { .. });
+        match is_suspended && is_due && !mutants::follows(OldRule::LogNeverReadAgain) {
+            true => Step::End(End::Restart(Cause::ReadAgain { waited_ms })),
+            false => Step::Wait,
+        }
+    }
+
+    /// Takes the result of a plan, and returns the next step.
+    pub fn carried_out(&mut self, Outcome(done): Outcome, now_ms: u64) -> Step {
+        match done {
+            Ok(Done::Created) => return Step::Open,
+            Ok(Done::NewId(id)) => {
+                self.joining.id = id;
+                self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
+            }
+            Ok(Done::Postponed(why)) => self.status = why,
+            Ok(Done::Refused(why)) => {
+                self.joiner.refuse(why.clone());
+                self.status.clone_from(&why);
+                self.refusal = Some((now_ms + REFUSAL_SHOWN_MS, why));
+            }
+            Err(failure) => return Step::End(End::Failed(failure.line)),
+        }
+        Step::Wait
+    }
+}
+
+impl Plan {
+    pub fn carry_out(self, settings: &Settings, volume: &mut dyn Volume) -> Outcome {
+        Outcome(self.run(settings, volume))
+    }
+
+    fn run(self, settings: &Settings, volume: &mut dyn Volume) -> Result<Done, Failure> {
+        let Plan { action, joining } = self;
+        let (cluster, joins) = match action {
+            Action::NewId => {
+                let id = volume.new_member_id()?;
+                volume.write(File::Joining, &to_json(&Joining { id, ..joining }))?;
+                return Ok(Done::NewId(id));
+            }
+            Action::Join(cluster) => (cluster, true),
+            Action::Found(cluster) => (cluster, false),
+        };
+        let (cluster_id, member_id) = (format!("{:x}", cluster.id), format!("{:x}", joining.id));
+        if joining.former.is_some() {
+            set_aside(volume)?;
+        }
+        if joins {
+            tracing::info!(cluster_id, member_id, "joining the cluster");
+            create(settings, volume, &cluster, joining.id, true)?;
+            return Ok(Done::Created);
+        }
+        match founding::restore(settings, volume, &cluster, joining.id) {
+            Founded::FromBackup => {}
+            Founded::Empty => create(settings, volume, &cluster, joining.id, false)?,
+            Founded::Later(why) => {
+                return Ok(Done::Postponed(format!("waiting for the backup: {why}")));
+            }
+            Founded::Never(why) => return Ok(Done::Refused(why)),
+        }
+        let members = cluster.members().len();
+        tracing::info!(
+            cluster_id,
+            members,
+            "founded a new cluster, because all first members are empty"
+        );
+        Ok(Done::Created)
+    }
+}
+
+/// Returns why a process must not ask for the removal of the member that it was.
+fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String> {
+    let Space { free, store } = volume.space();
+    // The old data is kept, and a new store grows in steps beyond its content.
+    let needed = store + store / 4;
+    if !matches!(reason, Reason::Suspended { .. } | Reason::Retired(_)) {
+        None
+    } else if life.settings.repair < Repair::Members && !life.has_asked_to_join(volume) {
+        let remedy =
+            "replace it with `etcdctl member`, or start all members with --ringd-repair=true";
+        Some(format!("this member is suspended; if that lasts, {remedy}"))
+    } else if free < needed && !mutants::follows(OldRule::RoomNotChecked) {
+        Some(format!(
+            "this member is not replaced, because its disk has {free} free bytes and needs {needed}; make room, \
+             and start it again"
+        ))
+    } else {
+        None
+    }
+}
+
+fn begin_joining(name: &str, reason: &Reason, volume: &mut dyn Volume) -> Result<Joining, Failure> {
+    let KnownPeers { cluster, id, history, urls } =
+        read_json(volume, File::Peers).unwrap_or_default();
+    // An ID from an interrupted attempt may be in the member list by now, unless its member has been created.
+    let earlier = read_json::<Joining>(volume, File::Joining);
+    let earlier = earlier.filter(|earlier| earlier.id != id).unwrap_or_default();
+    let left = |is_damaged| {
+        let former = Some(Former { cluster, id, history, is_damaged });
+        Joining { former, urls, is_discarding: false, ..earlier.clone() }
+    };
+    let mut joining = match reason {
+        Reason::Empty => earlier,
+        Reason::Orphaned => Joining { is_discarding: true, ..Joining::default() },
+        Reason::Removed => left(false),
+        Reason::Suspended { .. } | Reason::Retired(_) => left(true),
+    };
+    if joining.id == 0 || joining.name != name {
+        (joining.id, joining.name) = (volume.new_member_id()?, name.to_owned());
+    }
+    volume.write(File::Joining, &to_json(&joining))?;
+    if std::mem::take(&mut joining.is_discarding) {
+        volume.discard()?;
+        volume.write(File::Joining, &to_json(&joining))?;
+    }
+    Ok(joining)
+}
+
+fn joiner(own: &Report, joining: &Joining, has_data: bool, now_ms: u64) -> Joiner {
+    let waiting = autopilot::Waiting { former: joining.former, has_data, ..Default::default() };
+    Joiner::new(Report { id: joining.id, state: State::Waiting(waiting), ..own.clone() }, now_ms)
+}
+
+/// Sets the data aside. No earlier copy is replaced, because damaged data cannot show that it has more.
+fn set_aside(volume: &mut dyn Volume) -> Result<(), Failure> {
+    let contents = volume.contents();
+    let number = match mutants::follows(OldRule::AsideOverwritten) {
+        true => 1,
+        // Without data, an interrupted move may still have to be finished.
+        false => (contents.last_aside + usize::from(contents.has_data)).max(1),
+    };
+    volume.set_aside(number)
+}
+
+/// Creates the data with the member's identity in it, so that no later start depends on flags.
+fn create(
+    settings: &Settings,
+    volume: &mut dyn Volume,
+    cluster: &Cluster,
+    id: u64,
+    joins: bool,
+) -> Result<(), Failure> {
+    volume.create(&|store| {
+        let options =
+            apply::Options { lease_ttl_min_s: 1, joins, level_max: settings.founding_level() };
+        let applier = Applier::open(store, cluster.clone(), id, options, 0);
+        Ok(applier.map_err(|error| error.to_string())?.store)
+    })
+}

@@ -1,0 +1,199 @@
+//! Refuses data directories that are copies or were rolled back (`apply::starts`), and members whose committed entries
+//! differ from this member's (`apply::terms`).
+//!
+//! A copy is told so, and retires. After a fork nobody can know which side is right: both keep their data and refuse
+//! each other, and the side with a majority raises an alarm.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::status::Status;
+use crate::apply::starts::{self, Chain, Start};
+use crate::mutants::{self, OldRule};
+use crate::node::Node;
+use crate::raft::NodeId;
+
+/// A process is a copy if its member has been reachable elsewhere for this long. A dead connection times out earlier.
+const SECOND_PROCESS_MS: u64 = 7_000;
+/// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
+/// lost acknowledged entries.
+const CONFIRMING_HEARTBEATS: u64 = 3;
+
+/// The part of a member's status that concerns its process.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct StartStatus {
+    pub chain: Chain,
+    pub peer_urls: Vec<String>,
+    /// Whether a leader has found all entries that this member is known to have acknowledged.
+    is_confirmed: bool,
+    /// The token of the last process of each member that the sender has found to be a copy.
+    copies: BTreeMap<u64, u64>,
+    /// The members whose committed entries differ from the sender's.
+    forked: BTreeSet<u64>,
+}
+
+#[derive(Default)]
+pub(super) struct Copies {
+    pub own: StartStatus,
+    /// For each member with a second process: its token, and when it was first and last seen beside the other one.
+    second: BTreeMap<u64, (u64, u64, u64)>,
+    /// The members that say that their committed entries differ from this member's.
+    refusing: BTreeSet<u64>,
+    /// The member that has found this process to be a copy.
+    refused_by: Option<NodeId>,
+    /// The log index of this leader's last entry with starts.
+    proposed_index: u64,
+}
+
+impl Node {
+    pub(crate) fn set_start(&mut self, chain: Chain, peer_urls: Vec<String>) {
+        self.integrity.copies.own = StartStatus { chain, peer_urls, ..StartStatus::default() };
+        self.renew_status();
+    }
+
+    /// Whether to admit the messages of a connection on which the member `from` has sent `status`. `dialled` is the status
+    /// of the process at that member's address, if this member is connected to it.
+    pub(crate) fn admits_process(
+        &mut self,
+        from: NodeId,
+        status: &Status,
+        dialled: Option<&Status>,
+    ) -> bool {
+        if self.applier.cluster.member(from.0).is_none() {
+            return !self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
+        }
+        // The forked side of a cluster may depend on a member that was rolled back, so that member must not retire.
+        if self.is_forked_from(from, status) {
+            return false;
+        }
+        if mutants::follows(OldRule::CopiesAccepted) {
+            return true;
+        }
+        if self.is_refused_process(from, &status.start.chain, dialled) {
+            return false;
+        }
+        let own = self.integrity.copies.own.chain.last().map(|start| start.token);
+        if own.is_some() && status.start.copies.get(&self.raft.id().0).copied() == own {
+            self.integrity.copies.refused_by = Some(from);
+        }
+        true
+    }
+
+    fn is_forked_from(&mut self, from: NodeId, status: &Status) -> bool {
+        if mutants::follows(OldRule::ForksMix) {
+            return false;
+        }
+        let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
+        let is_refusing = status.start.forked.contains(&self.raft.id().0);
+        let Copies { own, refusing, .. } = &mut self.integrity.copies;
+        let was_known = own.forked.contains(&from.0) || refusing.contains(&from.0);
+        for (set, is_in) in [(&mut own.forked, differs), (refusing, is_refusing)] {
+            _ = if is_in { set.insert(from.0) } else { set.remove(&from.0) };
+        }
+        if (differs || is_refusing) && !was_known {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", from.0),
+                revision = self.applier.mvcc.current_revision(),
+                remedy = "both keep their data; save what you need from the side without a majority, and replace it",
+                "refusing a member that has committed other entries; a data directory was copied or rolled back"
+            );
+        }
+        differs || is_refusing
+    }
+
+    fn is_refused_process(
+        &mut self,
+        from: NodeId,
+        chain: &Chain,
+        dialled: Option<&Status>,
+    ) -> bool {
+        let Some(start) = chain.last() else { return false };
+        let (stored, now_ms) = (self.applier.starts().of(from.0), self.now_ms);
+        let other = dialled.and_then(|it| it.start.chain.last()).filter(|other| *other != start);
+        let is_copy = if stored.is_some_and(|stored| chain.has_missed(stored)) {
+            true
+        } else if other.is_some() && stored != Some(start) {
+            let seen = self.integrity.copies.second.entry(from.0).or_default();
+            let is_continued = seen.0 == start.token && now_ms < seen.2 + SECOND_PROCESS_MS / 2;
+            *seen = (start.token, if is_continued { seen.1 } else { now_ms }, now_ms);
+            other == stored && seen.1 + SECOND_PROCESS_MS <= now_ms
+        } else {
+            return false;
+        };
+        let copies = &mut self.integrity.copies.own.copies;
+        if is_copy && copies.insert(from.0, start.token) != Some(start.token) {
+            tracing::warn!(
+                remote_peer_id = %format_args!("{:x}", from.0),
+                "refusing a process whose data directory is a copy, or was rolled back"
+            );
+        }
+        true
+    }
+
+    /// Describes the proof, if this member's data directory is a copy or was rolled back.
+    pub(crate) fn evidence_of_copy(&self) -> Option<String> {
+        let Copies { own, refused_by, .. } = &self.integrity.copies;
+        let stored = self.applier.starts().of(self.raft.id().0);
+        let witness = refused_by.or_else(|| {
+            let has_missed = stored.is_some_and(|stored| own.chain.has_missed(stored));
+            (has_missed && !mutants::follows(OldRule::CopiesAccepted)).then(|| self.raft.id())
+        })?;
+        Some(format!(
+            "this data directory is a copy, or was rolled back: member {:x} knows of another start of its member",
+            witness.0
+        ))
+    }
+
+    /// The members whose committed entries differ from this member's.
+    pub(crate) fn forked_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let Copies { own, refusing, .. } = &self.integrity.copies;
+        own.forked.union(refusing).map(|id| NodeId(*id))
+    }
+
+    /// Confirms this member's start, raises the alarm for a fork, and as the leader stores new starts. Runs once per
+    /// heartbeat.
+    pub(in crate::node) fn check_copies(&mut self) {
+        let confirmed_ms =
+            self.leadership().since_ms + CONFIRMING_HEARTBEATS * self.options.heartbeat_ms;
+        let is_confirmed =
+            confirmed_ms <= self.now_ms && self.hears_leader() && self.is_caught_up();
+        let (Copies { own, second, refusing, .. }, cluster) =
+            (&mut self.integrity.copies, &self.applier.cluster);
+        own.is_confirmed |= is_confirmed;
+        let is_member = |id: &u64| cluster.member(*id).is_some();
+        own.copies.retain(|id, _| is_member(id));
+        second.retain(|id, _| is_member(id));
+        own.forked.retain(is_member);
+        refusing.retain(is_member);
+        if self.forked_members().next().is_some() {
+            self.raise_split_alarm();
+        }
+        let is_informed = self.applier.applied_term() == self.raft.term().0
+            && self.applier.applied_index() >= self.integrity.copies.proposed_index;
+        if !self.raft.is_accepting() {
+            self.integrity.copies.proposed_index = 0;
+        } else if is_informed && !self.has_older_members() {
+            let new = self.new_starts();
+            if !new.is_empty() && self.raft.propose(starts::entry(new).into()).is_ok() {
+                self.integrity.copies.proposed_index = self.raft.last_index().0;
+            }
+        }
+    }
+
+    /// The confirmed starts that are not stored yet. A single member has no peer that could notice a copy.
+    fn new_starts(&self) -> BTreeMap<u64, Start> {
+        let members = self.applier.cluster.members().filter(|_| self.peers().next().is_some());
+        let start_of = |id: u64| {
+            let StartStatus { chain, is_confirmed, .. } = match NodeId(id) {
+                id if id == self.raft.id() => &self.integrity.copies.own,
+                id => &self.status_of(id).filter(|_| self.is_heard(id))?.start,
+            };
+            let (start, stored) = (chain.last()?, self.applier.starts().of(id));
+            let is_new = stored.is_none_or(|stored| stored != start && !chain.has_missed(stored));
+            (*is_confirmed && is_new).then_some((id, start))
+        };
+        members.filter_map(|member| start_of(member.id)).collect()
+    }
+}

@@ -1,0 +1,211 @@
+//! The files with which a process joins a cluster, and the data that it sets aside.
+//!
+//! ```text
+//! <data-dir>/member/joining        see `member::volume::File`, also for the next four
+//! <data-dir>/member/ringd/peers, outline, starts, retired
+//! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
+//! <data-dir>/member/aside-2/       the second, and so on
+//! <data-dir>/member/aside-store-1  a store that `ringd repair` has replaced, and so on
+//! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
+//! ```
+
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use super::data_dir::{Paths, remove_tree};
+use super::{files, segments};
+use crate::member::volume::{Contents, File, Space};
+
+/// Every name of data that was set aside begins like this.
+const ASIDE: &str = "aside";
+
+pub struct MemberFiles(Paths);
+
+impl MemberFiles {
+    pub fn new(data_dir: &Path, wal_dir: Option<&Path>) -> MemberFiles {
+        MemberFiles(Paths::new(data_dir, wal_dir))
+    }
+
+    fn path(&self, file: File) -> PathBuf {
+        match file {
+            File::Joining => self.0.member.join("joining"),
+            File::Peers => self.0.root.join("peers"),
+            File::Outline => self.0.root.join("outline"),
+            File::Starts => self.0.root.join("starts"),
+            File::Retired => self.0.root.join("retired"),
+        }
+    }
+
+    pub fn read(&self, file: File) -> Result<Option<Vec<u8>>, String> {
+        use io::ErrorKind::{NotADirectory, NotFound};
+        match std::fs::read(self.path(file)) {
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            read => read.map(Some).map_err(at(&self.path(file))),
+        }
+    }
+
+    pub fn write(&self, file: File, content: &[u8]) -> Result<(), String> {
+        files::replace_durably(&self.path(file), content).map_err(at(&self.path(file)))
+    }
+
+    pub fn rename(&self, from: File, to: File) -> Result<(), String> {
+        let to = self.path(to);
+        files::rename(&self.path(from), &to).and_then(|()| sync_parent(&to)).map_err(at(&to))
+    }
+
+    pub fn remove(&self, file: File) -> Result<(), String> {
+        let path = self.path(file);
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(at(&path)(error)),
+            _ => sync_parent(&path).map_err(at(&path)),
+        }
+    }
+
+    pub fn contents(&self) -> Contents {
+        let number = |name: &str| match name.strip_prefix(ASIDE)? {
+            "" => Some(1),
+            rest => rest.strip_prefix('-')?.parse().ok(),
+        };
+        let complete = asides(&self.0.member).filter(|path| path.join("member/ringd").exists());
+        let numbers = complete.filter_map(|path| number(path.file_name()?.to_str()?));
+        let has_data = self.0.root.exists();
+        Contents {
+            has_data,
+            last_aside: numbers.max().unwrap_or(0),
+            is_half_made: !has_data && self.0.restoring.exists(),
+        }
+    }
+
+    /// If the free space cannot be found out, it counts as unlimited: a full disk then fails the copy instead.
+    pub fn space(&self) -> Space {
+        let store = std::fs::metadata(self.0.root.join("store")).map_or(0, |it| it.len());
+        Space { free: free_bytes(&self.0.member).unwrap_or(u64::MAX), store }
+    }
+
+    /// The metric for the disk space of all data that was set aside.
+    pub fn metrics(&self) -> String {
+        let logs = asides(&self.0.wal).filter(|_| self.0.wal_is_separate);
+        let bytes: u64 = asides(&self.0.member).chain(logs).map(|path| tree_bytes(&path)).sum();
+        format!(
+            "# HELP ringd_aside_bytes Disk space of the data that repairs have set aside.\n\
+             # TYPE ringd_aside_bytes gauge\nringd_aside_bytes {bytes}\n"
+        )
+    }
+
+    /// Locks the directory for as long as the result lives. Fails if a member could not be created in it.
+    /// `has_own_log` says that a log in `--wal-dir` belongs to data that is being moved away.
+    pub fn lock(&self, has_own_log: bool) -> Result<std::fs::File, String> {
+        self.0.reject_etcd_data().map_err(|error| error.to_string())?;
+        if !has_own_log && !self.0.root.exists() {
+            self.0.reject_existing_log().map_err(|error| {
+                format!("{error}, or empty the log directory too if the data directory was lost")
+            })?;
+        }
+        self.0.lock().map_err(|error| error.to_string())
+    }
+
+    /// Moves the member's data aside as the copy `number`. After a crash, a second call finishes the work.
+    pub fn set_aside(&self, number: usize) -> Result<(), String> {
+        let Paths { root, wal, wal_is_separate, .. } = &self.0;
+        let name = if number == 1 { ASIDE.to_owned() } else { format!("{ASIDE}-{number}") };
+        let (aside, log_aside) = (self.0.member.join(&name), wal.join(&name));
+        if root.exists() {
+            tracing::warn!(path = %aside.display(), "setting the old data aside");
+            let member = aside.join("member");
+            remove_tree(&aside).and_then(|()| remove_tree(&log_aside)).map_err(at(&aside))?;
+            let moved = files::create_dir_durably(&member)
+                .and_then(|()| files::write_synced(&member.join("lock"), b""))
+                .and_then(|()| files::rename(root, &member.join("ringd")))
+                .and_then(|()| files::sync_dir(&member))
+                .and_then(|()| files::sync_dir(&self.0.member));
+            moved.map_err(at(&aside))?;
+        }
+        if *wal_is_separate && aside.exists() {
+            move_log(wal, &log_aside).map_err(at(&log_aside))?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the files of a member that has never had any data. After a crash, a second call finishes the work.
+    pub fn discard(&self) -> Result<(), String> {
+        let Paths { root, member, wal, wal_is_separate, .. } = &self.0;
+        if root.exists() {
+            // The rename makes the deletion atomic. Creating the next member clears this directory.
+            let trash = member.join("ringd.tmp");
+            let moved = remove_tree(&trash).and_then(|()| files::rename(root, &trash));
+            moved.and_then(|()| files::sync_dir(member)).map_err(at(root))?;
+        }
+        if *wal_is_separate && wal.exists() {
+            let trash = wal.join("discarded");
+            move_log(wal, &trash).and_then(|()| remove_tree(&trash)).map_err(at(wal))?;
+        }
+        Ok(())
+    }
+}
+
+/// Moves the files of the log in `from` to `to`, if it has segments.
+fn move_log(from: &Path, to: &Path) -> io::Result<()> {
+    let names = std::fs::read_dir(from)?.map(|entry| Ok(entry?.file_name()));
+    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| segments::is_of_log(name));
+    if names.is_empty() {
+        return Ok(());
+    }
+    files::create_dir_durably(to)?;
+    for name in ["format".into()].into_iter().chain(names).filter(|name| from.join(name).exists()) {
+        files::rename(&from.join(&name), &to.join(&name))?;
+    }
+    files::sync_dir(to).and_then(|()| files::sync_dir(from))
+}
+
+fn at(path: &Path) -> impl Fn(io::Error) -> String + use<'_> {
+    move |error| format!("{}: {error}", path.display())
+}
+
+/// Gives the store file at `store` a second name, so that it outlives its replacement.
+pub fn keep_store(store: &Path) -> io::Result<()> {
+    let member = store.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
+    let mut names = (1..).map(|number| member.join(format!("{ASIDE}-store-{number}")));
+    let path = names.find(|path| !path.exists()).expect("there are always more names");
+    tracing::warn!(path = %path.display(), "setting the old store aside");
+    std::fs::hard_link(store, &path).and_then(|()| files::sync_dir(member))
+}
+
+fn sync_parent(path: &Path) -> io::Result<()> {
+    path.parent().map_or(Ok(()), files::sync_dir)
+}
+
+fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
+}
+
+/// Whether `name` is that of data that was set aside.
+pub fn is_aside(name: &std::ffi::OsStr) -> bool {
+    let Some(rest) = name.to_str().and_then(|name| name.strip_prefix(ASIDE)) else { return false };
+    let number = rest.strip_prefix("-store-").or(rest.strip_prefix('-'));
+    rest.is_empty() || number.is_some_and(|number| number.parse::<usize>().is_ok())
+}
+
+fn asides(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    children(dir).filter(|path| path.file_name().is_some_and(is_aside))
+}
+
+fn tree_bytes(path: &Path) -> u64 {
+    match std::fs::symlink_metadata(path) {
+        Ok(found) if found.is_dir() => children(path).map(|child| tree_bytes(&child)).sum(),
+        found => found.map_or(0, |found| found.blocks() * 512),
+    }
+}
+
+fn free_bytes(dir: &Path) -> Option<u64> {
+    let (dir, mut found) = (std::fs::File::open(dir).ok()?, MaybeUninit::<libc::statvfs>::uninit());
+    // SAFETY: the descriptor is open, and `found` is initialized if the call succeeds.
+    let found = unsafe {
+        (libc::fstatvfs(dir.as_raw_fd(), found.as_mut_ptr()) == 0).then(|| found.assume_init())?
+    };
+    // Some file systems report no size at all.
+    (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
+}
