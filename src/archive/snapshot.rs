@@ -161,6 +161,23 @@ impl SnapshotWriter {
         Ok(())
     }
 
+    /// Reads the whole snapshot, and returns it uncompressed. Calls `between_passes` before the last pass over the store.
+    #[cfg(test)]
+    pub(crate) fn read_whole(
+        &mut self,
+        guarded: &crate::mvcc::GuardedReader,
+        between_passes: &dyn Fn(),
+    ) -> Result<Vec<u8>, MvccError> {
+        while !matches!(self.stage, Stage::Reading(_)) {
+            self.read(&guarded.reader())?;
+        }
+        between_passes();
+        while !matches!(self.stage, Stage::Read) {
+            self.read(&guarded.reader())?;
+        }
+        Ok(std::mem::take(&mut self.ready))
+    }
+
     /// Compresses what was read, and uploads the parts that are full. Returns true once the object is complete.
     pub(super) fn send(
         &mut self,

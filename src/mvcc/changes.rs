@@ -80,7 +80,8 @@ impl<'a> Reader<'a> {
     /// Iterates over the changes from `from` to the newest. Below the compact revision, it yields only the changes that
     /// compaction has not removed.
     pub fn changes(&self, from: Revision) -> Changes<'a> {
-        let mut cursor = self.view.cursor(REV);
+        // A watcher's position outlasts a read, so a damaged revision must not move it. Chunks and bases may be trusted.
+        let mut cursor = self.view.verifying().cursor(REV);
         cursor.read_ahead();
         Changes { view: self.view, cursor, from: Some(from) }
     }

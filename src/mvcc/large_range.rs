@@ -189,7 +189,7 @@ impl LargeRange {
                 &self.request,
                 &query,
                 &self.after_last,
-                self.seen - self.chosen,
+                self.seen.saturating_sub(self.chosen),
             );
         }
         let outcome = reader.outcome(self.seen, self.more, self.chosen);

@@ -57,7 +57,7 @@ mod wire;
 mod write;
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 pub use changes::{Change, Changes};
 pub use compact::Progress;

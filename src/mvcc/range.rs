@@ -112,7 +112,12 @@ impl<'a> Reader<'a> {
             Some(count) if found.more => {
                 if let Some(last) = written_key(out.get(found.last..).unwrap_or_default()) {
                     let next = [last, b"\0"].concat();
-                    self.cache_remaining_count(request, &query, &next, count - found.written);
+                    self.cache_remaining_count(
+                        request,
+                        &query,
+                        &next,
+                        count.saturating_sub(found.written),
+                    );
                 }
             }
             Some(_) => {}

@@ -93,6 +93,11 @@ impl<'a> Reader<'a> {
         self.until
     }
 
+    /// Returns a reader for a client's read; see [`View::trusting`].
+    pub(crate) fn trusting(self, now_ms: u64) -> Reader<'a> {
+        Reader { view: self.view.trusting(now_ms), ..self }
+    }
+
     pub fn view(&self) -> View<'a> {
         self.view
     }

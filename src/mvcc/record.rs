@@ -89,7 +89,8 @@ impl KeyMeta {
             lease: take_varint(&mut rest)? as i64,
             value_len: take_varint(&mut rest)?,
         };
-        rest.is_empty().then_some(meta)
+        // Lengths are added up, and must not overflow.
+        (rest.is_empty() && meta.value_len <= u32::MAX.into()).then_some(meta)
     }
 }
 

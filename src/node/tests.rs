@@ -19,6 +19,7 @@ mod levels;
 mod log_space;
 mod mutants;
 mod quorum;
+mod rot;
 mod slow_disks;
 mod upkeep;
 mod users;

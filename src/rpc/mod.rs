@@ -66,6 +66,8 @@ pub use transport::endpoint::{Endpoint, ListenerKind};
 pub use transport::workers::{IoWorker, WorkerCommands, WorkerEvents};
 
 use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use rustc_hash::FxHashMap;
 
@@ -160,6 +162,8 @@ struct Core {
     peers_changed: bool,
     /// Store corruption that a client's read has found, and that has not been reported to the Raft node yet.
     damage: Cell<Option<Corruption>>,
+    /// The time of the latest turn, for read jobs that have waited in a queue.
+    turn_ms: Arc<AtomicU64>,
     next_scan_ms: u64,
     /// The current monotonic time, as last passed in by the event loop. The server reads no clock for it.
     now_ms: u64,
@@ -202,6 +206,7 @@ impl Server {
                 messages: Vec::new(),
                 peers_changed: true,
                 damage: Cell::new(None),
+                turn_ms: Arc::default(),
                 next_scan_ms: now_ms,
                 now_ms,
                 unix_ms_at_zero: 0,
@@ -290,6 +295,7 @@ impl Server {
     pub fn turn(&mut self, now_ms: u64) -> Result<(), Corruption> {
         let core = &mut self.core;
         core.now_ms = now_ms;
+        core.turn_ms.store(now_ms, Relaxed);
         core.drained = false;
         core.reset_search_budget();
         core.resume_keep_alives(&mut self.connections);

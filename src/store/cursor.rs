@@ -6,16 +6,16 @@
 use super::long_key::{is_long, search_key};
 use super::meta::Root;
 use super::node::{FLAG_OVERFLOW, Node, Parts, Slot};
-use super::overflow::{self, OverflowRef};
+use super::overflow;
 use super::page::Corruption;
 use super::page::Tree;
-use super::pages::Pages;
+use super::verify::PageReader;
 use super::view::{View, value_of};
 use smallvec::SmallVec;
 
 /// A position in a tree: before the first entry, on an entry, or after the last.
 pub struct Cursor<'a> {
-    pages: &'a Pages,
+    pages: PageReader<'a>,
     root: &'a Root,
     /// The inner nodes from the root down to the current leaf, each with the index of the child that leads to that
     /// leaf.
@@ -50,7 +50,7 @@ impl<'a> Cursor<'a> {
         Cursor::over(view.pages, view.root(tree))
     }
 
-    pub(super) fn over(pages: &'a Pages, root: &'a Root) -> Cursor<'a> {
+    pub(super) fn over(pages: PageReader<'a>, root: &'a Root) -> Cursor<'a> {
         Cursor {
             pages,
             root,
@@ -78,8 +78,7 @@ impl<'a> Cursor<'a> {
             self.ahead_until = 0;
         }
         // Only the parents of leaves read ahead: the levels above have few pages.
-        if node.0.level() == 1
-            && (self.reads_ahead || self.pages.is_unverified(node.child(index).page))
+        if node.0.level() == 1 && (self.reads_ahead || self.pages.is_unread(node.child(index).page))
         {
             self.ahead_until = self.pages.read_leaves_ahead(node, index, self.ahead_until);
         }
@@ -93,16 +92,35 @@ impl<'a> Cursor<'a> {
 
     /// Like [`Cursor::seek`], for a key above the current one. Faster if the entry is in the current leaf.
     pub fn seek_forward(&mut self, key: &[u8]) -> Result<bool, Corruption> {
+        let Position::On { leaf, index: from, .. } = self.position else { return self.seek(key) };
+        // A damaged key in a trusted page could lead a scan backwards, and so round in a circle.
+        let trusts = self.pages.trusts_marks();
+        let disorder = || Corruption::new(leaf.0.header().page, "keys are out of order");
         // A leaf holds only the stand-in of a long key, which `search` cannot compare with the key.
-        if let Position::On { leaf, .. } = self.position
-            && !is_long(key)
-        {
+        if !is_long(key) {
             let (index, _) = leaf.search(key);
+            if trusts && index <= from {
+                return Err(disorder());
+            }
             if index < leaf.count() {
                 return self.move_within_leaf(leaf, index).map(|()| true);
             }
         }
-        self.seek(key)
+        let before = trusts.then(|| self.indexes());
+        let found = self.seek(key)?;
+        if found && before.is_some_and(|before| self.indexes() <= before) {
+            return Err(disorder());
+        }
+        Ok(found)
+    }
+
+    /// The index in each node from the root to the current entry. The results sort as the positions do.
+    fn indexes(&self) -> SmallVec<[usize; 8]> {
+        let in_leaf = match self.position {
+            Position::On { index, .. } => Some(index),
+            Position::BeforeFirst | Position::AfterLast => None,
+        };
+        self.path.iter().map(|(_, index)| *index).chain(in_leaf).collect()
     }
 
     /// Moves to the last entry `< key`. If there is none, returns false and stops before the first entry.
@@ -266,15 +284,14 @@ impl<'a> Cursor<'a> {
             return Ok(None);
         }
         let mut node = self.pages.node(self.root.page, self.root.stamp, self.root.level)?;
-        for level in (0..self.root.level).rev() {
+        for _ in 0..self.root.level {
             let index = node.child_index(key);
             self.path.push((node, index));
             // A seek alone does not show that a scan follows, so cold leaves are read ahead only on request.
             if self.reads_ahead {
                 self.read_ahead_at(node, index, true);
             }
-            let child = node.child(index);
-            node = self.pages.node(child.page, child.stamp, level)?;
+            node = self.pages.child(node, index)?;
         }
         Ok(Some((node, node.search(key).0)))
     }
@@ -299,22 +316,21 @@ impl<'a> Cursor<'a> {
         level: u8,
         edge: Edge,
     ) -> Result<bool, Corruption> {
-        for level in (0..level).rev() {
+        for _ in 0..level {
             let index = match edge {
                 Edge::First => 0,
-                Edge::Last => node.count() - 1,
+                Edge::Last => node.count().saturating_sub(1),
             };
             self.path.push((node, index));
             // Read-ahead only goes forwards.
             if matches!(edge, Edge::First) {
                 self.read_ahead_at(node, index, true);
             }
-            let child = node.child(index);
-            node = self.pages.node(child.page, child.stamp, level)?;
+            node = self.pages.child(node, index)?;
         }
         let index = match edge {
             Edge::First => 0,
-            Edge::Last => node.count() - 1,
+            Edge::Last => node.count().saturating_sub(1),
         };
         self.enter_leaf(node, index)?;
         Ok(true)
@@ -329,13 +345,11 @@ impl<'a> Cursor<'a> {
                 Edge::First | Edge::Last => continue,
             };
             self.path.push((node, index));
-            let child = node.child(index);
-            let level = node.0.level() - 1;
             if matches!(edge, Edge::First) {
                 self.read_ahead_at(node, index, false);
             }
-            let below = self.pages.node(child.page, child.stamp, level)?;
-            return self.edge_below(below, level, edge);
+            let below = self.pages.child(node, index)?;
+            return self.edge_below(below, below.0.level(), edge);
         }
         self.position = match edge {
             Edge::First => Position::AfterLast,
@@ -356,11 +370,9 @@ impl<'a> Cursor<'a> {
             let next = (index + 1..node.count()).find(|index| node.child(*index).subtree_count > 0);
             let Some(index) = next else { continue };
             self.path.push((node, index));
-            let child = node.child(index);
-            let level = node.0.level() - 1;
             self.read_ahead_at(node, index, false);
-            let below = self.pages.node(child.page, child.stamp, level)?;
-            return self.counted_below(below, level);
+            let below = self.pages.child(node, index)?;
+            return self.counted_below(below, below.0.level());
         }
         self.position = Position::AfterLast;
         Ok(false)
@@ -369,15 +381,14 @@ impl<'a> Cursor<'a> {
     /// Moves to the first entry in the subtree of `node` that has the `counted` flag. The subtree must contain one. The
     /// flag marks the entries that counts of key ranges include, such as etcd's live keys.
     fn counted_below(&mut self, mut node: Node<'a>, level: u8) -> Result<bool, Corruption> {
-        for level in (0..level).rev() {
+        for _ in 0..level {
             let Some(index) = (0..node.count()).find(|index| node.child(*index).subtree_count > 0)
             else {
                 return Err(subtree_count_too_high(node));
             };
             self.path.push((node, index));
             self.read_ahead_at(node, index, true);
-            let child = node.child(index);
-            node = self.pages.node(child.page, child.stamp, level)?;
+            node = self.pages.child(node, index)?;
         }
         let Some(index) = (0..node.count()).find(|index| node.slot(*index).is_counted()) else {
             return Err(subtree_count_too_high(node));
@@ -413,7 +424,7 @@ impl<'a> Cursor<'a> {
     /// leaf, which stores only a shortened form.
     #[cold]
     fn take_long_key(&mut self, leaf: Node<'a>, slot: Slot) -> Result<(), Corruption> {
-        let run = self.pages.run(OverflowRef::read(leaf.payload(slot)))?;
+        let run = self.pages.run_of(leaf, slot)?;
         self.has_long_key = true;
         self.key.clear();
         self.key.extend_from_slice(overflow::key(run));

@@ -264,7 +264,7 @@ impl Space {
         for page in first..first + count {
             assert!(self.available.remove(page), "allocating a page that is not available");
             assert!(!self.live.get(page), "allocating a live page");
-            // The page table may still say that the page's former content is verified.
+            // The page table may still describe the page's former content.
             pages.forget(PageId(page));
             #[cfg(test)]
             self.handed_out.push(PageId(page));

@@ -112,3 +112,13 @@ pub const FRAME_MEMORY_FROM: usize = 4;
 /// Maximum number of scratch page buffers that are kept for reuse. Splits and merges use them to hold a temporary copy
 /// of a tree node.
 pub const SPARE_BUFFERS_MAX: usize = 16;
+
+/// Unit in milliseconds of the time at which a client's read has verified a page (the page's mark).
+pub(super) const MARK_TICK_MS: u64 = 100;
+/// Number of ticks for which clients' reads trust a mark. That is less than 900 ms, which leaves the rest of a second
+/// for the turn or read job that uses it.
+pub(super) const MARK_TICKS: u32 = 9;
+
+/// Number of pages that a view remembers to have verified. The paths into a few trees fit, and creating a view, which
+/// forgets them all, takes a few stores.
+pub(super) const RECENTLY_VERIFIED_PAGES: usize = 32;

@@ -28,7 +28,7 @@ use super::limits::{KEY_INLINE_MAX, LABEL_WORDS_MAX};
 use super::meta::Root;
 use super::node::Parts;
 use super::page::Corruption;
-use super::pages::Pages;
+use super::verify::PageReader;
 use smallvec::{SmallVec, smallvec};
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -135,7 +135,7 @@ impl Found {
 /// too long for a node. The `bool` says whether the key may exist: it is false only for an overlong key that the tree
 /// does not contain.
 pub fn search_key<'k>(
-    pages: &Pages,
+    pages: PageReader<'_>,
     root: &Root,
     key: &'k [u8],
 ) -> Result<(Cow<'k, [u8]>, bool), Corruption> {
@@ -151,7 +151,7 @@ pub fn search_key<'k>(
 ///
 /// The search is binary, first over each inner node's children and then over the leaf's entries. Separator keys in
 /// inner nodes are truncated, so `key` is compared with the full key of the first entry after each separator.
-pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
+pub fn find(pages: PageReader<'_>, root: &Root, key: &[u8]) -> Result<Found, Corruption> {
     let mut same_prefix = SamePrefix { cursor: Cursor::over(pages, root), key };
     let nothing = Found { exists: false, below: None, above: None };
     // Try both ends first. That settles ascending and descending inserts without a search.
@@ -166,7 +166,7 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
     // Invariant: `below` < key <= `above`.
     let (mut below, mut above) = (first, (last, order));
     let mut node = pages.node(root.page, root.stamp, root.level)?;
-    for level in (0..root.level).rev() {
+    for _ in 0..root.level {
         // The children that contain `below` and `above`, unless `above` is the first entry after this node.
         let mut low = node.child_index(&stand_in(key, &below));
         let mut high = node.child_index(&stand_in(key, &above.0));
@@ -180,8 +180,7 @@ pub fn find(pages: &Pages, root: &Root, key: &[u8]) -> Result<Found, Corruption>
                 None => high = middle - 1,
             }
         }
-        let child = node.child(low);
-        node = pages.node(child.page, child.stamp, level)?;
+        node = pages.child(node, low)?;
     }
     let (mut low, _) = node.search(&stand_in(key, &below));
     let (mut high, _) = node.search(&stand_in(key, &above.0));

@@ -96,14 +96,13 @@ impl<'a> Lookup<'a> {
             && node.key(child + 2).cmp(key).is_gt()
         {
             let child = child + 1;
-            let reference = node.child(child);
             let mut ahead_until = position.ahead_until;
-            if self.reads_ahead || self.view.pages.is_unverified(reference.page) {
+            if self.reads_ahead || self.view.pages.is_unread(node.child(child).page) {
                 ahead_until = self.view.pages.read_leaves_ahead(node, child, ahead_until);
             }
-            let leaf = self.view.pages.node(reference.page, reference.stamp, 0)?;
+            let leaf = self.view.pages.child(node, child)?;
             let index = leaf.search(key).0;
-            let ahead = self.view.pages.peek(node.child(child + 1).page);
+            let ahead = self.view.pages.peek_child(node, child + 1);
             let above = Some((node, child));
             return Ok(Some(Position { above, leaf, index, ahead, ahead_until }));
         }
@@ -124,11 +123,10 @@ impl<'a> Lookup<'a> {
         }
         let mut above = None;
         let mut node = self.view.pages.node(root.page, root.stamp, root.level)?;
-        for level in (0..root.level).rev() {
+        for _ in 0..root.level {
             let index = node.child_index(key);
-            let child = node.child(index);
             above = Some((node, index));
-            node = self.view.pages.node(child.page, child.stamp, level)?;
+            node = self.view.pages.child(node, index)?;
         }
         let index = node.search(key).0;
         Ok(Some(Position { above, leaf: node, index, ahead: None, ahead_until: 0 }))

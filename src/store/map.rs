@@ -11,7 +11,7 @@
 //! is overwritten.
 
 use super::limits::PAGE_SIZE;
-use super::page::Page;
+use super::page::{Page, PageId};
 use memmap2::{Advice, MmapOptions, MmapRaw};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -101,6 +101,13 @@ impl Map {
 
     pub fn reserved_bytes(&self) -> usize {
         self.reserved_bytes
+    }
+
+    /// The number of `page` if it lies in this map, and `None` if it is on the heap.
+    #[inline]
+    pub(super) fn page_at(&self, page: &Page) -> Option<PageId> {
+        let offset = page.0.as_ptr().addr().wrapping_sub(self.base.addr());
+        (offset < self.reserved_bytes).then_some(PageId((offset / PAGE_SIZE) as u32))
     }
 
     /// The pages `first..first + count`. The caller must have checked that they are inside the file.

@@ -20,7 +20,8 @@
 //!
 //! - A page of a pinned tree is never overwritten (the reuse rule in [`free`]).
 //! - A checkpoint writes pages, syncs, writes the meta page and syncs again. Only then is it durable ([`checkpoint`]).
-//! - No byte of the file is used before its page's checksum is verified ([`pages`]).
+//! - A page of the file is verified each time that it is used. Only clients' reads trust an earlier verification, for
+//!   less than a second ([`verify`]).
 //! - Every page is live, pending or available ([`check`]).
 
 mod bits;
@@ -47,7 +48,9 @@ mod poison;
 mod read_guard;
 mod read_view;
 mod scrub;
+mod table;
 mod transaction;
+mod verify;
 mod view;
 
 #[cfg(test)]
@@ -142,7 +145,7 @@ impl Store {
 
     /// A view of the current state, including uncommitted changes.
     pub fn view(&self) -> View<'_> {
-        View { pages: &self.pages, roots: &self.roots }
+        View { pages: self.pages.for_view(), roots: &self.roots }
     }
 
     /// Finds the parts of the file that some reads need but that are not in the page cache, so that the caller can load
@@ -190,7 +193,7 @@ impl Store {
     /// If the read view belongs to another store.
     pub fn view_at<'a>(&'a self, read_view: &'a ReadView) -> View<'a> {
         assert!(Arc::ptr_eq(&read_view.store, &self.identity), "a read view of another store");
-        View { pages: &self.pages, roots: &read_view.root.roots }
+        View { pages: self.pages.for_view(), roots: &read_view.root.roots }
     }
 
     /// The applied Raft log index that was stored with the last commit.
@@ -272,6 +275,12 @@ impl Store {
     #[cfg(test)]
     pub fn page_lookups(&self) -> u64 {
         self.pages.lookups.get()
+    }
+
+    /// Number of checksums that were verified since the store was opened, not counting other threads.
+    #[cfg(test)]
+    pub(crate) fn verifications(&self) -> u64 {
+        self.pages.verifications.get()
     }
 
     /// Number of distinct commits that have an open read view.

@@ -20,8 +20,9 @@
 //! A key is prefix + suffix; a long key is stored as its stand-in ([`super::long_key`]). Entry 0 of an inner node has
 //! an empty suffix and covers all keys below entry 1. The prefix applies to the other entries.
 //!
-//! **Invariant.** A [`Node`] wraps a page that passed [`validate`] or that this process built, so all its offsets and
-//! lengths are inside the page. Only `validate` has to handle corrupt bytes.
+//! **Invariant.** A [`Node`] that is written or copied wraps a page that passed [`validate`] or that this process
+//! built, so all its offsets and lengths are inside the page. But a page can change while a client's read trusts it
+//! ([`super::verify`]). So the accessors that reads use accept any bytes: what lies outside the page is empty or zero.
 
 use super::limits::{HEIGHT_MAX, KEY_INLINE_MAX, KEY_STORED_MAX, PAGE_SIZE};
 use super::page::{
@@ -212,6 +213,25 @@ pub struct Child {
 pub struct Node<'a>(pub &'a Page);
 
 impl<'a> Node<'a> {
+    /// `len` bytes of the page from the offset `at`, or none if they are not all inside it.
+    #[inline]
+    fn bytes(self, at: usize, len: usize) -> &'a [u8] {
+        self.0.0.get(at..at + len).unwrap_or_default()
+    }
+
+    /// `N` bytes of the page from the offset `at`, or zeros if they are not all inside it.
+    #[inline]
+    fn array<const N: usize>(self, at: usize) -> [u8; N] {
+        self.bytes(at, N).try_into().unwrap_or([0; N])
+    }
+
+    /// Whether the node has entries, and its slots end before its cells.
+    #[inline]
+    pub fn has_sane_header(self) -> bool {
+        let slots_end = self.slots_at() + self.count() * SLOT_BYTES;
+        self.count() > 0 && slots_end <= self.heap() && self.heap() <= PAGE_SIZE
+    }
+
     #[inline]
     pub fn count(self) -> usize {
         usize::from(read_u16(&self.0.0, AT_COUNT))
@@ -232,7 +252,7 @@ impl<'a> Node<'a> {
 
     #[inline]
     pub fn prefix(self) -> &'a [u8] {
-        &self.0.0[AT_NODE_PREFIX..AT_NODE_PREFIX + self.prefix_len()]
+        self.bytes(AT_NODE_PREFIX, self.prefix_len())
     }
 
     #[inline]
@@ -249,7 +269,7 @@ impl<'a> Node<'a> {
 
     #[inline]
     pub fn slot(self, index: usize) -> Slot {
-        Slot(read_u64(&self.0.0, self.slots_at() + index * SLOT_BYTES))
+        Slot(u64::from_le_bytes(self.array(self.slots_at() + index * SLOT_BYTES)))
     }
 
     fn cell_head(self) -> usize {
@@ -258,8 +278,7 @@ impl<'a> Node<'a> {
 
     #[inline]
     fn suffix_at(self, slot: Slot, head: usize) -> &'a [u8] {
-        let at = slot.offset() + head;
-        &self.0.0[at..at + slot.suffix_len()]
+        self.bytes(slot.offset() + head, slot.suffix_len())
     }
 
     pub fn suffix(self, index: usize) -> &'a [u8] {
@@ -279,13 +298,13 @@ impl<'a> Node<'a> {
     /// Number of contiguous free bytes in the page, between the array of entry offsets (slots) and the entry data
     /// (cells).
     pub fn gap(self) -> usize {
-        self.heap() - (self.slots_at() + self.count() * SLOT_BYTES)
+        self.heap().saturating_sub(self.slots_at() + self.count() * SLOT_BYTES)
     }
 
     /// Bytes that the node's common key prefix and its current entries take. Space left by removed entries is not
     /// included.
     pub fn used(self) -> usize {
-        PAYLOAD - self.gap() - self.dead()
+        PAYLOAD.saturating_sub(self.gap() + self.dead())
     }
 
     /// Index of the first entry that stores a key: 0 in a leaf, 1 in an inner node.
@@ -308,8 +327,8 @@ impl<'a> Node<'a> {
             Ordering::Greater => return (count, false),
         }
         let wanted = head_of(suffix);
-        let slots = &self.0.0[self.slots_at()..self.slots_at() + count * SLOT_BYTES];
-        let (mut low, mut high) = (from, count);
+        let slots = self.bytes(self.slots_at(), count * SLOT_BYTES);
+        let (mut low, mut high) = (from, slots.len() / SLOT_BYTES);
         // Fast path for sequential inserts, which sort after the last entry and would need the full binary search.
         if let Some(last) = slots.last_chunk::<SLOT_BYTES>()
             && Slot(u64::from_le_bytes(*last)).head() < wanted
@@ -347,7 +366,7 @@ impl<'a> Node<'a> {
     #[inline]
     pub fn prefetch_entry(self, key: &[u8], bytes: usize) {
         let head = head_of(key.get(self.prefix_len()..).unwrap_or_default());
-        let slots = self.0.0[self.slots_at()..][..self.count() * SLOT_BYTES].as_chunks().0;
+        let slots = self.bytes(self.slots_at(), self.count() * SLOT_BYTES).as_chunks().0;
         if let Ok(index) =
             slots.binary_search_by_key(&head, |slot| Slot(u64::from_le_bytes(*slot)).head())
         {
@@ -365,20 +384,20 @@ impl<'a> Node<'a> {
     /// In an inner node: index of the child that covers `key`.
     #[inline]
     pub fn child_index(self, key: &[u8]) -> usize {
-        // The search starts at entry 1, so `index - 1` cannot underflow.
+        // The search starts at entry 1, so the index is 0 only in a damaged node.
         match self.lower_bound(key, 1, INNER_HEADER) {
             (index, true) => index,
-            (index, false) => index - 1,
+            (index, false) => index.saturating_sub(1),
         }
     }
 
     #[inline]
     pub fn child(self, index: usize) -> Child {
-        let at = self.slot(index).offset();
+        let cell: [u8; INNER_HEADER] = self.array(self.slot(index).offset());
         Child {
-            page: PageId(read_u32(&self.0.0, at)),
-            stamp: read_u32(&self.0.0, at + 4),
-            subtree_count: read_u64(&self.0.0, at + 8),
+            page: PageId(read_u32(&cell, 0)),
+            stamp: read_u32(&cell, 4),
+            subtree_count: read_u64(&cell, 8),
         }
     }
 
@@ -386,9 +405,8 @@ impl<'a> Node<'a> {
     /// value.
     #[inline]
     pub fn payload(self, slot: Slot) -> &'a [u8] {
-        let length = usize::from(read_u16(&self.0.0, slot.offset()));
-        let at = slot.offset() + LEAF_HEADER + slot.suffix_len();
-        &self.0.0[at..at + length]
+        let length = usize::from(u16::from_le_bytes(self.array(slot.offset())));
+        self.bytes(slot.offset() + LEAF_HEADER + slot.suffix_len(), length)
     }
 
     fn cell_bytes(self, slot: Slot) -> usize {
@@ -411,7 +429,7 @@ impl<'a> Node<'a> {
         if self.is_leaf() {
             (0..end).map(|index| u64::from(self.slot(index).is_counted())).sum()
         } else {
-            (0..end).map(|index| self.child(index).subtree_count).sum()
+            (0..end).map(|index| self.child(index).subtree_count.min(SUBTREE_COUNT_MAX)).sum()
         }
     }
 

@@ -13,6 +13,7 @@
 
 use super::free::Freed;
 use super::limits::{KEY_BYTES_MAX, ONE_PAGE_ENTRY_BYTES, PAGE_SIZE, VALUE_BYTES_MAX};
+use super::node::OVERFLOW_REF_BYTES;
 use super::page::{
     HEADER_BYTES, Header, KIND_OVERFLOW, Page, PageId, Tree, TxnId, read_u32, read_u64, seal,
     write_u32, write_u64,
@@ -35,7 +36,9 @@ pub struct OverflowRef {
 }
 
 impl OverflowRef {
+    /// A payload that is too short gives a reference to page 0, which no read accepts.
     pub fn read(payload: &[u8]) -> OverflowRef {
+        let payload = payload.first_chunk().unwrap_or(&[0; OVERFLOW_REF_BYTES]);
         OverflowRef {
             page: PageId(read_u32(payload, 0)),
             value_len: read_u32(payload, 4),

@@ -1,62 +1,23 @@
-//! Resolves page numbers to bytes: dirty pages are on the heap, all others in the map. The first read of a mapped page
-//! verifies its checksum, page number and structure.
+//! Resolves page numbers to bytes: dirty pages are on the heap, all others in the map. [`super::verify`] has the
+//! functions that read and verify a mapped page.
 //!
-//! A frame holds a dirty page or overflow run until its write completes. The page table gives each page's state in one
-//! load: unverified, verified, or the number of its frame.
+//! A frame holds a dirty page or overflow run until its write completes.
 
 use super::bits::PageSet;
 use super::frames::{Frame, FrameId, FrameMemory, Frames};
-use super::limits::{LEAVES_AHEAD, PAGE_SIZE, RUN_AHEAD_PAGES, SPARE_BUFFERS_MAX};
+use super::limits::{LEAVES_AHEAD, PAGE_SIZE, SPARE_BUFFERS_MAX};
 use super::map::{Map, Warmer};
 use super::node::{self, Node};
 use super::overflow::{self, OverflowRef};
-use super::page::{
-    Corruption, HEADER_BYTES, Header, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, Page, PageId, TxnId,
-    is_sealed,
-};
+use super::page::{Corruption, HEADER_BYTES, Header, Page, PageId, TxnId};
 use super::read_guard::{Epoch, Reclaimer};
+use super::table::{State, Table};
+use super::verify::{Recent, expect_node};
 use std::cell::{Cell, RefCell};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-
-const UNVERIFIED: u32 = 0;
-const VERIFIED: u32 = 1;
-const FRAMES: u32 = 2;
-
-/// Maps each page number to where the page is: in the file with its checksum not yet verified, in the file and
-/// verified, or in a numbered in-memory buffer because it is dirty. The table is allocated in chunks, so that growing
-/// it copies nothing. Reader threads share the chunks.
-#[derive(Clone, Default)]
-struct Table {
-    chunks: Vec<Arc<[AtomicU32]>>,
-}
-
-const CHUNK: usize = 1 << 14;
-
-impl Table {
-    #[inline]
-    fn get(&self, page: PageId) -> u32 {
-        match self.cell(page) {
-            Some(cell) => cell.load(Acquire),
-            None => UNVERIFIED,
-        }
-    }
-
-    #[inline]
-    fn cell(&self, page: PageId) -> Option<&AtomicU32> {
-        self.chunks.get(page.0 as usize / CHUNK)?.get(page.0 as usize % CHUNK)
-    }
-
-    fn set(&mut self, page: PageId, value: u32) {
-        let chunk = page.0 as usize / CHUNK;
-        while self.chunks.len() <= chunk {
-            self.chunks.push((0..CHUNK).map(|_| AtomicU32::new(UNVERIFIED)).collect());
-        }
-        self.chunks[chunk][page.0 as usize % CHUNK].store(value, Release);
-    }
-}
 
 /// The byte ranges of the file that a read needs but that are not in the page cache. `Store::missing` finds them
 /// without waiting for the disk.
@@ -68,11 +29,13 @@ pub struct Missing {
 }
 
 pub struct Pages {
-    map: Map,
-    /// Length of the file in pages. Only pages below this number may be read through the memory mapping.
-    file_pages: u32,
+    pub(super) map: Map,
+    /// Length of the file in pages. Only pages below this number may be read through the memory mapping. Reader
+    /// threads share it, because a page that was dirty when they began may since have been written to a longer file.
+    file_pages: Arc<AtomicU32>,
     seed: u32,
-    table: Table,
+    pub(super) table: Table,
+    pub(super) recent: Recent,
     frames: Frames,
     reclaimer: Reclaimer,
     /// Number of pages that stay on the heap only because readers still need them.
@@ -94,6 +57,9 @@ pub struct Pages {
     /// Number of page lookups. Tests use it to bound the cost of an operation.
     #[cfg(test)]
     pub lookups: Cell<u64>,
+    /// Number of checksums of nodes and overflow runs that were verified.
+    #[cfg(test)]
+    pub verifications: Cell<u64>,
     /// Number of pages for which read-ahead was requested.
     #[cfg(test)]
     pub asked_ahead: Cell<u64>,
@@ -102,15 +68,16 @@ pub struct Pages {
 impl Pages {
     pub fn new(map: Map, file_pages: u32, seed: u32) -> Pages {
         let mut table = Table::default();
-        // Allocate the table for the whole file now. Reads mark pages as verified through `&self`, and cannot grow it.
+        // Allocate the table for the whole file now. Reads change the states through `&self`, and cannot grow it.
         if file_pages > 0 {
-            table.set(PageId(file_pages - 1), UNVERIFIED);
+            table.set(PageId(file_pages - 1), State::Unread);
         }
         Pages {
             map,
-            file_pages,
+            file_pages: Arc::new(AtomicU32::new(file_pages)),
             seed,
             table,
+            recent: Recent::default(),
             frames: Frames::default(),
             reclaimer: Reclaimer::default(),
             kept_pages: 0,
@@ -123,6 +90,8 @@ impl Pages {
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]
+            verifications: Cell::new(0),
+            #[cfg(test)]
             asked_ahead: Cell::new(0),
         }
     }
@@ -133,7 +102,7 @@ impl Pages {
     pub fn share(&self) -> (Pages, Arc<Epoch>) {
         // With a length of 0, `new` allocates no table, which the next line would replace anyway.
         let mut guarded = Pages::new(self.map.clone(), 0, self.seed);
-        (guarded.file_pages, guarded.table) = (self.file_pages, self.table.clone());
+        (guarded.file_pages, guarded.table) = (self.file_pages.clone(), self.table.clone());
         (guarded.frames, guarded.asked) = (self.frames.share(), self.asked.clone());
         (guarded, self.reclaimer.epoch())
     }
@@ -151,7 +120,7 @@ impl Pages {
     }
 
     pub fn file_pages(&self) -> u32 {
-        self.file_pages
+        self.file_pages.load(Acquire)
     }
 
     pub fn warmer(&self) -> Warmer {
@@ -198,36 +167,34 @@ impl Pages {
 
     /// Updates the file length. Call it after the file has grown, or before it is truncated.
     pub fn set_file_pages(&mut self, pages: u32) {
-        // `read` does not check the file length for a verified page, and would raise SIGBUS beyond the new end.
-        for cut in pages..self.file_pages {
-            if self.table.get(PageId(cut)) == VERIFIED {
-                self.table.set(PageId(cut), UNVERIFIED);
+        // `read` does not check the file length for a marked page, and would raise SIGBUS beyond the new end.
+        for cut in pages..self.file_pages() {
+            if matches!(self.table.get(PageId(cut)), State::Validated | State::Marked(_)) {
+                self.table.set(PageId(cut), State::Unread);
             }
         }
-        self.file_pages = pages;
+        self.file_pages.store(pages, Release);
     }
 
-    /// Reads a page of any kind, and verifies it on first access.
-    #[inline]
-    pub fn read(&self, page: PageId) -> Result<&Page, Corruption> {
-        #[cfg(test)]
-        self.lookups.set(self.lookups.get() + 1);
-        match self.table.get(page) {
-            VERIFIED => Ok(&self.map.pages(page.0, 1)[0]),
-            UNVERIFIED => self.verify_first_read(page),
-            frame => Ok(self.frames.page(FrameId(frame - FRAMES))),
-        }
-    }
-
-    /// Returns the page if it is dirty or its checksum has already been verified. Otherwise returns `None` without
-    /// reading it.
+    /// Returns the page if it is dirty or has been read before. It is not verified, so it may only serve as a hint.
     #[inline]
     pub fn peek(&self, page: PageId) -> Option<&Page> {
-        match self.table.get(page) {
-            VERIFIED => Some(&self.map.pages(page.0, 1)[0]),
-            UNVERIFIED => None,
-            frame => Some(self.frames.page(FrameId(frame - FRAMES))),
+        self.peek_in(self.table.get(page), page)
+    }
+
+    /// Like [`Pages::peek`]. `state` is the page's entry in the table.
+    #[inline]
+    pub(super) fn peek_in(&self, state: State, page: PageId) -> Option<&Page> {
+        match state {
+            State::Unread => None,
+            State::Validated | State::Marked(_) => Some(&self.map.pages(page.0, 1)[0]),
+            State::Dirty(frame) => Some(self.frames.page(frame)),
         }
+    }
+
+    #[inline]
+    pub fn is_probing(&self) -> bool {
+        self.is_probing.get()
     }
 
     /// Runs `read` so that it fails on uncached pages instead of waiting for the disk, and returns the file ranges of
@@ -262,7 +229,7 @@ impl Pages {
     pub fn expect_in_memory(&self, first: PageId, count: u32) -> Result<(), Corruption> {
         let end = first.0.saturating_add(count);
         // A page beyond the file's end is either dirty or a bad reference, which the read itself reports.
-        if end > self.file_pages
+        if end > self.file_pages()
             || self.frame_of(first).is_some()
             || self.found.borrow().contains(first.0)
         {
@@ -285,66 +252,13 @@ impl Pages {
         Err(Corruption::new(first, "a page is not in memory"))
     }
 
-    /// Reads the B+tree node at `page`, and checks that it is the node that its parent expects. `stamp` is the low 32
-    /// bits of the expected transaction ID, and `level` is the expected height above the leaves.
-    #[inline]
-    pub fn node(&self, page: PageId, stamp: u32, level: u8) -> Result<Node<'_>, Corruption> {
-        // Nodes two or more levels above the leaves are used too often to be evicted, so verified ones are not probed.
-        if self.is_probing.get() && (level < 2 || self.is_unverified(page)) {
-            self.expect_in_memory(page, 1)?;
-        }
-        let found = Node(self.read(page)?);
-        // After a lost write, the file holds an older page with the right number and a valid checksum.
-        if found.stamp() != stamp {
-            return Err(Corruption::new(page, "a page is not of the transaction its parent names"));
-        }
-        if found.0.level() != level || !matches!(found.0.kind(), KIND_LEAF | KIND_INNER) {
-            return Err(Corruption::new(
-                page,
-                "a page is not a node of the level its parent names",
-            ));
-        }
-        Ok(found)
-    }
-
-    /// Returns the consecutive overflow pages that hold one large value, followed by its key. During a dry run that
-    /// only looks for uncached pages ([`Pages::probe`]), only the pages of the value are checked for being cached.
-    pub fn run(&self, reference: OverflowRef) -> Result<&[Page], Corruption> {
-        if self.is_probing.get() {
-            self.expect_in_memory(
-                reference.page,
-                overflow::pages_for(reference.value_len as usize, 0),
-            )?;
-        }
-        let first = self.read(reference.page)?;
-        if first.txn() != reference.txn
-            || first.kind() != KIND_OVERFLOW
-            || overflow::value_len(first) != reference.value_len as usize
-        {
-            return Err(Corruption::new(reference.page, "a run is not the one its leaf names"));
-        }
-        let count = overflow::page_count(first);
-        match self.table.get(reference.page) {
-            UNVERIFIED | VERIFIED => {
-                let pages = reference.page.0..reference.page.0 + count;
-                // Each page fault would read a single page. Asking whether the run is cached is cheaper than advising
-                // the kernel on every read.
-                if count >= RUN_AHEAD_PAGES && !self.map.is_in_memory(pages.clone()) {
-                    self.read_ahead(pages);
-                }
-                Ok(self.map.pages(reference.page.0, count as usize))
-            }
-            frame => Ok(self.frames.all_pages(FrameId(frame - FRAMES))),
-        }
-    }
-
     /// Whether this page has not been read since startup, and so is probably not cached.
     #[inline]
-    pub fn is_unverified(&self, page: PageId) -> bool {
-        self.table.get(page) == UNVERIFIED
+    pub fn is_unread(&self, page: PageId) -> bool {
+        self.table.get(page) == State::Unread
     }
 
-    fn read_ahead(&self, pages: Range<u32>) {
+    pub(super) fn read_ahead(&self, pages: Range<u32>) {
         if pages.is_empty() {
             return;
         }
@@ -369,7 +283,7 @@ impl Pages {
         for slot in slots.filter(|slot| slot.flags() & node::FLAG_OVERFLOW != 0) {
             let OverflowRef { page, value_len, .. } = OverflowRef::read(leaf.payload(slot));
             let pages = page.0..page.0.saturating_add(overflow::pages_for(value_len as usize, 0));
-            let is_in_file = pages.end <= self.file_pages && self.frame_of(page).is_none();
+            let is_in_file = pages.end <= self.file_pages() && self.frame_of(page).is_none();
             if !is_in_file || asked >= 2 * LEAVES_AHEAD || self.map.is_in_memory(pages.clone()) {
                 return;
             }
@@ -398,7 +312,7 @@ impl Pages {
         // has displaced them from the table.
         for index in (start..end).rfind(is_asked).map_or(start, |at| at + 1)..end {
             let page = node.child(index).page;
-            if page.0 >= self.file_pages || self.frame_of(page).is_some() {
+            if page.0 >= self.file_pages() || self.frame_of(page).is_some() {
                 continue;
             }
             asked(page).store(page.0, Relaxed);
@@ -413,63 +327,9 @@ impl Pages {
         until.max(end)
     }
 
-    #[cold]
-    fn verify_first_read(&self, id: PageId) -> Result<&Page, Corruption> {
-        if id.0 < self.file_pages && !self.is_probing.get() {
-            // A store page spans several kernel pages. Load them in one request.
-            self.map.read_ahead(id.0..id.0 + 1);
-        }
-        self.verify_in_map(id)?;
-        if let Some(cell) = self.table.cell(id) {
-            // Ignore failure: another thread may have verified the page first.
-            let _ = cell.compare_exchange(UNVERIFIED, VERIFIED, Release, Relaxed);
-        }
-        Ok(&self.map.pages(id.0, 1)[0])
-    }
-
-    /// Verifies the checksum and structure of page `id` in the file. If the page starts a large value, verifies all
-    /// overflow pages of that value. Returns the number of pages verified.
-    pub fn verify_in_map(&self, id: PageId) -> Result<u32, Corruption> {
-        let bad = |what| Corruption::new(id, what);
-        if id.0 >= self.file_pages {
-            return Err(bad("a page beyond the end of the file is referred to"));
-        }
-        let page = &self.map.pages(id.0, 1)[0];
-        if page.kind() == KIND_OVERFLOW {
-            // The length is untrusted until the checksum is verified, but it determines which bytes to checksum. So
-            // check its bounds first.
-            let count = overflow::page_count(page);
-            if count == 0 || count > self.file_pages - id.0 || !overflow::is_consistent(page) {
-                return Err(bad("the header of a run is damaged"));
-            }
-            self.map.read_ahead(id.0..id.0 + count);
-            let pages = self.map.pages(id.0, count as usize);
-            if !is_sealed(self.seed, overflow::bytes(pages)) {
-                return Err(bad("checksum mismatch in a run"));
-            }
-            if page.header().page != id {
-                return Err(bad("a page lies in the place of another"));
-            }
-            return Ok(count);
-        }
-        if !is_sealed(self.seed, &page.0) {
-            return Err(bad("checksum mismatch"));
-        }
-        // A misdirected write leaves a page with a valid checksum at the wrong offset.
-        if page.header().page != id {
-            return Err(bad("a page lies in the place of another"));
-        }
-        match page.kind() {
-            KIND_LEAF | KIND_INNER => node::validate(page).map_err(bad)?,
-            _ => return Err(bad("a page is of no kind that can be referred to")),
-        }
-        Ok(1)
-    }
-
-    /// Reads a page from the file without verifying it. Used for meta pages and allocation bitmap pages, which the
-    /// callers verify themselves.
+    /// Reads a page from the file without verifying it. The caller must verify it.
     pub fn raw(&self, id: PageId) -> Result<&Page, Corruption> {
-        if id.0 >= self.file_pages {
+        if id.0 >= self.file_pages() {
             return Err(Corruption::new(id, "a page beyond the end of the file is referred to"));
         }
         Ok(&self.map.pages(id.0, 1)[0])
@@ -478,7 +338,10 @@ impl Pages {
     /// The heap buffer (frame) that holds `page`, or `None` if the page is only in the file.
     #[inline]
     pub fn frame_of(&self, page: PageId) -> Option<FrameId> {
-        self.table.get(page).checked_sub(FRAMES).map(FrameId)
+        match self.table.get(page) {
+            State::Dirty(frame) => Some(frame),
+            _ => None,
+        }
     }
 
     #[inline]
@@ -523,24 +386,40 @@ impl Pages {
     pub fn add_frame(&mut self, page: PageId, allocated: TxnId) -> FrameId {
         assert!(self.frame_of(page).is_none(), "a page is put on the heap twice");
         let id = self.frames.add(page, allocated);
-        self.table.set(page, id.0 + FRAMES);
+        self.table.set(page, State::Dirty(id));
         self.dirty_first.insert(page.0);
         id
     }
 
-    /// Copies the tree node at page `of`, which must have been verified, into a new dirty page with the number `page`.
-    pub fn add_copy(&mut self, of: PageId, page: PageId, allocated: TxnId) -> FrameId {
-        let id = self.add_frame(page, allocated);
-        match self.frame_of(of) {
-            Some(from) => self.frames.copy(from, id),
-            None => {
-                let source = &self.map.pages(of.0, 1)[0];
-                self.frames.page_mut(id).0.copy_from_slice(&source.0);
+    /// Copies the tree node at page `of` into the new frame `to`, and verifies the copy. `stamp` and `level` are what
+    /// the node's parent expects. Returns the transaction that allocated the original.
+    pub fn copy_node(
+        &mut self,
+        of: PageId,
+        stamp: u32,
+        level: u8,
+        to: FrameId,
+    ) -> Result<TxnId, Corruption> {
+        #[cfg(test)]
+        self.lookups.set(self.lookups.get() + 1);
+        if let Some(from) = self.frame_of(of) {
+            expect_node(Node(self.frames.page(from)), of, stamp, level)?;
+            self.frames.copy(from, to);
+        } else {
+            self.raw(of)?;
+            if self.is_unread(of) {
+                // A store page spans several kernel pages. Load them in one request.
+                self.map.read_ahead(of.0..of.0 + 1);
             }
+            self.frames.page_mut(to).0.copy_from_slice(&self.map.pages(of.0, 1)[0].0);
+            self.verify_copy(of, self.frames.all_pages(to))?;
+            expect_node(Node(self.frames.page(to)), of, stamp, level)?;
         }
-        let copy = self.frames.page_mut(id);
-        copy.set_header(&Header { page, txn: allocated, ..copy.header() });
-        id
+        let Frame { first, allocated, .. } = *self.frames.get(to);
+        let copy = self.frames.page_mut(to);
+        let original = copy.header();
+        copy.set_header(&Header { page: first, txn: allocated, ..original });
+        Ok(original.txn)
     }
 
     /// Registers the overflow pages of one large value as dirty, under the page number `first`. They share one heap
@@ -548,7 +427,7 @@ impl Pages {
     pub fn add_run(&mut self, first: PageId, allocated: TxnId, pages: Box<[Page]>) -> FrameId {
         assert!(self.frame_of(first).is_none(), "a page is put on the heap twice");
         let id = self.frames.add_run(first, allocated, pages);
-        self.table.set(first, id.0 + FRAMES);
+        self.table.set(first, State::Dirty(id));
         self.dirty_first.insert(first.0);
         id
     }
@@ -565,8 +444,8 @@ impl Pages {
         } else {
             self.remove_frame(id);
         }
-        // This process built a written page, so it needs no verification.
-        self.table.set(frame.first, if written { VERIFIED } else { UNVERIFIED });
+        // This process built a written page, so its structure needs no validation.
+        self.table.set(frame.first, if written { State::Validated } else { State::Unread });
         self.dirty_first.remove(frame.first.0);
     }
 
@@ -586,16 +465,16 @@ impl Pages {
         frame.allocated = allocated;
         let page = self.frames.page_mut(id);
         page.set_header(&Header { page: to, txn: allocated, ..page.header() });
-        self.table.set(from, UNVERIFIED);
-        self.table.set(to, id.0 + FRAMES);
+        self.table.set(from, State::Unread);
+        self.table.set(to, State::Dirty(id));
         self.dirty_first.remove(from.0);
         self.dirty_first.insert(to.0);
     }
 
-    /// Forgets that the checksum of `page` was verified, because the page is about to be reused for new content.
+    /// Forgets what is known about `page`, because the page is about to be reused for new content.
     pub fn forget(&mut self, page: PageId) {
         assert!(self.frame_of(page).is_none(), "reusing a page that is still dirty");
-        self.table.set(page, UNVERIFIED);
+        self.table.set(page, State::Unread);
     }
 
     /// The first dirty page `>= from`.

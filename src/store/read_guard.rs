@@ -20,7 +20,7 @@ pub struct ReadGuard {
 
 impl ReadGuard {
     pub fn view(&self) -> View<'_> {
-        View { pages: &self.pages, roots: &self.read_view.root.roots }
+        View { pages: self.pages.for_view(), roots: &self.read_view.root.roots }
     }
 
     /// Starts loading the uncached pages that the closure `read` needs, so that the disk reads them in parallel. To

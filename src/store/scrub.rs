@@ -33,8 +33,7 @@ impl Store {
                 self.space.verify_space_page(&self.pages, page)?;
                 1
             } else {
-                // Not `Pages::read`, which skips the checksum of a page that it has verified before.
-                self.pages.verify_in_map(page)?
+                self.pages.scrub(page)?
             };
             verified_pages += count;
             next = page.0 + count;

@@ -8,19 +8,34 @@ use super::meta::{Root, Roots};
 use super::node::{
     ENTRY_BYTES_MAX, FLAG_OVERFLOW, LEAF_HEADER, Node, PAYLOAD, SLOT_BYTES, Slot, prefetch_bytes,
 };
-use super::overflow::{self, OverflowRef};
-use super::page::{Corruption, PageId, Tree};
-use super::pages::Pages;
+use super::overflow;
+use super::page::{Corruption, Tree};
+use super::verify::{PageReader, Trust};
 use smallvec::SmallVec;
 
 /// Read access to one version of the store. It borrows the store, and is cheap to copy.
+///
+/// It verifies the pages that it reads, but may do that only once for each. So create a new one for each step of work.
 #[derive(Clone, Copy)]
 pub struct View<'a> {
-    pub(super) pages: &'a Pages,
+    pub(super) pages: PageReader<'a>,
     pub(super) roots: &'a Roots,
 }
 
 impl<'a> View<'a> {
+    /// Returns a view that does not verify pages which such views have verified during the last second before `now_ms`.
+    /// It may return damaged bytes, so what it reads must go to a client and nowhere else.
+    pub(crate) fn trusting(mut self, now_ms: u64) -> View<'a> {
+        self.pages.trust = Trust::marks_at(now_ms);
+        self
+    }
+
+    /// Undoes [`View::trusting`].
+    pub(crate) fn verifying(mut self) -> View<'a> {
+        self.pages.trust = Trust::Recent;
+        self
+    }
+
     pub(super) fn root(self, tree: Tree) -> &'a Root {
         &self.roots[usize::from(tree.0)]
     }
@@ -63,26 +78,28 @@ impl<'a> View<'a> {
         if root.is_empty() {
             return Ok(keys.map(|_| None).collect());
         }
-        let mut places: SmallVec<[(PageId, u32); LOOKUPS_TOGETHER]> =
-            keys.clone().map(|_| (root.page, root.stamp)).collect();
+        let top = self.pages.node(root.page, root.stamp, root.level)?;
+        // For each key, its node on the level above, and the index of the next node in it.
+        let mut places: SmallVec<[(Node<'a>, usize); LOOKUPS_TOGETHER]> =
+            keys.clone().map(|_| (top, 0)).collect();
         for level in (0..=root.level).rev() {
             for (place, (key, bytes)) in places.iter_mut().zip(keys.clone()) {
-                let node = self.pages.node(place.0, place.1, level)?;
+                if level < root.level {
+                    place.0 = self.pages.child(place.0, place.1)?;
+                }
                 if level == 0 {
-                    node.prefetch_entry(&key, bytes);
+                    place.0.prefetch_entry(&key, bytes);
                     continue;
                 }
-                let child = node.child(node.child_index(&key));
-                *place = (child.page, child.stamp);
+                place.1 = place.0.child_index(&key);
                 // The child is searched only after the other keys have had their turn. By then its header and first
                 // slots are in the CPU cache.
-                if let Some(page) = self.pages.peek(child.page) {
+                if let Some(page) = self.pages.peek_child(place.0, place.1) {
                     prefetch_bytes(page, 0..192);
                 }
             }
         }
-        let values = places.into_iter().zip(keys).map(|((page, stamp), (key, _))| {
-            let leaf = self.pages.node(page, stamp, 0)?;
+        let values = places.into_iter().zip(keys).map(|((leaf, _), (key, _))| {
             let (index, found) = leaf.search(&key);
             found.then(|| value_of(self.pages, leaf, leaf.slot(index))).transpose()
         });
@@ -125,9 +142,8 @@ impl<'a> View<'a> {
             return Ok(None);
         }
         let mut node = self.pages.node(root.page, root.stamp, root.level)?;
-        for level in (0..root.level).rev() {
-            let child = node.child(above.insert((node, node.child_index(key))).1);
-            node = self.pages.node(child.page, child.stamp, level)?;
+        for _ in 0..root.level {
+            node = self.pages.child(node, above.insert((node, node.child_index(key))).1)?;
         }
         Ok(Some(node))
     }
@@ -143,11 +159,10 @@ impl<'a> View<'a> {
         let (key, _) = search_key(self.pages, root, key)?;
         let mut node = self.pages.node(root.page, root.stamp, root.level)?;
         let mut rank = 0;
-        for level in (0..root.level).rev() {
+        for _ in 0..root.level {
             let index = node.child_index(&key);
             rank += node.counted_before(index);
-            let child = node.child(index);
-            node = self.pages.node(child.page, child.stamp, level)?;
+            node = self.pages.child(node, index)?;
         }
         Ok(rank + node.counted_before(node.search(&key).0))
     }
@@ -182,15 +197,14 @@ impl<'a> View<'a> {
 /// The value of a leaf entry, whether it is stored in the leaf itself or in overflow pages.
 #[inline]
 pub(super) fn value_of<'a>(
-    pages: &'a Pages,
+    pages: PageReader<'a>,
     leaf: Node<'a>,
     slot: Slot,
 ) -> Result<&'a [u8], Corruption> {
-    let payload = leaf.payload(slot);
     if slot.flags() & FLAG_OVERFLOW == 0 {
-        return Ok(payload);
+        return Ok(leaf.payload(slot));
     }
-    Ok(overflow::value(pages.run(OverflowRef::read(payload))?))
+    Ok(overflow::value(pages.run_of(leaf, slot)?))
 }
 
 /// Estimates how many bytes of the file one entry takes, in a tree whose entries all have these key and value lengths.

@@ -76,8 +76,11 @@ impl Node {
         since_ms: u64,
         request: impl FnOnce(&mut ResidencyProbe<'_>),
     ) -> Option<u64> {
+        let now_ms = self.now_ms;
         self.load_missing(since_ms, |applier| {
-            request(&mut ResidencyProbe::new(applier.mvcc.reader(applier.store.view())))
+            // A probe decides only what is prefetched, so it may trust what a client's read would trust.
+            let reader = applier.mvcc.reader(applier.store.view()).trusting(now_ms);
+            request(&mut ResidencyProbe::new(reader))
         })
     }
 

@@ -26,6 +26,8 @@ mod window;
 pub use receive::ImportParams;
 pub(super) use receive::Incoming;
 pub(super) use send::{Outgoing, Response};
+#[cfg(test)]
+pub(super) use {database::Database, format::Reader as FormatReader};
 
 use std::fmt;
 

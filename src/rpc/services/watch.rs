@@ -296,7 +296,7 @@ impl Core {
             statistics: self.statistics.as_deref_mut(),
         };
         let applier = &self.node.applier;
-        let reader = applier.mvcc.reader(applier.store.view());
+        let reader = applier.mvcc.reader(applier.store.view()).trusting(self.now_ms);
         self.watch.hub.notify(reader, &mut sink).map_err(MvccError::into_corruption)?;
         // Responses to unsynced watchers carry this revision. A later progress notification must not report a lower
         // one.
@@ -316,9 +316,9 @@ impl Core {
                 self.node.waits_for_pages(&mut PageWait::default(), probe) || self.node.is_cold();
             // A read that may block on the disk must not run on an I/O worker, where it would delay connections.
             let runner = worker.filter(|_| !is_cold).map_or(Runner::Blocking, Runner::Worker);
-            let pinned = self.pin();
-            let handle = self.spawn_read_job(runner, pinned, |guarded| {
-                backlog.read(guarded.reader()).map(|()| backlog)
+            let (pinned, now_ms) = (self.pin(), self.job_time());
+            let handle = self.spawn_read_job(runner, pinned, move |guarded| {
+                backlog.read(guarded.reader().trusting(now_ms())).map(|()| backlog)
             });
             self.watch.backlogs.push((key, handle));
         }

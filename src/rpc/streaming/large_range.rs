@@ -46,8 +46,7 @@ impl Core {
         if self.streaming.queue.len() >= limits::LARGE_RANGES_MAX {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
-        let applier = &self.node.applier;
-        match begin(&applier.mvcc.reader(applier.store.view())) {
+        match begin(&self.client_reader()) {
             Ok(answer) => {
                 let header = self.current_header();
                 self.start_large_response(connections, caller, header, answer, true);
@@ -78,6 +77,7 @@ impl Core {
             RangeProducer { answer, header, is_measured: false },
             Some(self.pin()),
         );
+        let streamed = if is_read { streamed.client_read() } else { streamed };
         let stall_timeout = StallTimeout::new(caller, self.now_ms);
         let call = LargeRangeCall { streamed, caller, stall_timeout, is_read };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));

@@ -68,7 +68,8 @@ impl LargeWatchResponse {
         let streamed = StreamedResponse::new(
             WatchProducer { events, id: to.id, header, form, fragment_bytes },
             None,
-        );
+        )
+        .client_read();
         let stall_timeout = StallTimeout::endless(now_ms);
         LargeWatchResponse { streamed, held: Vec::new(), stall_timeout }
     }

@@ -100,6 +100,8 @@ pub struct StreamedResponse {
     pages: PageWait,
     /// Whether the response is produced on a thread that serves no connections, and so may wait for the disk.
     is_blocking: bool,
+    /// Whether the response may trust pages that were verified during the last second.
+    is_client_read: bool,
 }
 
 impl StreamedResponse {
@@ -113,6 +115,7 @@ impl StreamedResponse {
             pinned,
             pages: PageWait::default(),
             is_blocking: false,
+            is_client_read: false,
         }
     }
 
@@ -120,6 +123,11 @@ impl StreamedResponse {
     /// other client.
     pub fn blocking(self) -> StreamedResponse {
         StreamedResponse { is_blocking: true, ..self }
+    }
+
+    /// Lets the response trust pages that were verified during the last second. Only for ranges and watches.
+    pub(crate) fn client_read(self) -> StreamedResponse {
+        StreamedResponse { is_client_read: true, ..self }
     }
 }
 
@@ -178,7 +186,8 @@ impl Core {
                 return None;
             }
             let mut output = SliceOutput::default();
-            let reader = reader_of(&self.node.applier, streamed.pinned.as_ref());
+            let trusts_at_ms = streamed.is_client_read.then_some(self.now_ms);
+            let reader = reader_of(&self.node.applier, streamed.pinned.as_ref(), trusts_at_ms);
             let result = streamed.producer.as_mut()?.slice(&reader, free_bytes, &mut output);
             *budget = budget.saturating_sub(output.cost);
             return Some((output, self.end_of(result)));
@@ -213,8 +222,10 @@ impl Core {
         else {
             return false;
         };
-        let probe =
-            |applier: &Applier| producer.probe_slice(&reader_of(applier, streamed.pinned.as_ref()));
+        let trusts_at_ms = streamed.is_client_read.then_some(self.now_ms);
+        let probe = |applier: &Applier| {
+            producer.probe_slice(&reader_of(applier, streamed.pinned.as_ref(), trusts_at_ms))
+        };
         if !streamed.is_blocking && self.node.waits_for_pages(&mut streamed.pages, probe) {
             // A read job reads further than the probe, and an I/O worker must not block on the disk either.
             streamed.is_blocking = capacity.worker.is_some();
@@ -231,8 +242,9 @@ impl Core {
         // Another thread cannot read the changing state, so even an unpinned response needs a read view for this job.
         let pinned = streamed.pinned.clone().unwrap_or_else(|| self.pin());
         let (free_bytes, is_cold) = (capacity.free_bytes, streamed.is_blocking);
+        let time = streamed.is_client_read.then(|| self.job_time());
         let handle = self.spawn_read_job(runner, pinned, move |guarded| {
-            run(producer, guarded, free_bytes, is_cold)
+            run(producer, guarded, free_bytes, is_cold, time.map(|now_ms| now_ms()))
         });
         // Keeping `capacity` reserves space on the connection until the job's output is queued.
         streamed.read_job = Some((handle, capacity));
@@ -240,13 +252,18 @@ impl Core {
     }
 }
 
-fn reader_of<'a>(applier: &'a Applier, pinned: Option<&'a (ReadView, Revisions)>) -> Reader<'a> {
-    match pinned {
+fn reader_of<'a>(
+    applier: &'a Applier,
+    pinned: Option<&'a (ReadView, Revisions)>,
+    trusts_at_ms: Option<u64>,
+) -> Reader<'a> {
+    let reader = match pinned {
         Some((snapshot, revisions)) => {
             applier.mvcc.reader_at(applier.store.view_at(snapshot), *revisions)
         }
         None => applier.mvcc.reader(applier.store.view()),
-    }
+    };
+    trusts_at_ms.map_or(reader, |now_ms| reader.trusting(now_ms))
 }
 
 /// Produces parts of a large response, on a thread other than the main one. It stops when the response is complete, the
@@ -256,8 +273,10 @@ fn run(
     guarded: &GuardedReader,
     free_bytes: usize,
     is_cold: bool,
+    trusts_at_ms: Option<u64>,
 ) -> JobResult {
     let (reader, mut output) = (guarded.reader(), SliceOutput::default());
+    let reader = trusts_at_ms.map_or(reader, |now_ms| reader.trusting(now_ms));
     loop {
         if is_cold {
             // Request all missing pages of the slice together, instead of taking one page fault after another.

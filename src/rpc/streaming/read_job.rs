@@ -4,9 +4,10 @@
 //! call has at most one job, so the limits on calls also bound the job queues.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use crate::mvcc::{GuardedReader, Revisions};
+use crate::mvcc::{GuardedReader, Reader, Revisions};
 use crate::rpc::Core;
 use crate::store::ReadView;
 
@@ -73,6 +74,19 @@ impl ReadJobQueue {
 impl Core {
     pub(crate) fn pin(&mut self) -> (ReadView, Revisions) {
         (self.node.applier.store.read_view(), self.node.applier.mvcc.revisions())
+    }
+
+    /// A reader of the current state whose results go to a client and nowhere else. It trusts pages that were verified
+    /// during the last second.
+    pub(crate) fn client_reader(&self) -> Reader<'_> {
+        let applier = &self.node.applier;
+        applier.mvcc.reader(applier.store.view()).trusting(self.now_ms)
+    }
+
+    /// Returns a function that tells a read job the time at which it runs, as far as the main thread knows it.
+    pub(crate) fn job_time(&self) -> impl Fn() -> u64 + Send + use<> {
+        let (spawned_ms, turn_ms) = (self.now_ms, self.turn_ms.clone());
+        move || spawned_ms.max(turn_ms.load(Relaxed))
     }
 
     pub(crate) fn spawn_read_job<T: Send + 'static>(

@@ -18,5 +18,6 @@ mod permissions;
 mod plain;
 mod reconfigure;
 mod reflection;
+mod rot;
 mod services;
 mod workers;

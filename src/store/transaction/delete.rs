@@ -101,6 +101,11 @@ impl Store {
         let above = self.dirty(parent);
         let level = above.0.level() - 1;
         let (left, right) = (above.child(at), above.child(at + 1));
+        // Most deletes end here, and verify no sibling. Not to merge is right whatever the pages contain.
+        let used = |child: Child| self.pages.peek(child.page).map_or(0, |page| Node(page).used());
+        if used(left) + used(right) > bytes_max {
+            return Ok(false);
+        }
         let left_node = self.pages.node(left.page, left.stamp, level)?;
         let right_node = self.pages.node(right.page, right.stamp, level)?;
         // First estimate without prefixes and separator. That is much cheaper, and nearly always decisive.
@@ -114,8 +119,8 @@ impl Store {
         }
         // Copy the right node to a buffer instead of making it writable: its page is about to be freed.
         let mut right_copy = self.pages.take_buffer();
-        let right_node = self.pages.node(right.page, right.stamp, level)?;
-        right_copy.0.copy_from_slice(&right_node.0.0);
+        right_copy.0.copy_from_slice(&self.pages.node(right.page, right.stamp, level)?.0.0);
+        self.pages.verify_copy(right.page, std::slice::from_ref(&right_copy))?;
         let right_node = Node(&right_copy);
 
         let frame = self.writable_child(parent, at, level + 1)?;

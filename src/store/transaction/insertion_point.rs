@@ -77,7 +77,7 @@ impl Opening<'_, '_> {
     /// The value of the next entry after the insertion point. Empty at the end of the tree.
     pub fn next_value(&self) -> Result<&[u8], Corruption> {
         match self.next_slot() {
-            Some(slot) => value_of(&self.store.pages, self.leaf(), slot),
+            Some(slot) => value_of(self.store.pages.verifying(), self.leaf(), slot),
             None => Ok(&[]),
         }
     }

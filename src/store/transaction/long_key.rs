@@ -54,7 +54,7 @@ impl Store {
             return Ok(Cow::Borrowed(key));
         }
         loop {
-            let found = find(&self.pages, &self.roots[usize::from(tree.0)], key)?;
+            let found = find(self.pages.for_view(), &self.roots[usize::from(tree.0)], key)?;
             if found.exists {
                 return Ok(Cow::Owned(found.bound(key)));
             }
@@ -75,7 +75,7 @@ impl Store {
         if !is_long(key) {
             return Ok(Some(Cow::Borrowed(key)));
         }
-        let found = find(&self.pages, &self.roots[usize::from(tree.0)], key)?;
+        let found = find(self.pages.for_view(), &self.roots[usize::from(tree.0)], key)?;
         Ok(found.exists.then(|| Cow::Owned(found.bound(key))))
     }
 
@@ -136,7 +136,7 @@ impl Store {
         reach: usize,
     ) -> Result<Window, Corruption> {
         let beginning = &key[..KEY_INLINE_MAX];
-        let mut cursor = Cursor::over(&self.pages, &self.roots[usize::from(tree.0)]);
+        let mut cursor = Cursor::over(self.pages.for_view(), &self.roots[usize::from(tree.0)]);
         let mut entries = Vec::new();
         let mut is_on = cursor.seek_before_stored(place)?;
         // Take one entry more than `reach` on each side. It keeps its label, and bounds the new ones.

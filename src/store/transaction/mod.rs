@@ -109,13 +109,14 @@ impl Store {
 
     #[cold]
     fn copy(&mut self, page: PageId, stamp: u32, level: u8) -> Result<FrameId, Corruption> {
-        let allocated = self.pages.node(page, stamp, level)?.txn();
+        let to = self.space.allocate(&mut self.pages);
+        let frame = self.pages.add_frame(to, self.txn);
+        // Copy before the release, which may drop the source's frame.
+        let copied = self.pages.copy_node(page, stamp, level, frame);
+        let allocated = copied.inspect_err(|_| self.free_dirty(frame))?;
         if allocated <= self.space.checkpointed_txn() {
             self.rewritten_pages += 1;
         }
-        let to = self.space.allocate(&mut self.pages);
-        // Copy before the release, which may drop the source's frame.
-        let frame = self.pages.add_copy(page, to, self.txn);
         let freed = Freed { first: page, pages: 1, allocated, freed: self.txn };
         self.space.release(&mut self.pages, freed);
         Ok(frame)

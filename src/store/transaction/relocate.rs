@@ -5,16 +5,21 @@ use super::super::free::Freed;
 use super::super::limits::TREES;
 use super::super::node::{FLAG_OVERFLOW, Node};
 use super::super::overflow::{self, OverflowRef};
-use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, PageId};
+use super::super::page::{Corruption, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, PageId, Tree};
 use super::Path;
 
 impl Store {
     /// Moves the tree node at `page`, or the large value whose overflow pages start there, to free pages earlier in the
     /// file. Returns the number of pages moved, which is 0 if no suitable free pages come before `page`.
     pub(in super::super) fn relocate(&mut self, page: PageId) -> Result<u32, Corruption> {
-        match self.pages.read(page)?.kind() {
+        let first = self.pages.read(page)?;
+        match first.kind() {
             KIND_LEAF | KIND_INNER => self.relocate_node(page),
-            KIND_OVERFLOW => self.relocate_overflow_run(page),
+            KIND_OVERFLOW => {
+                let value_len = overflow::value_len(first) as u32;
+                let reference = OverflowRef { page, value_len, txn: first.txn() };
+                self.relocate_overflow_run(reference, first.tree(), overflow::page_count(first))
+            }
             _ => Err(Corruption::new(page, "a live page is of no kind that can be moved")),
         }
     }
@@ -40,7 +45,8 @@ impl Store {
         }
         let reference =
             OverflowRef { page, value_len: overflow::value_len(first) as u32, txn: first.txn() };
-        self.view().contains(first.tree(), overflow::key(self.pages.run(reference)?)).map(drop)
+        let view = self.view();
+        view.contains(first.tree(), overflow::key(view.pages.run(reference)?)).map(drop)
     }
 
     fn relocate_node(&mut self, page: PageId) -> Result<u32, Corruption> {
@@ -99,15 +105,19 @@ impl Store {
         Ok(node.key(0).bytes().collect())
     }
 
-    fn relocate_overflow_run(&mut self, page: PageId) -> Result<u32, Corruption> {
-        let first = self.pages.read(page)?;
-        let (tree, txn, count) = (first.tree(), first.txn(), overflow::page_count(first));
-        let value_len = overflow::value_len(first);
+    /// Moves the `count` overflow pages of a value of `tree`.
+    fn relocate_overflow_run(
+        &mut self,
+        reference: OverflowRef,
+        tree: Tree,
+        count: u32,
+    ) -> Result<u32, Corruption> {
+        let page = reference.page;
         if !self.space.has_run_below(page, count) {
             return Ok(0);
         }
-        let reference = OverflowRef { page, value_len: value_len as u32, txn };
-        let mut copy = self.pages.run(reference)?.to_vec().into_boxed_slice();
+        let mut copy = self.pages.verifying().run(reference)?.to_vec().into_boxed_slice();
+        self.pages.verify_copy(page, &copy)?;
         // The run stores its key and tree, which lead to the leaf that refers to it.
         let key = overflow::key(&copy).to_vec();
         let owned = self.view().roots.get(usize::from(tree.0)).is_some()

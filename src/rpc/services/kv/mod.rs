@@ -173,12 +173,11 @@ impl Core {
         request: &RangeRequest,
         bytes_max: usize,
     ) -> Result<Option<Message>, RpcError> {
-        let applier = &self.node.applier;
         let mut message = Message::with_capacity(256);
         self.current_header().encode(message.out());
-        let outcome = applier
-            .mvcc
-            .range_up_to(applier.store.view(), request, bytes_max, message.out())
+        let outcome = self
+            .client_reader()
+            .range_up_to(request, bytes_max, message.out())
             .map_err(|error| self.read_error(error))?;
         let Some(outcome) = outcome else { return Ok(None) };
         // `more` and `count` follow the keys in a `RangeResponse`, so they can be appended once they are known.
@@ -208,9 +207,7 @@ impl Core {
         }
         // With a full output queue, a limit of 0 makes the response wait for the client as a streamed one.
         let bytes_max = connection.at_once().unwrap_or(0);
-        let applier = &self.node.applier;
-        let reader = applier.mvcc.reader(applier.store.view());
-        match reader.read_txn_up_to(&request, bytes_max) {
+        match self.client_reader().read_txn_up_to(&request, bytes_max) {
             Ok(Some(reply)) => self.reply_with(connections, caller, reply),
             Ok(None) => {
                 self.start_large_read(connections, caller, |_| Ok(LargeResponse::of_txn(request)))

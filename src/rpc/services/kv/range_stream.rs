@@ -83,8 +83,10 @@ impl Core {
         }
         call.auth_revision = self.auth_revision();
         let range = RangeStream::new(request, self.options.max_request_bytes);
-        call.streamed =
-            Some(StreamedResponse::new(Chunks { range, header: self.current_header() }, None));
+        call.streamed = Some(
+            StreamedResponse::new(Chunks { range, header: self.current_header() }, None)
+                .client_read(),
+        );
         self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
     }
 
