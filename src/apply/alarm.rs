@@ -1,17 +1,21 @@
 //! The active alarms of the cluster and the members that raised them, kept in memory and in the store.
 
 use crate::mvcc::MvccError;
-use crate::proto::etcdserverpb::{AlarmMember, AlarmResponse, AlarmType};
+use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use crate::store::{Corruption, Store};
 
 use super::state::META;
 
 pub(super) const PREFIX: &[u8] = b"alarm/";
+/// The value of the record of a CORRUPT alarm that only a failed checksum has raised. All others are empty.
+const BY_CHECKSUM: &[u8] = &[1];
 
 #[derive(Default)]
 pub struct Alarms {
     /// The active alarms, sorted by member ID and then by alarm type.
     raised: Vec<AlarmMember>,
+    /// The active alarms that only a failed checksum has raised.
+    by_checksum: Vec<AlarmMember>,
 }
 
 fn record_key(member_id: u64, alarm: i32) -> Vec<u8> {
@@ -31,14 +35,16 @@ pub(super) fn decode(key: &[u8]) -> Result<AlarmMember, MvccError> {
 
 impl Alarms {
     pub fn load(store: &Store) -> Result<Alarms, MvccError> {
-        let mut raised = Vec::new();
+        let (mut raised, mut by_checksum) = (Vec::new(), Vec::new());
         let mut cursor = store.view().cursor(META);
         let mut more = cursor.seek(PREFIX)?;
         while more && let Some(key) = cursor.key().strip_prefix(PREFIX) {
-            raised.push(decode(key)?);
+            let alarm = decode(key)?;
+            raised.push(alarm);
+            by_checksum.extend((cursor.value()? == BY_CHECKSUM).then_some(alarm));
             more = cursor.next()?;
         }
-        Ok(Alarms { raised })
+        Ok(Alarms { raised, by_checksum })
     }
 
     pub fn all(&self) -> &[AlarmMember] {
@@ -53,6 +59,20 @@ impl Alarms {
         self.raised
             .iter()
             .any(|raised| raised.member_id == member_id && raised.alarm == alarm as i32)
+    }
+
+    /// Whether the member has the CORRUPT alarm, and only because a checksum has failed.
+    pub(crate) fn is_raised_by_checksum(&self, member_id: u64) -> bool {
+        self.by_checksum.contains(&AlarmMember { member_id, alarm: AlarmType::Corrupt as i32 })
+    }
+
+    /// Whether the member has the CORRUPT alarm for a difference, by hand, or for an unknown cause.
+    pub(crate) fn is_raised_without_checksum(&self, member_id: u64) -> bool {
+        self.raised_by(member_id, AlarmType::Corrupt) && !self.is_raised_by_checksum(member_id)
+    }
+
+    pub(crate) fn is_corrupt_without_checksum(&self) -> bool {
+        self.raised.iter().any(|raised| self.is_raised_without_checksum(raised.member_id))
     }
 
     /// The alarms of one type, or all alarms for `NONE`.
@@ -84,6 +104,26 @@ impl Alarms {
         Ok(AlarmResponse { header: None, alarms: vec![member] })
     }
 
+    /// Like [`Alarms::activate`], and records the cause. Any other cause outlasts a failed checksum.
+    pub(super) fn activate_because(
+        &mut self,
+        store: &mut Store,
+        &AlarmRequest { member_id, alarm, .. }: &AlarmRequest,
+        is_checksum: bool,
+    ) -> Result<AlarmResponse, Corruption> {
+        let member = AlarmMember { member_id, alarm };
+        let is_new = !self.raised.contains(&member);
+        let response = self.activate(store, member_id, alarm)?;
+        if is_checksum && is_new && alarm == AlarmType::Corrupt as i32 {
+            store.put(META, &record_key(member_id, alarm), BY_CHECKSUM, false)?;
+            self.by_checksum.push(member);
+        } else if !is_checksum && self.by_checksum.contains(&member) {
+            store.put(META, &record_key(member_id, alarm), b"", false)?;
+            self.by_checksum.retain(|other| *other != member);
+        }
+        Ok(response)
+    }
+
     pub fn deactivate(
         &mut self,
         store: &mut Store,
@@ -96,6 +136,7 @@ impl Alarms {
         };
         store.delete(META, &record_key(member_id, alarm))?;
         self.raised.remove(at);
+        self.by_checksum.retain(|other| *other != member);
         Ok(AlarmResponse { header: None, alarms: vec![member] })
     }
 }

@@ -73,7 +73,7 @@ pub(super) const SPEC_FIELD: u32 = 2005;
 
 /// The field of an entry that stores start tokens (`apply::starts`).
 pub(super) const START_FIELD: u32 = 2010;
-/// Number of the protobuf field that tells the audit log why a member has made a request of its own. The field is a
+/// Number of the protobuf field that tells why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;
 
@@ -172,12 +172,18 @@ pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
 }
 
+pub(crate) fn is_alarm(entry: &[u8]) -> bool {
+    request_of(entry, Kind::Alarm).is_some()
+}
+
 /// Why a member has made a request of its own.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
     LeaseExpired = 1,
     /// A Lock or Campaign call has ended without success, so its key is deleted.
     WaitEnded = 2,
+    /// A checksum has failed, or verifies again, so CORRUPT is raised or disarmed.
+    Checksum = 3,
 }
 
 impl Cause {
@@ -187,7 +193,9 @@ impl Cause {
 
     pub fn of(entry: &[u8]) -> Option<Cause> {
         let found = field_of(entry, CAUSE_FIELD)?;
-        [Cause::LeaseExpired, Cause::WaitEnded].into_iter().find(|it| found == [*it as u8])
+        [Cause::LeaseExpired, Cause::WaitEnded, Cause::Checksum]
+            .into_iter()
+            .find(|it| found == [*it as u8])
     }
 }
 

@@ -19,6 +19,7 @@ pub(crate) mod history;
 pub mod import;
 mod members;
 pub(crate) mod omitted;
+mod outline;
 pub mod replay;
 pub(crate) mod spec;
 pub(crate) mod starts;
@@ -175,6 +176,8 @@ pub struct Applier {
     options: Options,
     applied_index: u64,
     applied_term: u64,
+    /// Whether this is only the outline of a store (`outline.rs`).
+    is_outline: bool,
 }
 
 impl Applier {
@@ -257,6 +260,7 @@ impl Applier {
             options,
             applied_index,
             applied_term,
+            is_outline: false,
         })
     }
 
@@ -331,6 +335,9 @@ impl Applier {
         // A request that does not decode never becomes an entry, and checksums protect the log.
         let DecodedEntry { id, who, request } =
             envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
+        if self.is_outline && !outline::is_changed_by(&request) {
+            return Ok(Outcome { id, result: Err(ApplyError::Corrupt) });
+        }
         if matches!(request, Request::Alarm(_))
             && let Some(mark) = history::Mark::of(data)
         {
@@ -391,7 +398,10 @@ impl Applier {
             while found {
                 if state::is_replicated(tree, cursor.key()) {
                     state = crc32c::crc32c_append(state, cursor.key());
-                    state = crc32c::crc32c_append(state, cursor.value()?);
+                    // Earlier releases and etcd do not record the cause of an alarm.
+                    if tree != state::META || !cursor.key().starts_with(alarm::PREFIX) {
+                        state = crc32c::crc32c_append(state, cursor.value()?);
+                    }
                 }
                 found = cursor.next()?;
             }
@@ -456,7 +466,7 @@ impl Applier {
                 self.apply_spec(entry).map_err(MvccError::from)?;
                 self.apply_starts(entry).map_err(MvccError::from)?;
                 let had_no_space = self.alarms.active(AlarmType::Nospace);
-                let reply = self.alarm(request)?;
+                let reply = self.alarm(request, entry)?;
                 if self.alarms.active(AlarmType::Nospace) != had_no_space {
                     // Some etcd 3.5 releases stop checking permissions when NOSPACE is raised; see `omitted.rs`.
                     let omits =
@@ -671,12 +681,13 @@ impl Applier {
         Ok(self.reply(Vec::new()))
     }
 
-    fn alarm(&mut self, request: &AlarmRequest) -> Result<Reply, ApplyError> {
+    fn alarm(&mut self, request: &AlarmRequest, entry: &[u8]) -> Result<Reply, ApplyError> {
         let action = AlarmAction::try_from(request.action).unwrap_or(AlarmAction::Get);
         let response = match action {
             AlarmAction::Get => Ok(self.alarms.get(request.alarm)),
             AlarmAction::Activate => {
-                self.alarms.activate(&mut self.store, request.member_id, request.alarm)
+                let is_checksum = envelope::Cause::of(entry) == Some(envelope::Cause::Checksum);
+                self.alarms.activate_because(&mut self.store, request, is_checksum)
             }
             AlarmAction::Deactivate => {
                 self.alarms.deactivate(&mut self.store, request.member_id, request.alarm)

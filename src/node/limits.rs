@@ -230,9 +230,29 @@ pub const GONE_MS: u64 = 60_000;
 /// Minimum interval between log lines about why the cluster cannot reach its wanted members.
 pub const OBSTACLE_LOG_MS: u64 = 10_000;
 
-/// A damaged member must be removed within this many election timeouts, or it gets the alarm CORRUPT. That leaves time
-/// for a change of the leader.
+/// A damaged member raises the alarm CORRUPT if its repair makes no progress for this many election timeouts. That leaves
+/// time for a change of the leader.
 pub const REPAIR_ELECTIONS: u64 = 5;
+
+/// A member that has asked for a store turns to another source after this many election timeouts without progress.
+/// Two sources fit into `REPAIR_ELECTIONS`.
+pub const SOURCE_ELECTIONS: u64 = 2;
+
+/// A member without a store waits in vain after this many election timeouts without progress. That leaves time for its
+/// peers to restart.
+pub const STORELESS_ELECTIONS: u64 = 30;
+
+/// After this many failed requests for a store, further ones no longer postpone CORRUPT, and a person's request ends.
+pub const REPLACEMENT_FAILURES_MAX: u64 = 4;
+
+/// Pause after a new store has filled the disk, although there seemed to be room.
+pub const REPLACEMENT_FULL_DISK_MS: u64 = 15_000;
+
+/// Interval at which a member logs why it cannot replace its store.
+pub const REPLACEMENT_LOG_MS: u64 = 60_000;
+
+/// Pause after an outline could not be saved.
+pub const OUTLINE_RETRY_MS: u64 = 10_000;
 
 /// The audit log knows the clients of this many recent proposals, which is more than can be pending.
 pub(super) const AUDIT_ORIGINS_MAX: usize = 1 << 14;

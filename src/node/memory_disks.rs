@@ -105,13 +105,21 @@ pub struct MemoryDisks {
     pub store: MemoryDisk,
     /// The file of an incoming snapshot.
     pub incoming: Option<MemoryDisk>,
+    /// Simulates a full disk: the file of an incoming snapshot cannot grow.
+    pub is_incoming_full: bool,
     member_id: u64,
 }
 
 impl MemoryDisks {
     pub fn new(member_id: u64) -> MemoryDisks {
         let store = MemoryDisk::new(STORE_BYTES_MAX, &store::Options { store_id: member_id });
-        MemoryDisks { log: LogDisk::default(), store, incoming: None, member_id }
+        MemoryDisks {
+            log: LogDisk::default(),
+            store,
+            incoming: None,
+            is_incoming_full: false,
+            member_id,
+        }
     }
 
     /// Performs all pending I/O operations in the given `queues` of `member` on these in-memory disks.
@@ -158,6 +166,9 @@ impl MemoryDisks {
                 let options = store::Options { store_id: self.member_id << 32 | now.ms };
                 let disk = self.incoming.insert(MemoryDisk::new(STORE_BYTES_MAX, &options));
                 SnapshotDone::Created(Box::new(disk.open().unwrap()))
+            }
+            SnapshotOp::Store(id, store::Op::Grow { .. }) if self.is_incoming_full => {
+                SnapshotDone::NoSpace(Some(id))
             }
             SnapshotOp::Store(id, op) => {
                 self.incoming.as_ref().expect("created before").apply(&op);

@@ -137,7 +137,8 @@ pub enum Refusal {
 /// are resent. `transfer` identifies the transfer among those of one sender.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotMessage {
-    /// Announces a snapshot of `length` bytes, described by `meta`. `term` is the sender's term.
+    /// Announces a snapshot of `length` bytes, described by `meta`. `term` is the sender's term, or 0 if the
+    /// receiver has asked for the snapshot in its status.
     Offer {
         transfer: u64,
         term: raft::Term,

@@ -42,7 +42,7 @@ pub use cluster::peers::{AppendCounts, TimeoutCause};
 pub use compat::*;
 pub use integrity::checksum::Checksum;
 pub use integrity::cluster_identity::{Claim, Conflict, History};
-pub(crate) use integrity::replacement::open_outline;
+pub(crate) use integrity::outline::open_outline;
 pub use integrity::scrub::ScrubCounts;
 pub(crate) use integrity::status::Status;
 pub(crate) use limits::LARGE_REQUEST_BYTES;
@@ -195,6 +195,9 @@ impl Node {
         let is_sole_voter =
             applier.cluster.voters().all(|member| member.id == options.metadata.member_id);
         let forces_new_cluster = recovered.forces_new_cluster;
+        if applier.is_outline() {
+            recovered.expect_outline()?;
+        }
         // Only a sole voter is sure to log an entry before it applies it. With `--force-new-cluster`, the operator
         // accepts a loss.
         if is_sole_voter && !forces_new_cluster {
@@ -275,6 +278,7 @@ impl Node {
             node.force_new_cluster()
                 .map_err(|corruption| OpenError::State(MvccError::Corruption(corruption)))?;
         }
+        node.renew_status();
         Ok(node)
     }
 
@@ -324,7 +328,7 @@ impl Node {
         // A new leader knows the true commit index only once it has committed an entry of its own term.
         let knows = || self.raft.term_at(commit) == Some(self.raft.term());
         // A joining member starts with an empty store.
-        let is_founded = self.applier.applied_index() > 0;
+        let is_founded = self.applier.applied_index() > 0 && self.has_store();
         is_founded
             && self.raft.leader().is_some()
             && (!self.raft.is_leader() || knows())
@@ -441,6 +445,10 @@ impl Node {
         }
         self.ask_whether_removed();
         self.check_copies();
+        self.recheck_damage();
+        self.continue_replacement();
+        self.transfer_if_damaged();
+        self.serve_store_requests();
         self.renew_status();
     }
 
@@ -450,7 +458,7 @@ impl Node {
         while let Some(ready) = self.raft.ready() {
             if let Some(persist) = ready.persist {
                 match &mut self.snapshots.incoming {
-                    Some(incoming) if incoming.is_installing() => {
+                    Some(incoming) if incoming.is_installing() && !incoming.is_requested() => {
                         // The SNAPSHOT record and the entries after it must not reach the log before the new store is
                         // in place.
                         incoming.deferred.push_back(persist);

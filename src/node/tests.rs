@@ -19,6 +19,7 @@ mod levels;
 mod log_space;
 mod mutants;
 mod quorum;
+mod replacement;
 mod rot;
 mod slow_disks;
 mod upkeep;
@@ -61,6 +62,9 @@ struct Fixture {
     reads_log: bool,
     /// Whether the member compresses its store, and its log too, whatever the speed of its disk.
     compresses: bool,
+    /// Whether the member may replace its store. The fixture then saves outlines and lets the scrubber run.
+    replaces_store: bool,
+    outline: Option<Vec<u8>>,
 }
 
 const MEMBER: u64 = 7;
@@ -91,6 +95,8 @@ impl Fixture {
             defrag_threshold_percent: 0,
             reads_log: false,
             compresses: false,
+            replaces_store: false,
+            outline: None,
         }
     }
 
@@ -119,17 +125,24 @@ impl Fixture {
     }
 
     fn start(&mut self) {
-        self.starts += 1;
         let store = self.disks.store.open().unwrap();
         let (cluster, member) = crate::apply::identity(&store)
             .unwrap()
             .unwrap_or_else(|| (self.founding.clone(), self.id));
-        let options = crate::apply::Options {
+        let applier = Applier::open(store, cluster, member, self.apply_options(), self.now_ms);
+        self.start_with(applier.unwrap()).unwrap();
+    }
+
+    fn apply_options(&self) -> crate::apply::Options {
+        crate::apply::Options {
             lease_ttl_min_s: 2,
             joins: self.joins,
             level_max: crate::version::LEVEL,
-        };
-        let applier = Applier::open(store, cluster, member, options, self.now_ms).unwrap();
+        }
+    }
+
+    fn start_with(&mut self, applier: Applier) -> Result<(), OpenError> {
+        self.starts += 1;
         let options = Options {
             metadata: Metadata { cluster_id: 1, member_id: self.id },
             name: format!("m{}", self.id),
@@ -165,11 +178,15 @@ impl Fixture {
         self.disks.incoming = None;
         let small = wal::Options { segment_bytes: 256 << 10, batch_bytes: 64 << 10 };
         let log = wal::Writer::new(small, log);
-        self.node = Some(Node::new(applier, log, recovered, options, self.now_ms).unwrap());
+        self.node = Some(Node::new(applier, log, recovered, options, self.now_ms)?);
         if self.compresses {
             self.node().set_compression(true);
             self.node().assume_slow_log();
         }
+        if self.replaces_store {
+            self.node().enable_store_replacement();
+        }
+        Ok(())
     }
 
     fn node(&mut self) -> &mut Node {

@@ -226,7 +226,8 @@ impl Server {
         let applied = node.applier.applied_index();
         // A member that has never been part of a working cluster has no data to serve.
         // A restarted member first applies all entries that it knows to be committed.
-        let has_state = applied > FOUNDING_INDEX && applied >= node.raft().commit_index().0;
+        let has_state =
+            node.has_store() && applied > FOUNDING_INDEX && applied >= node.raft().commit_index().0;
         let is_alone = node.raft().leader().is_none() && node.lacks_majority();
         node.is_ready() || (has_state && (is_alone || node.is_leaderless()))
     }

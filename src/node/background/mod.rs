@@ -9,6 +9,7 @@
 
 pub(super) mod checkpoint;
 pub(super) mod compactor;
+mod damage;
 pub(super) mod defrag;
 pub(super) mod periodic_checks;
 mod store_io;
@@ -24,12 +25,11 @@ use crate::node::Options;
 use crate::node::integrity::scrub::{Scrub, ScrubCounts};
 use crate::node::limits::COMPACTION_SLICE;
 use crate::node::requests::prefetch::PageWait;
-use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmType, CompactionRequest, alarm_request::AlarmAction,
-};
-use crate::store::{Corruption, PageId};
+use crate::proto::etcdserverpb::CompactionRequest;
+use crate::store::Corruption;
 use checkpoint::CheckpointPolicy;
 use compactor::Compactor;
+use damage::Damage;
 use defrag::{Defrag, DefragCounts};
 use periodic_checks::PeriodicChecks;
 
@@ -50,10 +50,6 @@ const COMPACTION_AHEAD: usize = 512;
 /// Threshold, in bytes, for the heap memory taken by outdated store pages that readers of older store versions still
 /// need. Reaching the threshold triggers a store checkpoint.
 const KEPT_BYTES_MAX: u64 = 96 << 20;
-/// Retry interval for proposing the CORRUPT alarm.
-const ALARM_RETRY_MS: u64 = 1_000;
-/// Maximum number of corrupt pages to remember.
-const DAMAGED_PAGES_MAX: usize = 64;
 
 pub(super) struct Background {
     pub checkpoint: CheckpointPolicy,
@@ -75,11 +71,7 @@ pub(super) struct Background {
     pages: PageWait,
     /// Number of further key versions whose pages the compaction has already found in memory.
     compaction_probed: usize,
-    /// A corrupt store page that was found, and for which the CORRUPT alarm has not been raised yet.
-    damage: Option<Corruption>,
-    /// Corrupt pages, in the order in which they were found.
-    damaged_pages: Vec<PageId>,
-    propose_alarm_ms: u64,
+    damage: Damage,
 }
 
 /// Counts how much work an MVCC compaction has to do to keep up with concurrent writes.
@@ -123,9 +115,7 @@ impl Background {
             pace: Pace::default(),
             pages: PageWait::default(),
             compaction_probed: 0,
-            damage: None,
-            damaged_pages: Vec::new(),
-            propose_alarm_ms: now_ms,
+            damage: Damage::default(),
         }
     }
 
@@ -138,12 +128,11 @@ impl Background {
     pub fn store_replaced(&mut self, now_ms: u64) {
         // A running checkpoint of the old store will never complete.
         self.checkpoint.finished(now_ms);
-        self.damage = None;
-        self.damaged_pages.clear();
+        self.damage = Damage::default();
     }
 
     pub(super) fn is_damaged(&self) -> bool {
-        !self.damaged_pages.is_empty()
+        !self.damage.pages.is_empty()
     }
 
     fn is_idle(&self, now_ms: u64) -> bool {
@@ -155,7 +144,7 @@ impl Node {
     pub(in crate::node) fn auto_compact(&mut self, now_ms: u64) {
         let mvcc = &self.applier.mvcc;
         let (current, compacted) = (mvcc.current_revision(), mvcc.compact_revision());
-        let leads = self.raft.is_leader();
+        let leads = self.raft.is_leader() && self.has_store();
         if let Some(revision) = self.background.compactor.due(now_ms, current, compacted, leads) {
             let request = CompactionRequest { revision, physical: false };
             // If this fails, the next interval compacts these revisions too.
@@ -168,8 +157,11 @@ impl Node {
     /// that the watchers have not seen.
     pub fn background(&mut self, now_ms: u64) -> Result<(), Corruption> {
         self.applier.store.let_go();
-        self.raise_corrupt(now_ms);
-        self.check_hashes()?;
+        if !self.has_store_file() {
+            return Ok(());
+        }
+        self.update_corrupt_alarm();
+        self.check_hashes();
         let idle = self.requests.proposals.len() == 0 && self.background.is_idle(now_ms);
         self.keep_pace()?;
         let background = &mut self.background;
@@ -260,6 +252,9 @@ impl Node {
         if store.is_letting_go() {
             return now_ms;
         }
+        if !self.has_store_file() {
+            return u64::MAX;
+        }
         // A finished page load wakes the node. A deadline would only make it spin until then.
         let is_loading = self.is_loading(background.pages);
         if background.pace.behind > 0 && !is_loading {
@@ -272,9 +267,6 @@ impl Node {
                 let slice_ms = if idle { now_ms } else { background.last_slice_ms + 1 };
                 deadline = deadline.min(slice_ms);
             }
-        }
-        if background.damage.is_some() {
-            deadline = deadline.min(background.propose_alarm_ms);
         }
         deadline
     }
@@ -325,12 +317,16 @@ impl Node {
     /// it; and the backup has the last entries, or cannot take them.
     pub fn is_stopped(&self) -> bool {
         let settled = self.background.checkpoint.is_settled(&self.applier.store);
-        (settled || self.background.is_damaged()) && self.is_backup_flushed()
+        (settled || self.background.is_damaged() || !self.has_store_file())
+            && self.is_backup_flushed()
     }
 
     /// If the background verification of page checksums is due, queues a disk read of the next byte range of the store
     /// file, and returns that range.
     pub(super) fn schedule_scrub(&mut self, now_ms: u64) -> Option<Range<u64>> {
+        if !self.has_store_file() {
+            return None;
+        }
         let window = self.background.scrub.window(&self.applier.store, now_ms)?;
         self.background.scrub_window = Some(window.clone());
         Some(window)
@@ -345,67 +341,5 @@ impl Node {
         if let Err(corruption) = self.background.scrub.verify(&self.applier.store, now_ms) {
             self.report_damage(corruption);
         }
-    }
-
-    /// Records a corrupt store page that made a read fail. Unless the member is replaced in time, it raises the
-    /// CORRUPT alarm, so that no write touches the page.
-    pub fn report_damage(&mut self, corruption: Corruption) {
-        let remedy = match self.can_be_repaired() {
-            true => "asking the leader to replace this member",
-            false => "raising the CORRUPT alarm",
-        };
-        tracing::error!(
-            page = corruption.page.0,
-            offset = corruption.offset,
-            error = %corruption,
-            "found a corrupt store page; {remedy}"
-        );
-        let alarm_ms = self.repair_deadline_ms();
-        let background = &mut self.background;
-        // One alarm covers all corrupt pages of this member.
-        if !background.is_damaged() {
-            background.damage = Some(corruption);
-            background.propose_alarm_ms = alarm_ms;
-        }
-        let known = background.damaged_pages.contains(&corruption.page);
-        if !known && background.damaged_pages.len() < DAMAGED_PAGES_MAX {
-            background.damaged_pages.push(corruption.page);
-        }
-    }
-
-    /// Verifies the known corrupt pages again after an operator has disarmed the CORRUPT alarm, because they may not
-    /// have been repaired. If a page is still corrupt, the alarm is raised again. Otherwise background work resumes.
-    fn recheck_corrupt_pages(&mut self) {
-        for page in std::mem::take(&mut self.background.damaged_pages) {
-            if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
-                self.report_damage(corruption);
-            }
-        }
-    }
-
-    fn raise_corrupt(&mut self, now_ms: u64) {
-        if !self.background.is_damaged() {
-            return;
-        }
-        let member_id = self.options.metadata.member_id;
-        if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
-            self.background.damage = None;
-            return;
-        }
-        // Pages are marked as corrupt, but the alarm is neither active nor pending, so an operator has disarmed it.
-        if self.background.damage.is_none() {
-            self.recheck_corrupt_pages();
-        }
-        if self.background.damage.is_none() || now_ms < self.background.propose_alarm_ms {
-            return;
-        }
-        let request = AlarmRequest {
-            action: AlarmAction::Activate as i32,
-            member_id,
-            alarm: AlarmType::Corrupt as i32,
-        };
-        // Retry until the alarm is raised: there may be no leader.
-        let _ = self.propose(Kind::Alarm, &request.encode_to_vec());
-        self.background.propose_alarm_ms = now_ms + ALARM_RETRY_MS;
     }
 }

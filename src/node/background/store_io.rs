@@ -6,12 +6,19 @@ use crate::node::snapshot::Incoming;
 use crate::store;
 
 impl Node {
+    /// Whether the store in use is the one in the store file. It is not while the member runs on an outline, or waits
+    /// for its restart with a new store.
+    pub(super) fn has_store_file(&self) -> bool {
+        self.has_store() && !self.has_replaced_store()
+    }
+
     pub(in crate::node) fn poll_store(&mut self) -> Option<(store::OpId, store::Op)> {
         // The old store is about to be replaced, and the rename waits until none of its operations is in flight.
         let installing = self.snapshots.incoming.as_ref().is_some_and(Incoming::is_installing);
         // A checkpoint must not get ahead of entries that were committed by force; see `forced_to`.
         let is_forced = self.raft.persisted_index() < self.cluster.forced_to;
-        if installing || is_forced || !self.background.checkpoint.permits(&self.applier.store) {
+        let is_held = installing || is_forced || !self.has_store_file();
+        if is_held || !self.background.checkpoint.permits(&self.applier.store) {
             return None;
         }
         let next = self.applier.store.next_op()?;

@@ -304,6 +304,7 @@ impl Node {
     /// Whether this member leads, and has applied everything that decides where the archive ends and what its ID is.
     fn may_upload(&self) -> bool {
         self.raft.is_leader()
+            && self.has_store()
             && self.applier.applied_term() == self.raft.term().0
             && !self.integrity.histories.is_forced()
             && !self.raft.unapplied().any(|entry| history::Mark::of(&entry.data).is_some())

@@ -1,5 +1,8 @@
 //! Tracks who leads, and hands the leadership over.
 
+use std::cmp::Reverse;
+
+use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::node::limits::SLOW_DISK_LAG_FACTOR;
 use crate::raft::{self, NodeId, Role, SoftState, Term};
@@ -30,9 +33,34 @@ impl Node {
         self.raft.transfer_leadership(to)
     }
 
-    /// The best target for a leadership transfer: the reachable voter with the most up-to-date log.
+    /// The best target for a leadership transfer: of the reachable voters with the best store, the one with the most
+    /// up-to-date log.
     pub fn successor(&self) -> Option<NodeId> {
-        self.reachable_voters().max_by_key(|id| self.raft.matched(*id))
+        self.reachable_voters().max_by_key(|id| self.fitness(*id))
+    }
+
+    fn fitness(&self, id: NodeId) -> impl Ord + use<> {
+        (Reverse(self.store_condition(id)), self.raft.matched(id))
+    }
+
+    /// Transfers leadership if another voter has a better store. A damaged leader can send no snapshots, and one without
+    /// a store cannot renew leases either. Members with equal damage do not pass the leadership around.
+    pub(in crate::node) fn transfer_if_damaged(&mut self) {
+        let may_transfer = self.cluster.next_handover_ms <= self.now_ms
+            && self.raft.is_accepting()
+            && !mutants::follows(OldRule::DamagedStoreReplacesMember);
+        if !may_transfer || !self.needs_store() {
+            return;
+        }
+        let own = self.store_condition(self.raft.id());
+        // A transfer blocks proposals until its target has caught up.
+        let is_better =
+            |id: &NodeId| self.store_condition(*id) < own && self.raft.is_following(*id);
+        let to = self.reachable_voters().filter(is_better).max_by_key(|id| self.fitness(*id));
+        if let Some(to) = to.filter(|to| self.raft.transfer_leadership(*to).is_ok()) {
+            self.cluster.next_handover_ms = self.now_ms + 2 * self.options.election_ms;
+            tracing::warn!(to = format!("{:x}", to.0), "store is damaged; transferring leadership");
+        }
     }
 
     /// The other voters that this member has heard from recently.
@@ -57,6 +85,7 @@ impl Node {
         }
         let is_faster = |id: &NodeId| {
             self.raft.slowest_lag(*id).is_some_and(|lag| lag * SLOW_DISK_LAG_FACTOR <= own_lag)
+                && self.store_condition(*id) <= self.store_condition(self.raft.id())
         };
         let Some(to) =
             self.reachable_voters().filter(is_faster).max_by_key(|id| self.raft.matched(*id))

@@ -27,7 +27,7 @@ pub(super) struct ClusterState {
     pub failover: Option<Failover>,
     /// After being deposed as leader, this member expects a new leader until this time.
     deposed_until_ms: u64,
-    /// The earliest time at which this leader may again transfer leadership because its disk is slow.
+    /// The earliest time at which this leader may again transfer leadership because of its disk or its store.
     next_handover_ms: u64,
     /// When each peer was last heard from.
     heard: Vec<ContactPeriod>,

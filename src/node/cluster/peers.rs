@@ -192,6 +192,10 @@ impl Node {
 
     fn handle_snapshot(&mut self, from: NodeId, message: SnapshotMessage) {
         match message {
+            // No leader has the term 0.
+            SnapshotMessage::Offer { transfer, term: raft::Term(0), meta, length } => {
+                self.handle_requested_offer(from, transfer, meta, length);
+            }
             SnapshotMessage::Offer { transfer, meta, length, .. } => {
                 self.handle_offer(from, transfer, meta, length);
             }

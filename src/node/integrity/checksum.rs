@@ -147,7 +147,8 @@ impl Node {
     /// Runs the leader's periodic check for diverged members. Raises the CORRUPT alarm if the checksums of applied
     /// entries that followers have sent differ from the leader's. Then asks the followers for new checksums.
     pub(in crate::node) fn compare_checksums(&mut self) {
-        if self.now_ms < self.integrity.checksums.next_ms || !self.raft.is_accepting() {
+        let is_due = self.integrity.checksums.next_ms <= self.now_ms;
+        if !is_due || !self.raft.is_accepting() || !self.has_store() {
             return;
         }
         let checksums = &mut self.integrity.checksums;
@@ -158,7 +159,7 @@ impl Node {
             checksums.marked_to = self.raft.last_index().0;
         }
         checksums.compared.retain(|id, _| self.applier.cluster.member(id.0).is_some());
-        if !self.applier.alarms.active(AlarmType::Corrupt) {
+        if !self.applier.alarms.is_corrupt_without_checksum() {
             // After the alarm is disarmed, only a difference that persists raises it again.
             for compared in checksums.compared.values_mut().filter(|it| it.is_raised) {
                 let equal_to = compared.differs.map_or(0, |(index, _)| index);
@@ -179,6 +180,9 @@ impl Node {
     }
 
     pub(in crate::node) fn send_checksum(&mut self, leader: NodeId, from: u64, to: u64) {
+        if !self.has_store() {
+            return;
+        }
         // A joining member has no data yet.
         if let Some(checksum) =
             self.integrity.checksums.window.checksum(from, to).filter(|it| it.to > 0)
@@ -219,6 +223,14 @@ impl Node {
         }
     }
 
+    /// Whether this member leads, and has found a follower whose checksum differs from its own.
+    pub(super) fn has_checksum_mismatch(&self) -> bool {
+        let Checksums { compared, term, .. } = &self.integrity.checksums;
+        self.raft.is_leader()
+            && *term == self.raft.term()
+            && compared.values().any(|it| it.differs.is_some())
+    }
+
     /// Whether a majority of the voters has confirmed the data that `learner` has copied from the leader. Without this,
     /// copies of a diverged leader could become voters, and outvote the members that are right.
     pub(in crate::node) fn is_confirmed_copy(&self, learner: NodeId) -> bool {
@@ -233,7 +245,7 @@ impl Node {
     }
 
     /// Raises the CORRUPT alarm after a checksum mismatch. The alarm names the leader if a majority of the members
-    /// differs from the leader. Otherwise it names the followers that differ. A member that can be repaired gets none.
+    /// differs from the leader. Otherwise it names the followers that differ.
     fn evaluate_checksums(&mut self) {
         let (cluster, compared) = (&self.applier.cluster, &self.integrity.checksums.compared);
         // Learners are recent copies of a leader, so they cannot show that it is right.
@@ -269,7 +281,7 @@ impl Node {
         let mut blamed = Vec::new();
         for follower in decided {
             let member_id = if is_outvoted { self.raft.id().0 } else { follower.0 };
-            if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt) {
+            if self.applier.alarms.is_raised_without_checksum(member_id) {
                 self.integrity.checksums.compared.entry(follower).or_default().is_raised = true;
             } else if !blamed.contains(&member_id) {
                 // The alarm is proposed at each interval until it is applied, because a proposal may be lost.

@@ -106,7 +106,7 @@ impl Node {
     pub fn check_before_serving(&mut self) {
         let is_alone = self.applier.cluster.members().len() == 1;
         // A joining member has no data yet.
-        if !is_alone && self.applier.applied_index() > 0 {
+        if !is_alone && self.applier.applied_index() > 0 && self.has_store() {
             self.integrity.hash_check.initial = Some(None);
         }
     }
@@ -118,7 +118,7 @@ impl Node {
 
     /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
     /// the other members, if that is due.
-    pub(in crate::node) fn check_hashes(&mut self) -> Result<(), Corruption> {
+    pub(in crate::node) fn check_hashes(&mut self) {
         let now_ms = self.now_ms;
         if self.integrity.hash_check.initial == Some(None) {
             self.integrity.hash_check.last_context += 1;
@@ -147,7 +147,10 @@ impl Node {
                 self.take_hash_request(self.raft.id(), context, revision);
             }
         }
-        self.hash_slice()?;
+        if let Err(corruption) = self.hash_slice() {
+            // The hash is dropped, so its requester gets no response.
+            self.report_damage(corruption);
+        }
         self.retry_hash_requests();
         if self.integrity.hash_check.round.as_ref().is_some_and(|round| {
             let members = self.applier.cluster.members().len();
@@ -167,7 +170,6 @@ impl Node {
             }
         }
         self.abandon_initial_check();
-        Ok(())
     }
 
     /// Abandons the corruption check at startup if the revision to hash was compacted meanwhile, so that no hash can be
@@ -205,7 +207,7 @@ impl Node {
         // Own requests and peer requests have separate limits, so that neither kind can starve the other.
         let (own, work) = (self.raft.id(), &self.integrity.hash_check.work);
         let waiting = work.iter().filter(|work| (work.from == own) == (from == own)).count();
-        if !is_known && waiting < HASH_REQUESTS_MAX {
+        if !is_known && waiting < HASH_REQUESTS_MAX && self.has_store() {
             let until_ms = self.now_ms + self.options.patience_ms;
             let hash = None;
             self.integrity.hash_check.work.push_back(Work {
@@ -358,7 +360,7 @@ impl Node {
         let right = right.or_else(|| hashes().find(|hash| is_majority(*hash))).unwrap_or(own.1);
         let witnesses: Vec<u64> = all.iter().filter(|it| it.1 == right).map(|it| it.0).collect();
         for (member_id, _) in all.into_iter().filter(|(_, hash)| *hash != right) {
-            if self.applier.alarms.raised_by(member_id, AlarmType::Corrupt)
+            if self.applier.alarms.is_raised_without_checksum(member_id)
                 || self.repair_differing(member_id, &witnesses)
             {
                 continue;

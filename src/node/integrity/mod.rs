@@ -4,6 +4,7 @@ pub(super) mod checksum;
 pub(super) mod cluster_identity;
 mod copies;
 pub(super) mod hash_check;
+pub(super) mod outline;
 pub(super) mod repair;
 pub(super) mod replacement;
 pub(super) mod scrub;
@@ -15,7 +16,9 @@ use checksum::Checksums;
 use cluster_identity::Histories;
 use copies::Copies;
 use hash_check::HashCheck;
+use outline::Outlines;
 use repair::Repairs;
+use replacement::Replacement;
 use status::Statuses;
 
 /// The state of these checks, and of the repairs that follow from them.
@@ -24,6 +27,8 @@ pub(super) struct Integrity {
     pub histories: Histories,
     pub checksums: Checksums,
     pub repairs: Repairs,
+    replacement: Replacement,
+    pub outlines: Outlines,
     statuses: Statuses,
     copies: Copies,
 }
@@ -35,6 +40,8 @@ impl Integrity {
             histories: Histories::new(is_forced),
             checksums: Checksums::new(applier),
             repairs: Repairs::default(),
+            replacement: Replacement::default(),
+            outlines: Outlines::default(),
             statuses: Statuses::default(),
             copies: Copies::default(),
         }

@@ -1,14 +1,15 @@
-//! Damage in a member that can still run: a bad page, or data that differs from that of the majority.
+//! The replacement of whole members because of their data.
 //!
-//! The member asks the leader to replace it, and keeps its vote meanwhile. The leader removes it only if the others are
-//! a healthy majority (`crate::autopilot`); the shell then lets it join again. If that does not happen in time, the alarm
-//! CORRUPT stops all writes, as it does without repairs.
+//! Release 0.3.0 removed a member that had a bad page, or that differed from the majority. Both rules can destroy the
+//! right data. Today a bad page replaces only the store (`replacement.rs`), and a difference raises CORRUPT. The old
+//! rules remain as mutants, so that the simulator can show that it finds their faults.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
 use crate::apply::envelope::Kind;
+use crate::mutants::{self, OldRule};
 use crate::node::limits::REPAIR_ELECTIONS;
 use crate::node::{Node, PeerMessage};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
@@ -39,8 +40,10 @@ impl Node {
 
     /// Whether this member has asked to be replaced.
     pub fn wants_repair(&self) -> bool {
+        let is_damaged =
+            mutants::follows(OldRule::DamagedStoreReplacesMember) && self.background.is_damaged();
         self.integrity.repairs.is_enabled
-            && (self.background.is_damaged() || self.integrity.repairs.differs_until_ms.is_some())
+            && (is_damaged || self.integrity.repairs.differs_until_ms.is_some())
     }
 
     /// The time at which damage that is found now must raise CORRUPT.
@@ -52,6 +55,10 @@ impl Node {
     /// On the leader: begins the repair of a member whose data differs. `witnesses` are the members that show it to be
     /// wrong. Returns false if they are no majority or there are no repairs; the caller then raises CORRUPT.
     pub(in crate::node) fn repair_differing(&mut self, id: u64, witnesses: &[u64]) -> bool {
+        // A majority proves nothing, because its members may have copied from each other.
+        if !mutants::follows(OldRule::MajorityIsRight) {
+            return false;
+        }
         let voters = || self.applier.cluster.voters();
         let is_proven =
             voters().filter(|it| witnesses.contains(&it.id)).count() > voters().count() / 2;
@@ -82,10 +89,13 @@ impl Node {
     }
 
     pub(in crate::node) fn handle_damaged(&mut self, from: NodeId, member: u64) {
-        if !self.integrity.repairs.is_enabled {
+        // A leader of release 0.3.0 raises CORRUPT itself if a member that differs does not leave.
+        let follows_majority = mutants::follows(OldRule::MajorityIsRight);
+        let removes = follows_majority || mutants::follows(OldRule::DamagedStoreReplacesMember);
+        if !self.integrity.repairs.is_enabled || !removes {
             return;
         }
-        if member == self.raft.id().0 && self.raft.leader() == Some(from) {
+        if member == self.raft.id().0 && self.raft.leader() == Some(from) && follows_majority {
             self.note_own_difference();
         } else if member == from.0
             && self.raft.is_leader()

@@ -26,6 +26,8 @@ pub struct Scrub {
     next: PageId,
     due_ms: u64,
     reading: bool,
+    /// Whether this pass runs without pauses.
+    hurries: bool,
     pub counts: ScrubCounts,
 }
 
@@ -35,8 +37,16 @@ impl Scrub {
             next: PageId(0),
             due_ms: now_ms + WINDOW_MS,
             reading: false,
+            hurries: false,
             counts: ScrubCounts::default(),
         }
+    }
+
+    /// Begins a new pass that runs without pauses, until it finds damage. Returns the value of `counts.passes` at its
+    /// end.
+    pub fn hurry(&mut self, now_ms: u64) -> u64 {
+        (self.next, self.due_ms, self.hurries) = (PageId(0), now_ms, true);
+        self.counts.passes + 1
     }
 
     pub fn next_deadline(&self) -> u64 {
@@ -62,7 +72,7 @@ impl Scrub {
     /// next call then continues after that page.
     pub fn verify(&mut self, store: &Store, now_ms: u64) -> Result<(), Corruption> {
         self.reading = false;
-        self.due_ms = now_ms + WINDOW_MS;
+        self.due_ms = if self.hurries { now_ms } else { now_ms + WINDOW_MS };
         match store.scrub_step(self.next, WINDOW_PAGES) {
             Ok(progress) => {
                 self.counts.verified_pages += u64::from(progress.verified_pages);
@@ -71,6 +81,7 @@ impl Scrub {
                     None => {
                         self.next = PageId(0);
                         self.counts.passes += 1;
+                        self.hurries = false;
                         self.due_ms = now_ms + PASS_MS;
                     }
                 }
@@ -78,6 +89,7 @@ impl Scrub {
             }
             Err(corruption) => {
                 self.counts.damaged_pages += 1;
+                self.hurries = false;
                 // The corrupt page may lie before this window. Always advance, so that the pass cannot get stuck.
                 self.next = PageId(corruption.page.0.max(self.next.0) + 1);
                 Err(corruption)

@@ -317,14 +317,22 @@ impl Node {
         // Also keep the entries that are still in memory: followers may need them after a restart.
         let unneeded = durable.min(self.raft.start_index().0);
         let cut = if self.may_hold_log() { unneeded.min(self.needed_log()) } else { unneeded };
+        let cut = self.limit_to_outline(cut);
         self.cut_log(cut);
     }
 
     /// On a full disk, lets the WAL delete the segments that it keeps for lagging members, so that clients can keep
-    /// writing. Those members get a snapshot instead. Returns false if no segment can be deleted.
+    /// writing. Those members get a snapshot instead. A new store that is being received goes first. Returns false
+    /// if no space is freed.
     pub(in crate::node) fn release_held_log(&mut self) -> bool {
+        if self.yield_disk_space() {
+            return true;
+        }
         let before = self.log.read_back.cut;
-        self.cut_log(self.applier.store.durable_mark().min(self.raft.start_index().0));
+        let cut = self.applier.store.durable_mark().min(self.raft.start_index().0);
+        // This asks for a new outline, but cannot wait for it.
+        self.limit_to_outline(cut);
+        self.cut_log(cut);
         // Only whole segments are removed, so space is freed only if one ends in the released range.
         let gone = before + 1..=self.log.read_back.cut;
         self.log.writer.segments().any(|segment| gone.contains(&segment.index_max))
@@ -332,11 +340,21 @@ impl Node {
 
     /// Lets the WAL delete the entries up to and including index `cut`. The newest entry is always kept.
     pub(in crate::node) fn cut_log(&mut self, cut: u64) {
+        if !self.has_store() || self.has_replaced_store() {
+            return;
+        }
+        // A requested store may end at any index from the requested one on, and the log must continue from there.
+        let cut = self.store_request().map_or(cut, |request| cut.min(request.index));
         // The newest entry stays: without it the log would look like one whose end was lost.
         let cut = (cut + 1).min(self.raft.persisted_index().0).saturating_sub(1);
         self.log.writer.release(cut + 1);
         self.raft.forget_past(LogIndex(cut));
         self.log.read_back.cut = self.log.read_back.cut.max(cut);
+    }
+
+    /// The index up to which this process has let the WAL delete entries.
+    pub(in crate::node) fn released_log(&self) -> u64 {
+        self.log.read_back.cut
     }
 
     /// Returns the highest index up to which WAL entries may be deleted without losing any that are still needed.

@@ -130,6 +130,21 @@ impl Recovered {
         Ok(())
     }
 
+    /// Fails unless the log reaches the outline with which the member starts in place of its store. An outline is saved
+    /// only after its entries are durable, so any other log has lost entries or votes. `into_log` finds the gap after
+    /// an outline that is too old.
+    pub(in crate::node) fn expect_outline(&self) -> Result<(), OpenError> {
+        // A member without data cannot be the only one.
+        if self.forces_new_cluster {
+            return Err(MvccError::damaged("--force-new-cluster needs a sound store").into());
+        }
+        if self.metadata.is_none() || self.is_diverged {
+            let (last, applied) = (self.last, self.applied.index.0);
+            return Err(OpenError::LogBehindStore { last, applied });
+        }
+        self.expect_end()
+    }
+
     /// Processes the next log record.
     pub fn visit(&mut self, kind: u8, index: u64, data: Bytes) {
         // Keep the first error. `into_log` reports it.

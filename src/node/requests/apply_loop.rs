@@ -47,6 +47,7 @@ impl Node {
                 }
                 EntryKind::ConfChange => {
                     is_changed = true;
+                    self.integrity.outlines.renew();
                     self.apply_change(&entry)?
                 }
             };

@@ -60,8 +60,12 @@ impl Node {
                 Some("start without the earlier lines of this data; the next ones may repeat some")
             }
         };
-        let (logged_to, origins) =
-            (own.map_or(0, |last| last.index), vec![None; AUDIT_ORIGINS_MAX]);
+        // A member without a store does not know what the entries change. Its next start reports the gap.
+        let (logged_to, gap) = match self.has_store() {
+            true => (own.map_or(0, |last| last.index), gap),
+            false => (u64::MAX, None),
+        };
+        let origins = vec![None; AUDIT_ORIGINS_MAX];
         self.requests.audit = Some(Box::new(Audit { log, logged_to, origins }));
         gap.inspect(|cause| self.audit_gap(cause));
     }
@@ -200,6 +204,7 @@ impl Audit {
         let (cause, user) = match Cause::of(entry) {
             Some(Cause::LeaseExpired) => ("lease expired", ""),
             Some(Cause::WaitEnded) => ("wait for a lock or election ended", ""),
+            Some(Cause::Checksum) => ("checksum of a page", ""),
             None => (if lease.is_some() { "lease revoked" } else { "" }, applied.user),
         };
         applied.user = user;

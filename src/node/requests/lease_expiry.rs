@@ -19,7 +19,9 @@ impl Node {
     /// extended all leases after its election. Otherwise a revocation could be forwarded to the next leader, and revoke
     /// a lease that the next leader has just renewed.
     pub(in crate::node) fn may_expire_leases(&self) -> bool {
-        self.raft.is_accepting() && self.cluster.leadership.led_term == self.raft.term()
+        self.raft.is_accepting()
+            && self.cluster.leadership.led_term == self.raft.term()
+            && self.has_store()
     }
 
     pub(in crate::node) fn expire_leases(&mut self, now_ms: u64) {

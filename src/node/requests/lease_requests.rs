@@ -278,8 +278,9 @@ impl Node {
             return false;
         };
         let Some((_, requests)) = confirming.remove(index) else { return false };
-        // Without confirmed leadership the requests are dropped, and their senders retry.
-        if is_confirmed && self.raft.is_leader() {
+        // Without confirmed leadership the requests are dropped, and their senders retry. So they are without a
+        // store, where every lease would seem to be gone.
+        if is_confirmed && self.raft.is_leader() && self.has_store() {
             requests.into_iter().for_each(|request| self.serve_lease_request(request));
         }
         true

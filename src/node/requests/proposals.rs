@@ -318,7 +318,9 @@ impl Node {
         self.check_pending_limit()?;
         let id = self.fresh_id();
         let mut entry = envelope::wrap_for(who.unwrap_or(envelope::NOBODY), id, kind, request);
-        if let Some(cause) = cause.filter(|_| self.requests.audit.is_some()) {
+        // The cause of an alarm is stored, so it is always needed.
+        let is_needed = self.requests.audit.is_some() || kind == Kind::Alarm as u32;
+        if let Some(cause) = cause.filter(|_| is_needed) {
             cause.mark(&mut entry);
         }
         if entry.len() > self.options.request_bytes_max {
@@ -530,7 +532,12 @@ impl Node {
             EntryKind::Normal => {
                 // Only the leader itself may propose a level.
                 let is_acceptable = |found: DecodedEntry| {
-                    found.id == id && !matches!(found.request, Request::Level(_))
+                    found.id == id
+                        && match found.request {
+                            Request::Level(_) => false,
+                            Request::Alarm(alarm) => !self.is_outdated_disarm(&alarm, &entry),
+                            _ => true,
+                        }
                 };
                 entry.len() <= self.options.request_bytes_max
                     && envelope::unwrap(entry.clone()).is_ok_and(is_acceptable)

@@ -3,6 +3,7 @@
 use prost::Message;
 
 use crate::apply::envelope::Kind;
+use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 
@@ -25,6 +26,12 @@ impl Node {
     pub(in crate::node) fn raise_nospace(&mut self) {
         let member_id = self.options.metadata.member_id;
         let raised = self.applier.alarms.raised_by(member_id, AlarmType::Nospace);
+        // A member that has no data yet must not stop the writes of the others.
+        let is_empty = !self.has_store()
+            || (self.applier.applied_index() == 0 && self.integrity.repairs.is_enabled);
+        if is_empty && !mutants::follows(OldRule::RoomNotChecked) {
+            return;
+        }
         // This runs for each write above the quota. One proposal per request timeout is enough.
         if raised || self.now_ms < self.requests.nospace_retry_ms {
             return;

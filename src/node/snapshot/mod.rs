@@ -16,6 +16,9 @@
 //! 6. A SNAPSHOT record is appended to the log. Only then is Raft told that the snapshot is persisted.
 //!
 //! After a crash between steps 5 and 6, the log does not know about the snapshot. `recovery` detects that.
+//!
+//! A member with a damaged store can request a snapshot from any member (`integrity::replacement`). Steps 4 and 6 are
+//! then left out, and the log stays as it is.
 
 mod database;
 mod format;

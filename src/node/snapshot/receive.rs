@@ -8,6 +8,7 @@ use super::format::Writer;
 use super::{Arriving, SnapshotOp, Transferred};
 use crate::apply::{self, Applier, Notice};
 use crate::membership::Cluster;
+use crate::mutants::{self, OldRule};
 use crate::node::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
 use crate::node::message::{PeerMessage, SnapshotMessage};
 use crate::node::{Node, OpenError, StopReason, cluster::members};
@@ -56,6 +57,8 @@ pub struct Incoming {
     from: NodeId,
     number: u64,
     meta: SnapshotMeta,
+    /// Whether this member has asked for the snapshot, to replace its store. Raft then knows nothing of it.
+    is_requested: bool,
     writer: Writer,
     /// The parameters for importing the snapshot, if it comes from an etcd member. Such a snapshot has already been
     /// saved completely in a file, so no chunks follow.
@@ -84,6 +87,34 @@ impl Incoming {
 
     pub(in crate::node) fn is_installing(&self) -> bool {
         matches!(self.stage, Stage::Installing { .. })
+    }
+
+    pub(in crate::node) fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    pub(in crate::node) fn is_durable(&self) -> bool {
+        self.stage == Stage::Durable
+    }
+
+    pub(in crate::node) fn received_bytes(&self) -> u64 {
+        self.writer.taken()
+    }
+
+    /// Whether the transfer waits for this member's disk, and not for the sender.
+    pub(in crate::node) fn waits_for_disk(&self) -> bool {
+        match self.stage {
+            Stage::Receiving => self.acknowledged < self.writer.taken(),
+            Stage::Creating { .. } | Stage::Finishing | Stage::Installing { .. } => true,
+            Stage::Durable | Stage::Discarding { .. } => false,
+        }
+    }
+
+    pub(in crate::node) fn discard_if_requested(&mut self) {
+        if self.is_requested && !matches!(self.stage, Stage::Discarding { .. }) {
+            assert!(!self.is_installing(), "an installation cannot be cancelled");
+            self.discard();
+        }
     }
 
     fn is(&self, from: NodeId, number: u64) -> bool {
@@ -116,6 +147,46 @@ impl Node {
             return self
                 .send_snapshot_message(from, SnapshotMessage::Complete { transfer: number });
         }
+        if self.has_replaced_store() {
+            return;
+        }
+        self.yield_to_raft();
+        self.accept_offer(from, number, meta, length, false);
+    }
+
+    /// Handles the offer of a snapshot that this member has asked for in its status, perhaps before a restart.
+    pub(in crate::node) fn handle_requested_offer(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        meta: SnapshotMeta,
+        length: u64,
+    ) {
+        let is_wanted = self.store_request().is_some_and(|request| {
+            (request.source, request.transfer) == (from.0, number)
+                && meta.position.index.0 >= request.index
+        });
+        // A source that has restarted offers another snapshot under the same number.
+        let is_other = self.snapshots.incoming.as_ref().is_some_and(|incoming| {
+            !incoming.is(from, number)
+                || incoming.meta != meta
+                || incoming.writer.length() != length
+        });
+        if is_wanted && !is_other && !self.has_replaced_store() {
+            self.accept_offer(from, number, meta, length, true);
+        } else {
+            self.send_snapshot_message(from, SnapshotMessage::Over { transfer: number });
+        }
+    }
+
+    fn accept_offer(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        meta: SnapshotMeta,
+        length: u64,
+        is_requested: bool,
+    ) {
         let leads = self.raft.leader() == Some(from);
         if let Some(incoming) = &mut self.snapshots.incoming {
             if incoming.is(from, number) {
@@ -140,6 +211,7 @@ impl Node {
             from,
             number,
             meta,
+            is_requested,
             // A new member never downgrades to an earlier release, so it may store large values in chunks.
             writer: Writer::new(
                 length,
@@ -251,6 +323,7 @@ impl Node {
         let Some(incoming) = &mut self.snapshots.incoming else { return };
         incoming.discard();
         let (from, transfer) = (incoming.from, incoming.number);
+        self.fail_store_request();
         self.count_snapshot(from).receive_failed += 1;
         self.send_snapshot_message(from, SnapshotMessage::Over { transfer });
     }
@@ -283,6 +356,7 @@ impl Node {
             {
                 incoming.discard();
                 let from = incoming.from;
+                self.fail_store_request();
                 self.count_snapshot(from).receive_failed += 1;
             }
             Stage::Finishing => {
@@ -301,7 +375,21 @@ impl Node {
             }
             _ => {}
         }
-        self.pass_snapshot_to_raft();
+        match self.snapshots.incoming.as_ref().filter(|incoming| incoming.is_durable()) {
+            Some(incoming) if incoming.is_requested => self.install_requested(),
+            Some(_) => self.pass_snapshot_to_raft(),
+            None => {}
+        }
+    }
+
+    /// Begins to install a requested snapshot, if the log continues from it.
+    fn install_requested(&mut self) {
+        let Some(incoming) = &self.snapshots.incoming else { return };
+        if self.may_install(incoming.meta.position)
+            && let Some(incoming) = &mut self.snapshots.incoming
+        {
+            incoming.stage = Stage::Installing { asked: false };
+        }
     }
 
     /// Opens the store of a received snapshot once it is durable, and discards it if that fails. This proves that the
@@ -315,6 +403,10 @@ impl Node {
             Ok(applier) => {
                 incoming.applier = Some(applier);
                 incoming.stage = Stage::Durable;
+                if incoming.is_requested {
+                    let (from, transfer) = (incoming.from, incoming.number);
+                    self.send_snapshot_message(from, SnapshotMessage::Complete { transfer });
+                }
             }
             Err(error) => {
                 if let OpenError::TooOld(too_old) = &error {
@@ -426,9 +518,12 @@ impl Node {
         if let (Some(op), Some(store)) = (op, &mut incoming.store) {
             store.no_space(op);
         }
+        let is_requested = incoming.is_requested;
+        self.yield_disk_space();
         self.reject_snapshot();
         // Data that was set aside may fill the disk of a new member. That must not stop the writes of the others.
-        if self.applier.applied_index() == 0 && self.integrity.repairs.is_enabled {
+        let is_new = self.applier.applied_index() == 0 && self.integrity.repairs.is_enabled;
+        if is_new || (is_requested && !mutants::follows(OldRule::RoomNotChecked)) {
             tracing::warn!("the disk has no space for the data of the cluster; trying again");
         } else {
             self.raise_nospace();
@@ -442,7 +537,16 @@ impl Node {
     /// Reports that the new store file has durably replaced the old one, and switches to it.
     pub(in crate::node) fn handle_snapshot_installed(&mut self, now_ms: u64) {
         let incoming = self.snapshots.incoming.take().expect("a snapshot is being installed");
-        let Incoming { applier, deferred, from, begun_ms, .. } = incoming;
+        let Incoming { applier, deferred, from, begun_ms, is_requested, .. } = incoming;
+        self.count_snapshot(from).received += 1;
+        let took_ms = now_ms.saturating_sub(begun_ms);
+        self.snapshots.transferred.push(Transferred { other: from, is_sent: false, took_ms });
+        self.note_new_store(from, is_requested || !self.has_store());
+        if is_requested {
+            // Raft may have applied more than the new store has, so only a restart can switch to it.
+            return;
+        }
+        self.integrity.outlines.renew();
         let former =
             std::mem::replace(&mut self.applier, applier.expect("the received store was opened"));
         // Simple tokens exist only in memory, so the snapshot does not contain them.
@@ -455,9 +559,6 @@ impl Node {
         self.integrity.checksums = crate::node::integrity::checksum::Checksums::new(&self.applier);
         self.restart_backup();
         self.audit_gap("snapshot from the leader");
-        self.count_snapshot(from).received += 1;
-        let took_ms = now_ms.saturating_sub(begun_ms);
-        self.snapshots.transferred.push(Transferred { other: from, is_sent: false, took_ms });
         self.forget_removed_members();
         // The new store is in place, so the log may now refer to it.
         for persist in deferred {

@@ -11,12 +11,14 @@ use super::database::Database;
 use super::format::Reader;
 use super::window::Window;
 use super::{SnapshotCounts, Transferred};
+use crate::mutants::{self, OldRule};
 use crate::node::Node;
+use crate::node::integrity::replacement::StoreRequest;
 use crate::node::limits::{
     SNAPSHOT_CHUNK_BYTES, SNAPSHOT_DURATION_MS_MAX, SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOTS_SENT_MAX,
 };
 use crate::node::message::{PeerMessage, SnapshotMessage};
-use crate::raft::{LogIndex, LogPosition, NodeId, SnapshotMeta};
+use crate::raft::{LogIndex, LogPosition, NodeId, SnapshotMeta, Term};
 use crate::store::{Corruption, Store};
 use crate::version;
 
@@ -24,6 +26,8 @@ struct Transfer {
     to: NodeId,
     number: u64,
     meta: SnapshotMeta,
+    /// Whether the receiver has asked for the snapshot, to replace its store. Raft then knows nothing of it.
+    is_requested: bool,
     /// The length of the snapshot in bytes; 0 until the source has computed it.
     length: u64,
     source: Source,
@@ -99,6 +103,8 @@ pub struct Outgoing {
     /// Members that need a snapshot, and wait because `SNAPSHOTS_SENT_MAX` transfers are already running.
     waiting: VecDeque<NodeId>,
     last_number: u64,
+    /// The number of the last transfer that each member has asked for and got. A request is served only once.
+    served: BTreeMap<NodeId, u64>,
     /// Counters of sent and received snapshots, per peer.
     counts: BTreeMap<NodeId, SnapshotCounts>,
 }
@@ -149,13 +155,70 @@ impl Node {
         }
     }
 
-    /// Starts queued transfers, and sends at most one chunk of each running transfer.
+    /// Starts the transfers that members ask this one for in their status, and drops those that they no longer want.
+    /// Runs once per heartbeat.
+    pub(in crate::node) fn serve_store_requests(&mut self) {
+        let request_of = |id: NodeId| {
+            let request = self.status_of(id)?.store.request?;
+            (request.source == self.raft.id().0).then_some((id, request))
+        };
+        let requests: BTreeMap<NodeId, StoreRequest> =
+            self.peers().filter_map(|(id, _)| request_of(id)).collect();
+        let outgoing = &mut self.snapshots.outgoing;
+        let is_open = |to, number| requests.get(&to).is_some_and(|it| it.transfer == number);
+        outgoing.transfers.retain(|it| !it.is_requested || is_open(it.to, it.number));
+        outgoing.served.retain(|to, number| is_open(*to, *number));
+        // The check at startup may still find that this member differs.
+        if !self.may_send_snapshots() || !self.permits_serving() {
+            return;
+        }
+        for (to, request) in requests {
+            let outgoing = &mut self.snapshots.outgoing;
+            if self.applier.applied_index() >= request.index
+                && !self.applier.store.has_uncommitted()
+                && self.raft.pending_snapshot(to).is_none()
+                && outgoing.transfers.len() < SNAPSHOTS_SENT_MAX
+                && outgoing.transfers.iter().all(|transfer| transfer.to != to)
+                && outgoing.served.insert(to, request.transfer).is_none()
+            {
+                self.begin_snapshot(to, Some(request.transfer));
+            }
+        }
+    }
+
+    /// A read view must not outlast its store, and a damaged store cannot be read to its end.
+    fn may_send_snapshots(&self) -> bool {
+        !self.is_replacing_file()
+            && (!self.needs_store() || mutants::follows(OldRule::DamagedStoreReplacesMember))
+    }
+
+    /// Advances the transfers. Damage that they find ends all of them, but not the member.
     pub(in crate::node) fn send_snapshots(&mut self) -> Result<(), Corruption> {
         self.end_snapshots();
+        if self.may_send_snapshots() {
+            match self.send_chunks() {
+                Err(damage) if !mutants::follows(OldRule::DamagedStoreReplacesMember) => {
+                    self.report_damage(damage);
+                }
+                result => return result,
+            }
+        }
+        // Raft asks again at its next heartbeat, unless another member leads by then.
+        while let Some(to) = self.snapshots.outgoing.waiting.pop_front() {
+            self.raft.snapshot_finished(to, false);
+        }
+        while let Some(transfer) = self.snapshots.outgoing.transfers.first() {
+            self.end_snapshot(transfer.to, false);
+        }
+        Ok(())
+    }
+
+    /// Starts queued transfers, and sends at most one chunk of each running transfer.
+    fn send_chunks(&mut self) -> Result<(), Corruption> {
         while self.snapshots.outgoing.transfers.len() < SNAPSHOTS_SENT_MAX
             && let Some(to) = self.snapshots.outgoing.waiting.pop_front()
         {
-            self.begin_snapshot(to);
+            self.begin_snapshot(to, None);
         }
         let now_ms = self.now_ms;
         let heartbeat_ms = self.options.heartbeat_ms;
@@ -179,6 +242,7 @@ impl Node {
                     let (meta, length) = (transfer.meta.clone(), transfer.length);
                     send(match transfer.source {
                         Source::State(_) => {
+                            let term = if transfer.is_requested { Term(0) } else { term };
                             SnapshotMessage::Offer { transfer: number, term, meta, length }
                         }
                         Source::Database(_) => SnapshotMessage::OfferDatabase {
@@ -229,7 +293,7 @@ impl Node {
         let raft = &self.raft;
         let wants = |to: NodeId| raft.pending_snapshot(to).is_some();
         self.snapshots.outgoing.waiting.retain(|to| wants(*to));
-        self.snapshots.outgoing.transfers.retain(|transfer| wants(transfer.to));
+        self.snapshots.outgoing.transfers.retain(|it| it.is_requested || wants(it.to));
         let is_over = |transfer: &Transfer| {
             transfer.progress_ms + SNAPSHOT_IDLE_TIMEOUT_MS < now_ms
                 || transfer.begun_ms + SNAPSHOT_DURATION_MS_MAX < now_ms
@@ -242,14 +306,17 @@ impl Node {
     }
 
     fn end_snapshot(&mut self, to: NodeId, arrived: bool) {
-        let mut ended = None;
+        let (mut ended, mut is_requested) = (None, false);
         self.snapshots.outgoing.transfers.retain(|transfer| {
             if transfer.to == to {
                 ended = Some(transfer.begun_ms);
+                is_requested = transfer.is_requested;
             }
             transfer.to != to
         });
-        self.raft.snapshot_finished(to, arrived);
+        if !is_requested {
+            self.raft.snapshot_finished(to, arrived);
+        }
         if let Some(begun_ms) = ended.filter(|_| arrived) {
             let took_ms = self.now_ms.saturating_sub(begun_ms);
             self.snapshots.transferred.push(Transferred { other: to, is_sent: true, took_ms });
@@ -259,10 +326,10 @@ impl Node {
     }
 
     /// Starts sending a snapshot of this member's current state to member `to`. The snapshot may be at a later index
-    /// than the one that Raft asked for.
-    fn begin_snapshot(&mut self, to: NodeId) {
+    /// than the one that Raft asked for. `requested` is the number of the transfer, if the member has asked for it.
+    fn begin_snapshot(&mut self, to: NodeId, requested: Option<u64>) {
         let index = LogIndex(self.applier.applied_index());
-        let position = LogPosition { index, term: crate::raft::Term(self.applier.applied_term()) };
+        let position = LogPosition { index, term: Term(self.applier.applied_term()) };
         let configuration = self.raft.configuration().clone();
         // Tell Raft the actual index, so that it does not keep older entries for this member.
         self.raft.snapshot_begun(to, index);
@@ -278,7 +345,9 @@ impl Node {
             to,
             // `first_id` differs between process starts, so a receiver cannot confuse this with a transfer from before
             // a restart.
-            number: self.options.first_id + self.snapshots.outgoing.last_number,
+            number: requested
+                .unwrap_or(self.options.first_id + self.snapshots.outgoing.last_number),
+            is_requested: requested.is_some(),
             meta: SnapshotMeta { position, configuration },
             length: 0,
             source,

@@ -23,14 +23,14 @@ pub(super) fn plant(net: &mut Net, odd: u64, right: (&str, &str), wrong: (&str, 
     }
 }
 
-fn corrupt_members(net: &mut Net, at: u64) -> Vec<u64> {
+pub(super) fn corrupt_members(net: &mut Net, at: u64) -> Vec<u64> {
     let alarms = net.node(at).applier.alarms.get(AlarmType::Corrupt as i32).alarms;
     alarms.iter().map(|alarm| alarm.member_id).collect()
 }
 
 /// Returns a transaction whose effect depends on the stored data. It puts key "a" if key "k" has the value "right", and
 /// otherwise key "b".
-fn branching() -> TxnRequest {
+pub(super) fn branching() -> TxnRequest {
     let put = |key: &'static str| {
         let put = PutRequest { key: key.into(), ..Default::default() };
         vec![RequestOp { request: Some(request_op::Request::RequestPut(put)) }]
@@ -129,7 +129,8 @@ fn restarts_snapshots_and_leader_changes_raise_no_false_corrupt_alarm() {
 }
 
 #[test]
-fn member_that_differs_from_the_majority_is_removed_for_a_repair() {
+fn old_rule_removes_a_member_that_differs_from_the_majority() {
+    crate::mutants::old_rules::set(&[crate::mutants::OldRule::MajorityIsRight]);
     for leads in [false, true] {
         let (mut net, leader, follower) = Net::with_value("before", "v");
         (1..=3).for_each(|id| net.node(id).enable_repairs());

@@ -98,10 +98,15 @@ impl Net {
     }
 
     pub fn start(&mut self, id: u64) {
+        self.at_current_time(id).start();
+    }
+
+    /// Returns a stopped member, with its clock set for a start.
+    pub fn at_current_time(&mut self, id: u64) -> &mut Fixture {
         let now_ms = self.now_ms;
         let fixture = self.fixture(id);
         fixture.now_ms = now_ms;
-        fixture.start();
+        fixture
     }
 
     /// Runs one event-loop iteration and the disk operations of each member, then delivers all messages.
@@ -129,11 +134,16 @@ impl Net {
                 if fixture.reads_log {
                     fixture.read_log();
                 }
+                if fixture.replaces_store {
+                    fixture.drive_one(Queue::Scrub, u64::MAX);
+                    fixture.save_outline();
+                }
                 let from = NodeId(fixture.id);
                 let messages = fixture.output.messages.drain(..);
                 self.in_transit.extend(messages.map(|(to, message)| (from, to, message)));
             }
         }
+        self.pass_statuses();
         for (from, to, message) in std::mem::take(&mut self.in_transit) {
             if let PeerMessage::Snapshot(message::SnapshotMessage::Piece { offset, .. }) = &message
             {
@@ -147,6 +157,19 @@ impl Net {
                 && let Some(node) = &mut fixture.node
             {
                 node.receive(from, message, now_ms);
+            }
+        }
+    }
+
+    fn pass_statuses(&mut self) {
+        let running = self.members.iter().filter_map(|fixture| fixture.node.as_ref());
+        let statuses: Vec<_> = running.map(|it| (it.raft().id(), it.status().clone())).collect();
+        for node in self.members.iter_mut().filter_map(|fixture| fixture.node.as_mut()) {
+            let to = node.raft().id();
+            for (from, status) in &statuses {
+                if *from != to && !self.cut.contains(&(from.0, to.0)) {
+                    node.note_status(*from, Some(status));
+                }
             }
         }
     }

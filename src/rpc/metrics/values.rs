@@ -157,6 +157,9 @@ const VALUES: &[Value] = &[
     (Counter, "ringd_scrub_damaged_pages_total", "Damaged pages that were found.", |core| {
         core.node.scrub_counts().damaged_pages as f64
     }),
+    (Gauge, "ringd_store_damaged", "1 while this member needs a new store.", |core| {
+        f64::from(core.node.needs_store())
+    }),
     (Counter, "ringd_appends_received_total", "Messages with log entries from a leader.", |core| {
         core.node.append_counts().received as f64
     }),

@@ -154,6 +154,9 @@ impl Core {
     pub(crate) fn catch_up_status(&self) -> Option<String> {
         match self.node.arriving() {
             Some(arriving) => Some(arriving.to_string()),
+            None if !self.node.has_store() => {
+                Some("the store is damaged; waiting for a copy from another member".to_owned())
+            }
             None if self.is_early && self.other_histories().next().is_none() => {
                 let applied = self.node.applier.applied_index();
                 Some(format!("catching up with the other members: entry {applied} is applied"))

@@ -1,0 +1,500 @@
+//! Tests that a damaged store is replaced in place, also if a second fault hits the replacement.
+
+use super::checksums::{branching, corrupt_members, plant};
+use super::cluster::{Net, newcomer};
+use super::disasters::checkpoint;
+use super::*;
+use crate::membership::Change;
+use crate::mutants::{OldRule, old_rules};
+use crate::node::integrity::replacement::ReplacementRefused;
+use crate::proto::etcdserverpb::{AlarmRequest, alarm_request::AlarmAction};
+use crate::store::{PAGE_SIZE, PageId};
+
+/// The value that the tests damage. No later write touches its page.
+const VICTIM: &str = "the value that rots";
+
+impl Fixture {
+    pub(super) fn save_outline(&mut self) {
+        if let Some(outline) = self.node().poll_outline() {
+            self.outline = Some(outline);
+            self.node().outline_saved(true);
+        }
+    }
+}
+
+/// Three members with checkpointed stores of about 1 MB. Also returns the leader and both followers.
+fn cluster() -> (Net, u64, u64, u64) {
+    let mut net = Net::of(3);
+    for fixture in &mut net.members {
+        (fixture.replaces_store, fixture.reads_log) = (true, true);
+        fixture.node().enable_store_replacement();
+        fixture.node().enable_repairs();
+    }
+    let (leader, follower) = (net.leader(), net.follower());
+    net.put_now(leader, "victim", VICTIM);
+    fill(&mut net, leader, 40);
+    (1..=3).for_each(|id| checkpoint(&mut net, id));
+    net.run(200);
+    (net, leader, follower, 6 - leader - follower)
+}
+
+/// Writes `count` times 25 KB, in ten entries each.
+fn fill(net: &mut Net, at: u64, count: usize) {
+    for _ in 0..count {
+        (0..10).for_each(|n| _ = net.put(at, &format!("k{n}"), &"x".repeat(2_500)));
+        net.step();
+    }
+    net.put_now(at, "filled", "v");
+    net.run(100);
+}
+
+/// Flips a bit of the victim in the store file. A second call flips it back.
+fn flip(net: &mut Net, id: u64) {
+    let disk = &net.fixture(id).disks.store;
+    let image = disk.image();
+    let rest = &VICTIM.as_bytes()[1..];
+    for at in (1..image.len()).filter(|at| image[*at] == rest[0] && image[*at..].starts_with(rest))
+    {
+        disk.apply(&store::Op::Write { offset: at as u64 - 1, data: vec![image[at - 1] ^ 1] });
+    }
+}
+
+/// Damages a member's store, and lets the member find that out.
+fn damage(net: &mut Net, id: u64) {
+    flip(net, id);
+    let node = net.node(id);
+    let found = node.applier.store.scrub_step(PageId(0), u32::MAX);
+    node.report_damage(found.expect_err("the page is in use"));
+}
+
+/// Damages a member's store unnoticed. The restart makes it read the page again.
+fn damage_unnoticed(net: &mut Net, id: u64) {
+    net.stop(id);
+    flip(net, id);
+    net.start(id);
+    net.fixture(id).replaces_store = false;
+}
+
+fn restart(net: &mut Net, id: u64) {
+    net.stop(id);
+    net.fixture(id).disks.log.in_flight = None;
+    net.start(id);
+}
+
+fn start_without_store(net: &mut Net, id: u64) -> Result<(), OpenError> {
+    net.stop(id);
+    let fixture = net.at_current_time(id);
+    fixture.disks.log.in_flight = None;
+    let outline = fixture.outline.clone().expect("an outline was saved");
+    fixture.start_with(open_outline(&outline, fixture.apply_options(), fixture.now_ms)?)
+}
+
+fn finish_replacement(net: &mut Net, id: u64) {
+    net.until("a new store", |net| net.node(id).has_replaced_store());
+    restart(net, id);
+}
+
+fn source_of(net: &mut Net, id: u64) -> Option<u64> {
+    net.node(id).store_request().map(|request| request.source)
+}
+
+fn until_receiving(net: &mut Net, id: u64) {
+    net.until("a part of a store", |net| net.node(id).arriving().is_some_and(|it| it.received > 0));
+}
+
+fn alarm(net: &mut Net, at: u64, action: AlarmAction, member_id: u64) {
+    let request =
+        AlarmRequest { action: action as i32, member_id, alarm: AlarmType::Corrupt as i32 };
+    net.node(at).propose(Kind::Alarm, &request.encode_to_vec()).unwrap();
+    net.run(200);
+}
+
+/// Asserts that the members are the original ones, and that they are equal, sound and without an alarm.
+fn assert_sound(net: &mut Net) {
+    net.until("no alarm", |net| (1..=3).all(|id| net.node(id).applier.alarms.all().is_empty()));
+    let leader = net.leader();
+    net.put_now(leader, "last", "v");
+    net.settle();
+    net.common_digest();
+    for id in 1..=3 {
+        assert_eq!(net.fixture(id).get("victim", 0).as_deref(), Some(VICTIM));
+        let node = net.node(id);
+        assert!(!node.needs_store() && node.applier.cluster.removed().next().is_none());
+        node.applier.store.scrub_step(PageId(0), u32::MAX).unwrap();
+    }
+}
+
+fn has_seen_alarm(net: &mut Net, id: u64) -> bool {
+    net.fixture(id).output.notices.contains(&Notice::AlarmsChanged)
+}
+
+#[test]
+fn damaged_store_is_replaced_without_an_alarm_or_a_change_of_members() {
+    for leads in [false, true] {
+        let (mut net, leader, follower, other) = cluster();
+        let id = if leads { leader } else { follower };
+        damage(&mut net, id);
+        net.until("a new store", |net| net.node(id).has_replaced_store());
+        assert!(!net.node(id).raft().is_leader() && !net.node(id).keeps_replaced_store());
+        restart(&mut net, id);
+        assert_sound(&mut net);
+        assert!(!has_seen_alarm(&mut net, other));
+    }
+}
+
+#[test]
+fn log_is_kept_while_the_old_store_makes_checkpoints_during_the_transfer() {
+    let (mut net, leader, follower, other) = cluster();
+    fill(&mut net, leader, 200);
+    damage(&mut net, follower);
+    until_receiving(&mut net, follower);
+    let index = net.node(other).applier.applied_index();
+    while !net.node(follower).has_replaced_store() {
+        (0..20).for_each(|n| _ = net.put(leader, &format!("k{n}"), &"y".repeat(2_500)));
+        net.node(follower).background.checkpoint.hurry();
+        net.step();
+        (0..20).for_each(|_| net.fixture(follower).store_op());
+    }
+    assert!(net.node(follower).applier.store.durable_mark() > index + 300);
+    let acknowledged = net.node(follower).raft().persisted_index();
+    restart(&mut net, follower);
+    assert_eq!(net.node(follower).raft().last_index(), acknowledged);
+    assert_sound(&mut net);
+    assert!(!has_seen_alarm(&mut net, leader));
+}
+
+#[test]
+fn passing_read_error_replaces_nothing() {
+    let (mut net, leader, ..) = cluster();
+    damage(&mut net, leader);
+    flip(&mut net, leader);
+    net.run(6_000);
+    assert!(net.node(leader).raft().is_leader() && !has_seen_alarm(&mut net, leader));
+    assert_eq!(net.node(leader).snapshot_counts(), SnapshotCounts::default());
+}
+
+#[test]
+fn source_that_fails_is_followed_by_another() {
+    for is_damaged in [false, true] {
+        let (mut net, leader, follower, other) = cluster();
+        if is_damaged {
+            damage_unnoticed(&mut net, other);
+        }
+        damage(&mut net, follower);
+        net.until("a request", |net| source_of(net, follower).is_some());
+        assert_eq!(source_of(&mut net, follower), Some(other));
+        if !is_damaged {
+            until_receiving(&mut net, follower);
+            net.stop(other);
+        }
+        finish_replacement(&mut net, follower);
+        if is_damaged {
+            finish_replacement(&mut net, other);
+        } else {
+            net.start(other);
+        }
+        assert_sound(&mut net);
+        assert!(!has_seen_alarm(&mut net, leader));
+    }
+}
+
+#[test]
+fn leader_that_finds_damage_in_a_snapshot_hands_over() {
+    let (mut net, leader, follower, other) = cluster();
+    net.stop(follower);
+    net.fixture(other).reads_log = false;
+    damage_unnoticed(&mut net, other);
+    fill(&mut net, leader, 30);
+    net.node(leader).transfer_leadership(NodeId(other)).unwrap();
+    net.until("the damaged member leads", |net| net.find_leader() == Some(other));
+    net.start(follower);
+    net.until("a handover", |net| net.find_leader() == Some(leader));
+    finish_replacement(&mut net, other);
+    assert_sound(&mut net);
+}
+
+#[test]
+fn two_damaged_members_wait_for_the_sound_one_to_catch_up() {
+    for has_stores in [true, false] {
+        let (mut net, leader, follower, sound) = cluster();
+        net.isolate(sound);
+        fill(&mut net, leader, 3);
+        for id in [leader, follower] {
+            checkpoint(&mut net, id);
+        }
+        net.run(200);
+        let index = net.node(leader).applier.store.durable_mark();
+        for id in [leader, follower] {
+            match has_stores {
+                true => damage(&mut net, id),
+                false => start_without_store(&mut net, id).unwrap(),
+            }
+        }
+        net.run(3_000);
+        let term = net.node(leader).raft().term();
+        net.run(6_000);
+        assert_eq!(net.node(leader).raft().term(), term, "equal damage changes no leader");
+        net.heal();
+        let mut open = vec![leader, follower];
+        while !open.is_empty() {
+            net.until("a store", |net| open.iter().any(|id| net.node(*id).has_replaced_store()));
+            for id in
+                open.extract_if(.., |id| net.node(*id).has_replaced_store()).collect::<Vec<_>>()
+            {
+                restart(&mut net, id);
+                assert!(net.node(id).applier.applied_index() >= index);
+            }
+        }
+        assert_sound(&mut net);
+    }
+}
+
+#[test]
+fn crash_at_any_step_leaves_a_store_from_which_the_log_continues() {
+    for has_store in [true, false] {
+        let (mut net, leader, follower, _) = cluster();
+        damage(&mut net, follower);
+        for steps in (0..).step_by(3) {
+            match has_store {
+                true => {
+                    let node = net.node(follower);
+                    let found = node.applier.store.scrub_step(PageId(0), u32::MAX);
+                    node.report_damage(found.expect_err("the store is the old one"));
+                }
+                false => start_without_store(&mut net, follower).unwrap(),
+            }
+            for _ in 0..steps {
+                net.put(leader, "k", "v");
+                net.step();
+            }
+            let node = net.node(follower);
+            let (is_done, acknowledged) =
+                (node.has_replaced_store(), node.raft().persisted_index());
+            restart(&mut net, follower);
+            assert!(net.node(follower).raft().last_index() >= acknowledged);
+            if is_done {
+                break;
+            }
+            assert!(steps < 300);
+        }
+        assert_sound(&mut net);
+    }
+}
+
+#[test]
+fn without_room_the_old_store_stays_and_corrupt_ends_with_the_damage() {
+    for is_known in [true, false] {
+        let (mut net, leader, follower, _) = cluster();
+        match is_known {
+            true => net.node(follower).set_free_disk_bytes(500_000),
+            false => net.fixture(follower).disks.is_incoming_full = true,
+        }
+        damage(&mut net, follower);
+        net.run(8_000);
+        assert_eq!(corrupt_members(&mut net, leader), [follower]);
+        assert_eq!(net.node(leader).applier.alarms.all().len(), 1, "no NOSPACE");
+        assert_eq!(net.node(follower).snapshot_counts().receive_failed, u64::from(!is_known));
+        net.node(follower).set_free_disk_bytes(50 << 20);
+        net.fixture(follower).disks.is_incoming_full = false;
+        finish_replacement(&mut net, follower);
+        assert_sound(&mut net);
+    }
+}
+
+#[test]
+fn full_log_disk_ends_the_transfer_and_raises_no_nospace() {
+    let (mut net, leader, follower, _) = cluster();
+    fill(&mut net, leader, 200);
+    damage(&mut net, follower);
+    until_receiving(&mut net, follower);
+    net.fixture(follower).disks.log.is_full = true;
+    while net.fixture(follower).disks.incoming.is_some() {
+        (0..20).for_each(|n| _ = net.put(leader, &format!("k{n}"), &"y".repeat(2_500)));
+        net.step();
+    }
+    net.fixture(follower).disks.log.is_full = false;
+    net.run(1_000);
+    assert!(!net.node(follower).has_replaced_store() && !has_seen_alarm(&mut net, leader));
+}
+
+#[test]
+fn members_may_change_during_a_replacement() {
+    for has_store in [true, false] {
+        let (mut net, leader, follower, _) = cluster();
+        fill(&mut net, leader, 100);
+        match has_store {
+            true => damage(&mut net, follower),
+            false => start_without_store(&mut net, follower).unwrap(),
+        }
+        until_receiving(&mut net, follower);
+        net.change(leader, Change::Add(newcomer(4, true))).unwrap();
+        net.until("the change", |net| {
+            net.node(follower).raft().configuration().contains(NodeId(4))
+        });
+        assert!(!net.node(follower).has_replaced_store());
+        finish_replacement(&mut net, follower);
+        assert_sound(&mut net);
+        assert!(net.node(follower).raft().configuration().is_learner(NodeId(4)));
+    }
+}
+
+#[test]
+fn snapshot_from_raft_replaces_a_damaged_or_missing_store() {
+    for has_store in [true, false] {
+        let (mut net, leader, follower, _) = cluster();
+        net.isolate(follower);
+        net.run(11_000);
+        fill(&mut net, leader, 60);
+        checkpoint(&mut net, leader);
+        match has_store {
+            true => damage(&mut net, follower),
+            false => start_without_store(&mut net, follower).unwrap(),
+        }
+        net.heal();
+        net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
+        assert_eq!(net.node(follower).has_replaced_store(), !has_store);
+        net.run(200);
+        // The new outline fits the log, which now begins with the snapshot.
+        start_without_store(&mut net, follower).unwrap();
+        restart(&mut net, follower);
+        assert_sound(&mut net);
+    }
+}
+
+#[test]
+fn member_without_a_store_acknowledges_but_serves_and_releases_nothing() {
+    let (mut net, leader, follower, other) = cluster();
+    net.stop(other);
+    start_without_store(&mut net, follower).unwrap();
+    net.node(follower).set_free_disk_bytes(0);
+    let (image, oldest) = {
+        let disks = &net.fixture(follower).disks;
+        (disks.store.image(), disks.log.files.keys().next().copied())
+    };
+    fill(&mut net, leader, 40);
+    assert!(!net.node(follower).waits_for_store_in_vain());
+    net.run(65_000);
+    let fixture = net.fixture(follower);
+    assert!(fixture.disks.store.image() == image);
+    assert_eq!(fixture.disks.log.files.keys().next().copied(), oldest);
+    let (now_ms, node) = (fixture.now_ms, fixture.node());
+    assert!(!node.is_ready() && node.waits_for_store_in_vain());
+    assert!(node.next_deadline(now_ms) > now_ms, "it does not spin");
+    assert!(node.applier.store.dirty_bytes() < 32 * PAGE_SIZE as u64);
+    node.stop();
+    assert!(node.is_stopped() && !has_seen_alarm(&mut net, leader));
+}
+
+#[test]
+fn leader_without_a_store_does_not_report_a_lease_as_gone() {
+    let (mut net, leader, follower, other) = cluster();
+    super::leases::grant(&mut net, leader, 9, 60);
+    net.isolate(other);
+    net.put_now(leader, "only two have", "this");
+    net.run(200);
+    net.stop(leader);
+    start_without_store(&mut net, follower).unwrap();
+    net.heal();
+    let request = net.node(other).renew_lease(crate::lease::LeaseId(9));
+    net.until("the longest log wins", |net| net.node(follower).raft().is_leader());
+    net.until("a response", |net| !net.fixture(other).output.lease_answers.is_empty());
+    let answers = &net.fixture(other).output.lease_answers;
+    assert_eq!(answers[..], [(request, LeaseResponse::Renewed { ttl_s: 60 })]);
+    assert!(net.fixture(other).get("only two have", 0).is_some());
+}
+
+#[test]
+fn outline_is_refused_if_the_log_does_not_continue_from_it() {
+    let (mut net, leader, follower, _) = cluster();
+    let old = net.fixture(follower).outline.clone();
+    fill(&mut net, leader, 60);
+    checkpoint(&mut net, follower);
+    net.run(200);
+    let new = std::mem::replace(&mut net.fixture(follower).outline, old);
+    assert!(matches!(start_without_store(&mut net, follower), Err(OpenError::Gap { .. })));
+    net.fixture(follower).outline = new.clone();
+    start_without_store(&mut net, follower).unwrap();
+    let (outline, options) = (new.unwrap(), net.fixture(follower).apply_options());
+    for len in 0..outline.len() {
+        let _ = open_outline(&outline[..len], options.clone(), 0);
+    }
+    net.fixture(follower).disks.log.files.clear();
+    let result = start_without_store(&mut net, follower);
+    assert!(matches!(result, Err(OpenError::LogBehindStore { .. })));
+}
+
+#[test]
+fn log_waits_for_an_outline_unless_saving_fails() {
+    let (mut net, leader, follower, _) = cluster();
+    net.fixture(follower).replaces_store = false;
+    fill(&mut net, leader, 60);
+    checkpoint(&mut net, follower);
+    net.run(200);
+    let held = net.fixture(follower).disks.log.files.len();
+    assert!(net.node(follower).poll_outline().is_some());
+    assert!(net.node(follower).poll_outline().is_none());
+    net.node(follower).outline_saved(false);
+    net.run(200);
+    assert!(net.fixture(follower).disks.log.files.len() + 3 < held);
+}
+
+#[test]
+fn corrupt_ends_by_itself_only_if_a_checksum_has_raised_it() {
+    for (restarts, is_raised_by_hand) in [(false, false), (true, false), (false, true)] {
+        let (mut net, leader, follower, _) = cluster();
+        net.node(follower).set_free_disk_bytes(0);
+        damage(&mut net, follower);
+        net.until("the alarm", |net| corrupt_members(net, leader) == [follower]);
+        if restarts {
+            checkpoint(&mut net, follower);
+            restart(&mut net, follower);
+            net.node(follower).set_free_disk_bytes(0);
+        }
+        if is_raised_by_hand {
+            alarm(&mut net, leader, AlarmAction::Activate, follower);
+        }
+        net.fixture(leader).output.notices.clear();
+        net.run(4_000);
+        assert!(!has_seen_alarm(&mut net, leader), "the page is still corrupt");
+        flip(&mut net, follower);
+        net.run(4_000);
+        assert_eq!(corrupt_members(&mut net, leader).len(), usize::from(is_raised_by_hand));
+    }
+}
+
+#[test]
+fn members_that_differ_are_replaced_only_at_a_persons_request() {
+    let (mut net, leader, follower, other) = cluster();
+    plant(&mut net, leader, ("k", "right"), ("k", "wrong"));
+    net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+    net.run(8_000);
+    assert_eq!(corrupt_members(&mut net, leader), [leader]);
+    let now_ms = net.fixture(other).now_ms;
+    net.node(other).receive(NodeId(leader), PeerMessage::Damaged { member: other }, now_ms);
+    assert!((1..=3).all(|id| !net.node(id).wants_repair()));
+    damage(&mut net, follower);
+    net.run(8_000);
+    assert_eq!(net.node(follower).snapshot_counts(), SnapshotCounts::default());
+    let refused = net.node(leader).request_store_replacement(NodeId(follower));
+    assert_eq!(refused, Err(ReplacementRefused::NoSource));
+    for id in [leader, follower] {
+        net.node(id).request_store_replacement(NodeId(other)).unwrap();
+        net.until("a new store", |net| net.node(id).has_replaced_store());
+        assert!(net.node(id).keeps_replaced_store());
+        restart(&mut net, id);
+    }
+    net.run(5_000);
+    assert_eq!(corrupt_members(&mut net, other), [leader]);
+    alarm(&mut net, other, AlarmAction::Deactivate, leader);
+    net.run(5_000);
+    assert_sound(&mut net);
+    assert_eq!(net.fixture(leader).get("k", 0).as_deref(), Some("right"));
+}
+
+#[test]
+fn old_rule_removes_a_member_with_a_damaged_store() {
+    old_rules::set(&[OldRule::DamagedStoreReplacesMember]);
+    let (mut net, _, follower, _) = cluster();
+    damage(&mut net, follower);
+    net.until("its removal", |net| net.node(follower).must_rejoin().is_some());
+}
