@@ -92,16 +92,19 @@ impl Node {
         if !alarms.is_raised_by_checksum(own) {
             damage.verifying_pass = None;
         }
-        if self.now_ms < damage.propose_ms {
-            return self.recheck_damage();
-        }
-        if !damage.pages.is_empty() {
-            if alarms.raised_by(own, AlarmType::Corrupt) || self.expects_store() {
-                return self.recheck_damage();
+        let is_due = damage.propose_ms <= self.now_ms;
+        if damage.pages.is_empty() {
+            if is_due
+                && alarms.is_raised_by_checksum(own)
+                && !mutants::follows(OldRule::CorruptStays)
+            {
+                self.verify_and_disarm();
             }
+        } else if alarms.raised_by(own, AlarmType::Corrupt) {
+            // If a person disarms the alarm and the damage is still there, it is raised again at once.
+            damage.propose_ms = 0;
+        } else if is_due && !self.expects_store() {
             self.raise_corrupt();
-        } else if alarms.is_raised_by_checksum(own) && !mutants::follows(OldRule::CorruptStays) {
-            self.verify_and_disarm();
         }
     }
 

@@ -24,6 +24,8 @@ pub(in crate::node) struct Repairs {
     differing: BTreeMap<u64, u64>,
     /// On the leader: when each member last asked to be replaced.
     requests: BTreeMap<u64, u64>,
+    /// Until this time, this member is suspect, because a leader of release 0.3.0 has said that it differs.
+    pub(super) suspect_until_ms: u64,
 }
 
 impl Node {
@@ -89,19 +91,36 @@ impl Node {
     }
 
     pub(in crate::node) fn handle_damaged(&mut self, from: NodeId, member: u64) {
-        // A leader of release 0.3.0 raises CORRUPT itself if a member that differs does not leave.
         let follows_majority = mutants::follows(OldRule::MajorityIsRight);
+        let is_accused = member == self.raft.id().0 && self.raft.leader() == Some(from);
+        if is_accused && !follows_majority {
+            return self.raise_own_difference();
+        }
         let removes = follows_majority || mutants::follows(OldRule::DamagedStoreReplacesMember);
         if !self.integrity.repairs.is_enabled || !removes {
             return;
         }
-        if member == self.raft.id().0 && self.raft.leader() == Some(from) && follows_majority {
+        if is_accused {
             self.note_own_difference();
         } else if member == from.0
             && self.raft.is_leader()
             && self.applier.cluster.member(member).is_some()
         {
             self.integrity.repairs.requests.insert(member, self.now_ms);
+        }
+    }
+
+    /// The leader repeats its message at each heartbeat, until the alarm is raised.
+    fn raise_own_difference(&mut self) {
+        let member_id = self.raft.id().0;
+        if self.integrity.repairs.suspect_until_ms <= self.now_ms
+            && !self.applier.alarms.is_raised_without_checksum(member_id)
+        {
+            tracing::error!("this member's data differs from that of others; raising CORRUPT");
+            self.integrity.repairs.suspect_until_ms = self.now_ms + self.options.election_ms;
+            let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
+            let request = AlarmRequest { action, member_id, alarm };
+            let _ = self.propose(Kind::Alarm, &request.encode_to_vec());
         }
     }
 

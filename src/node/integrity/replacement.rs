@@ -412,7 +412,9 @@ impl Node {
     }
 
     fn sees_difference(&self) -> bool {
-        self.applier.alarms.is_corrupt_without_checksum() || self.has_checksum_mismatch()
+        self.applier.alarms.is_corrupt_without_checksum()
+            || self.has_checksum_mismatch()
+            || self.now_ms < self.integrity.repairs.suspect_until_ms
     }
 
     /// Whether this member, the leader or the member `id` knows or suspects that members differ.

@@ -180,6 +180,7 @@ fn source_that_fails_is_followed_by_another() {
         if is_damaged {
             damage_unnoticed(&mut net, other);
         }
+        net.node(follower).set_linked(NodeId(other), true);
         damage(&mut net, follower);
         net.until("a request", |net| source_of(net, follower).is_some());
         assert_eq!(source_of(&mut net, follower), Some(other));
@@ -469,8 +470,6 @@ fn members_that_differ_are_replaced_only_at_a_persons_request() {
     net.node(leader).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
     net.run(8_000);
     assert_eq!(corrupt_members(&mut net, leader), [leader]);
-    let now_ms = net.fixture(other).now_ms;
-    net.node(other).receive(NodeId(leader), PeerMessage::Damaged { member: other }, now_ms);
     assert!((1..=3).all(|id| !net.node(id).wants_repair()));
     damage(&mut net, follower);
     net.run(8_000);
@@ -489,6 +488,42 @@ fn members_that_differ_are_replaced_only_at_a_persons_request() {
     net.run(5_000);
     assert_sound(&mut net);
     assert_eq!(net.fixture(leader).get("k", 0).as_deref(), Some("right"));
+}
+
+#[test]
+fn member_that_an_earlier_release_outvotes_stays_and_raises_corrupt() {
+    let (mut net, leader, follower, _) = cluster();
+    let now_ms = net.fixture(follower).now_ms;
+    net.node(follower).receive(NodeId(leader), PeerMessage::Damaged { member: follower }, now_ms);
+    net.run(8_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+    assert!(!net.node(follower).wants_repair() && net.node(follower).stop_reason().is_none());
+}
+
+#[test]
+fn leader_refuses_a_disarm_after_the_cause_of_the_alarm_has_changed() {
+    let (mut net, leader, follower, _) = cluster();
+    net.node(follower).set_free_disk_bytes(0);
+    damage(&mut net, follower);
+    net.until("the alarm", |net| corrupt_members(net, follower) == [follower]);
+    net.run(1_500);
+    flip(&mut net, follower);
+    let is_disarm =
+        |(_, message): &(NodeId, PeerMessage)| matches!(message, PeerMessage::Propose { .. });
+    let disarm = loop {
+        let fixture = net.fixture(follower);
+        fixture.turn();
+        fixture.drive_one(Queue::Scrub, u64::MAX);
+        if let Some(at) = fixture.output.messages.iter().position(is_disarm) {
+            break fixture.output.messages.remove(at).1;
+        }
+        assert!(fixture.node().scrub_counts().passes < 5 && fixture.now_ms < 100_000);
+    };
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    let now_ms = net.fixture(leader).now_ms;
+    net.node(leader).receive(NodeId(follower), disarm, now_ms);
+    net.run(3_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
 }
 
 #[test]
