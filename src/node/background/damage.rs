@@ -15,6 +15,10 @@ use crate::store::{Corruption, PageId};
 
 /// Retry interval for raising or disarming the CORRUPT alarm, and for reading corrupt pages.
 const RETRY_MS: u64 = 1_000;
+/// Damage that is found this many times, each within `RELAPSE_MS` of verifying again, is no passing read error. The pages
+/// then count as corrupt for `RELAPSE_MS`, so that the leader hands over and the replacement goes on.
+const FINDINGS_MAX: u32 = 3;
+const RELAPSE_MS: u64 = 30_000;
 /// Maximum number of corrupt pages to remember.
 const PAGES_MAX: usize = 64;
 
@@ -23,6 +27,8 @@ pub(super) struct Damage {
     /// Corrupt pages, in the order in which they were found. `PageId::NONE` stands for a malformed record.
     pub pages: Vec<PageId>,
     recheck_ms: u64,
+    /// How often damage was found in a row, and the time until which a further finding continues the row.
+    findings: (u32, u64),
     /// The earliest time at which to propose a change of the alarm.
     propose_ms: u64,
     /// While this member's alarm is raised: the number of the scrubber's pass that shows the store to be sound.
@@ -43,7 +49,10 @@ impl Node {
     /// CORRUPT alarm, so that no write touches the page.
     pub fn report_damage(&mut self, corruption: Corruption) {
         if !self.background.is_damaged() {
-            self.background.damage.recheck_ms = 0;
+            let damage = &mut self.background.damage;
+            let (findings, until_ms) = &mut damage.findings;
+            *findings = if self.now_ms < *until_ms { findings.saturating_add(1) } else { 1 };
+            damage.recheck_ms = if *findings < FINDINGS_MAX { 0 } else { self.now_ms + RELAPSE_MS };
             self.background.damage.propose_ms =
                 match mutants::follows(OldRule::DamagedStoreReplacesMember) {
                     true => self.repair_deadline_ms(),
@@ -82,6 +91,7 @@ impl Node {
             }
         }
         if damage.pages.is_empty() {
+            damage.findings.1 = self.now_ms + RELAPSE_MS;
             tracing::warn!("the corrupt store pages verify again, or are no longer in use");
         }
     }

@@ -174,6 +174,19 @@ fn passing_read_error_replaces_nothing() {
 }
 
 #[test]
+fn read_error_that_keeps_returning_replaces_the_store() {
+    let (mut net, leader, ..) = cluster();
+    for _ in 0..3 {
+        net.run(500);
+        assert!(!net.node(leader).needs_store());
+        damage(&mut net, leader);
+        flip(&mut net, leader);
+    }
+    finish_replacement(&mut net, leader);
+    assert_sound(&mut net);
+}
+
+#[test]
 fn source_that_fails_is_followed_by_another() {
     for is_damaged in [false, true] {
         let (mut net, leader, follower, other) = cluster();
