@@ -44,8 +44,6 @@ const RUST_NAMES: &[(&str, &str)] = &[("peerURLs", "peer_urls"), ("clientURLs", 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-changed={ROOT}");
-    // Route glommio's io_uring setup call through the wrapper in `src/shell/runtime/uring.rs`.
-    println!("cargo::rustc-link-arg=-Wl,--wrap=__sys_io_uring_setup");
 
     let mut compiler = protox::Compiler::new([ROOT])?;
     compiler.include_imports(true).open_files(SCHEMAS)?;

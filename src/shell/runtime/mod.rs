@@ -6,6 +6,7 @@
 //! net.rs        sockets
 //! file.rs       asynchronous file writes
 //! uring.rs      checks whether io_uring is usable
+//! liburing.rs   the system calls of glommio's rings
 //! epoll/        the epoll backend
 //! sleep.rs, clock.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
 //! ```
@@ -17,6 +18,7 @@ mod backend;
 pub mod clock;
 mod epoll;
 pub mod file;
+mod liburing;
 pub mod mailbox;
 pub mod net;
 pub mod notify;

@@ -1,17 +1,13 @@
-//! Checks that io_uring is available and permitted before glommio starts, and adds a setup flag to glommio's rings.
+//! Checks that io_uring is available and permitted before glommio starts.
 //!
 //! glommio exits or panics if an opcode is missing. With this check, the operator instead gets one line with the cause
 //! and the remedy. The messages are a pure function of the kernel's response, so each can be tested on any kernel.
 
 use crate::shell::limits::MEMLOCK_MIN_BYTES;
-use std::ffi::{c_int, c_uint};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
-const IORING_SETUP_IOPOLL: u32 = 1;
-/// The `io_uring_setup` flag, available since Linux 5.19, that defers completions until the thread next enters the
-/// kernel. Without it, another CPU interrupts the thread for each packet.
-const IORING_SETUP_COOP_TASKRUN: u32 = 1 << 8;
+pub(super) const IORING_SETUP_IOPOLL: u32 = 1;
 const IORING_REGISTER_PROBE: libc::c_uint = 8;
 const IO_URING_OP_SUPPORTED: u16 = 1;
 const PROBE_OPS: usize = 256;
@@ -58,10 +54,10 @@ pub struct SystemInfo<'a> {
 /// The kernel's `struct io_uring_params`, the argument of `io_uring_setup`. Only `flags` is set here, but the size must
 /// match the kernel's.
 #[repr(C)]
-struct Params {
+pub(super) struct Params {
     sq_entries: u32,
     cq_entries: u32,
-    flags: u32,
+    pub(super) flags: u32,
     rest: [u32; 27],
 }
 const _: () = assert!(size_of::<Params>() == 120);
@@ -192,34 +188,6 @@ fn enter(ring: &OwnedFd) -> io::Result<()> {
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Creates a ring with `flags` plus `COOP_TASKRUN`. Retries without that flag if the kernel does not support it.
-fn set_up_cooperatively(flags: u32, mut set_up: impl FnMut(u32) -> c_int) -> c_int {
-    let made = set_up(flags | IORING_SETUP_COOP_TASKRUN);
-    let is_refused = made < 0 && io::Error::last_os_error().raw_os_error() == Some(libc::EINVAL);
-    if is_refused { set_up(flags) } else { made }
-}
-
-// SAFETY: the signature is that of liburing, which glommio is built with.
-unsafe extern "C" {
-    /// liburing's original `__sys_io_uring_setup`. The linker gives it this name because ringd wraps the function.
-    fn __real___sys_io_uring_setup(entries: c_uint, params: *mut Params) -> c_int;
-}
-
-/// Wraps liburing's `__sys_io_uring_setup` to add the flag `COOP_TASKRUN` to each new ring, because the async runtime
-/// glommio has no option for ring flags. The linker redirects liburing's calls here (see `build.rs`).
-// SAFETY: no other symbol has this name.
-#[unsafe(no_mangle)]
-// SAFETY: only liburing calls this, with the same contract as its own function.
-unsafe extern "C" fn __wrap___sys_io_uring_setup(entries: c_uint, params: *mut Params) -> c_int {
-    // SAFETY: liburing passes parameters that outlive the call and are not aliased.
-    unsafe {
-        set_up_cooperatively((*params).flags, |flags| {
-            (*params).flags = flags;
-            __real___sys_io_uring_setup(entries, params)
-        })
-    }
-}
-
 fn missing_operations(ring: &OwnedFd) -> io::Result<Vec<&'static str>> {
     let none = ProbeOp { op: 0, reserved: 0, flags: 0, reserved2: 0 };
     let mut probe =
@@ -304,26 +272,6 @@ mod tests {
         let found = SystemInfo { kernel: "5.5.1", ..SystemInfo::default() };
         let line = explain_missing(&["SEND", "RECV"], &found);
         assert!(line.contains("(5.5.1) is too old, it lacks SEND, RECV;"), "{line}");
-    }
-
-    #[test]
-    fn io_uring_setup_retries_without_an_unsupported_flag() {
-        let asked = |refused: u32| {
-            let mut all = Vec::new();
-            let made = set_up_cooperatively(IORING_SETUP_IOPOLL, |flags| {
-                all.push(flags);
-                if flags & refused == 0 {
-                    return 7;
-                }
-                // SAFETY: `errno` is thread-local.
-                unsafe { *libc::__errno_location() = libc::EINVAL };
-                -1
-            });
-            (made, all)
-        };
-        assert_eq!(asked(0), (7, vec![0x101]));
-        assert_eq!(asked(IORING_SETUP_COOP_TASKRUN), (7, vec![0x101, 1]));
-        assert_eq!(asked(IORING_SETUP_IOPOLL), (-1, vec![0x101, 1]));
     }
 
     #[test]
