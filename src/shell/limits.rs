@@ -167,15 +167,7 @@ pub const WARM_PAUSES: u32 = 9;
 pub const DIRECT_ALIGN: usize = 4096;
 
 /// Maximum time for which the event loop runs tasks before it polls for I/O again.
-///
-/// Do not lower it, because that makes a bug in the async runtime glommio more likely: if the OS suspends the thread
-/// for this long at the wrong moment, glommio goes to sleep although tasks are runnable. See [`GUARD_PERIOD`].
 pub const PREEMPT_TIMER: Duration = Duration::from_millis(10);
-
-/// Period of a timer that keeps waking the event loop, to work around a glommio bug. If glommio's time slice expires
-/// before any task has run, glommio assumes that nothing is runnable and sleeps until the next event. Without this
-/// timer, that event may never come, for example at startup.
-pub const GUARD_PERIOD: Duration = Duration::from_millis(100);
 
 /// Minimum number of connections with pending output at which the event loop starts a queued WAL write before it sends
 /// that output. The disk then works during the sends. Starting the write early takes an extra io_uring poll, which does
@@ -193,10 +185,6 @@ pub const MAP_RESERVE_BYTES: u64 = 512 << 30;
 /// Minimum address space to reserve for the store's memory mapping, if RLIMIT_AS does not allow the full reservation.
 /// If even this much is unavailable, the server does not start.
 pub const MAP_RESERVE_BYTES_MIN: u64 = 1 << 30;
-
-/// Period of a timer that wakes the event loop while the WAL and store files are opened at startup. Without the timer,
-/// the loop has been seen to hang there on io_uring.
-pub(super) const START_WAKE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Maximum number of peers that one round of reports asks, and of addresses of one name in `--ringd-peers`.
 pub const ROUND_PEERS_MAX: usize = 64;

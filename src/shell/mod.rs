@@ -209,12 +209,6 @@ fn serve(
     });
     announce::loaded(config, server.node(), is_restart);
     let ended = event_loop.run(async {
-        // The loop has been seen to hang here on io_uring, probably after a lost wake-up, so keep a timer running.
-        let waking = runtime::spawn(async {
-            loop {
-                runtime::sleep(limits::START_WAKE_INTERVAL).await;
-            }
-        });
         let log_disk = LogDisk::open(data_dir.wal_path(), durability)
             .await
             .map_err(|error| format!("cannot prepare the writing of the log: {error}"))?;
@@ -230,7 +224,6 @@ fn serve(
             let started = reactor.start_archive(location);
             started.map_err(|error| format!("cannot start the threads of the backup: {error}"))?;
         }
-        drop(waking);
         let _saving =
             runtime::spawn(autopilot::member::save_files(reactor.clone(), directory.files.clone()));
         let _exchanging =

@@ -7,6 +7,7 @@
 //! file.rs       asynchronous file writes
 //! uring.rs      checks whether io_uring is usable
 //! liburing.rs   the system calls of glommio's rings
+//! parking.rs    keeps glommio from sleeping while tasks are runnable
 //! epoll/        the epoll backend
 //! sleep.rs, clock.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
 //! ```
@@ -22,6 +23,7 @@ mod liburing;
 pub mod mailbox;
 pub mod net;
 pub mod notify;
+mod parking;
 pub mod restart;
 pub mod signals;
 pub mod sleep;
@@ -41,8 +43,6 @@ use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 pub use thread::on_own_thread;
 
-use crate::shell::limits::GUARD_PERIOD;
-
 /// An event loop that has not been started yet.
 pub enum Loop {
     Uring(LocalExecutor),
@@ -55,10 +55,7 @@ impl Loop {
     pub fn run<T>(self, future: impl Future<Output = T>) -> T {
         match self {
             Loop::Uring(executor) => {
-                let ended = executor.run(async {
-                    spawn(guard()).detach();
-                    future.await
-                });
+                let ended = parking::run(&executor, future);
                 std::mem::forget(executor);
                 ended
             }
@@ -72,14 +69,6 @@ impl Loop {
             Loop::Uring(_) => file::is_device_supported(device),
             Loop::Epoll(_) => true,
         }
-    }
-}
-
-/// Wakes the event loop every [`GUARD_PERIOD`], forever. This works around a glommio bug in which the loop sleeps
-/// although tasks are runnable.
-async fn guard() {
-    loop {
-        sleep(GUARD_PERIOD).await;
     }
 }
 
