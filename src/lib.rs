@@ -27,6 +27,7 @@ pub mod node;
 pub mod peer;
 pub mod proto;
 pub mod raft;
+mod redact;
 pub mod rpc;
 pub mod shell;
 pub mod store;

@@ -23,9 +23,10 @@ const EDGES: Edges = &[
     ("bbolt", &[]),
     ("tls", &[]),
     ("text", &[]),
+    ("redact", &[]),
     ("audit", &["text"]),
     ("usage", &["proto"]),
-    ("config", &["tls", "text"]),
+    ("config", &["tls", "text", "redact"]),
     // JSON instead of protobuf.
     ("gateway", &["proto"]),
     ("version", &[]),
@@ -88,6 +89,7 @@ const EDGES: Edges = &[
             "audit",
             "usage",
             "text",
+            "redact",
             "gateway",
             "h2",
             "grpc",
@@ -127,9 +129,9 @@ const EDGES: Edges = &[
     // The client side of HTTP/2 and gRPC.
     ("client", &["config", "h2", "grpc", "proto"]),
     // The load generator, which is just a client of the server.
-    ("bench", &["client", "config", "h2", "grpc", "proto"]),
+    ("bench", &["client", "config", "h2", "grpc", "proto", "redact"]),
     // etcdctl: argument parsing and output formatting.
-    ("ctl", &["client", "config", "gateway", "usage", "text", "proto", "version"]),
+    ("ctl", &["client", "config", "gateway", "usage", "text", "redact", "proto", "version"]),
     // The I/O layer may import everything.
     (
         "shell",
@@ -160,6 +162,7 @@ const EDGES: Edges = &[
             "audit",
             "usage",
             "text",
+            "redact",
             "bbolt",
             "etcd",
         ],

@@ -17,6 +17,7 @@ use super::work::{PODS_PREFIX, STAMP_BYTES, versions};
 use super::writes::{self, Write};
 use crate::client::Endpoint;
 use crate::config::{Address, read_duration};
+use crate::redact;
 
 const DURATION_DEFAULT_NS: u64 = 10_000_000_000;
 /// The name of the workload that replays a file. It is [`Shape::Put`] with a file, because a new variant of that public
@@ -434,6 +435,11 @@ fn nanoseconds(text: &str) -> Result<u64, String> {
 
 /// Parses the arguments that follow `bench`. An error is a single line.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, String> {
+    let args: Vec<OsString> = args.into_iter().collect();
+    read(args.clone()).map_err(|error| redact::usage_error(&error, &args))
+}
+
+fn read(args: Vec<OsString>) -> Result<Invocation, String> {
     let args = [OsString::from("ringd bench")].into_iter().chain(args);
     let matches = match Options::command().try_get_matches_from(args) {
         Ok(matches) => matches,

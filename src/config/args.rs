@@ -7,6 +7,7 @@ use std::ffi::OsString;
 use super::flags::{self, Effect, FLAGS, Spelling};
 use super::value::{Kind, Value};
 use super::{UsageError, err};
+use crate::redact;
 
 /// Where a flag's value came from, so that errors and warnings can name it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -56,11 +57,14 @@ pub fn read(
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<Action, UsageError> {
     let mut settings = Settings::defaults()?;
-    let args = args
-        .into_iter()
-        .map(|arg| arg.into_string().map_err(|arg| err(format!("argument {arg:?} is not UTF-8"))))
+    let args = (1..)
+        .zip(args)
+        .map(|(number, arg)| {
+            arg.into_string().map_err(|_| err(format!("argument {number} is not UTF-8")))
+        })
         .collect::<Result<Vec<_>, _>>()?;
-    if !settings.read_args(args)? {
+    let read = settings.read_args(args.clone());
+    if !read.map_err(|error| err(redact::usage_error(&error.0, &args)))? {
         return Ok(Action::Help);
     }
     if settings.bool("version") {
@@ -157,8 +161,7 @@ impl Settings {
         env.sort();
         for (name, text) in env {
             let name = name.to_string_lossy().into_owned();
-            let text =
-                text.into_string().map_err(|text| err(format!("{name}={text:?} is not UTF-8")))?;
+            let text = text.into_string().map_err(|_| err(format!("{name} is not UTF-8")))?;
             let flag = name["ETCD_".len()..].to_ascii_lowercase().replace('_', "-");
             // Converting back rejects other spellings, such as `ETCD_data_dir`.
             let found = flags::find(&flag).filter(|_| flags::env_name(&flag) == name);

@@ -9,6 +9,7 @@ use super::flags;
 use super::value::Kind;
 use super::yaml::{self, Node};
 use super::{UsageError, err};
+use crate::redact;
 
 /// Maps the nested settings of the YAML configuration file to command-line flags. Each tuple holds:
 ///
@@ -85,6 +86,12 @@ pub fn read(name: &str, text: &str) -> Result<Settings, UsageError> {
     };
     for (key, value) in &entries {
         match value {
+            // The keys of the map may be the value itself, as in `discovery-password: {secret}`.
+            Node::Map(_) if flags::find(&key.to_ascii_lowercase()).is_some() => {
+                settings
+                    .warnings
+                    .push(format!("{name}: {key:?} is ignored, because its value is a map"));
+            }
             Node::Map(inner) => nested(&mut settings, name, key, inner)?,
             value => set(&mut settings, name, key, &key.to_ascii_lowercase(), value)?,
         }
@@ -116,7 +123,7 @@ fn nested(
         };
         match NESTED.iter().find(is_meant) {
             Some((_, _, flag)) => set(settings, name, &text, flag, value)?,
-            None => unknown(settings, name, &text),
+            None => unknown(settings, name, &text, value),
         }
     }
     Ok(())
@@ -131,8 +138,14 @@ fn is_map_of(known: &str, inner: &str) -> bool {
         && (rest.is_empty() || rest.starts_with(' '))
 }
 
-fn unknown(settings: &mut Settings, name: &str, key: &str) {
-    settings.warnings.push(format!("{name}: {key:?} is unknown and ignored"));
+/// Warns about an unknown key. One without a value, or with an odd name, may be part of a password that lacks its quotes.
+fn unknown(settings: &mut Settings, name: &str, key: &str, value: &Node) {
+    settings.warnings.push(match *value != Node::Null && key.split(": ").all(redact::is_name) {
+        true => format!("{name}: {key:?} is unknown and ignored"),
+        false => format!(
+            "{name}: a key is unknown and ignored; it is not shown, because it may be a secret"
+        ),
+    });
 }
 
 fn set(
@@ -144,7 +157,7 @@ fn set(
 ) -> Result<(), UsageError> {
     // A file cannot name another file.
     let Some((at, spelling)) = flags::find(flag).filter(|_| flag != "config-file") else {
-        unknown(settings, name, key);
+        unknown(settings, name, key, value);
         return Ok(());
     };
     let source = Source::File(format!("{key} of {name}"));

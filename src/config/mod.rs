@@ -33,6 +33,7 @@ use std::ffi::OsString;
 use std::fmt;
 use std::path::{Path, PathBuf};
 
+use crate::redact;
 use crate::tls;
 use args::{Action, Settings};
 pub(crate) use extensions::Audit;
@@ -101,7 +102,7 @@ impl fmt::Display for UsageError {
 impl std::error::Error for UsageError {}
 
 fn err(line: String) -> UsageError {
-    UsageError(line)
+    UsageError(redact::message(&line))
 }
 
 /// The validated configuration of a member.
@@ -817,31 +818,34 @@ fn log_outputs(s: &Settings) -> Result<Vec<LogOutput>, UsageError> {
 fn auth_token(s: &Settings, warnings: &mut Vec<String>) -> Result<AuthToken, UsageError> {
     const FLAG: &str = "auth-token";
     const KNOWN: [&str; 4] = ["sign-method", "pub-key", "priv-key", "ttl"];
+    // No error quotes the value, which may hold a key or a token by mistake.
+    let invalid = |rule: &str| err(format!("invalid value for --{FLAG}: {rule}"));
+    let shown = |name| if redact::is_name(name) { name } else { redact::HIDDEN };
     let mut parts = s.text(FLAG).split(',');
     let kind = parts.next().unwrap_or_default();
     let mut options: BTreeMap<&str, &str> = BTreeMap::new();
     for part in parts {
         let pair: Vec<&str> = part.split('=').collect();
         let [name, value] = pair[..] else {
-            return Err(s.invalid(FLAG, &format!("has an option that is not name=value: {part}")));
+            let part = if KNOWN.contains(&part) { part } else { redact::HIDDEN };
+            return Err(invalid(&format!("has an option that is not name=value: {part}")));
         };
         if options.insert(name, value).is_some() {
-            return Err(s.invalid(FLAG, &format!("has the option {name} twice")));
+            return Err(invalid(&format!("has the option {} twice", shown(name))));
         }
     }
     match kind {
         "" => return Ok(AuthToken::None),
         "simple" => return Ok(AuthToken::Simple),
         "jwt" => {}
-        _ => return Err(s.invalid(FLAG, "must be simple, or jwt with its options")),
+        _ => return Err(invalid("must be simple, or jwt with its options")),
     }
     for name in options.keys().filter(|name| !KNOWN.contains(name)) {
-        warnings.push(format!("--auth-token: jwt has no option {name}"));
+        warnings.push(format!("--auth-token: jwt has no option {}", shown(name)));
     }
     let given = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
     let ttl = given("ttl").unwrap_or(JWT_TTL_DEFAULT);
-    let ttl_ns =
-        value::read_duration(ttl).map_err(|rule| s.invalid(FLAG, &format!("ttl {rule}")))?;
+    let ttl_ns = value::read_duration(ttl).map_err(|rule| invalid(&format!("ttl {rule}")))?;
     Ok(AuthToken::Jwt {
         method: given("sign-method").unwrap_or_default().to_owned(),
         public_key: given("pub-key").map(PathBuf::from),

@@ -937,7 +937,7 @@ fn config_file_errors_fit_on_one_line() {
                 let line = error.to_string();
                 assert!(line.starts_with(start) && !line.contains('\n'), "{text}: {line}");
             }
-            // A map in place of a value only causes a warning about its unknown keys.
+            // A map in place of a value only causes a warning.
             Ok(config) => assert!(start.is_empty() && config.warnings.len() == 2, "{text}"),
         }
     }

@@ -35,10 +35,21 @@ pub struct Document {
 pub fn read(text: &str) -> Result<Document, String> {
     let mut documents = serde_norway::Deserializer::from_str(text);
     let root = match documents.next() {
-        Some(first) => Node::deserialize(first).map_err(|error| error.to_string())?,
+        Some(first) => Node::deserialize(first).map_err(|error| describe(&error))?,
         None => Node::Null,
     };
     Ok(Document { root, is_first_of_many: documents.next().is_some() })
+}
+
+/// Describes an error without the keys and values that the parser's own text may quote.
+fn describe(error: &serde_norway::Error) -> String {
+    let text = error.to_string();
+    if !text.contains(['"', '`']) {
+        // The keys that lead to the error come first.
+        return text.rsplit(": ").next().unwrap_or_default().to_owned();
+    }
+    let place = error.location().map(|at| format!(" at line {} column {}", at.line(), at.column()));
+    format!("a value is not valid{}", place.unwrap_or_default())
 }
 
 /// Decodes a file's bytes as UTF-8. If they start with a UTF-16 byte-order mark, decodes them as UTF-16, which some

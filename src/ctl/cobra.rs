@@ -192,7 +192,10 @@ fn explain(name: &str, command: &Command, error: &clap::Error) -> Result<String,
                 format!("unknown shorthand flag: '{}' in {short}", &short[1..])
             }
             // etcdctl reports extra arguments with this exit code, not with 1.
-            other => return Err(Failure::arguments(format!("unexpected argument {other:?}"))),
+            _ => {
+                let arg = context(ContextKind::InvalidArg);
+                return Err(Failure::arguments(format!("unexpected argument {arg:?}")));
+            }
         },
         ErrorKind::MissingRequiredArgument => {
             let missing = context(ContextKind::InvalidArg);

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use crate::redact;
+
 /// Exit code for an error that has no more specific code.
 pub const EXIT_ERROR: u8 = 1;
 /// Exit code when the connection failed or the server rejected the user's credentials.
@@ -54,9 +56,9 @@ impl Failure {
 /// Formats the error as it is written to standard error.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Error: {}", self.text)?;
+        write!(f, "Error: {}", redact::message(&self.text))?;
         match &self.hint {
-            Some(hint) => write!(f, "\nhint: {hint}"),
+            Some(hint) => write!(f, "\nhint: {}", redact::message(hint)),
             None => Ok(()),
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! A line is `{"level":"info","ts":"2026-01-02T15:04:05.000000Z","caller":"shell/log.rs:12","msg":"…",…}`, or the same
 //! parts separated by tabs for `--log-format=console`. A background thread (`queue.rs`) writes each line with a single
-//! call, so logging never blocks on the output.
+//! call, so logging never blocks on the output. All text passes through `redact::message`.
 //!
 //! The rest of the program uses `tracing`'s macros and does not depend on this file. Two conventions cover zap features
 //! that `tracing` lacks: the levels above error are an `error!` with the target [`FATAL`] or [`PANIC`], and a field
@@ -26,6 +26,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::config::{Log, LogFormat, LogLevel, LogOutput, LogRotation};
+use crate::redact;
 use crate::shell::limits::{LOG_FLUSH_TIMEOUT, LOG_QUEUE_BYTES_MAX};
 use queue::Queue;
 pub use queue::dropped;
@@ -48,7 +49,7 @@ pub const PANIC: &str = "panic";
 
 /// Error for a log file that cannot be opened.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot open {path:?} of --log-outputs: {error}")]
+#[error("cannot open {} of --log-outputs: {error}", redact::message(&format!("{path:?}")))]
 pub struct OpenError {
     path: PathBuf,
     error: io::Error,
@@ -97,7 +98,7 @@ pub fn strings<T: AsRef<str>>(list: impl IntoIterator<Item = T>) -> String {
         if at > 0 {
             out.push(',');
         }
-        quote(&mut out, text.as_ref());
+        quote(&mut out, &redact::message(text.as_ref()));
     }
     out.push(']');
     out
@@ -190,7 +191,7 @@ impl Logger {
                 severity(metadata)
             }),
             caller: &caller(metadata),
-            message: &fields.message,
+            message: &redact::message(&fields.message),
             fields: &fields.json,
         };
         format_line(self.format, (self.now_us)(), &entry)
@@ -340,7 +341,7 @@ impl Fields {
         } else if self.key(field) {
             let _ = self.json.write_fmt(text);
         } else {
-            quote(&mut self.json, &text.to_string());
+            quote(&mut self.json, &redact::message(&text.to_string()));
         }
     }
 

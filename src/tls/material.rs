@@ -208,7 +208,7 @@ fn read_certificates(file: &Content) -> Result<Vec<CertificateDer<'static>>, Str
         None => in_file(file, error),
     };
     let read: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
-    let certificates = read.map_err(|error| diagnosed(&error))?;
+    let certificates = read.map_err(|error| diagnosed(&pem::describe(&error)))?;
     // The PEM reader can skip an unterminated block without an error, so count the BEGIN lines.
     let begun = String::from_utf8_lossy(&text).matches("-----BEGIN CERTIFICATE").count();
     if begun > certificates.len() {
@@ -227,7 +227,7 @@ fn read_pair(pair: &Pair) -> Result<Read, String> {
         return Err(in_file(&pair.key, &reason));
     }
     let key = PrivateKeyDer::from_pem_slice(&text).map_err(|error| {
-        in_file(&pair.key, &format!("contains no readable private key: {error}"))
+        in_file(&pair.key, &format!("contains no readable private key: {}", pem::describe(&error)))
     })?;
     Ok((chain, key))
 }

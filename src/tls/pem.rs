@@ -3,6 +3,8 @@
 
 use std::borrow::Cow;
 
+use rustls::pki_types::pem::Error;
+
 /// The UTF-8 byte-order mark, which some editors put at the start of a file. If such files are concatenated, it also
 /// appears in the middle.
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -46,6 +48,21 @@ pub fn diagnose(text: &[u8]) -> Option<&'static str> {
         return Some("lacks a line break between the END of one part and the BEGIN of the next");
     }
     None
+}
+
+/// Describes an error of the PEM reader. The reader's own text quotes the file, which may hold a private key.
+pub(super) fn describe(error: &Error) -> &'static str {
+    match error {
+        Error::MissingSectionEnd { .. } => {
+            "an END line is missing; the file is cut off, or has lost its line breaks"
+        }
+        Error::IllegalSectionStart { .. } => {
+            "a BEGIN line is malformed; the file may have lost its line breaks"
+        }
+        Error::Base64Decode(_) => "its Base64 text is damaged",
+        Error::NoItemsFound => "no items found",
+        _ => "it is not in the PEM format",
+    }
 }
 
 /// Returns an explanation of why the private key file `text` cannot be parsed: the key is encrypted, or [`diagnose`]

@@ -24,7 +24,8 @@ pub fn read(bytes: &[u8]) -> Result<Revoked, String> {
     let text = pem::clean(bytes);
     let mut lists = 0;
     for list in CertificateRevocationListDer::pem_slice_iter(&text) {
-        let list = list.map_err(|error| format!("not a revocation list: {error}"))?;
+        let list =
+            list.map_err(|error| format!("not a revocation list: {}", pem::describe(&error)))?;
         read_one(&list, &mut revoked)?;
         lists += 1;
     }

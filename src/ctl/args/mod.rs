@@ -16,6 +16,7 @@ use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcomma
 use super::cobra::{self, Read};
 use super::failure::Failure;
 use super::inspect::Inspect;
+use crate::redact;
 pub use auth::{Auth, Grant, Revoke, Role, User, UserAdd, UserGet};
 pub use cluster::{
     Alarm, Cluster, Downgrade, Endpoint, HashKv, Lease, Member, MemberAdd, MemberList,
@@ -179,9 +180,12 @@ fn read(
     args: Vec<OsString>,
     env: &[(OsString, OsString)],
 ) -> OrHelp<(ArgMatches, Vec<OsString>, Vec<String>)> {
+    let given = args.clone();
+    let redacted =
+        |failure: Failure| Failure { text: redact::usage_error(&failure.text, &given), ..failure };
     let args = cobra::prepare(command, args)?;
     // Parse twice: the first pass shows which options the command line sets, to detect conflicts with variables.
-    let first = match cobra::matches(name, command, &args)? {
+    let first = match cobra::matches(name, command, &args).map_err(redacted)? {
         Read::Matches(matches) => matches,
         Read::Help(text) => return Ok(Err(text)),
     };

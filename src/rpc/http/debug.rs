@@ -7,6 +7,7 @@ use std::fmt::Write;
 use super::{Request, Response};
 use crate::grpc::Code;
 use crate::raft::Role;
+use crate::redact;
 use crate::rpc::Core;
 use crate::rpc::limits::{TRACES_LAST_MAX, TRACES_SLOWEST_MAX};
 use crate::rpc::method::Method;
@@ -117,7 +118,10 @@ impl Core {
             return response;
         }
         if name == "cmdline" {
-            return Response::text(200, self.options.command_line.join("\0"));
+            return Response::text(
+                200,
+                redact::command_line(&self.options.command_line).join("\0"),
+            );
         }
         match PROFILES.iter().find(|(known, _)| *known == name) {
             Some((_, instead)) => Response::text(
@@ -151,7 +155,7 @@ impl Core {
             "applied": self.node.applier.applied_index(),
             "leadtransferee": hex(raft.transfer_target().map(|target| target.0)),
         });
-        let command_line = serde_json::json!(self.options.command_line);
+        let command_line = serde_json::json!(redact::command_line(&self.options.command_line));
         let fds_max = self.options.fds_max;
         format!(
             "{{\n\"cmdline\": {command_line},\n\"file_descriptor_limit\": {fds_max},\n\"raft.status\": {status}\n}}\n"

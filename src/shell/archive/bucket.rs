@@ -12,10 +12,18 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
+use super::location::is_credential;
 use crate::archive::Bucket;
+use crate::redact;
 
 /// Maximum length of an error message. It may quote a whole page of a proxy.
 const ERROR_CHARS_MAX: usize = 1_000;
+/// How the names of the environment variables begin that the client reads.
+const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT"];
+/// How the names of those variables end that name a file with credentials.
+const FILE_VARIABLE_SUFFIXES: [&str; 4] = ["_FILE", "_PATH", "_CREDENTIALS", "SERVICE_ACCOUNT"];
+/// A shorter value, such as `true`, is no credential and may be part of any message.
+const SECRET_BYTES_MIN: usize = 8;
 
 thread_local! {
     static IS_IN_CLIENT: Cell<bool> = const { Cell::new(false) };
@@ -179,13 +187,33 @@ pub(super) fn describe(error: object_store::Error) -> io::Error {
     {
         text.truncate(end);
     }
-    for name in ["AWS_SESSION_TOKEN", "AWS_SECRET_ACCESS_KEY"] {
-        if let Some(secret) = std::env::var(name).ok().filter(|secret| secret.len() >= 8) {
-            text = text.replace(&secret, name);
-        }
-    }
+    let text = without_credentials(text);
     let is_missing = matches!(error, object_store::Error::NotFound { .. });
     let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
     let plain = text.chars().map(|it| if it.is_control() { ' ' } else { it });
     io::Error::new(kind, plain.take(ERROR_CHARS_MAX).collect::<String>())
+}
+
+/// Removes the credentials that the client's errors, or the responses in them, may quote.
+fn without_credentials(mut text: String) -> String {
+    for (name, value) in std::env::vars_os() {
+        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
+        let is_read = VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        if !is_read || value.len() < SECRET_BYTES_MIN {
+            continue;
+        }
+        if FILE_VARIABLE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
+            text = text.replace(&*value, &redact::secret_path(value.as_ref().as_ref()));
+        } else if is_credential(&name) {
+            text = text.replace(&*value, &name);
+        }
+    }
+    // The JSON parser quotes a string that stands where it expects the object of a credentials file.
+    text.truncate(text.find(" string \"").unwrap_or(text.len()));
+    // The query of a request to Azure may hold a signature.
+    let words = text.split(' ').map(|word| match word.split_once('?') {
+        Some((url, _)) if url.contains("://") => url,
+        _ => word,
+    });
+    redact::message(&words.collect::<Vec<_>>().join(" "))
 }

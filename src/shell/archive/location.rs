@@ -55,9 +55,7 @@ impl Location {
     pub fn parse(text: &str) -> Result<Location, String> {
         let mut url = Url::parse(text.trim()).map_err(|_| FORMS)?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
-        let is_secret = |(name, _): &(String, String)| {
-            SECRETS.iter().any(|it| name.to_lowercase().contains(it))
-        };
+        let is_secret = |(name, _): &(String, String)| is_credential(name);
         if !url.username().is_empty() || url.password().is_some() || options.iter().any(is_secret) {
             return Err("credentials belong in the environment, not in the URL".to_owned());
         }
@@ -152,6 +150,11 @@ impl Location {
             }
         })
     }
+}
+
+/// Whether the option or variable `name` holds a credential.
+pub(super) fn is_credential(name: &str) -> bool {
+    SECRETS.iter().any(|it| name.to_lowercase().contains(it))
 }
 
 /// Refuses a line break in a variable that the client reads, as a secret made with `echo` has one. The client would

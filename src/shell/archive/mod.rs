@@ -11,7 +11,7 @@ mod location;
 mod threads;
 
 use crate::archive::{Recipients, Settings};
-use crate::config;
+use crate::{config, redact};
 
 pub use bucket::ObjectBucket;
 pub use location::Location;
@@ -19,7 +19,8 @@ pub use threads::ArchiveThreads;
 
 /// Checks the flags of the backup, without any request to the store.
 pub fn settings(flags: &config::Backup) -> Result<(Location, Settings), String> {
-    let location = Location::parse(&flags.url).map_err(|it| format!("--ringd-backup-url: {it}"))?;
+    let location = Location::parse(&flags.url)
+        .map_err(|it| format!("--ringd-backup-url: {}", redact::message(&it)))?;
     let recipients = Recipients::parse(&flags.recipients);
     let recipients = recipients.map_err(|it| format!("--ringd-backup-recipients: {it}"))?;
     Ok((location, Settings::new(recipients, flags.retention_ms)))

@@ -59,7 +59,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             return ExitCode::SUCCESS;
         }
         Err(line) => {
-            eprintln!("{line}");
+            super::out::error(line);
             return ExitCode::from(EXIT_USAGE);
         }
     };
@@ -70,7 +70,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
             ExitCode::from(if report.is_sound() { 0 } else { EXIT_DAMAGED })
         }
         Err(line) => {
-            eprintln!("{line}");
+            super::out::error(line);
             ExitCode::from(EXIT_USAGE)
         }
     }

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use clap::Parser;
 
 use super::out;
+use crate::redact;
 
 const EXIT_ERROR: u8 = 1;
 const EXIT_USAGE: u8 = 2;
@@ -31,7 +32,7 @@ pub fn finish(done: Result<String, String>) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(line) => {
-            eprintln!("Error: {line}");
+            out::error(format!("Error: {line}"));
             ExitCode::from(EXIT_ERROR)
         }
     }
@@ -41,10 +42,11 @@ pub fn finish(done: Result<String, String>) -> ExitCode {
 pub fn parse<A: Parser>(args: impl Iterator<Item = OsString>) -> Result<A, ExitCode> {
     // clap expects the program's name as the first argument.
     let name = OsString::from(A::command().get_name());
-    A::try_parse_from(std::iter::once(name).chain(args)).map_err(|error| {
+    let args: Vec<OsString> = std::iter::once(name).chain(args).collect();
+    A::try_parse_from(&args).map_err(|error| {
         // clap reports `--help` as an error too, but one that belongs on standard output.
         if error.use_stderr() {
-            eprint!("{error}");
+            eprint!("{}", redact::usage_error(&error.to_string(), &args));
             return ExitCode::from(EXIT_USAGE);
         }
         out::print(error.to_string());

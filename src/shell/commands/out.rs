@@ -1,6 +1,9 @@
-//! The standard output of commands.
+//! The standard output and the errors of commands.
 
+use std::fmt::Display;
 use std::io::{self, Write};
+
+use crate::redact;
 
 /// The exit code that shells report for a program killed by SIGPIPE.
 const EXIT_BROKEN_PIPE: i32 = 141;
@@ -17,6 +20,11 @@ pub fn write(bytes: &[u8]) {
 /// Writes `text` to standard output and flushes it. Exits silently if the reader has closed the pipe.
 pub fn print(text: impl AsRef<str>) {
     write(text.as_ref().as_bytes());
+}
+
+/// Writes an error to standard error, without any secret that it may quote.
+pub(crate) fn error(line: impl Display) {
+    eprintln!("{}", redact::message(&line.to_string()));
 }
 
 fn end(error: &io::Error) -> ! {

@@ -146,7 +146,7 @@ pub fn server(
 /// Reads the file of `--ringd-root-password-file`. The end of the line is not part of the password.
 pub fn read_password(path: &Path) -> Result<String, String> {
     let line = |what: &dyn std::fmt::Display| {
-        format!("--ringd-root-password-file: {}: {what}", path.display())
+        format!("--ringd-root-password-file: {}: {what}", crate::redact::secret_path(path))
     };
     let text = std::fs::read_to_string(path).map_err(|error| line(&error))?;
     let password = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
@@ -198,9 +198,9 @@ fn auth_options(config: &Config) -> Result<AuthOptions, String> {
         AuthToken::None => TokenKind::None,
         AuthToken::Jwt { method, public_key, private_key, ttl_s } => {
             let read = |path: &Option<PathBuf>| match path {
-                Some(path) => std::fs::read(path)
-                    .map(Some)
-                    .map_err(|error| format!("--auth-token: {}: {error}", path.display())),
+                Some(path) => std::fs::read(path).map(Some).map_err(|error| {
+                    format!("--auth-token: {}: {error}", crate::redact::secret_path(path))
+                }),
                 None => Ok(None),
             };
             let (public, private) = (read(public_key)?, read(private_key)?);

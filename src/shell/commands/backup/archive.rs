@@ -107,7 +107,7 @@ impl Archive {
         let bucket = ObjectBucket::for_reading(&location);
         let mut archive = Archive { bucket, identities: Identities::default() };
         for path in identities {
-            if path.to_string_lossy().starts_with("AGE-SECRET-KEY") {
+            if path.to_string_lossy().contains("AGE-SECRET-KEY") {
                 return Err("--identity takes the name of a file, not the key itself".to_owned());
             }
             let file = std::fs::read(path).map_err(|error| error.to_string());

@@ -37,7 +37,7 @@ pub fn run(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         }
         Ok(_) => ExitCode::SUCCESS,
         Err(line) => {
-            eprintln!("ringd bench: {line}");
+            out::error(format!("ringd bench: {line}"));
             ExitCode::FAILURE
         }
     }

@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use crate::ctl::print::size;
+use crate::redact;
 use crate::shell::commands::out;
 
 /// Estimated seconds to convert one gigabyte of an etcd database to ringd's format.
@@ -16,6 +17,10 @@ pub fn space_for(database_bytes: u64) -> u64 {
     database_bytes.saturating_add(database_bytes / 4).saturating_add(LOG_BYTES)
 }
 
+fn print(line: &str) {
+    out::print(redact::message(line) + "\n");
+}
+
 #[derive(Default)]
 pub struct Report {
     is_blocked: bool,
@@ -23,21 +28,21 @@ pub struct Report {
 
 impl Report {
     pub fn subject(&mut self, name: &str) {
-        out::print(format!("{name}:\n"));
+        out::print(redact::message(name) + ":\n");
     }
 
     /// Reports a problem that blocks the migration. `text` includes the remedy.
     pub fn blocks(&mut self, text: &str) {
         self.is_blocked = true;
-        out::print(format!("  BLOCKS   {text}\n"));
+        print(&format!("  BLOCKS   {text}"));
     }
 
     pub fn differs(&mut self, text: &str) {
-        out::print(format!("  differs  {text}\n"));
+        print(&format!("  differs  {text}"));
     }
 
     pub fn note(&mut self, text: &str) {
-        out::print(format!("  note     {text}\n"));
+        print(&format!("  note     {text}"));
     }
 
     pub fn needs(&mut self, who: &str, database_bytes: u64) {

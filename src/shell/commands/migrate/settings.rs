@@ -128,8 +128,10 @@ struct Variable {
 }
 
 fn of_container(container: &Value) -> Result<Start, String> {
-    let container = Container::deserialize(container)
-        .map_err(|error| format!("the container is not valid: {error}"))?;
+    // The parser's own error would quote the value, which may be a password.
+    let container = Container::deserialize(container).map_err(|_| {
+        "the container is not valid: `command` and `args` must be lists of strings, and the names and values in `env` strings"
+    })?;
     if container.env_from.is_some() {
         return Err(
             "the container has settings in `envFrom`; give a file with its variables instead"
@@ -149,8 +151,9 @@ fn of_container(container: &Value) -> Result<Start, String> {
 
 /// Extracts arguments and environment from a systemd unit or a file of variables. `read` loads an `EnvironmentFile`.
 fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result<Start, String> {
-    let split =
-        |value: &str| shlex::split(value).ok_or_else(|| format!("a quote is not closed: {value}"));
+    let split = |name: &str, value: &str| {
+        shlex::split(value).ok_or_else(|| format!("a quote is not closed in {name}"))
+    };
     let (mut command, mut env, mut files) = (String::new(), BTreeMap::new(), Vec::new());
     // `systemctl cat` names the unit's file in a comment.
     let unit = text.lines().find_map(|line| line.strip_prefix("# /")?.strip_suffix(".service"));
@@ -165,7 +168,7 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
             "EnvironmentFile" if value.contains(['%', '*']) => {
                 return Err(format!("the name {value} is not understood; give that file instead"));
             }
-            "Environment" => env.extend(assignments(&split(&value)?.join("\n"))),
+            "Environment" => env.extend(assignments(&split(&name, &value)?.join("\n"))),
             "EnvironmentFile" => files.push(value),
             _ if name.starts_with("ETCD_") => drop(env.insert(name, unquote(&value))),
             _ => {}
@@ -180,10 +183,10 @@ fn of_unit(text: &str, read: &dyn Fn(&Path) -> Result<String, String>) -> Result
         }
     }
     let mut words = Vec::new();
-    for word in split(&command)? {
+    for word in split("ExecStart", &command)? {
         // systemd splits `$NAME` into words, but keeps `${NAME}` as one argument.
         match word.strip_prefix('$').filter(|name| !name.starts_with('{')) {
-            Some(name) => words.extend(split(env.get(name).map_or("", String::as_str))?),
+            Some(name) => words.extend(split(name, env.get(name).map_or("", String::as_str))?),
             None => words.push(expand(&word, ("${", '}'), &env)),
         }
     }
@@ -224,6 +227,8 @@ fn arguments(mut words: Vec<String>) -> Result<Vec<String>, String> {
     if words.first().is_some_and(|first| !first.starts_with("--")) {
         let program = words.remove(0);
         if !["etcd", "ringd"].iter().any(|name| program.ends_with(name)) {
+            // The word may be a whole command line, with passwords.
+            let program = program.split_whitespace().next().unwrap_or_default();
             return Err(format!(
                 "etcd is started through {program}; give a file with its flags or variables instead"
             ));

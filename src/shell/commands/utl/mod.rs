@@ -136,7 +136,7 @@ pub fn run_as(name: &'static str, args: impl Iterator<Item = OsString>) -> ExitC
             ExitCode::SUCCESS
         }
         Err(Failure { code, line }) => {
-            eprintln!("Error: {line}");
+            out::error(format!("Error: {line}"));
             ExitCode::from(code)
         }
     }

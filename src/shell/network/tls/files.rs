@@ -5,6 +5,7 @@
 //! use.
 
 use crate::config::{Address, Config, Security, Url};
+use crate::redact;
 use crate::shell::disk::files;
 use crate::shell::limits::CERTIFICATE_POLL_INTERVAL;
 use crate::shell::runtime::clock::unix_ms;
@@ -304,7 +305,10 @@ impl Source {
 
     fn read(&self) -> Result<Material, String> {
         if let Some(path) = &self.secret {
-            return Material::of_secret(&read(path)?, &self.policy);
+            let bytes = std::fs::read(path).map_err(|error| {
+                format!("--ringd-join-secret-file: {}: {error}", redact::secret_path(path))
+            })?;
+            return Material::of_secret(&Content { path: show(path), bytes }, &self.policy);
         }
         let read_pair = |pair: &Option<(PathBuf, PathBuf)>| match pair {
             Some((certificate, key)) => {

@@ -1,0 +1,270 @@
+//! Keeps secrets out of messages.
+//!
+//! No error quotes the content of a file. But errors quote arguments and settings, and a user may put a secret anywhere,
+//! as in `--key-file "$(cat key.pem)"`. Two defences cover that:
+//!
+//! - Keys, tokens and credentials in URLs have a recognisable form. [`message`] removes them, and every log line and every
+//!   error of a command passes through it.
+//! - Passwords can look like anything, so their position identifies them: [`secret_path`], [`usage_error`] and
+//!   [`command_line`].
+
+use std::ffi::OsStr;
+use std::ops::Range;
+use std::path::Path;
+
+pub(crate) const HIDDEN: &str = "[hidden]";
+/// The options of the server and of all commands whose value contains a password or a token.
+const PASSWORD_OPTIONS: [&str; 8] = [
+    "auth-jwt-token",
+    "dest-password",
+    "dest-user",
+    "discovery-password",
+    "discovery-user",
+    "new-user-password",
+    "password",
+    "user",
+];
+/// The options that name a file with a secret of no particular form.
+const SECRET_FILE_OPTIONS: [&str; 3] =
+    ["auth-token", "ringd-join-secret-file", "ringd-root-password-file"];
+const FILE_EXTENSIONS: [&str; 7] = ["json", "key", "password", "pem", "pub", "secret", "txt"];
+/// Length of 24 random bytes in Base64. Shorter text cannot be told from a name.
+const RANDOM_CHARS_MIN: usize = 32;
+/// Length of `{"alg":"HS256"}` in Base64.
+const JWT_HEADER_CHARS_MIN: usize = 20;
+
+/// Finds the first secret of one form in a text.
+type Find = fn(&str) -> Option<Range<usize>>;
+
+/// Each form of secret, and the text that replaces it.
+const FORMS: [(Find, &str); 5] = [
+    (find_pem, "[hidden: the content of a PEM file]"),
+    (find_age_key, "[hidden: a secret key]"),
+    (find_jwt, "[hidden: a token]"),
+    (find_url_credentials, HIDDEN),
+    (find_random, "[hidden: it looks like a key]"),
+];
+
+/// Replaces everything in `text` that has the form of a secret. Line breaks may be real, escaped, or turned into spaces.
+pub(crate) fn message(text: &str) -> String {
+    FORMS.iter().fold(text.to_owned(), |text, (find, replacement)| {
+        let (mut out, mut rest) = (String::new(), text.as_str());
+        while let Some(secret) = find(rest) {
+            out.extend([&rest[..secret.start], replacement]);
+            rest = &rest[secret.end..];
+        }
+        out + rest
+    })
+}
+
+fn find_pem(text: &str) -> Option<Range<usize>> {
+    let start = text.find("-----BEGIN")?;
+    let last_line = text[start..].find("-----END").map_or(start, |at| start + at);
+    Some(start..end_of_value(text, last_line))
+}
+
+fn find_age_key(text: &str) -> Option<Range<usize>> {
+    const PREFIX: &str = "AGE-SECRET-KEY-";
+    let upper = text.to_ascii_uppercase();
+    // Messages name the expected form as `AGE-SECRET-KEY-...`.
+    let mut starts = upper.match_indices(PREFIX).map(|(at, _)| at);
+    let start = starts.find(|at| !text[at + PREFIX.len()..].starts_with("..."))?;
+    Some(start..end_of_value(text, start))
+}
+
+/// A JSON Web Token begins with `{"` in Base64.
+fn find_jwt(text: &str) -> Option<Range<usize>> {
+    let is_header = |word: &Range<usize>| {
+        word.len() >= JWT_HEADER_CHARS_MIN && text[word.start..].starts_with("eyJ")
+    };
+    let header = words(text, |it| it.is_ascii_alphanumeric()).find(is_header)?;
+    Some(header.start..end_of_value(text, header.end))
+}
+
+/// Where the value around `from` ends: messages put a value in quotes, or a colon after it.
+fn end_of_value(text: &str, from: usize) -> usize {
+    let ends = ["\"", "'", ": "].iter().filter_map(|end| text[from..].find(end));
+    ends.min().map_or(text.len(), |at| from + at)
+}
+
+/// Finds what precedes the `@` in `SCHEME://NAME:PASSWORD@HOST`, `SCHEME://TOKEN@HOST` or `NAME:PASSWORD@HOST:PORT`.
+fn find_url_credentials(text: &str) -> Option<Range<usize>> {
+    words(text, |it| !it.is_whitespace() && !"\"',".contains(it)).find_map(|word| {
+        let (before, host) = text[word.clone()].rsplit_once('@')?;
+        let credentials = match before.split_once("://") {
+            Some((_, credentials)) => credentials,
+            None if before.contains(':') && host.contains(':') => before,
+            None => return None,
+        };
+        let (end, is_path) = (word.start + before.len(), credentials.starts_with('/'));
+        (!credentials.is_empty() && !is_path).then(|| end - credentials.len()..end)
+    })
+}
+
+/// Finds a key without its markers, or a token. The rest of the value goes with it, since its last line may be short.
+fn find_random(text: &str) -> Option<Range<usize>> {
+    let is_random = |word: &Range<usize>| {
+        let word = &text.as_bytes()[word.clone()];
+        let count = |is: fn(&u8) -> bool| word.iter().filter(|byte| is(byte)).count();
+        let [upper, lower, digits] =
+            [u8::is_ascii_uppercase, u8::is_ascii_lowercase, u8::is_ascii_digit].map(count);
+        // Two fifths of random Base64 are capitals, far more than in paths and names. Constants have no small letters.
+        let is_base64 = upper * 5 >= word.len() && lower * 10 >= word.len();
+        let is_bech32 = lower == 0
+            && count(u8::is_ascii_hexdigit) < upper + digits
+            && word
+                .split(|byte| !byte.is_ascii_alphanumeric())
+                .any(|it| it.len() >= RANDOM_CHARS_MIN);
+        word.len() >= RANDOM_CHARS_MIN && digits > 0 && (is_base64 || is_bech32)
+    };
+    let word =
+        words(text, |it| it.is_ascii_alphanumeric() || "+/-_".contains(it)).find(is_random)?;
+    Some(word.start..end_of_value(text, word.end))
+}
+
+/// The positions of the longest runs of characters for which `is_part` holds.
+fn words(text: &str, is_part: fn(char) -> bool) -> impl Iterator<Item = Range<usize>> {
+    let mut end = 0;
+    std::iter::from_fn(move || {
+        let start = end + text[end..].find(is_part)?;
+        end = text[start..].find(|it| !is_part(it)).map_or(text.len(), |at| start + at);
+        Some(start..end)
+    })
+}
+
+/// Names a secret's file that cannot be read. The user may have given the secret instead of its file, so the name is shown
+/// only if it is evidently a path: it has a usual extension, or begins like `./` or `/etc`.
+pub(crate) fn secret_path(path: &Path) -> String {
+    let text = path.to_string_lossy();
+    let is_plain = text.chars().all(|it| it.is_alphanumeric() || "/.-_~@ ".contains(it));
+    let has_extension =
+        path.extension().is_some_and(|it| FILE_EXTENSIONS.iter().any(|known| it == *known));
+    let top = text.strip_prefix('/').and_then(|rest| rest.split('/').next());
+    let is_absolute = top.is_some_and(|name| {
+        name.len() >= 3 && name.bytes().all(|it| it.is_ascii_lowercase() || it == b'-')
+    });
+    let is_relative = ["./", "../", "~/"].iter().any(|start| text.starts_with(start));
+    if is_plain && (has_extension || is_absolute || is_relative) {
+        return text.into_owned();
+    }
+    "[hidden: it may be the secret instead of a file name]".to_owned()
+}
+
+/// Whether `text` has the form of a setting's name, so that a message may call it unknown.
+pub(crate) fn is_name(text: &str) -> bool {
+    let is_word = |word: &str| {
+        word.bytes().all(|it| it.is_ascii_alphabetic()) || ["v2", "v3"].contains(&word)
+    };
+    text.split(['-', '_']).all(is_word)
+}
+
+/// Removes from a parser's `error` the parts of a password that wrong quoting has put elsewhere in `args`: in the argument
+/// after the option's value, or in the option's name.
+pub(crate) fn usage_error(error: &str, args: &[impl AsRef<OsStr>]) -> String {
+    let args: Vec<_> = args.iter().map(|arg| arg.as_ref().to_string_lossy()).collect();
+    let mut error = error.to_owned();
+    for (at, arg) in args.iter().enumerate() {
+        let Some((name, rest)) = option(arg) else { continue };
+        if !PASSWORD_OPTIONS.contains(&name) && !SECRET_FILE_OPTIONS.contains(&name) {
+            continue;
+        }
+        if !rest.is_empty() && !rest.starts_with('=') {
+            // A parser takes everything up to the first `=` for the name.
+            let rest = rest.split('=').next().unwrap_or(rest);
+            error = error.replace(&format!("-{name}{rest}"), &format!("-{name} {HIDDEN}"));
+        }
+        let after_value = args.get(at + if rest.is_empty() { 2 } else { 1 });
+        if let Some(word) = after_value.filter(|word| !word.starts_with("--")) {
+            let hidden = format!("[hidden: the argument after the value of --{name}]");
+            error =
+                error.replace(&format!("{word:?}"), &hidden).replace(&format!("'{word}'"), &hidden);
+        }
+    }
+    message(&error)
+}
+
+/// A valid command line without its passwords.
+pub(crate) fn command_line(args: &[String]) -> Vec<String> {
+    let mut is_password = false;
+    let redact = |arg: &String| match option(arg) {
+        _ if std::mem::take(&mut is_password) => HIDDEN.to_owned(),
+        Some((name, "")) if PASSWORD_OPTIONS.contains(&name) => {
+            is_password = true;
+            arg.clone()
+        }
+        Some((name, _)) if PASSWORD_OPTIONS.contains(&name) => format!("--{name}={HIDDEN}"),
+        _ => message(arg),
+    };
+    args.iter().map(redact).collect()
+}
+
+/// Splits `--NAME…` into the name and what follows it.
+fn option(arg: &str) -> Option<(&str, &str)> {
+    let body = arg.strip_prefix('-')?.trim_start_matches('-');
+    Some(body.split_at(
+        body.find(|it: char| !it.is_ascii_lowercase() && it != '-').unwrap_or(body.len()),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn secrets_are_replaced_and_the_cause_stays() {
+        for (text, redacted) in [
+            (
+                "open -----BEGIN K-----\nab\n-----END K-----\n: gone",
+                "open [hidden: the content of a PEM file]: gone",
+            ),
+            (
+                r#"value "-----BEGIN K-----\nab" is bad"#,
+                r#"value "[hidden: the content of a PEM file]" is bad"#,
+            ),
+            ("# a\nAGE-SECRET-KEY-1AB!CD: gone", "# a\n[hidden: a secret key]: gone"),
+            ("a=http://a:1,b=http://me:p/w@d@b:1 x", "a=http://a:1,b=http://[hidden]@b:1 x"),
+            ("endpoint \"me:pw@b:1\"", "endpoint \"[hidden]@b:1\""),
+            (
+                "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEH ab==: gone",
+                "[hidden: it looks like a key]: gone",
+            ),
+        ] {
+            assert_eq!(message(text), redacted);
+        }
+    }
+
+    #[test]
+    fn ordinary_messages_stay_as_they_are() {
+        for text in [
+            "/tmp/.tmpABCDE1/data/member/wal/0000000000000001.log: No such file",
+            "/Users/Jo/Documents/Projects/Etcd3/certificates/server",
+            "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256 is unknown",
+            "unix:///run/etcd@1.sock, unix://@name, jo@example.com: ü",
+            "expected AGE-SECRET-KEY-...",
+            "age1n59p6vssczz56agze72y3h9c6w8qsuhnvy40jaqvf9xxj3xkjassqknzpy",
+            "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855",
+        ] {
+            assert_eq!(message(text), text);
+        }
+    }
+
+    #[test]
+    fn name_of_a_secret_file_is_shown_only_if_it_is_evidently_a_path() {
+        let is_shown = |text: &str| secret_path(Path::new(text)) == text;
+        assert!(
+            ["/etc/ringd/jion", "./root", "certs/jwt.key", "root.txt"].into_iter().all(is_shown)
+        );
+        assert!(
+            !["hunter2", "a b", "/Xy3/abc", "/abc/def=", "0f3a9c", "a.b"].into_iter().any(is_shown)
+        );
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_text_can_be_redacted(
+            text in "(-----BEGIN|-----END|AGE-SECRET-KEY-|://|--user|[@:\"' ,=ßİ]|[a-zA-Z0-9]{1,40}){0,12}"
+        ) {
+            usage_error(&text, &text.split(' ').collect::<Vec<_>>());
+        }
+    }
+}
