@@ -16,8 +16,8 @@ use crate::server::{skip, tool};
 use crate::traffic::{OTHERS, Traffic};
 use crate::{block_on, rounds};
 
-/// The commits of 0.1.0 and 0.2.0. `tests/tools/build-release` has the same list.
-const RELEASES: [&str; 2] = ["0a01d17", "822dbac"];
+/// The commits of 0.1.0, 0.2.0 and 0.3.0. `tests/tools/build-release` has the same list.
+const RELEASES: [&str; 3] = ["0a01d17", "822dbac", "b46aeed"];
 const MEMBERS: usize = 3;
 /// Flags for a short log, so that a member that is down for a while needs a snapshot, from the old or the new release.
 const ARGS: &[&str] = &[
@@ -280,9 +280,9 @@ fn earlier_releases_reject_a_store_with_a_newer_format() {
     let Some(releases) = releases_or_skip(test) else { return };
     let mut random = seeded::Random::new(1);
     expect_rejection(&releases[0], random.bytes(5_000), "format version 2");
-    releases
-        .iter()
-        .for_each(|release| expect_rejection(release, random.document(5_000), "format version 3"));
+    for release in &releases[..2] {
+        expect_rejection(release, random.document(5_000), "format version 3");
+    }
 }
 
 /// Puts `value` under one fixed key at the first member, and returns the value that it replaces.

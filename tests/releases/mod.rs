@@ -7,11 +7,13 @@
 //! - `killed`: a member that was killed during writes;
 //! - `lagging`: three members, one of which is so far behind that it needs a snapshot.
 //!
+//! From 0.3.0 on, `backup.tar.gz` is an archive of the continuous backup, which `tests/crash/backup/formats.rs` restores.
+//!
 //! Members dial the peer addresses stored in their data. These are fixed loopback addresses, which a test reserves
 //! before it uses them.
 
 mod admin;
-mod archive;
+pub mod archive;
 mod contents;
 mod formats;
 mod requests;
@@ -228,7 +230,7 @@ async fn compare(cluster: &Cluster, expected: &str) {
 }
 
 /// Returns the folders of all releases.
-fn releases() -> Vec<PathBuf> {
+pub fn releases() -> Vec<PathBuf> {
     let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/releases");
     let entries = fs::read_dir(here).expect("this folder").map(|entry| entry.expect("an entry"));
     let mut releases: Vec<_> = entries.map(|entry| entry.path()).filter(|at| at.is_dir()).collect();
@@ -253,7 +255,7 @@ fn cluster_with_lagging_member_starts_from_data_of_earlier_releases() {
 }
 
 /// Environment variable that `tests/releases/make` sets to the output folder for a release's archives.
-const MAKE: &str = "RINGD_RELEASE_FOLDER";
+pub const MAKE: &str = "RINGD_RELEASE_FOLDER";
 
 #[test]
 fn current_build_can_create_data_samples_for_upgrade_tests() {
