@@ -133,7 +133,7 @@ fn recover(
         .first_id_by_clock(&applier, unix_ms)
         .unwrap_or_else(|| ClockId { id: recovered.first_id(&applier, random), wait_ms: 0 });
     options.first_id = id;
-    let log = wal::Writer::new(settings.wal.clone(), log);
+    let log = wal::Writer::new(settings.wal, log);
     let node = Node::new(applier, log, recovered, options, now_ms);
     Ok((node.map_err(|error| Failure::at(&name, &error))?, wait_ms))
 }

@@ -12,6 +12,7 @@ use crate::autopilot::{Cause, Health, Report, Resize, Situation, State, Step, Vi
 use crate::membership::{Change, ProposedChange};
 use crate::mutants::{self, OldRule};
 use crate::node::Refusal;
+use crate::node::integrity::replacement::Condition;
 use crate::node::limits::{GONE_MS, OBSTACLE_LOG_MS, REPORT_INTERVAL_MS, REPORT_KEPT_MS};
 use crate::node::{History, Node, StopReason, cluster::members};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
@@ -237,7 +238,10 @@ impl Node {
             return Ok(());
         }
         if !self.is_informed() {
-            return Err(Refusal::Later);
+            // Before its first commit in a term, Raft refuses the change itself.
+            let has_committed =
+                self.raft.term_at(self.raft.commit_index()) == Some(self.raft.term());
+            return if has_committed { Err(Refusal::Later) } else { Ok(()) };
         }
         if let Some(ended) = self.applier.spec().without_open_repairs(&self.applier.cluster) {
             self.take_step(Step::Store(ended));
@@ -390,8 +394,9 @@ impl Node {
                 self.now_ms - self.cluster.autopilot.running_ms.get(&id).unwrap_or(&self.now_ms);
             let is_heard = self.is_heard(NodeId(id));
             let report = self.cluster.autopilot.reports.get(&id).map(|(report, _)| report);
-            let is_sound =
-                !is_damaged && (!member.is_learner || self.is_confirmed_copy(NodeId(id)));
+            let is_sound = !is_damaged
+                && self.store_condition(NodeId(id)) == Condition::Sound
+                && (!member.is_learner || self.is_confirmed_copy(NodeId(id)));
             Health {
                 member,
                 is_healthy: is_heard && self.raft.is_following(NodeId(id)) && is_sound,
