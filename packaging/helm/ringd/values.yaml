@@ -26,7 +26,7 @@ extraVolumeMounts: []
 
 # Neither can change after the installation.
 storage:
-  # A member that is repaired or joins anew keeps one copy of its old data, so this must hold the data twice, and the log.
+  # A member that is repaired or joins anew keeps a copy of its old data, so this must hold the data twice, and the log.
   size: 8Gi
   # If empty, the default class.
   className: ""
@@ -69,8 +69,9 @@ backup:
   retention: 7d
   # A secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   credentialsSecret: ""
-  # What to do if all members are empty and the URL has data: latest, the ID of a timeline, or none for an empty
-  # cluster. If empty, the members stop. With recipients, the secret NAME-backup-key must have the secret key as
+  # What to do if all members are empty: latest, which waits for a backup; if-present; the ID of a timeline; or none
+  # for an empty cluster. Without a value, the members stop if the URL has data.
+  # With recipients, the secret NAME-backup-key must have the secret key as
   # backup.key. A change restarts no pod.
   restore: ""
 

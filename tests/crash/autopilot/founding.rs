@@ -91,3 +91,37 @@ fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
     managed.launch_first();
     managed.cluster.wait_for_line(0, "timelines that do not follow each other");
 }
+
+#[test]
+fn latest_waits_for_a_backup_and_if_present_does_not() {
+    let mut managed = Managed::stopped(1, 1);
+    let url = format!("--ringd-backup-url=file://{}", managed.path("archive").display());
+    managed.flags = vec![url.clone(), "--ringd-restore-backup=latest".to_owned()];
+    managed.launch(0);
+    managed.wait_for_reason(0, "waiting for the backup: it has no data");
+    managed.cluster.kill(0);
+    managed.flags = vec![url, "--ringd-restore-backup=if-present".to_owned()];
+    managed.launch(0);
+    managed.wait_for_voters(&[0]);
+}
+
+#[test]
+fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_one() {
+    let mut managed = Managed::start(3, 3);
+    ctl(&managed.cluster, 1, "put a 1").unwrap();
+    (1..3).for_each(|at| managed.cluster.kill(at));
+    managed.wipe(0);
+    (managed.size, managed.listed) = (1, 1);
+    managed.launch(0);
+    managed.wait_for_voters(&[0]);
+    (managed.size, managed.listed) = (3, 3);
+    (1..3).for_each(|at| managed.launch(at));
+    for (at, alarm) in [(0, "alarm:4"), (0, "CORRUPT"), (1, "alarm:4")] {
+        eventually(alarm, || {
+            ctl(&managed.cluster, at, "alarm list").ok().filter(|it| it.contains(alarm))
+        });
+    }
+    ctl(&managed.cluster, 1, "put b 1").unwrap();
+    assert_eq!(ctl(&managed.cluster, 2, "get a").unwrap(), "a\n1\n");
+    assert!(ctl(&managed.cluster, 0, "put b 1").is_err());
+}

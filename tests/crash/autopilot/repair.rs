@@ -52,20 +52,23 @@ fn rot_log(dir: &Path) {
         .for_each(|path| flip(&path, 4096 + 40));
 }
 
+/// Waits until the member `at` has replaced its store, and prints how long that took.
+#[track_caller]
+fn wait_for_new_store(cluster: &Cluster, at: usize, what: &str) {
+    let begun = Instant::now();
+    cluster.wait_for_line(at, "StoreReplaced");
+    wait_for_voters(cluster, &[0, 1, 2]);
+    println!("{what} is sound again after {:.1} s", begun.elapsed().as_secs_f64());
+}
+
 #[test]
-fn damaged_member_is_repaired_while_clients_of_the_others_see_no_error() {
+fn damaged_store_is_replaced_in_place_while_clients_of_the_others_see_no_error() {
     let mut cluster = start(&[]);
-    let traffic = traffic(&cluster, &[0, 1]);
-    for what in
-        ["a member with a damaged page", "a member with a damaged log", "a member with a cut store"]
-    {
-        assert_eq!(ctl(&cluster, 0, "alarm list").unwrap(), "");
-        let old = block_on(cluster.id(2));
+    let (traffic, members) = (traffic(&cluster, &[0, 1]), member_list(&cluster, 0));
+    for what in ["a member with a damaged page", "a member with a cut store"] {
         stop(&mut cluster, 2);
-        match what {
-            _ if what.ends_with("page") => rot_values(&cluster, 2),
-            _ if what.ends_with("log") => rot_log(&cluster.data_dir(2).join("member/ringd/wal")),
-            _ => {}
+        if what.ends_with("page") {
+            rot_values(&cluster, 2);
         }
         cluster.launch(2);
         if what.ends_with("store") {
@@ -73,16 +76,89 @@ fn damaged_member_is_repaired_while_clients_of_the_others_see_no_error() {
             let store = OpenOptions::new().write(true).open(store_of(&cluster, 2));
             store.and_then(|store| store.set_len(3 * 8192)).expect("the store is cut");
         }
-        wait_for_successor(&cluster, 2, old, what);
-        let aside = output(ringd().arg("check").arg(cluster.data_dir(2).join("member/aside")));
-        assert!(aside.is_err(), "the damaged files are kept: {aside:?}");
+        wait_for_new_store(&cluster, 2, what);
+        assert_eq!(ctl(&cluster, 0, "alarm list").unwrap(), "");
     }
+    assert_eq!(member_list(&cluster, 0), members);
+    expect_no_errors(traffic);
+    block_on(cluster.expect_equal_hashes());
+}
+
+#[test]
+fn two_damaged_stores_are_replaced_from_the_third() {
+    let mut cluster = start(&[]);
+    let members = member_list(&cluster, 0);
+    ctl(&cluster, 0, "put a 1").unwrap();
+    (1..3).for_each(|at| stop(&mut cluster, at));
+    for at in 1..3 {
+        std::fs::write(store_of(&cluster, at), [0; 8192]).expect("the store is overwritten");
+        cluster.launch(at);
+    }
+    (1..3).for_each(|at| wait_for_new_store(&cluster, at, "a member without a store"));
+    assert_eq!(ctl(&cluster, 2, "get a").unwrap(), "a\n1\n");
+    assert_eq!(member_list(&cluster, 0), members);
+}
+
+#[test]
+fn member_with_a_damaged_log_is_replaced_on_request_while_clients_of_the_others_see_no_error() {
+    let mut cluster = start(&["--ringd-repair=true"]);
+    let traffic = traffic(&cluster, &[0, 1]);
+    for aside in ["aside", "aside-2", "aside-3"] {
+        assert_eq!(ctl(&cluster, 0, "alarm list").unwrap(), "");
+        let old = block_on(cluster.id(2));
+        stop(&mut cluster, 2);
+        rot_log(&cluster.data_dir(2).join("member/ringd/wal"));
+        cluster.launch(2);
+        wait_for_successor(&cluster, 2, old, "a member with a damaged log");
+        assert!(cluster.data_dir(2).join("member").join(aside).join("member/ringd/store").exists());
+    }
+    let first = output(ringd().arg("check").arg(cluster.data_dir(2).join("member/aside")));
+    assert!(first.unwrap_err().contains("damaged"), "the damaged files are kept");
     wait_for_voters(&cluster, &[0, 1, 2]);
     assert!(ctl(&cluster, 0, "alarm list").unwrap().ends_with(" alarm:3\n"));
     assert!(cluster.metrics(1).contains("ringd_recent_repairs 3\n"));
+    assert!(cluster.metrics(1).contains("ringd_aside_bytes 0\n"));
+    assert!(!cluster.metrics(2).contains("ringd_aside_bytes 0\n"));
     assert!(get(&cluster, 0, "/health").contains(" 200 "));
     expect_no_errors(traffic);
     block_on(cluster.expect_equal_hashes());
+}
+
+#[test]
+fn member_with_a_damaged_log_is_suspended_and_resumes_when_the_log_verifies() {
+    let mut cluster = start(&[]);
+    let members = member_list(&cluster, 0);
+    stop(&mut cluster, 2);
+    rot_log(&cluster.data_dir(2).join("member/ringd/wal"));
+    cluster.launch(2);
+    cluster.wait_for_line(2, "this member is suspended");
+    cluster.wait_for_line(2, "ReadAgain");
+    assert_eq!(member_list(&cluster, 0), members);
+    // The same flip again makes the bytes right.
+    rot_log(&cluster.data_dir(2).join("member/ringd/wal"));
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    assert_eq!(member_list(&cluster, 0), members);
+}
+
+#[test]
+fn rolled_back_member_never_votes_again() {
+    let mut cluster = start(&[]);
+    let (dir, saved) = (cluster.data_dir(2), TempDir::new().expect("a temporary directory"));
+    stop(&mut cluster, 2);
+    output(Command::new("cp").arg("-a").arg(dir.join("member")).arg(saved.path())).unwrap();
+    cluster.launch(2);
+    eventually("a write", || ctl(&cluster, 2, "put a 1").ok());
+    stop(&mut cluster, 2);
+    std::fs::remove_dir_all(dir.join("member")).expect("removed");
+    output(Command::new("cp").arg("-a").arg(saved.path().join("member")).arg(&dir)).unwrap();
+    for is_alone in [false, true] {
+        if is_alone {
+            (0..2).for_each(|at| cluster.kill(at));
+        }
+        cluster.launch(2);
+        cluster.wait_for_line(2, "must never vote again");
+        assert_eq!(cluster.wait_end(2).code(), Some(1));
+    }
 }
 
 #[test]
@@ -99,23 +175,6 @@ fn member_with_a_separate_log_directory_is_repaired() {
     managed.launch(2);
     wait_for_successor(&managed.cluster, 2, old, "the member");
     assert!(managed.path("log2/aside/format").exists());
-}
-
-#[test]
-fn damaged_member_keeps_its_vote_until_the_others_are_a_majority() {
-    let mut cluster = start(&[]);
-    let old = block_on(cluster.id(2));
-    [1, 2].into_iter().for_each(|at| stop(&mut cluster, at));
-    rot_values(&cluster, 2);
-    cluster.launch(2);
-    eventually("CORRUPT is raised", || {
-        ctl(&cluster, 0, "alarm list").ok().filter(|it| it.contains("CORRUPT"))
-    });
-    assert_eq!(block_on(cluster.id(2)), old);
-
-    cluster.launch(1);
-    wait_for_successor(&cluster, 2, old, "the member");
-    ctl(&cluster, 2, "put a 1").unwrap();
 }
 
 #[test]
