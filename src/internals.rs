@@ -4,3 +4,36 @@
 pub use crate::mutants::old_rules::OldRule;
 #[cfg(feature = "mutants")]
 pub use crate::mutants::old_rules::set as set_old_rules;
+
+pub use crate::member::{bootstrap, failure, life, open, serving, settings, volume, waiting};
+
+use crate::node::Node;
+use crate::raft::NodeId;
+
+/// The type of the alarm for a second cluster or a forked history.
+pub const SPLIT_ALARM: i32 = crate::autopilot::SPLIT_ALARM;
+
+/// False while the member runs from its outline.
+pub fn has_store(node: &Node) -> bool {
+    node.has_store()
+}
+
+/// Whether the store that is being installed was asked for by a person.
+pub fn keeps_replaced_store(node: &Node) -> bool {
+    node.keeps_replaced_store()
+}
+
+/// Does what `ringd repair` asks of a member. Returns whether it has agreed.
+pub fn request_store_replacement(node: &mut Node, source: NodeId) -> bool {
+    node.request_store_replacement(source).is_ok()
+}
+
+/// The token of the latest start of the member `id` in the node's applied state.
+pub fn stored_token(node: &Node, id: u64) -> Option<u64> {
+    node.applier.starts().of(id).map(|start| start.token)
+}
+
+/// Whether the member refuses a peer because their committed entries differ.
+pub fn knows_of_fork(node: &Node) -> bool {
+    node.forked_members().next().is_some()
+}

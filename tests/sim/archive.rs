@@ -58,6 +58,8 @@ pub struct Archive {
     /// How many of a thousand requests fail now.
     failures: u64,
     deleted: u64,
+    /// Whether a founder finds nothing, because the volume is not mounted yet.
+    pub is_unmounted: bool,
     /// The highest index that a member has reported as restorable.
     reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
@@ -73,6 +75,7 @@ impl Archive {
             random: Concern::Archive.random(seed, 0),
             failures: 0,
             deleted: 0,
+            is_unmounted: false,
             reported: 0,
             applied_ms: BTreeMap::new(),
         }
@@ -98,6 +101,12 @@ impl Archive {
         let result = check(self);
         self.failures = failures;
         result
+    }
+
+    /// Restores the latest state.
+    pub fn latest(&mut self) -> Result<ringd::apply::Applier, String> {
+        let (_, plan) = self.choose(Target::Latest)?;
+        Ok(self.reliably(|archive| archive.restore(&plan))?.applier)
     }
 
     fn chains(&mut self) -> Vec<Chain> {
@@ -198,8 +207,10 @@ impl World {
     }
 
     pub fn set_wall_clock(&mut self, id: u64) {
-        if self.params.backs_up {
-            let (unix_ms, own_ms) = (wall_clock(id, self.now_us), self.own_ms(id));
+        if self.params.backs_up || self.params.life.is_some() {
+            let unix_ms =
+                wall_clock(id, self.now_us).saturating_add_signed(self.members[&id].wall_jump_ms);
+            let own_ms = self.own_ms(id);
             self.process(id).server.set_wall_clock(unix_ms, own_ms);
         }
     }
@@ -240,6 +251,9 @@ impl World {
         if self.is_healed || archive.random.one_in(3) {
             archive.failures =
                 if self.is_healed { 0 } else { archive.random.pick(&[0, 0, 50, 300, 1_000]) };
+        }
+        if !self.params.has_model() {
+            return;
         }
         let (chains, reported) = (archive.chains(), archive.reported);
         let last = chains.iter().map(Chain::last_index).max().unwrap_or(0);
@@ -305,7 +319,14 @@ impl World {
             Target::Index(wanted) => index == wanted,
             Target::Latest => true,
         };
-        if is_right { Ok(index) } else { Err(format!("index {index} is another moment")) }
+        if is_right {
+            Ok(index)
+        } else {
+            Err(format!(
+                "index {index} is another moment: applied at {applied_ms}, dated {}",
+                replay.ms()
+            ))
+        }
     }
 
     fn find_backup_behind(&self) -> Check {

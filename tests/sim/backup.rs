@@ -3,6 +3,7 @@
 use ringd::apply::export::{self, Export, Item};
 use ringd::apply::import::{self, Import, NewIdentity};
 use ringd::apply::{self, Applier, FOUNDING_INDEX};
+use ringd::membership::Cluster;
 use ringd::store::{self, Store};
 
 use crate::member::{LEASE_TTL_MIN_S, Member};
@@ -37,6 +38,11 @@ impl Backup {
 
     /// Replaces the data of the stopped `member` with this backup, as `ringd snapshot restore` does.
     pub fn restore(&self, member: &mut Member) {
+        let (founders, id, _) = member.initial.clone();
+        self.restore_as(member, &founders, id);
+    }
+
+    pub fn restore_as(&self, member: &mut Member, cluster: &Cluster, member_id: u64) {
         member.wipe();
         let (map, len) = member.store_disk.map();
         let mut store = Store::open(map, len, store::Options::default()).expect("a new store");
@@ -46,8 +52,8 @@ impl Backup {
             import.entry(&mut store, bucket.as_bytes(), key, value).expect("a sound backup");
         }
         let becomes = NewIdentity {
-            cluster: &member.founders(),
-            member_id: member.id,
+            cluster,
+            member_id,
             position: (FOUNDING_INDEX, 1),
             configuration: None,
             versions: import::Versions::default(),
@@ -59,14 +65,9 @@ impl Backup {
             level_max: member.level_max,
         };
         let mut applier =
-            Applier::open(store, member.founders(), member.id, options, 0).expect("a sound store");
+            Applier::open(store, cluster.clone(), member_id, options, 0).expect("a sound store");
         applier.set_origin(self.digest.0).expect("a sound store");
-        let store = &mut applier.store;
-        store.begin_checkpoint();
-        while let Some((id, op)) = store.next_op() {
-            member.store_disk.start(id, op, &mut member.random);
-            member.store_disk.complete(id);
-            store.op_done(id);
-        }
+        member.store_disk.checkpoint(&mut applier.store, &mut member.random);
+        member.has_data = true;
     }
 }

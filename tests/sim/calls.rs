@@ -73,7 +73,8 @@ impl World {
     // The server's side.
 
     pub fn reach_member(&mut self, id: u64, conn: Conn, sent: Sent) {
-        match self.members.get(&id).and_then(|member| member.process.as_ref()) {
+        let member = self.members.get(&id).filter(|member| member.trusts_until_us <= self.now_us);
+        match member.and_then(|member| member.process.as_ref()) {
             Some(process) if process.is_open => self.input(id, Input::Client(conn, sent)),
             _ => self.send_to_client(conn, None),
         }
@@ -203,7 +204,9 @@ impl World {
         ids.retain(|id| Some(*id) != self.avoided_by_clients && !self.members[id].is_in_minority);
         if self.clients_stop {
             // All watches must catch up now, and a learner serves no watches.
-            ids.retain(|id| self.committed_history.model.members.get(id) != Some(&true));
+            ids.retain(|id| {
+                self.committed_history.model.members.get(&self.members[id].facts.id) != Some(&true)
+            });
         }
         self.last_conn += 1;
         let conn = self.last_conn;

@@ -38,7 +38,7 @@ impl World {
         }
         let mut full = false;
         match &op {
-            SnapshotOp::Create if member.store_disk.is_full => full = true,
+            SnapshotOp::Create if member.free_bytes() < member.store_disk.len() => full = true,
             SnapshotOp::Create => {
                 let store_id = member.random.next_u64() ^ seed;
                 let image = store::initial_image(&store::Options { store_id });
@@ -51,7 +51,15 @@ impl World {
                 full = disk.complete(*op) == Done::NoSpace;
             }
             SnapshotOp::Install => {
-                member.store_disk = member.incoming.take().expect("created before");
+                let is_kept = member.node().is_some_and(ringd::internals::keeps_replaced_store);
+                self.life
+                    .shelved
+                    .extend(is_kept.then(|| member.image(&mut crate::random::Random::new(0))));
+                let mut new = member.incoming.take().expect("created before");
+                new.has_had_damage = member.store_disk.has_had_damage;
+                member.process.as_mut().expect("it runs").had_damaged_file |=
+                    member.store_disk.is_damaged();
+                member.store_disk = new;
             }
             SnapshotOp::Discard | SnapshotOp::Import(_) => member.incoming = None,
         }

@@ -89,6 +89,8 @@ pub struct CommittedHistory {
     /// Log index of the entry that gives this cluster a unique ID, which tells it apart from other clusters
     /// bootstrapped with the same flags. `None` until that entry is committed.
     pub history_id_index: Option<u64>,
+    /// Whether the run damages disks and moves hosts. Otherwise CORRUPT and new addresses are errors.
+    pub may_be_damaged: bool,
 }
 
 /// The log index that stands for the cluster's bootstrap. No log contains an entry with this index; real entries start
@@ -109,6 +111,7 @@ impl CommittedHistory {
         CommittedHistory {
             lease_changes: model.leases.iter().map(granted).collect(),
             history_id_index: None,
+            may_be_damaged: false,
             founded: model.summary(),
             model,
             entries: FxHashMap::default(),
@@ -264,6 +267,7 @@ impl CommittedHistory {
         }
         if request.action == AlarmAction::Activate as i32
             && request.alarm == AlarmType::Corrupt as i32
+            && !self.may_be_damaged
         {
             return Err(format!("CORRUPT is raised for member {} at {index}", request.member_id));
         }
@@ -295,6 +299,9 @@ impl CommittedHistory {
             }
             Change::Promote(id) => MemberChange::Promote(id),
             Change::Remove(id) => MemberChange::Remove(id),
+            Change::UpdatePeerUrls { .. } if self.may_be_damaged => {
+                return Ok(Ok(ModelResponse::Nothing));
+            }
             other => return Err(format!("nobody asked for {other:?}")),
         };
         Ok(self.model.change_members(&change).map(|()| ModelResponse::Nothing))

@@ -138,7 +138,7 @@ impl World {
         self.plan(self.now_us + delay_us, 0, Event::Disaster(next.expect("it has a delay")));
     }
 
-    fn member(&mut self, id: u64) -> &mut Member {
+    pub fn member(&mut self, id: u64) -> &mut Member {
         self.members.get_mut(&id).expect("a member")
     }
 
@@ -298,12 +298,16 @@ impl World {
     }
 
     /// Returns member `id`, together with the committed entries and the Raft invariant checker of its cluster. After a
-    /// loss of disks or a restore, the members can be split into two clusters with unrelated logs.
+    /// loss of disks or a restore, the members can be split into two clusters with unrelated logs. Returns
+    /// `None` if no model describes the member.
     pub fn history_of(
         &mut self,
         id: u64,
     ) -> Option<(&mut Member, &mut CommittedHistory, &mut RaftInvariants)> {
-        let member = self.members.get_mut(&id)?;
+        let member = self.members.get_mut(&id).filter(|_| self.params.has_model())?;
+        if member.is_stray || member.facts.is_known_copy {
+            return None;
+        }
         Some(match self.minority.as_mut().filter(|_| member.is_in_minority) {
             Some(Minority { committed_history, invariants }) => {
                 (member, committed_history, invariants)
@@ -316,6 +320,9 @@ impl World {
     /// unrelated logs. A member must never refuse a peer of its own cluster. With `is_quiescent` (faults and client
     /// requests have ended), it must also refuse every peer of the other cluster.
     pub fn check_refusals(&self, is_quiescent: bool) -> Check {
+        if !self.params.has_model() {
+            return Ok(());
+        }
         // A member learns that a peer was restored only from their next connection.
         let may_be_outdated =
             !is_quiescent && self.params.disaster == Some(Disaster::RollingRestore);
@@ -325,6 +332,9 @@ impl World {
                 self.members.values().filter(|other| other.is_in_minority != member.is_in_minority);
             let expected: Vec<u64> = others.map(|other| other.id).collect();
             let refused: Vec<_> = process.server.node().other_histories().collect();
+            if ringd::internals::knows_of_fork(process.server.node()) {
+                return Err(format!("member {id} takes its history for forked"));
+            }
             let is_wrong = refused.iter().any(|(other, _)| !expected.contains(&other.0));
             if (is_wrong && !may_be_outdated) || (is_quiescent && refused.len() != expected.len()) {
                 return Err(format!(
@@ -347,7 +357,7 @@ impl World {
             let process = member.process.as_mut().expect("everybody runs");
             process
                 .compare_all(committed_history)
-                .map_err(|error| format!("member {id}: {error}"))?;
+                .map_err(|error| format!("member {id}: {}", String::from(error)))?;
             let node = process.server.node();
             node.applier.store.check().map_err(|error| format!("member {id}: {error}"))?;
             if node.applier.applied_index() < member.kept_index {

@@ -24,7 +24,16 @@ pub enum Done {
     NoSpace,
 }
 
-#[derive(Default)]
+/// A flipped bit.
+#[derive(Clone, Copy)]
+struct Flip {
+    offset: usize,
+    mask: u8,
+    /// False if reads are wrong only for a while.
+    is_lasting: bool,
+}
+
+#[derive(Clone, Default)]
 pub struct LogDisk {
     files: BTreeMap<SegmentId, Vec<u8>>,
     /// Contents of the files of removed log segments. A new segment reuses one of these files, with its old bytes.
@@ -32,6 +41,9 @@ pub struct LogDisk {
     in_flight: Vec<(wal::OpId, wal::Op)>,
     /// Whether the disk is full, so that creating a file fails.
     pub is_full: bool,
+    flips: Vec<(SegmentId, Flip)>,
+    /// Whether reads of whole segments fail with an I/O error.
+    is_unreadable: bool,
 }
 
 impl LogDisk {
@@ -69,16 +81,45 @@ impl LogDisk {
         Some(Bytes::copy_from_slice(&part[..read.bytes.min(part.len())]))
     }
 
-    /// Flips a bit in a written part of a segment. Returns false if there is none.
-    pub fn rot(&mut self, random: &mut Random) -> bool {
-        let bytes = self.files.values_mut().flatten();
-        let mut written: Vec<&mut u8> = bytes.filter(|byte| **byte != 0).collect();
-        if written.is_empty() {
-            return false;
+    /// Damages the log of a stopped member so that it cannot be recovered. Returns false if it has done nothing, because
+    /// the damage would look like a write that was interrupted.
+    pub fn rot(&mut self, random: &mut Random, is_lasting: bool) -> bool {
+        let Some((&segment, file)) = self.files.first_key_value() else { return false };
+        if !is_lasting && random.one_in(2) {
+            self.is_unreadable = true;
+            return true;
         }
-        let at = random.index(written.len());
-        *written[at] ^= 1 << random.below(8);
-        true
+        let written = file.iter().rposition(|byte| *byte != 0).unwrap_or(0);
+        let flip =
+            Flip { offset: random.index(written + 1), mask: 1 << random.below(8), is_lasting };
+        let mut damaged = LogDisk { files: self.files.clone(), ..LogDisk::default() };
+        damaged.files.get_mut(&segment).expect("it was found")[flip.offset] ^= flip.mask;
+        let is_noticed = !self.is_damaged() && wal::recover(&mut damaged, &mut |_| {}).is_err();
+        if is_noticed {
+            self.files = damaged.files;
+            self.flips.push((segment, flip));
+        }
+        is_noticed
+    }
+
+    pub fn is_damaged(&self) -> bool {
+        self.is_unreadable || !self.flips.is_empty()
+    }
+
+    pub fn end_passing_errors(&mut self) {
+        self.undo(|flip| !flip.is_lasting);
+    }
+
+    pub fn undo_rot(&mut self) {
+        self.undo(|_| true);
+    }
+
+    fn undo(&mut self, is_meant: impl Fn(&Flip) -> bool) {
+        self.is_unreadable = false;
+        for (segment, flip) in self.flips.extract_if(.., |(_, flip)| is_meant(flip)) {
+            self.files.get_mut(&segment).expect("no member has run since")[flip.offset] ^=
+                flip.mask;
+        }
     }
 
     /// Simulates a crash: each operation in flight takes effect fully, partly or not at all.
@@ -139,6 +180,7 @@ impl SegmentSource for LogDisk {
 
     fn read(&mut self, segment: SegmentId) -> io::Result<wal::Content> {
         match self.files.get(&segment) {
+            Some(_) if self.is_unreadable => Err(io::Error::from_raw_os_error(libc::EIO)),
             Some(file) => Ok(Box::new(file.clone())),
             None => Err(io::ErrorKind::NotFound.into()),
         }
@@ -153,6 +195,7 @@ const RESERVE_BYTES: u64 = 256 << 20;
 /// wrong read of them is noticed.
 const SCRIBBLED_BYTES: u64 = 64 << 10;
 
+#[derive(Clone)]
 pub struct StoreDisk {
     memory: Arc<Memory>,
     /// File length as the running process sees it.
@@ -168,6 +211,9 @@ pub struct StoreDisk {
     in_flight: Vec<(store::OpId, store::Op)>,
     /// Whether the disk is full, so that growing the file fails.
     pub is_full: bool,
+    /// The bits that the mapping shows flipped. `durable` has them right.
+    flips: Vec<Flip>,
+    pub has_had_damage: bool,
 }
 
 impl StoreDisk {
@@ -182,6 +228,33 @@ impl StoreDisk {
             cut: None,
             in_flight: Vec::new(),
             is_full: false,
+            flips: Vec::new(),
+            has_had_damage: false,
+        }
+    }
+
+    /// A disk without content, to stand in while this one is lent out.
+    pub fn placeholder(&self) -> StoreDisk {
+        let (durable, unsynced, in_flight, flips) = Default::default();
+        StoreDisk { memory: self.memory.clone(), durable, unsynced, in_flight, flips, ..*self }
+    }
+
+    /// Gives a clone a mapping of its own.
+    pub fn detach(&mut self) {
+        (_, self.memory) = Map::memory(self.len_max.max(self.durable.len() as u64));
+    }
+
+    pub fn len(&self) -> u64 {
+        self.len
+    }
+
+    /// Makes `store`, which must be open on this disk, durable at once.
+    pub fn checkpoint(&mut self, store: &mut store::Store, random: &mut Random) {
+        store.begin_checkpoint();
+        while let Some((id, op)) = store.next_op() {
+            self.start(id, op, random);
+            self.complete(id);
+            store.op_done(id);
         }
     }
 
@@ -196,6 +269,8 @@ impl StoreDisk {
         self.memory = memory;
         self.len = self.durable.len() as u64;
         self.len_max = self.len;
+        self.flips.retain(|flip| flip.offset < self.durable.len());
+        self.flips.iter().for_each(|flip| self.show(flip.offset, flip.mask));
         (map, self.len)
     }
 
@@ -220,6 +295,7 @@ impl StoreDisk {
                         assert!(apart, "two writes at once to one page");
                     }
                 }
+                self.undo(|flip| (*offset..end).contains(&(flip.offset as u64)));
                 let shown = random.below((data.len() / SECTOR) as u64 + 1) as usize * SECTOR;
                 self.memory.write(*offset, &data[..shown]);
             }
@@ -228,6 +304,7 @@ impl StoreDisk {
             }
         }
         if let store::Op::Truncate { len } = op {
+            self.undo(|flip| flip.offset as u64 >= len);
             let bytes = SCRIBBLED_BYTES.min(self.len - len);
             self.memory.write(len, &vec![0xee; bytes as usize]);
         }
@@ -274,17 +351,53 @@ impl StoreDisk {
         self.in_flight.retain(|(other, _)| *other != id);
     }
 
-    pub fn contains(&self, bytes: &[u8]) -> bool {
-        self.durable.windows(bytes.len()).any(|window| window == bytes)
-    }
-
-    /// Flips a bit in about one of four pages. The next mapping shows that.
-    pub fn rot(&mut self, random: &mut Random) {
-        for page in self.durable.chunks_mut(store::PAGE_SIZE) {
-            if random.one_in(4) {
-                page[random.index(page.len())] ^= 1 << random.below(8);
+    /// Flips a bit in some of the pages that are not being written. The mapping shows that at once.
+    pub fn rot(&mut self, random: &mut Random, is_lasting: bool) {
+        let mut busy: Vec<_> =
+            self.unsynced.iter().map(|(at, data)| *at..at + data.len() as u64).collect();
+        busy.extend(self.in_flight.iter().filter_map(|(_, op)| match op {
+            store::Op::Write { offset, data } => Some(*offset..offset + data.len() as u64),
+            store::Op::Truncate { len } => Some(*len..u64::MAX),
+            _ => None,
+        }));
+        let share = random.pick(&[2, 4, 16]);
+        for start in (0..self.durable.len().min(self.len as usize)).step_by(store::PAGE_SIZE) {
+            let page = &self.durable[start..start + store::PAGE_SIZE];
+            let offset = start + random.index(page.len());
+            let is_free = self.flips.iter().all(|flip| flip.offset != offset)
+                && !busy.iter().any(|part| part.contains(&(start as u64)));
+            if is_free && random.one_in(share) && page.iter().any(|byte| *byte != 0) {
+                let flip = Flip { offset, mask: 1 << random.below(8), is_lasting };
+                self.show(offset, flip.mask);
+                self.flips.push(flip);
             }
         }
+        self.has_had_damage = true;
+    }
+
+    fn show(&self, offset: usize, mask: u8) {
+        // The mapping of a disk that was never opened is not in use.
+        if (offset as u64) < self.len_max {
+            self.memory.write(offset as u64, &[self.durable[offset] ^ mask]);
+        }
+    }
+
+    pub fn is_damaged(&self) -> bool {
+        !self.flips.is_empty()
+    }
+
+    pub fn end_passing_errors(&mut self) {
+        self.undo(|flip| !flip.is_lasting);
+    }
+
+    pub fn undo_rot(&mut self) {
+        self.flips.clear();
+    }
+
+    fn undo(&mut self, is_meant: impl Fn(&Flip) -> bool) {
+        let undone: Vec<Flip> = self.flips.extract_if(.., |flip| is_meant(flip)).collect();
+        let visible = undone.iter().filter(|flip| flip.offset < self.durable.len());
+        visible.for_each(|flip| self.show(flip.offset, 0));
     }
 
     /// Simulates a crash: keeps the durable data, and a random part of the unsynced data.

@@ -4,7 +4,7 @@ use ringd::membership::{self, Change};
 use ringd::node::PeerMessage;
 use ringd::raft::{Body, LogPosition, Message, NodeId, Term};
 
-use crate::member::{ELECTION_MS, Input, Member};
+use crate::member::{ELECTION_MS, Input, Member, url_of};
 use crate::params::Fault;
 use crate::trace::What;
 use crate::world::{Event, World};
@@ -29,8 +29,8 @@ impl World {
 
     /// Picks the member that the next fault will hit. Half of the time this is the leader, whose failure matters most.
     fn victim(&mut self) -> u64 {
-        match self.invariants.last_leader() {
-            Some((_, leader)) if self.nemesis.one_in(2) => leader,
+        match self.last_leader() {
+            Some(leader) if self.nemesis.one_in(2) => leader,
             _ => self.any_member(),
         }
     }
@@ -141,13 +141,13 @@ impl World {
     }
 
     pub fn crash_leader(&mut self) {
-        if let Some((_, leader)) = self.invariants.last_leader().filter(|_| !self.is_healed) {
+        if let Some(leader) = self.last_leader().filter(|_| !self.is_healed) {
             self.crash(leader);
         }
     }
 
     pub fn crash(&mut self, id: u64) -> bool {
-        if self.members.get(&id).is_none_or(|member| member.process.is_none()) {
+        if self.members.get(&id).is_none_or(|member| !member.is_running()) {
             return false;
         }
         // Sometimes the whole machine is down.
@@ -155,6 +155,7 @@ impl World {
             self.net.silent.insert(id);
         }
         self.stop(id);
+        self.note(id, "crashes");
         let down_us = self.nemesis.around(self.params.down_us);
         self.plan(self.now_us + down_us, id, Event::Start);
         true
@@ -212,7 +213,7 @@ impl World {
         let (last, committed) = (LogPosition::default(), LogPosition::default());
         let message = Message {
             from: OUTSIDER,
-            to: NodeId(id),
+            to: process.server.node().raft().id(),
             term: Term(process.server.node().raft().term().0 + 2),
             body: Body::VoteRequest { last, committed, transfer: false },
         };
@@ -220,7 +221,8 @@ impl World {
     }
 
     fn transfer(&mut self) -> bool {
-        let to = NodeId(self.any_member());
+        let to = self.any_member();
+        let to = NodeId(self.members[&to].facts.id);
         let leads = |member: &&mut Member| {
             member.process.as_ref().is_some_and(|process| process.server.node().raft().is_leader())
         };
@@ -250,7 +252,7 @@ impl World {
         let id = self.next_member;
         let member = membership::Member {
             id,
-            peer_urls: vec![format!("http://m{id}")],
+            peer_urls: vec![url_of(id)],
             is_learner: !self.nemesis.one_in(4),
             ..membership::Member::default()
         };

@@ -8,7 +8,6 @@
 //! `docs/TESTING.md` lists more settings.
 
 mod archive;
-mod autopilot;
 mod backup;
 mod calls;
 mod catch_up;
@@ -20,9 +19,11 @@ mod disk;
 mod faults;
 mod flapping;
 mod history;
+mod host;
 mod invariants;
 mod large;
 mod leases;
+mod life;
 mod locks;
 mod member;
 mod model;
@@ -34,12 +35,14 @@ mod proposals;
 mod proxy;
 mod random;
 mod report;
+mod rounds;
 mod runs;
 mod session;
 mod settle;
 mod shadow;
 mod table;
 mod trace;
+mod volume;
 mod watches;
 mod workers;
 mod world;

@@ -3,15 +3,20 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use ringd::apply::{self, Applier};
+use ringd::autopilot::Response;
+use ringd::config::{Command, Config};
+use ringd::internals::life::{Cause, Life};
+use ringd::internals::serving::Serving;
+use ringd::internals::settings::Settings;
+use ringd::internals::volume::File;
+use ringd::internals::waiting::Waiting;
 use ringd::membership::{self, Cluster};
-use ringd::mvcc::Revision;
-use ringd::node::{self, Metadata, Node, PeerMessage, Recovered, Retention, SnapshotOp};
+use ringd::mvcc::{MvccError, Revision};
+use ringd::node::{self, Node, PeerMessage, SnapshotOp};
 use ringd::peer::{End, Identity, Transport};
 use ringd::proto::etcdserverpb::RangeRequest;
 use ringd::raft::NodeId;
 use ringd::rpc::{self, Metrics, Server};
-use ringd::store::{self, Store};
 use ringd::version;
 
 use crate::archive;
@@ -23,15 +28,19 @@ use crate::net::{Packet, SocketId};
 use crate::params::Params;
 use crate::random::{Concern, Digest, Random};
 use crate::shadow::{Record, Shadow};
+use crate::volume::{Facts, Image, empty_store};
 use crate::workers::{Mail, Thread};
 
-pub const HEARTBEAT_MS: u64 = 100;
 pub const ELECTION_MS: u64 = 1_000;
 /// The request timeout that etcd uses with a heartbeat interval of 100 ms and an election timeout of one second.
 pub const REQUEST_TIMEOUT_MS: u64 = 7_000;
 /// The minimum lease TTL that etcd uses with a heartbeat interval of 100 ms and an election timeout of one second.
 pub const LEASE_TTL_MIN_S: i64 = 2;
 const CLUSTER: u64 = 0xc1;
+
+pub fn url_of(address: u64) -> String {
+    format!("https://a{address}:2380")
+}
 
 /// An input that waits in a process's inbox for the next event-loop iteration.
 pub enum Input {
@@ -48,6 +57,15 @@ pub enum Input {
 
 pub struct Process {
     pub server: Server,
+    pub serving: Serving,
+    /// When `serving` is next asked for a file to save and for a round, and whether one is in progress.
+    pub next_poll_us: u64,
+    pub is_saving: bool,
+    pub is_asking: bool,
+    /// Whether the operator has asked this process to replace its store.
+    pub is_asked_to_replace: bool,
+    /// Whether the process has had a damaged store file, which it may still be reading after its replacement.
+    pub had_damaged_file: bool,
     pub threads: Vec<Thread>,
     pub transport: Transport,
     pub sockets: BTreeMap<End, SocketId>,
@@ -87,8 +105,52 @@ impl Clock {
     }
 }
 
+/// A host with its volume. Its member gets a new ID whenever it is replaced.
 pub struct Member {
+    /// The number of the host, which is also the ID of its first member.
     pub id: u64,
+    pub name: String,
+    pub address: u64,
+    pub url: String,
+    /// The value of `--ringd-cluster-size`; 0 with etcd's flags.
+    pub size: usize,
+    /// Whether `--ringd-peers` names only this host.
+    pub knows_only_itself: bool,
+    /// Whether `--ringd-restore-backup` is `latest`.
+    pub restores_latest: bool,
+    /// What etcd's flags say: the members, this one's ID, and whether it joins them.
+    pub initial: (Cluster, u64, bool),
+    /// Whether nobody wants this host: it runs a copy or a namesake of a member.
+    pub is_stray: bool,
+    pub has_data: bool,
+    pub files: BTreeMap<File, Vec<u8>>,
+    pub asides: BTreeMap<usize, Image>,
+    pub facts: Facts,
+    /// The number of member IDs that this host has made durable, and whether it has drawn another.
+    pub used_ids: u64,
+    pub has_drawn_id: bool,
+    /// The members that the last process knew, each with whether it is a learner.
+    pub known_members: Vec<(u64, bool)>,
+    /// The applied index at which `known_members` has last changed.
+    pub members_index: u64,
+    /// The process, while it is no member.
+    pub waiting: Option<Box<(Life, Waiting)>>,
+    /// The responses of the round in progress.
+    pub responses: Vec<Response>,
+    /// Why the process executes itself anew.
+    pub cause: Option<Cause>,
+    /// The error with which a process has last exited.
+    pub last_error: String,
+    /// The process crashes when this reaches 0. Each durable step counts twice: before and after.
+    pub steps_until_crash: Option<u64>,
+    pub nearly_full_since_us: Option<u64>,
+    /// The time of the last turn.
+    pub last_served_us: u64,
+    /// Until then, clients could read bits that have flipped after they were verified. They stay away.
+    pub trusts_until_us: u64,
+    pub wall_jump_ms: i64,
+    /// The host cannot start before this time.
+    pub down_until_us: u64,
     pub incarnation: u64,
     pub log_disk: LogDisk,
     pub store_disk: StoreDisk,
@@ -121,14 +183,13 @@ pub struct Member {
     pub level_max: u16,
     releases: Random,
     params: Params,
-    /// Whether the member was added to a running cluster. If so, the list of initial members that it starts with is
-    /// only a hint, and the real membership comes from the leader.
-    joins: bool,
 }
 
 impl Member {
     pub fn new(id: u64, seed: u64, params: &Params, joins: bool) -> Member {
-        let image = store::initial_image(&store::Options { store_id: seed ^ id });
+        let mut random = Concern::Disks.random(seed, id);
+        let founder =
+            |id| membership::Member { id, peer_urls: vec![url_of(id)], ..Default::default() };
         let mut clocks = Concern::Clocks.random(seed, id);
         let skew = clocks.below(2 * params.skew_ppm + 1);
         let mut releases = Concern::Releases.random(seed, id);
@@ -137,9 +198,36 @@ impl Member {
             level_max: if is_older { 1 } else { version::LEVEL },
             releases,
             id,
+            name: format!("m{id}"),
+            address: id,
+            url: url_of(id),
+            size: if params.is_managed() { params.members as usize } else { 0 },
+            knows_only_itself: !joins
+                && params.life.as_ref().is_some_and(|life| life.grows_from_one),
+            restores_latest: false,
+            initial: (Cluster::restore(CLUSTER, (1..=params.members).map(founder)), id, joins),
+            is_stray: false,
+            has_data: false,
+            files: BTreeMap::new(),
+            asides: BTreeMap::new(),
+            facts: Facts::default(),
+            used_ids: u64::from(!params.is_managed()),
+            has_drawn_id: false,
+            known_members: Vec::new(),
+            members_index: 0,
+            waiting: None,
+            responses: Vec::new(),
+            cause: None,
+            last_error: String::new(),
+            steps_until_crash: None,
+            nearly_full_since_us: None,
+            last_served_us: 0,
+            trusts_until_us: 0,
+            wall_jump_ms: 0,
+            down_until_us: 0,
             incarnation: 0,
             log_disk: LogDisk::default(),
-            store_disk: StoreDisk::new(image),
+            store_disk: empty_store(&mut random),
             incoming: None,
             shadow: Shadow::default(),
             process: None,
@@ -155,16 +243,42 @@ impl Member {
             is_in_minority: false,
             may_stay_behind: false,
             kept_index: 0,
-            random: Concern::Disks.random(seed, id),
+            random,
             params: params.clone(),
-            joins,
         }
     }
 
-    /// Starts the member's process. It recovers its state from the simulated disks, and that state is compared with the
-    /// reference model.
-    pub fn start(&mut self, now_us: u64, committed_history: &CommittedHistory) -> Check {
-        let wrong = |what: &dyn std::fmt::Display| Err(format!("member {}: {what}", self.id));
+    pub fn node(&self) -> Option<&Node> {
+        self.process.as_ref().map(|process| process.server.node())
+    }
+
+    pub fn is_running(&self) -> bool {
+        self.process.is_some() || self.waiting.is_some()
+    }
+
+    pub fn has_crashed(&self) -> bool {
+        self.steps_until_crash == Some(0)
+    }
+
+    pub fn is_damaged(&self) -> bool {
+        self.store_disk.is_damaged() || self.log_disk.is_damaged()
+    }
+
+    pub fn has_had_damage(&self) -> bool {
+        self.store_disk.has_had_damage || self.log_disk.is_damaged()
+    }
+
+    pub fn free_bytes(&self) -> u64 {
+        match (self.store_disk.is_full, self.nearly_full_since_us) {
+            (true, _) => 0,
+            (false, Some(_)) => 4 << 10,
+            (false, None) => 1 << 40,
+        }
+    }
+
+    /// Begins a new process, which may be of a newer release. Returns its settings: production's defaults for its flags,
+    /// with smaller limits.
+    pub fn begin_process(&mut self) -> Settings {
         self.incarnation += 1;
         if self.incarnation > 1 && self.releases.one_in(2) {
             self.level_max = version::LEVEL;
@@ -172,88 +286,85 @@ impl Member {
         if self.params.clocks_jump {
             self.clock.offset_us = self.releases.below(1_000_000_000);
         }
-        let now_ms = self.clock.ms(now_us);
         self.incoming = None;
-        let (map, len) = self.store_disk.map();
-        let store = match Store::open(map, len, store::Options::default()) {
-            Ok(store) => store,
-            Err(error) => return wrong(&error),
-        };
-        if let Err(error) = store.check() {
-            return wrong(&error);
-        }
-        let (cluster, own) = match apply::identity(&store) {
-            Ok(known) => known.unwrap_or_else(|| (self.founders(), self.id)),
-            Err(error) => return wrong(&error),
-        };
-        let (lease_ttl_min_s, joins, level_max) = (LEASE_TTL_MIN_S, self.joins, self.level_max);
-        let options = apply::Options { lease_ttl_min_s, joins, level_max };
-        let applier = match Applier::open(store, cluster, own, options, now_ms) {
-            Ok(applier) => applier,
-            Err(error) => return wrong(&error),
-        };
-        let applied = (applier.applied_index(), applier.applied_term());
-        let mut options = node::Options {
-            metadata: Metadata { cluster_id: CLUSTER, member_id: self.id },
-            name: format!("m{}", self.id),
-            client_urls: vec![format!("http://m{}", self.id)],
-            heartbeat_ms: HEARTBEAT_MS,
-            election_ms: ELECTION_MS,
-            patience_ms: REQUEST_TIMEOUT_MS,
-            quota_bytes: None,
+        let (params, mut settings) = (&self.params, self.settings_of_flags());
+        settings.node = node::Options {
             request_bytes_max: 1 << 20,
             pending_max: 1_000,
-            retention: Retention::Off,
+            quota_bytes: None,
             defrag_threshold_percent: 20,
-            snapshot_count: self.params.snapshot_count,
-            catch_up_entries: self.params.catch_up_entries,
-            replay_dirty_bytes: self.params.replay_dirty_bytes,
-            snapshot_dirty_bytes: self.params.snapshot_dirty_bytes,
-            corrupt_check_ms: self.params.corrupt_check_ms,
-            strict_reconfig_check: self.params.strict_reconfig,
-            first_id: 0,
-            inflight_appends_max: self.params.inflight_appends_max,
-            seed: self.releases.next_u64(),
+            snapshot_count: params.snapshot_count,
+            catch_up_entries: params.catch_up_entries,
+            replay_dirty_bytes: params.replay_dirty_bytes,
+            snapshot_dirty_bytes: params.snapshot_dirty_bytes,
+            corrupt_check_ms: params.corrupt_check_ms,
+            strict_reconfig_check: params.strict_reconfig,
+            inflight_appends_max: params.inflight_appends_max,
+            client_urls: vec![format!("http://m{}", self.id)],
+            ..settings.node
         };
-        let (entries, bytes) = options.kept_log(applier.cluster.members().len());
-        let entries = if self.params.backs_up { usize::MAX } else { entries };
-        let mut recovered = Recovered::new(applied, entries, bytes);
+        settings.wal =
+            wal::Options { segment_bytes: params.segment_bytes, batch_bytes: params.batch_bytes };
+        (settings.level_max, settings.peer_urls) = (self.level_max, vec![self.url.clone()]);
+        // The model takes the level of a sole founder for the highest, and the simulator adds any number of learners.
+        settings.compression = !self.releases.one_in(5) || params.members == 1;
+        settings.max_learners = usize::MAX;
+        settings
+    }
+
+    fn settings_of_flags(&self) -> Settings {
+        let mut flags = vec![format!("--name={}", self.name)];
+        let repair = self.params.life.as_ref().and_then(|life| life.repair);
+        flags.extend(repair.map(|repair| format!("--ringd-repair={repair}")));
+        flags.extend(self.params.backs_up.then(|| "--ringd-backup-url=file:///backup".to_owned()));
+        if self.size > 0 {
+            flags.push(format!("--ringd-cluster-size={}", self.size));
+            flags.extend(
+                ["--ringd-peers=peers", "--ringd-join-secret-file=secret"].map(String::from),
+            );
+            let restore = if self.restores_latest { "latest" } else { "none" };
+            flags.extend(self.params.backs_up.then(|| format!("--ringd-restore-backup={restore}")));
+        }
+        match Config::parse_extended(flags, [("", ""); 0]) {
+            Ok((Command::Run(config), extensions)) => Settings::of(&config, &extensions),
+            other => panic!("the flags are not valid: {other:?}"),
+        }
+    }
+
+    /// Builds the process around a member that has opened its data.
+    pub fn run(&mut self, mut node: Node, serving: Serving, now_us: u64) {
+        let (now_ms, metadata) = (self.clock.ms(now_us), node.metadata());
         let mut records = Vec::new();
-        let log = wal::recover(&mut self.log_disk, &mut |record| {
-            records.extend(Record::decode(record.kind, record.index, record.bytes()));
-            recovered.visit(record.kind, record.index, record.bytes());
-        });
-        let log = match log {
-            Ok(log) => wal::Writer::new(self.wal(), log),
-            Err(error) => return wrong(&error),
-        };
-        self.shadow.restart(&records, applied);
-        options.first_id = recovered.first_id(&applier, self.releases.next_u64());
-        // Both settings vary between members and between starts, so that all kinds of records and batches mix.
-        let (compresses, has_slow_log) =
-            (!options.seed.is_multiple_of(5), options.seed.is_multiple_of(2));
-        let mut node = match Node::new(applier, log, recovered, options, now_ms) {
-            Ok(node) => node,
-            Err(error) => return wrong(&error),
-        };
-        node.set_compression(compresses);
-        if has_slow_log {
+        let mut visit =
+            |it: wal::RecordRef<'_>| records.extend(Record::decode(it.kind, it.index, it.bytes()));
+        wal::recover(&mut self.log_disk, &mut visit).expect("the member has just read it");
+        self.shadow.restart(&records, (node.applier.applied_index(), node.applier.applied_term()));
+        // This varies between members and between starts, so that all kinds of batches mix.
+        if self.releases.one_in(2) {
             node.assume_slow_log();
         }
         if let Some(interval_ms) = self.params.lease_checkpoint_ms {
             node.checkpoint_leases_every(interval_ms);
         }
         self.kept_index = self.kept_index.max(node.raft().commit_index().0);
+        (self.has_data, self.facts.id) = (true, metadata.member_id);
         let revision = node.applier.mvcc.current_revision();
         let mut server = serve(node, self.metrics.take(), now_ms);
         if self.params.backs_up {
             server.set_wall_clock(archive::wall_clock(self.id, now_us), now_ms);
             server.node_mut().back_up(archive::settings());
         }
-        let mut process = Process {
+        let own = Identity { cluster: metadata.cluster_id, member: NodeId(metadata.member_id) };
+        self.process = Some(Process {
             threads: (1..self.params.threads).map(|_| Thread::new(&mut server)).collect(),
             server,
-            transport: Transport::new(Identity { cluster: CLUSTER, member: NodeId(self.id) }),
+            serving,
+            next_poll_us: 0,
+            is_saving: false,
+            is_asking: false,
+            is_asked_to_replace: false,
+            had_damaged_file: false,
+            transport: Transport::new(own),
             sockets: BTreeMap::new(),
             served: BTreeMap::new(),
             is_open: false,
@@ -264,25 +375,30 @@ impl Member {
             paused_until_us: 0,
             checked: 0,
             revision,
-            digest: committed_history.model.digest_at(revision),
-        };
-        let whole = process.compare_all(committed_history);
-        self.process = Some(process);
-        whole.map_err(|error| format!("member {}, after its start: {error}", self.id))
+            digest: Digest::EMPTY,
+        });
     }
 
-    fn wal(&self) -> wal::Options {
-        let Params { segment_bytes, batch_bytes, .. } = self.params;
-        wal::Options { segment_bytes, batch_bytes }
+    pub fn compare_after_start(&mut self, committed_history: &CommittedHistory) -> Check {
+        self.process.as_mut().expect("it runs").is_state_replaced = true;
+        self.compare(committed_history, u64::MAX)
     }
 
-    pub fn founders(&self) -> Cluster {
-        let member = |id| membership::Member {
-            id,
-            peer_urls: vec![format!("http://m{id}")],
-            ..membership::Member::default()
-        };
-        Cluster::restore(CLUSTER, (1..=self.params.members).map(member))
+    /// Compares the state with the reference model. A failed checksum is right if the simulator has damaged the store.
+    pub fn compare(&mut self, committed_history: &CommittedHistory, now_us: u64) -> Check {
+        let process = self.process.as_mut().expect("it runs");
+        if !ringd::internals::has_store(process.server.node()) || now_us < self.trusts_until_us {
+            return Ok(());
+        }
+        match process.compare(committed_history) {
+            Err(Mismatch::Unreadable(_))
+                if self.store_disk.is_damaged() || process.had_damaged_file =>
+            {
+                process.is_state_replaced = true;
+                Ok(())
+            }
+            result => Ok(result?),
+        }
     }
 
     /// Whether this member must have applied all committed entries at the end of the run. A member that a disaster has
@@ -294,16 +410,12 @@ impl Member {
         !self.is_in_minority && !has_excuse
     }
 
-    /// Replaces the disks of a stopped member with empty ones.
-    pub fn wipe(&mut self) {
-        let store_id = self.random.next_u64();
-        self.store_disk = StoreDisk::new(store::initial_image(&store::Options { store_id }));
-        (self.log_disk, self.shadow, self.kept_index) = Default::default();
-    }
-
     /// Kills the process. `random` decides how much unsynced data is lost, as in a power failure.
     pub fn stop(&mut self, random: &mut Random) {
-        self.metrics = self.process.take().map(|process| process.server.into_metrics());
+        if let Some(process) = self.process.take() {
+            self.metrics = Some(process.server.into_metrics());
+        }
+        self.waiting = None;
         self.incoming = None;
         self.fails_next = false;
         self.log_disk.crash(random);
@@ -335,9 +447,37 @@ fn serve(node: Node, metrics: Option<Metrics>, now_ms: u64) -> Server {
     Server::new(node, options, metrics, now_ms)
 }
 
+/// Why a member's state could not be shown to equal the model's.
+pub enum Mismatch {
+    Unreadable(MvccError),
+    Wrong(String),
+}
+
+impl From<String> for Mismatch {
+    fn from(what: String) -> Mismatch {
+        Mismatch::Wrong(what)
+    }
+}
+
+impl From<Mismatch> for String {
+    fn from(mismatch: Mismatch) -> String {
+        match mismatch {
+            Mismatch::Unreadable(error) => error.to_string(),
+            Mismatch::Wrong(what) => what,
+        }
+    }
+}
+
+fn unreadable(error: impl Into<MvccError>) -> Mismatch {
+    match error.into() {
+        error @ MvccError::Corruption(_) => Mismatch::Unreadable(error),
+        error => Mismatch::Wrong(error.to_string()),
+    }
+}
+
 impl Process {
     /// Checks that the changes that the member has applied since the previous call match the reference model.
-    pub fn compare(&mut self, committed_history: &CommittedHistory) -> Check {
+    fn compare(&mut self, committed_history: &CommittedHistory) -> Result<(), Mismatch> {
         let index = self.server.node().applier.applied_index();
         // A compaction may have removed changes in the same iteration that applied them.
         let is_compacted = self.server.node().applier.mvcc.compact_revision() > self.revision;
@@ -352,19 +492,21 @@ impl Process {
         }
         self.checked = index;
         let Some(wanted) = committed_history.summary(index) else {
-            return Err(format!("entry {index} is applied, and not committed"));
+            return Err(format!("entry {index} is applied, and not committed").into());
         };
         let found = self.summary();
         if found != wanted {
-            return Err(format!("after entry {index} the state is {found:?}, not {wanted:?}"));
+            return Err(
+                format!("after entry {index} the state is {found:?}, not {wanted:?}").into()
+            );
         }
         let applier = &self.server.node().applier;
         let reader = applier.mvcc.reader(applier.store.view());
         let mut changes = reader.changes(Revision::new(self.revision + 1, 0));
         let mut digest = self.digest;
-        while let Some(change) = changes.next().map_err(|error| error.to_string())? {
+        while let Some(change) = changes.next().map_err(unreadable)? {
             let Revision { main, sub } = change.revision;
-            let whole = change.kv.whole().map_err(|error| error.to_string())?;
+            let whole = change.kv.whole().map_err(unreadable)?;
             let kv = if change.delete { change.key } else { &whole };
             digest = digest_change(digest, main, sub, change.delete, kv);
         }
@@ -374,7 +516,8 @@ impl Process {
             return Err(format!(
                 "the changes up to revision {} are not those that are committed",
                 self.revision
-            ));
+            )
+            .into());
         }
         Ok(())
     }
@@ -393,18 +536,18 @@ impl Process {
     }
 
     /// Checks that all keys of the member match the reference model, at the newest and at the oldest readable revision.
-    pub fn compare_all(&mut self, committed_history: &CommittedHistory) -> Check {
+    pub fn compare_all(&mut self, committed_history: &CommittedHistory) -> Result<(), Mismatch> {
         let index = self.server.node().applier.applied_index();
         if index == 0 {
             // The member is joining and has no state yet.
             return Ok(());
         }
         let Some(wanted) = committed_history.summary(index) else {
-            return Err(format!("entry {index} is applied, and was never committed"));
+            return Err(format!("entry {index} is applied, and was never committed").into());
         };
         let found = self.summary();
         if found != wanted {
-            return Err(format!("at index {index} the state is {found:?}, not {wanted:?}"));
+            return Err(format!("at index {index} the state is {found:?}, not {wanted:?}").into());
         }
         let applier = &self.server.node().applier;
         for revision in [0, wanted.at.compact.max(0)] {
@@ -416,7 +559,7 @@ impl Process {
             };
             let mut body = Vec::new();
             let outcome = applier.mvcc.range(applier.store.view(), &request, &mut body);
-            let outcome = outcome.map_err(|error| error.to_string())?;
+            let outcome = outcome.map_err(unreadable)?;
             let model =
                 committed_history.model.range(&request, wanted.at).expect("a revision to be read");
             let found: ringd::proto::etcdserverpb::RangeResponse =
@@ -425,7 +568,8 @@ impl Process {
                 return Err(format!(
                     "at index {index}, revision {revision}, the keys are {:?}, not {:?}",
                     found.kvs, model.kvs
-                ));
+                )
+                .into());
             }
         }
         Ok(())

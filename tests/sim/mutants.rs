@@ -7,22 +7,23 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
+use ringd::internals::{OldRule, set_old_rules};
 use ringd::mutants::{Mutant, set};
 
-use crate::runs::run_quietly;
+use crate::runs::{LIFE, run_quietly};
 
 /// Maximum real time that the simulator gets, on one core, to detect one mutant (a deliberately enabled bug).
 const TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Enables the deliberate bug `mutant`, and simulates one seed after another until a run fails or the time is up.
+/// Enables a deliberate bug with `switch`, and simulates one seed after another until a run fails or the time is up.
 /// Returns the number of seeds run, the elapsed time, and the panic message if a run failed.
-fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
+fn hunt(first_seed: u64, switch: impl Fn(bool)) -> (u64, Duration, Option<String>) {
     let started = Instant::now();
     let mut seeds = 0;
     while started.elapsed() < TIMEOUT {
-        set(Some(mutant));
-        let result = catch_unwind(AssertUnwindSafe(|| run_quietly(seeds)));
-        set(None);
+        switch(true);
+        let result = catch_unwind(AssertUnwindSafe(|| run_quietly(first_seed + seeds)));
+        switch(false);
         seeds += 1;
         if let Err(panic) = result {
             let text = panic.downcast_ref::<String>().cloned();
@@ -33,22 +34,50 @@ fn hunt(mutant: Mutant) -> (u64, Duration, Option<String>) {
     (seeds, started.elapsed(), None)
 }
 
+/// Each unsafe rule of release 0.3.0, with the rules that must be on for its fault to show.
+const OLD_RULES: &[&[OldRule]] = {
+    use OldRule::*;
+    &[
+        &[PageTrustedForEver],
+        &[MajorityIsRight],
+        &[DamagedStoreReplacesMember],
+        &[CorruptStays],
+        &[LossForgotten],
+        &[ForksMix],
+        &[CopiesAccepted],
+        &[AnyRequestBelieved],
+        &[RoomNotChecked],
+        &[LogNeverReadAgain],
+        &[LatestFoundsEmpty],
+        &[OtherClusterIgnored],
+        &[AsideOverwritten],
+        &[RepairOutlivesChange],
+        &[NameIsEnough],
+    ]
+};
+
 #[test]
 fn mutants_are_detected_by_the_simulator() {
     std::panic::set_hook(Box::new(|_| {}));
     let mut missed = Vec::new();
     let only = std::env::var("SIM_MUTANTS").ok();
-    let is_wanted = |mutant: &&Mutant| {
-        only.as_ref().is_none_or(|names| names.split(',').any(|name| name == format!("{mutant:?}")))
-    };
-    for &mutant in Mutant::ALL.iter().filter(is_wanted) {
-        let (seeds, took, found) = hunt(mutant);
+    let mut search = |name: String, first_seed: u64, switch: &dyn Fn(bool)| {
+        if only.as_ref().is_some_and(|names| names.split(',').all(|it| it != name)) {
+            return;
+        }
+        let (seeds, took, found) = hunt(first_seed, switch);
         let what = found.as_ref().map_or("NOT FOUND", |text| text.lines().next().unwrap_or(""));
         let what: String = what.chars().take(160).collect();
-        println!("{mutant:?}: {seeds} seeds, {:.1} s: {what}", took.as_secs_f64());
-        if found.is_none() {
-            missed.push(mutant);
-        }
+        println!("{name}: {seeds} seeds, {:.1} s: {what}", took.as_secs_f64());
+        missed.extend(found.is_none().then_some(name));
+    };
+    for &mutant in Mutant::ALL {
+        search(format!("{mutant:?}"), 0, &|is_on| set(is_on.then_some(mutant)));
+    }
+    for &rules in OLD_RULES {
+        search(format!("{:?}", rules[0]), LIFE, &|is_on| {
+            set_old_rules(if is_on { rules } else { &[] })
+        });
     }
     drop(std::panic::take_hook());
     assert!(missed.is_empty(), "mutants that were not detected: {missed:?}");

@@ -74,7 +74,9 @@ impl World {
     // The network.
 
     fn dial(&mut self, from: u64, dial: Dial) {
-        let (id, end, to) = (self.net.next, End::Dialled(dial.id), dial.id.member.0);
+        let (id, end) = (self.net.next, End::Dialled(dial.id));
+        // The host 0 refuses every connection.
+        let to = self.host_at(&dial.url).unwrap_or(0);
         self.net.next += 2;
         let is_older = self.members[&from].level_max == 1;
         let socket = |host, remote| Socket {
@@ -134,6 +136,12 @@ impl World {
     }
 
     fn accept(&mut self, id: SocketId, from: u64, to: u64) {
+        if let Some(member) = self.members.get_mut(&to)
+            && let Some(waiting) = &mut member.waiting
+        {
+            waiting.1.greeted(member.clock.ms(self.now_us));
+            return self.transmit(id, Packet::Closed);
+        }
         let member = self.members.get(&to).filter(|member| member.process.is_some());
         let is_refused =
             self.net.firewalled.contains(&(from, to)) || self.now_us < self.net.proxy_down_until_us;
@@ -315,7 +323,7 @@ impl World {
             self.recognise_proposal(id, *proposal, entry);
             return self.proposals.attempted(*proposal, self.now_us);
         }
-        let (member, _, invariants) = self.history_of(id).expect("it has a turn");
+        let Some((member, _, invariants)) = self.history_of(id) else { return Ok(()) };
         let process = member.process.as_ref().expect("it has a turn");
         invariants.sent(message, &member.shadow, process.server.node().raft())
     }

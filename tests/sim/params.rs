@@ -2,6 +2,7 @@
 //! zero, so that the other features are also tested in isolation.
 
 use crate::disasters::Disaster;
+use crate::life::LifeParams;
 use crate::random::{Concern, Random};
 use ringd::node::{REPLAY_DIRTY_BYTES, SNAPSHOT_DIRTY_BYTES};
 
@@ -119,6 +120,8 @@ pub struct Params {
     pub pause_us: u64,
     pub cut_us: u64,
     pub disaster: Option<Disaster>,
+    /// Set if the run damages, copies and loses data directories.
+    pub life: Option<LifeParams>,
     /// Whether the members run the continuous backup.
     pub backs_up: bool,
 
@@ -240,6 +243,7 @@ impl Params {
             pause_us: random.pick(&[200_000, 2_000_000, 8_000_000]),
             cut_us: random.pick(&[300_000, 3_000_000, 12_000_000]),
             disaster: None,
+            life: None,
             backs_up: false,
             clients: random.between(1, 5),
             think_us: random.pick(&[5_000, 50_000, 200_000, 400_000]),

@@ -19,6 +19,7 @@ pub enum Concern {
     Calls,
     Disasters,
     Archive,
+    Life,
 }
 
 impl Concern {

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ringd::raft::Mark;
 
 use crate::disasters::Disaster;
+use crate::life::LifeFault;
 use crate::params::Fault;
 use crate::world::World;
 
@@ -35,6 +36,7 @@ pub struct Report {
     pub simulated_us: u64,
     pub counts: BTreeMap<&'static str, u64>,
     pub faults: BTreeMap<Fault, u64>,
+    pub life_faults: BTreeMap<String, u64>,
     pub marks: Vec<u64>,
 }
 
@@ -47,6 +49,9 @@ impl Report {
         }
         for (fault, count) in &world.faults {
             *self.faults.entry(*fault).or_default() += count;
+        }
+        for (fault, count) in &world.life_faults {
+            *self.life_faults.entry(fault.clone()).or_default() += count;
         }
         self.marks.resize(Mark::ALL.len(), 0);
         for (sum, count) in self.marks.iter_mut().zip(&world.marks) {
@@ -126,6 +131,32 @@ impl Report {
         assert!(never.is_empty(), "Raft coverage marks that were never reached: {never:?}");
     }
 
+    /// Asserts that the runs with damaged and lost data directories have covered every such fault and every remedy.
+    pub fn expect_life_coverage(&self) {
+        let faults = LifeFault::ALL.iter().map(|fault| format!("{fault:?}"));
+        let mut missing: Vec<String> =
+            faults.filter(|it| !self.life_faults.contains_key(it)).collect();
+        let events = [
+            "crashes at a durable step",
+            "members replaced by hand",
+            "members that retired",
+            "reads of damaged data again",
+            "removed members that asked to join again",
+            "resizes by command",
+            "resizes by flags",
+            "restarts without a store",
+            "retired members that asked for a successor",
+            "runs that need a person",
+            "runs that recovered",
+            "stale lookups",
+            "stores replaced in place",
+            "suspended members",
+            "writes of the ledger checked",
+        ];
+        missing.extend(events.into_iter().filter(|what| self.count(what) == 0).map(String::from));
+        assert!(missing.is_empty(), "never seen: {missing:?}");
+    }
+
     fn count(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or_default()
     }
@@ -144,6 +175,9 @@ impl Report {
         for fault in Fault::ALL {
             let count = self.faults.get(fault).copied().unwrap_or_default();
             println!("  {count:>10}  fault: {fault:?}");
+        }
+        for (fault, count) in &self.life_faults {
+            println!("  {count:>10}  fault: {fault}");
         }
         for (mark, count) in Mark::ALL.iter().zip(&self.marks) {
             println!("  {count:>10}  raft: {mark:?}");

@@ -4,6 +4,7 @@ use std::str::FromStr;
 use std::time::Instant;
 
 use crate::params::Params;
+use crate::random::Concern;
 use crate::report::Report;
 use crate::world::World;
 
@@ -23,9 +24,17 @@ const SEEDS_PER_PART: u64 = 100_000_000;
 
 const DAY_US: f64 = 86_400e6;
 
-/// Returns for how much simulated time the run with this seed injects faults.
-fn faulty_us(seed: u64) -> u64 {
-    if seed < LONG { 15_000_000 } else { 60_000_000 }
+/// The seeds from this one up to [`LONG`] also damage, copy and lose data directories, as does every other long one.
+pub const LIFE: u64 = 500_000;
+/// Number of such seeds that a normal test run simulates.
+const LIFE_SEEDS: u64 = 200;
+
+fn params_of(seed: u64) -> Params {
+    let mut params = Params::of(seed, if seed < LIFE { 15_000_000 } else { 60_000_000 });
+    if (LIFE..LONG).contains(&seed) || (seed >= LONG && !seed.is_multiple_of(2)) {
+        params.add_life(&mut Concern::Life.random(seed, 0));
+    }
+    params
 }
 
 pub fn setting<T: FromStr>(name: &str) -> Option<T> {
@@ -40,6 +49,8 @@ impl Drop for Replay<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.0.trace.print();
+            self.0.notes.iter().for_each(|note| eprintln!("{note}"));
+            eprintln!("{:?}{}", self.0.params.life, self.0.describe());
             eprintln!(
                 "replay: SIM_SEED={} cargo test --release --features internals --test sim one_seed -- --nocapture",
                 self.0.seed
@@ -59,7 +70,7 @@ impl Drop for Running {
 }
 
 fn run(seed: u64) -> World {
-    let mut running = Running(World::new(seed, Params::of(seed, faulty_us(seed))));
+    let mut running = Running(World::new(seed, params_of(seed)));
     running.0.run();
     let Running(world) = &mut running;
     std::mem::replace(world, World::new(seed, Params::of(seed, 0)))
@@ -68,12 +79,12 @@ fn run(seed: u64) -> World {
 /// Runs a seed without printing a trace on failure, for callers that expect it to fail.
 #[cfg(feature = "mutants")]
 pub fn run_quietly(seed: u64) {
-    World::new(seed, Params::of(seed, faulty_us(seed))).run();
+    World::new(seed, params_of(seed)).run();
 }
 
 #[test]
 fn same_seed_gives_the_same_run() {
-    for seed in [3, 11] {
+    for seed in [3, 11, LIFE + 1] {
         let [first, second] = [run(seed), run(seed)];
         assert_eq!(first.trace.hash, second.trace.hash, "seed {seed}");
         assert_eq!(first.trace.events, second.trace.events, "seed {seed}");
@@ -96,6 +107,23 @@ fn all_invariants_hold_under_random_faults() {
     report.print(started.elapsed());
     if report.seeds >= SEEDS_FOR_ALL {
         report.expect_coverage(false);
+    }
+}
+
+#[test]
+fn members_are_repaired_and_replaced_safely_under_random_faults() {
+    let (started, mut report, mut failed) = (Instant::now(), Report::default(), Vec::new());
+    let first = setting("SIM_FIRST").unwrap_or(LIFE);
+    for seed in first..first + setting("SIM_SEEDS").unwrap_or(LIFE_SEEDS) {
+        match std::panic::catch_unwind(|| run(seed)) {
+            Ok(world) => report.add(&world),
+            Err(_) => failed.push(seed),
+        }
+    }
+    report.print(started.elapsed());
+    assert!(failed.is_empty(), "{} seeds have failed: {failed:?}", failed.len());
+    if report.seeds >= LIFE_SEEDS {
+        report.expect_life_coverage();
     }
 }
 

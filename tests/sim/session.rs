@@ -258,6 +258,10 @@ fn failure(op: OpId, outcome: &Outcome) -> Reply {
         // The call's deadline expired on the server.
         return Reply::Unknown(op);
     }
+    if matches!(outcome, Outcome::Status(code, _) if *code == ringd::grpc::Code::DataLoss as u32) {
+        // The member has found damage, or the alarm CORRUPT is raised.
+        return Reply::Unknown(op);
+    }
     let refused = match text_of(outcome) {
         "requested lease not found" => Refused::LeaseNotFound,
         "lease already exists" => Refused::LeaseExists,
@@ -265,7 +269,6 @@ fn failure(op: OpId, outcome: &Outcome) -> Reply {
         "election: not leader" => Refused::NotElectionLeader,
         "mutex: session is expired" => Refused::SessionExpired,
         "key not found" => Refused::KeyNotFound,
-        "corrupt cluster" => Refused::Corrupt,
         "mvcc: database space exceeded" => Refused::NoSpace,
         "mvcc: required revision has been compacted" => Refused::Compacted,
         "mvcc: required revision is a future revision" => Refused::FutureRevision,

@@ -31,6 +31,13 @@ impl World {
     pub fn run(&mut self) -> u64 {
         self.run_until(self.params.faulty_us);
         self.heal();
+        if self.params.life.is_some() {
+            let has_recovered = self.expect_recovery();
+            if !self.params.has_model() {
+                self.expect_ledger(has_recovered);
+                return self.now_us;
+            }
+        }
         let healed_us = self.now_us;
         // Add a probe, because the other clients may be busy or waiting for lost responses.
         let number = self.clients.len() as u64 + 1;
@@ -61,10 +68,15 @@ impl World {
     /// their removal. Processes that have not been added yet keep running, because they may still join.
     fn retire_removed(&mut self) {
         for id in self.member_ids() {
-            if self.committed_history.model.removed.contains(&id) {
+            if self.committed_history.model.removed.contains(&self.member_id(id)) {
                 self.retire(id);
             }
         }
+    }
+
+    /// The ID of the member on a host. One that has never started would have the host's number.
+    fn member_id(&self, host: u64) -> u64 {
+        Some(self.members[&host].facts.id).filter(|id| *id != 0).unwrap_or(host)
     }
 
     /// Runs until `check` passes. Fails if that takes longer than `limit_us`.
@@ -90,6 +102,7 @@ impl World {
             member.stalled_until_us = 0;
             member.fails_next = false;
             member.crashes_in_sync = false;
+            member.steps_until_crash = None;
             if let Some(process) = &mut member.process {
                 process.paused_until_us = process.paused_until_us.min(now_us);
                 process.turn_at_us = None;
@@ -127,7 +140,7 @@ impl World {
     /// the end of a run, when no join can still be in progress.
     fn retire_non_members(&mut self) {
         for id in self.member_ids() {
-            if !self.committed_history.model.members.contains_key(&id) {
+            if !self.committed_history.model.members.contains_key(&self.member_id(id)) {
                 self.retire(id);
             }
         }
@@ -183,9 +196,11 @@ impl World {
         self.retire_non_members();
         self.expect_rejected_not_committed();
         let wanted: Vec<u64> = self.committed_history.model.members.keys().copied().collect();
+        let mut running: Vec<u64> =
+            self.member_ids().into_iter().map(|id| self.member_id(id)).collect();
+        running.sort_unstable();
         assert_eq!(
-            self.member_ids(),
-            wanted,
+            running, wanted,
             "seed {}: running members differ from the membership",
             self.seed
         );
@@ -199,7 +214,9 @@ impl World {
             let sound = process.server.node().applier.store.check().map(drop);
             let seed = self.seed;
             assert_eq!(applied, committed, "seed {seed}: member {id} stays behind");
-            whole.unwrap_or_else(|error| panic!("seed {seed}: member {id}: {error}"));
+            whole.unwrap_or_else(|error| {
+                panic!("seed {seed}: member {id}: {}", String::from(error))
+            });
             sound.unwrap_or_else(|error| panic!("seed {seed}: member {id}: {error}"));
         }
         let digest = |member: &crate::member::Member| {
@@ -238,9 +255,19 @@ impl World {
     }
 
     pub fn describe(&self) -> String {
-        let members = self.members.values().map(|member| match &member.process {
-            Some(process) => format!("\n{:?}", process.server.node().raft().status()),
-            None => format!("\nmember {} is down", member.id),
+        let members = self.members.values().map(|member| {
+            let state = match (member.node(), &member.waiting) {
+                (Some(node), _) => format!(
+                    "ready: {}, alarms: {:?}, members: {:?}, {:?}",
+                    node.is_ready(),
+                    node.applier.alarms.all(),
+                    member.known_members,
+                    node.raft().status()
+                ),
+                (None, Some(waiting)) => waiting.1.status().to_owned(),
+                (None, None) => format!("down: {}", member.last_error),
+            };
+            format!("\nhost {} with member {}: {state}", member.id, member.facts.id)
         });
         members.collect()
     }

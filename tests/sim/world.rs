@@ -5,11 +5,13 @@
 //! checked after each step of a member, and its state after each applied batch.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::fmt::Display;
 
+use ringd::internals::volume::File;
 use ringd::mutants::{self, Mutant};
 use ringd::node::io::{self, Io, Now, Queue, Work};
-use ringd::node::{PageLoad, SnapshotOp, StopReason};
+use ringd::node::{PageLoad, SnapshotOp};
 use ringd::store;
 use rustc_hash::FxHashMap;
 
@@ -23,12 +25,14 @@ use crate::disk::Done;
 use crate::history::{History, OpId};
 use crate::invariants::RaftInvariants;
 use crate::leases::Leases;
+use crate::life::{LifeEvent, LifeState};
 use crate::locks::Claim;
 use crate::member::{Input, LEASE_TTL_MIN_S, Member, Process};
 use crate::net::{Net, SocketId};
 use crate::params::{Fault, Params};
 use crate::proposals::Proposals;
 use crate::random::{Concern, Random};
+use crate::rounds::RoundEvent;
 use crate::shadow::Record;
 use crate::table::Table;
 use crate::trace::{Trace, What};
@@ -36,6 +40,8 @@ use crate::workers::Mail;
 
 /// Interval at which an operation on a stalled disk checks whether the stall has ended.
 pub const STALL_LOOK_US: u64 = 100_000;
+
+const NOTES_MAX: usize = 300;
 
 pub enum Event {
     Turn,
@@ -70,6 +76,10 @@ pub enum Event {
     Disaster(Stage),
     /// A job of the backup reaches the object store.
     Archive(u64, Box<ringd::archive::Job>),
+    /// The write of a small file ends.
+    Save(u64, File, Vec<u8>),
+    Round(u64, RoundEvent),
+    Life(LifeEvent),
 }
 
 struct Planned {
@@ -143,6 +153,12 @@ pub struct World {
     pub new_writes: u64,
     pub refused_proposals: Vec<u64>,
     pub next_member: u64,
+    /// The addresses in DNS, and since when.
+    pub dns: Vec<(u64, Vec<u64>)>,
+    pub life: LifeState,
+    pub life_faults: BTreeMap<String, u64>,
+    /// The latest events in the lives of the members, for the report of a failure.
+    pub notes: VecDeque<String>,
 }
 
 impl World {
@@ -189,6 +205,10 @@ impl World {
             new_writes: 0,
             refused_proposals: Vec::new(),
             next_member: params.members + 1,
+            dns: Vec::new(),
+            life: LifeState::default(),
+            life_faults: BTreeMap::new(),
+            notes: VecDeque::new(),
             params,
         };
         for id in world.member_ids() {
@@ -206,6 +226,8 @@ impl World {
         world.plan(first, 0, Event::Fault);
         world.plan(0, 0, Event::Audit);
         world.plan_disaster();
+        world.publish_dns();
+        world.begin_life();
         world
     }
 
@@ -237,6 +259,26 @@ impl World {
         if let Err(complaint) = check {
             panic!("seed {}, at {:.3} s: {complaint}", self.seed, self.now_us as f64 / 1e6);
         }
+    }
+
+    pub fn require_that(&self, holds: bool, complaint: impl Display) {
+        self.require(if holds { Ok(()) } else { Err(complaint.to_string()) });
+    }
+
+    pub fn note(&mut self, id: u64, what: impl Display) {
+        if self.notes.len() == NOTES_MAX {
+            self.notes.pop_front();
+        }
+        self.notes.push_back(format!("{:8.3} host {id}: {what}", self.now_us as f64 / 1e6));
+    }
+
+    /// The host of the member that has led last.
+    pub fn last_leader(&self) -> Option<u64> {
+        let leaders = self.members.values().filter_map(|it| Some((it.node()?.raft(), it.id)));
+        let leader =
+            leaders.filter(|(raft, _)| raft.is_leader()).max_by_key(|(raft, _)| raft.term());
+        let elected = self.invariants.last_leader().map(|(_, id)| id % crate::volume::HOSTS_MAX);
+        elected.or(leader.map(|(_, id)| id))
     }
 
     pub fn run_until(&mut self, end_us: u64) {
@@ -279,6 +321,11 @@ impl World {
             Event::Fault => self.next_fault(),
             Event::Disaster(stage) => self.continue_disaster(stage),
             Event::Archive(incarnation, job) => self.run_archive_job(whose, incarnation, *job),
+            Event::Save(incarnation, file, content) => {
+                self.save(whose, incarnation, file, &content)
+            }
+            Event::Round(incarnation, event) => self.continue_round(whose, incarnation, event),
+            Event::Life(event) => self.life_event(whose, event),
             Event::CrashLeader => self.crash_leader(),
             Event::Promote => self.inflict(Fault::Promote),
             Event::Outsider => self.ask_as_outsider(whose),
@@ -300,39 +347,16 @@ impl World {
 
     // Members.
 
-    pub fn start(&mut self, id: u64) {
-        let now_us = self.now_us;
-        let Some((member, committed_history, _)) = self.history_of(id) else { return };
-        if member.process.is_some() || member.is_kept_down {
-            return;
-        }
-        let level_before = member.level_max;
-        let check = member.start(now_us, committed_history);
-        let is_upgraded = member.level_max > level_before;
-        let incarnation = member.incarnation;
-        let applied = member
-            .process
-            .as_ref()
-            .map_or(0, |process| process.server.node().applier.applied_index());
-        self.trace.note(self.now_us, id, What::Start { incarnation, applied });
-        self.require(check);
-        self.count("starts");
-        self.net.silent.remove(&id);
-        if is_upgraded {
-            self.count("upgrades");
-        }
-        self.check_invariants(id);
-        self.plan_turn(id, self.now_us);
-    }
-
     pub fn stop(&mut self, id: u64) {
         self.collect_marks(id);
         let Some(member) = self.members.get_mut(&id) else { return };
-        if member.process.is_none() {
+        if !member.is_running() {
             return;
         }
         member.stop(&mut self.crashes);
-        self.history_of(id).into_iter().for_each(|(_, _, invariants)| invariants.stopped(id));
+        if let Some((member, _, invariants)) = self.history_of(id) {
+            invariants.stopped(member.facts.id);
+        }
         self.trace.note(self.now_us, id, What::Stop);
         self.close_sockets(id);
         self.close_client_conns(id);
@@ -420,7 +444,9 @@ impl World {
             self.send_messages(id);
         }
         let process = self.process(id);
-        process.server.turn(now_ms).expect("a sound store");
+        if let Err(corruption) = process.server.turn(now_ms) {
+            return self.end_damaged(id, corruption.to_string());
+        }
         process.is_open = process.is_open || process.server.is_ready();
         // The scrubber's read takes no simulated time.
         process.server.drive(&[Queue::Scrub], now, |_| Some(io::Done::Scrub));
@@ -446,7 +472,12 @@ impl World {
         self.turn_threads(id);
         self.hold_write(id);
         self.plan_next_turn(id);
-        self.end_if_asked(id);
+        if self.params.life.is_some() {
+            self.member(id).last_served_us = now_us;
+            self.note_acknowledged(id);
+            self.check_members_of(id);
+        }
+        self.after_turn(id);
     }
 
     /// Tells member `id` that its responses have been sent. The member may then delay its next log write briefly, to
@@ -465,27 +496,9 @@ impl World {
         }
     }
 
-    /// Takes member `id` out of the simulation if its server wants to stop because it was removed from the cluster. If
-    /// the server wants to stop for any other reason, the run fails.
-    fn end_if_asked(&mut self, id: u64) {
-        let Some(process) = self.members.get(&id).and_then(|m| m.process.as_ref()) else { return };
-        match process.server.stop_reason() {
-            None => {}
-            Some(StopReason::Removed) => {
-                self.count("members that ended as they were removed");
-                assert!(
-                    self.committed_history.model.removed.contains(&id),
-                    "seed {}: member {id} ends, and was not removed",
-                    self.seed
-                );
-                self.retire(id);
-            }
-            Some(reason) => self.require(Err(format!("member {id}: {reason}"))),
-        }
-    }
-
     pub fn retire(&mut self, id: u64) {
         self.stop(id);
+        self.shelve(id);
         self.members.remove(&id);
     }
 
@@ -513,7 +526,8 @@ impl World {
     pub fn check_invariants(&mut self, id: u64) {
         let Some((member, committed_history, invariants)) = self.history_of(id) else { return };
         let Some(process) = member.process.as_ref() else { return };
-        let check = invariants.after_step(id, process.server.node().raft(), committed_history);
+        let check =
+            invariants.after_step(member.facts.id, process.server.node().raft(), committed_history);
         self.require(check);
         self.check_leases();
     }
@@ -535,10 +549,11 @@ impl World {
     }
 
     fn check_state(&mut self, id: u64) {
+        let now_us = self.now_us;
         let Some((member, committed_history, _)) = self.history_of(id) else { return };
-        let Some(process) = member.process.as_mut() else { return };
-        let check =
-            process.compare(committed_history).map_err(|error| format!("member {id}: {error}"));
+        let check = member
+            .compare(committed_history, now_us)
+            .map_err(|error| format!("member {id}: {error}"));
         self.require(check);
     }
 
@@ -601,7 +616,7 @@ impl World {
                 let complaint = "gets an entry that its release does not know";
                 self.require(Err(format!("member {id} {complaint}: {entry:?}")));
             }
-            let (_, committed_history, _) = self.history_of(id).expect("it has a turn");
+            let Some((_, committed_history, _)) = self.history_of(id) else { continue };
             let check = committed_history.logged(index, term, entry);
             self.require(check);
         }

@@ -1,0 +1,277 @@
+//! What must hold in every run:
+//!
+//! - An acknowledged write survives, and there is one cluster. If a copy, a rollback or a second founding may have gone
+//!   unnoticed, every write is in some data directory instead, and the members that meet raise an alarm.
+//! - No wrong value is served without an alarm, except within a second of the damage.
+//! - The cluster removes no member that can go on, and none whose disk has no room for a successor.
+//! - The cluster heals, or says what a person must do.
+
+use std::collections::BTreeSet;
+
+use ringd::internals::life::{Cause, End};
+use ringd::internals::{self, SPLIT_ALARM};
+use ringd::node::Node;
+use ringd::proto::etcdserverpb::AlarmType;
+
+use super::ledger::{has_wrong_key, keys_of};
+use crate::committed::Check;
+use crate::member::Member;
+use crate::world::World;
+
+/// The time in which the cluster must recover. It may wait a minute for a silent member, more than once.
+const RECOVERY_S: u64 = 300;
+/// The cluster has recovered once it has been healthy for this long.
+const HEALTHY_S: u64 = 6;
+
+fn is_alarmed(node: &Node) -> bool {
+    let alarms = &node.applier.alarms;
+    alarms.active(AlarmType::Corrupt) || !alarms.get(SPLIT_ALARM).alarms.is_empty()
+}
+
+impl World {
+    /// Checks that a process ends only for a fault that was injected.
+    pub fn check_end(&mut self, id: u64, end: &End) {
+        let (member, injected) = (&self.members[&id], &self.life.injected);
+        let own = member.facts.id;
+        let has_bad_data = member.has_had_damage()
+            || member.is_stray
+            || injected.lost.contains(&own)
+            || injected.doubtful.contains(&own)
+            || injected.may_have_forked;
+        let is_removed = match self.params.life {
+            None => self.committed_history.model.removed.contains(&own),
+            Some(_) => {
+                self.life.removed.contains(&own)
+                    || self.nodes().any(|(_, it)| it.applier.cluster.is_removed(own))
+            }
+        };
+        let is_explained = match end {
+            End::Removed { .. } | End::Restart(Cause::Removed) => is_removed || has_bad_data,
+            End::Restart(Cause::Orphaned) => injected.may_be_stopped || injected.may_have_forked,
+            End::Restart(Cause::StoreReplaced) => has_bad_data || injected.has_diverged,
+            End::Restart(_) => has_bad_data,
+            End::Failed(_) => {
+                let is_joining =
+                    self.params.life.is_some() && (member.store_disk.is_full || is_removed);
+                has_bad_data || is_joining || injected.may_be_stopped
+            }
+        };
+        self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
+    }
+
+    /// Follows what the member on host `id` knows after a turn, and checks each removal once.
+    pub fn check_members_of(&mut self, id: u64) {
+        let member = self.members.get_mut(&id).expect("it has a turn");
+        let process = member.process.as_ref().expect("it has a turn");
+        let (applier, life) = (&process.server.node().applier, &mut self.life);
+        let is_serving_copy = member.facts.is_known_copy && process.is_open;
+        let known = || applier.cluster.members().map(|it| (it.id, it.is_learner));
+        if life.injected.has_diverged && internals::has_store(process.server.node()) {
+            member.facts.is_wrong = has_wrong_key(applier).unwrap_or(member.facts.is_wrong);
+        }
+        let mut removed = Vec::new();
+        if !known().eq(member.known_members.iter().copied()) {
+            (member.known_members, member.members_index) =
+                (known().collect(), applier.applied_index());
+            removed.extend(applier.cluster.removed().filter(|id| life.removed.insert(*id)));
+        }
+        for (other, _) in known() {
+            let token = internals::stored_token(process.server.node(), other).unwrap_or(0);
+            let seen = life.tokens.entry((id, other)).or_default();
+            if seen.0 != token {
+                *seen = (token, applier.applied_index());
+            }
+        }
+        self.require_that(!is_serving_copy, format_args!("a copy serves on host {id}"));
+        for other in removed {
+            self.note(id, format_args!("member {other} is removed"));
+            self.require(self.check_removal(other));
+        }
+    }
+
+    fn check_removal(&self, id: u64) -> Check {
+        let injected = &self.life.injected;
+        if injected.unwanted.contains(&id) || injected.may_have_forked {
+            return Ok(());
+        }
+        let host = self.members.values().find(|member| member.facts.id == id && !member.is_stray);
+        let Some(host) = host else { return Ok(()) };
+        if !injected.lost.contains(&id) && !injected.doubtful.contains(&id) {
+            return Err(format!("member {id} is removed, although it can go on"));
+        }
+        match host.nearly_full_since_us.is_some_and(|since_us| since_us < host.last_served_us) {
+            true => Err(format!(
+                "member {id} is removed, although its disk has no room for a successor"
+            )),
+            false => Ok(()),
+        }
+    }
+
+    /// Reads from one member as a client does. Runs a few times per second.
+    pub(super) fn check_life(&mut self) {
+        let (id, now_us) = (self.disasters.pick(&self.member_ids()), self.now_us);
+        let (is_healed, has_ledger) = (self.is_healed, !self.params.has_model());
+        let member = self.members.get_mut(&id).expect("a member");
+        let is_damaged = member.store_disk.is_damaged();
+        let process =
+            member.process.as_mut().filter(|it| it.is_open && member.trusts_until_us <= now_us);
+        let Some(node) = process.map(|process| process.server.node_mut()).filter(|_| is_damaged)
+        else {
+            return;
+        };
+        let is_wrong =
+            has_ledger && keys_of(&node.applier).is_some_and(|keys| keys.has_wrong_value);
+        let is_wrong = is_wrong && !is_alarmed(node);
+        // The scrubber would take ten minutes to come by.
+        if is_healed
+            && let Err(corruption) =
+                node.applier.store.scrub_step(ringd::store::PageId(0), u32::MAX)
+        {
+            node.report_damage(corruption);
+        }
+        self.require_that(
+            !is_wrong,
+            format_args!("member {id} serves a wrong value without an alarm"),
+        );
+    }
+
+    fn check_recovered(&self) -> Check {
+        let leader = self.leading_host().ok_or("there is no leader")?;
+        let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
+        if self.life.task.is_some() || cluster.members().len() != self.life.size {
+            return Err(format!(
+                "it has {} members, not {}",
+                cluster.members().len(),
+                self.life.size
+            ));
+        }
+        for listed in cluster.members() {
+            let is_it =
+                |it: &&Member| it.facts.id == listed.id && listed.peer_urls == [it.url.as_str()];
+            let host = self.members.values().find(is_it).filter(|_| !listed.is_learner);
+            let host = host.ok_or(format!("member {} is no voter at its address", listed.id))?;
+            let node = host.node().filter(|node| node.is_ready() && internals::has_store(node));
+            let node = node.ok_or(format!("member {} does not serve", listed.id))?;
+            if host.nearly_full_since_us.is_some() || node.applier.alarms.active(AlarmType::Nospace)
+            {
+                return Err(format!("member {} is short of space", listed.id));
+            }
+            let is_sound = !host.store_disk.is_damaged() || node.applier.store.check().is_ok();
+            if !is_sound || host.facts.is_wrong || host.log_disk.is_damaged() || is_alarmed(node) {
+                return Err(format!("member {} is damaged, or has an alarm", listed.id));
+            }
+        }
+        let mut others = self.nodes().filter(|(_, node)| node.is_ready());
+        match others.find(|(_, node)| node.applier.cluster.id != cluster.id) {
+            Some((id, _)) => Err(format!("host {id} serves a second cluster")),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs until the cluster has its wanted members again. Returns false if it needs a person, and says so.
+    pub fn expect_recovery(&mut self) -> bool {
+        self.archive.is_unmounted = false;
+        let (mut healthy_s, mut verdict) = (0, Ok(()));
+        for _ in 0..RECOVERY_S {
+            self.run_until(self.now_us + 1_000_000);
+            verdict = self.check_recovered();
+            healthy_s = if verdict.is_ok() { healthy_s + 1 } else { 0 };
+            if healthy_s == HEALTHY_S {
+                self.count("runs that recovered");
+                self.retire_non_members_of_leader();
+                return true;
+            }
+        }
+        let injected = &self.life.injected;
+        let is_excused =
+            injected.may_be_stopped || injected.may_have_forked || self.has_only_wrong_data();
+        self.require_that(is_excused, format_args!("the cluster does not recover: {verdict:?}"));
+        self.require_that(
+            self.is_need_said(),
+            format_args!("nobody says what is wrong: {verdict:?}"),
+        );
+        self.count("runs that need a person");
+        false
+    }
+
+    /// Whether the snapshots of a diverged leader have reached every other member.
+    fn has_only_wrong_data(&self) -> bool {
+        self.members
+            .values()
+            .all(|it| it.is_stray || it.facts.is_wrong || !self.is_sound(it.facts.id))
+    }
+
+    fn retire_non_members_of_leader(&mut self) {
+        let leader = &self.members[&self.leading_host().expect("it has recovered")];
+        let cluster = leader.node().expect("it leads").applier.cluster.clone();
+        let is_member = |it: &Member| {
+            cluster.member(it.facts.id).is_some_and(|listed| listed.peer_urls == [it.url.as_str()])
+        };
+        let others: Vec<u64> =
+            self.members.values().filter(|it| !is_member(it)).map(|it| it.id).collect();
+        others.into_iter().for_each(|id| self.retire(id));
+    }
+
+    fn is_need_said(&self) -> bool {
+        self.members.values().any(|member| match (member.node(), &member.waiting) {
+            (Some(node), _) => {
+                let refuses =
+                    internals::knows_of_fork(node) || node.other_histories().next().is_some();
+                is_alarmed(node)
+                    || refuses
+                    || node.lost_majority().is_some()
+                    || !internals::has_store(node)
+            }
+            (None, Some(waiting)) => !waiting.1.status().is_empty(),
+            (None, None) => !member.last_error.is_empty() || member.is_kept_down,
+        })
+    }
+
+    /// The last checks of a reckless run.
+    pub fn expect_ledger(&mut self, has_recovered: bool) {
+        let before = self.life.ledger.acknowledged.len();
+        if has_recovered {
+            let has_written = |world: &World| world.life.ledger.acknowledged.len() > before;
+            self.run_until_passed(20_000_000, |it| {
+                has_written(it).then_some(()).ok_or("no write succeeds".to_owned())
+            });
+        }
+        self.clients_stop = true;
+        self.run_until(self.now_us + 3_000_000);
+        let lost = self.lost_writes();
+        self.require_that(
+            lost.is_empty(),
+            format_args!("no data directory has the writes {lost:?}"),
+        );
+        let clusters: BTreeSet<u64> = self
+            .nodes()
+            .filter(|(_, it)| it.is_ready())
+            .map(|(_, it)| it.applier.cluster.id)
+            .collect();
+        let may_have_forked = self.life.injected.may_have_forked;
+        self.require_that(clusters.len() < 2 || may_have_forked, "there are two clusters");
+        let is_lost_for_good = self.life.injected.may_be_stopped && may_have_forked;
+        for (id, node) in self.nodes().filter(|(_, it)| it.is_ready() && internals::has_store(it)) {
+            let Some(keys) = keys_of(&node.applier) else { continue };
+            let acknowledged = self.life.ledger.acknowledged.iter();
+            // After the loss of a whole cluster, nobody is left to meet its successor.
+            let due =
+                acknowledged.filter(|(_, by)| !is_lost_for_good || **by == node.applier.cluster.id);
+            let missing: Vec<u64> =
+                due.map(|(number, _)| *number).filter(|it| !keys.writes.contains(it)).collect();
+            let is_current = node.raft().leader().is_some_and(|leader| node.is_heard(leader));
+            let is_right =
+                missing.is_empty() || !is_current || (may_have_forked && is_alarmed(node));
+            self.require_that(
+                is_right,
+                format_args!("member {id} serves without the writes {missing:?}"),
+            );
+            let is_wrong = keys.has_wrong_key && !is_alarmed(node) && !self.has_only_wrong_data();
+            self.require_that(
+                !is_wrong,
+                format_args!("member {id} serves wrong data without an alarm"),
+            );
+        }
+        *self.counts.entry("writes of the ledger checked").or_default() += before as u64;
+    }
+}

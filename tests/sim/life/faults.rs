@@ -1,0 +1,460 @@
+//! Faults of disks, directories, clocks and flags.
+
+use ringd::internals::{self, volume::File};
+use ringd::proto::etcdserverpb::PutRequest;
+
+use super::LifeEvent;
+use crate::member::{Member, url_of};
+use crate::volume::Image;
+use crate::world::{Event, World};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LifeFault {
+    /// Bits flip in the store file, also under a running process that has verified them.
+    RotStore,
+    RotLog,
+    /// The store or the log gives wrong data or errors for a moment, on up to two hosts.
+    PassingError,
+    /// The disk has no room for a second copy of the data, and is damaged.
+    NearlyFull,
+    LoseVolume,
+    /// A snapshot of the volume is taken, for the next two faults.
+    SaveImage,
+    RollBack,
+    /// A snapshot of the volume is booted on another machine.
+    BootCopy,
+    /// An empty process with a member's name runs elsewhere, while the member restarts.
+    Namesake,
+    /// A store gets a key that no entry has written, under valid checksums.
+    Diverge,
+    ClockJump,
+    NewAddress,
+    /// The process crashes at one of its next durable steps.
+    CrashAtStep,
+    Resize,
+    /// A person replaces a lost member, although the cluster may be doing that too.
+    RepairByHand,
+    /// The first host loses its volume while all are down, and comes back first.
+    FirstBootsEmpty,
+    /// All volumes are lost, and the backup's volume is mounted late.
+    LoseEverything,
+}
+
+impl LifeFault {
+    pub const ALL: [LifeFault; 17] = {
+        use LifeFault::*;
+        [
+            RotStore,
+            RotLog,
+            PassingError,
+            NearlyFull,
+            LoseVolume,
+            SaveImage,
+            RollBack,
+            BootCopy,
+            Namesake,
+            Diverge,
+            ClockJump,
+            NewAddress,
+            CrashAtStep,
+            Resize,
+            RepairByHand,
+            FirstBootsEmpty,
+            LoseEverything,
+        ]
+    };
+}
+
+/// Clients may read a damaged page for this long after it was verified.
+const TRUSTED_US: u64 = 1_000_000;
+
+impl World {
+    pub(super) fn next_life_fault(&mut self) {
+        if self.is_healed {
+            return;
+        }
+        let life = self.life_params().clone();
+        let next_us = self.now_us + 1 + self.disasters.around(life.fault_every_us);
+        self.plan(next_us, 0, Event::Life(LifeEvent::Fault));
+        let weights: Vec<u64> = life.weights.iter().map(|weight| 8 * weight + 1).collect();
+        let fault = match LifeFault::ALL[self.disasters.weighted(&weights)] {
+            _ if life.grows_from_one && self.life.size == 1 => LifeFault::Resize,
+            _ if life.grows_from_one && self.disasters.one_in(3) => LifeFault::FirstBootsEmpty,
+            fault => fault,
+        };
+        let hosts = self.wanted_hosts();
+        let leader = self.leading_host().filter(|_| self.disasters.one_in(3));
+        let id = leader.unwrap_or_else(|| self.disasters.pick(&hosts));
+        self.inflict_on(id, fault);
+    }
+
+    pub(super) fn wanted_hosts(&self) -> Vec<u64> {
+        self.members.values().filter(|member| !member.is_stray).map(|member| member.id).collect()
+    }
+
+    /// Plans a second fault for a host that has just joined or founded a cluster.
+    pub fn note_created(&mut self, id: u64) {
+        self.count("data directories created");
+        if self.disasters.one_in(3) {
+            let fault = self.disasters.pick(&[
+                LifeFault::RotLog,
+                LifeFault::RotStore,
+                LifeFault::LoseVolume,
+            ]);
+            let after_us = self.disasters.pick(&[1_000, 100_000, 1_000_000]);
+            self.plan(self.now_us + after_us, id, Event::Life(LifeEvent::Again(fault)));
+        }
+    }
+
+    pub(super) fn inflict_on(&mut self, id: u64, fault: LifeFault) {
+        // Until then, the founder's volume may be the only one with a state.
+        let has_begun = self.life.ledger.has_writes() || self.history.writes > 0;
+        let member = self.members.get(&id).filter(|member| !member.is_stray);
+        if self.is_healed || !has_begun || member.is_none() {
+            return;
+        }
+        let (is_managed, is_reckless) = (self.params.is_managed(), !self.params.has_model());
+        let done = match fault {
+            LifeFault::RotStore => self.rot_store(id, true),
+            LifeFault::RotLog => self.rot_log(id),
+            LifeFault::PassingError => {
+                let (hosts, in_log) = (self.wanted_hosts(), self.disasters.one_in(2));
+                let other = self.disasters.pick(&hosts);
+                self.passing_error(id, in_log) | self.passing_error(other, in_log)
+            }
+            LifeFault::NearlyFull => {
+                let fault = self.disasters.pick(&[LifeFault::RotStore, LifeFault::RotLog]);
+                self.plan(self.now_us + 1_500_000, id, Event::Life(LifeEvent::Again(fault)));
+                let now_us = self.now_us;
+                self.member(id).nearly_full_since_us.get_or_insert(now_us);
+                true
+            }
+            LifeFault::LoseVolume => self.risks(id) && self.lose_volume(id),
+            LifeFault::SaveImage => self.save_image(id),
+            LifeFault::RollBack => self.roll_back(id),
+            LifeFault::BootCopy => self.boot_copy(id),
+            LifeFault::Namesake => is_managed && self.start_namesake(id),
+            LifeFault::Diverge => is_reckless && self.diverge(id),
+            LifeFault::ClockJump if is_reckless => {
+                self.member(id).wall_jump_ms = self.disasters.pick(&[0, -20_000, 30 * 86_400_000]);
+                true
+            }
+            LifeFault::ClockJump => false,
+            LifeFault::NewAddress => is_managed && self.move_host(id),
+            LifeFault::CrashAtStep => {
+                self.member(id).steps_until_crash = Some(1 + self.disasters.below(12));
+                true
+            }
+            LifeFault::Resize => is_managed && self.begin_resize(),
+            LifeFault::RepairByHand => !is_managed && self.begin_repair_by_hand(),
+            LifeFault::FirstBootsEmpty => {
+                self.life_params().grows_from_one && self.first_boots_empty()
+            }
+            LifeFault::LoseEverything => is_managed && is_reckless && self.lose_everything(),
+        };
+        if done {
+            self.note(id, format_args!("{fault:?}"));
+            *self.life_faults.entry(format!("{fault:?}")).or_default() += 1;
+        }
+    }
+
+    /// Whether the member `id` has a volume with which it can go on.
+    pub(super) fn is_sound(&self, id: u64) -> bool {
+        let has_it = |it: &Member| it.facts.id == id && !it.is_stray && !it.is_damaged();
+        !self.life.injected.lost.contains(&id) && self.members.values().any(has_it)
+    }
+
+    /// Whether a majority of sound volumes remains without that of `host`: among the voters as any member knows them, and
+    /// after any change that may be under way.
+    fn can_spare(&self, host: u64) -> bool {
+        let own = self.members[&host].facts.id;
+        let is_at_risk =
+            |id: u64| id == own || !self.is_sound(id) || self.life.injected.doubtful.contains(&id);
+        let mut views =
+            self.members.values().filter(|it| !it.is_stray && !it.known_members.is_empty());
+        let least = self.least_size();
+        views.all(|member| {
+            let voters = member.known_members.iter().filter(|(_, is_learner)| !is_learner).count();
+            let at_risk = member.known_members.iter().filter(|(id, _)| is_at_risk(*id)).count();
+            at_risk <= (voters.min(least).max(1) - 1) / 2
+        })
+    }
+
+    /// Whether the volume of `host` may be damaged or lost now. A reckless run sometimes risks the majority.
+    fn risks(&mut self, host: u64) -> bool {
+        if !self.members[&host].has_data || self.members[&host].facts.id == 0 {
+            return false;
+        }
+        if self.can_spare(host) {
+            return true;
+        }
+        let is_risked = !self.params.has_model() && self.disasters.one_in(4);
+        self.life.injected.may_be_stopped |= is_risked;
+        is_risked
+    }
+
+    fn rot_store(&mut self, id: u64, is_lasting: bool) -> bool {
+        if !self.risks(id) {
+            return false;
+        }
+        let (member, now_us) = (self.members.get_mut(&id).expect("a member"), self.now_us);
+        member.store_disk.rot(&mut self.disasters, is_lasting);
+        member.trusts_until_us = now_us + TRUSTED_US;
+        // Without an outline that fits its log, a member can only be replaced as a whole.
+        if !member.files.contains_key(&File::Outline) || member.store_disk.is_full {
+            self.life.injected.doubtful.insert(member.facts.id);
+        }
+        self.close_client_conns(id);
+        if self.disasters.one_in(3) {
+            self.crash(id);
+        }
+        true
+    }
+
+    fn rot_log(&mut self, id: u64) -> bool {
+        if !self.risks(id) {
+            return false;
+        }
+        self.crash(id);
+        let member = self.members.get_mut(&id).expect("a member");
+        let is_damaged = member.log_disk.rot(&mut self.disasters, true);
+        self.life.injected.lost.extend(is_damaged.then_some(member.facts.id));
+        is_damaged
+    }
+
+    fn passing_error(&mut self, id: u64, in_log: bool) -> bool {
+        let at_us = self.now_us + self.disasters.between(100_000, 8_000_000);
+        self.plan(at_us, id, Event::Life(LifeEvent::DiskRecovers));
+        if !in_log {
+            return self.rot_store(id, false);
+        }
+        // A member may be replaced meanwhile, which a lasting loss elsewhere could then interrupt.
+        let injected = &self.life.injected;
+        if !self.members[&id].has_data || self.known_voters().any(|id| injected.lost.contains(&id))
+        {
+            return false;
+        }
+        self.crash(id);
+        self.plan(self.now_us + 50_000, id, Event::Start);
+        let member = self.members.get_mut(&id).expect("a member");
+        self.life.injected.doubtful.insert(member.facts.id);
+        member.log_disk.rot(&mut self.disasters, false)
+    }
+
+    pub(super) fn known_voters(&self) -> impl Iterator<Item = u64> {
+        let known =
+            self.members.values().filter(|it| !it.is_stray).flat_map(|it| &it.known_members);
+        known.map(|(id, _)| *id)
+    }
+
+    fn lose_volume(&mut self, id: u64) -> bool {
+        self.crash(id);
+        self.stop(id);
+        let member = self.members.get_mut(&id).expect("a member");
+        self.life.injected.lost.insert(member.facts.id);
+        // An empty process of the size 1 cannot be told from a first installation.
+        self.life.injected.may_have_forked |= member.size == 1;
+        member.wipe();
+        (member.has_data, member.files, member.asides) = Default::default();
+        (member.known_members, member.cause) = Default::default();
+        // With etcd's flags, the empty machine is of no use until a person has replaced its member.
+        member.is_kept_down |= member.size == 0;
+        self.forget_unkept_writes();
+        true
+    }
+
+    fn save_image(&mut self, id: u64) -> bool {
+        let member = &self.members[&id];
+        if member.process.is_none() || !self.is_sound(member.facts.id) {
+            return false;
+        }
+        let mut image = member.image(&mut self.disasters);
+        let is_durable = member
+            .node()
+            .is_some_and(|node| node.applier.store.durable_mark() >= member.members_index);
+        image.facts.members = if is_durable { member.known_members.clone() } else { Vec::new() };
+        self.life.images.insert(id, image);
+        if !self.disasters.one_in(3) {
+            self.crash(id);
+        }
+        let fault = self.disasters.pick(&[LifeFault::RollBack, LifeFault::BootCopy]);
+        let at_us = self.now_us + self.disasters.between(2_000_000, 25_000_000);
+        self.plan(at_us, id, Event::Life(LifeEvent::Again(fault)));
+        true
+    }
+
+    /// Returns the snapshot of a host's volume, if it may be booted. It is marked if every other member knows durably of
+    /// a later start.
+    fn old_image(&mut self, id: u64) -> Option<Image> {
+        let (mut image, original) = (self.life.images.get(&id)?.clone(), &self.members[&id]);
+        if image.facts.id != original.facts.id || !self.is_sound(original.facts.id) {
+            return None;
+        }
+        let knows = |other: &Member| {
+            let (token, index) = *self.life.tokens.get(&(other.id, image.facts.id))?;
+            let node =
+                other.node().filter(|node| internals::has_store(node) && !other.is_damaged())?;
+            let is_later =
+                original.facts.tokens.contains(&token) && !image.facts.tokens.contains(&token);
+            Some(is_later && index <= node.applier.store.durable_mark())
+        };
+        let mut others = self.members.values().filter(|it| it.id != id && !it.is_stray);
+        let has_older = self.members.values().any(|it| it.level_max == 1);
+        let is_known =
+            image.files.contains_key(&File::Starts) && others.all(|it| knows(it) == Some(true));
+        drop(others);
+        // With an older list, the copy may need no vote, or ask members that are gone.
+        let has_same_members =
+            image.facts.members == original.known_members && image.facts.members.len() > 1;
+        image.facts.is_known_copy =
+            is_known && has_same_members && !has_older && self.life.task.is_none();
+        // An entry whose commit no disk records cannot be told from one that was never committed.
+        if !image.facts.is_known_copy
+            && (self.params.has_model() || !self.are_writes_kept_without(id))
+        {
+            return None;
+        }
+        Some(image)
+    }
+
+    fn roll_back(&mut self, id: u64) -> bool {
+        let Some(image) = self.old_image(id).filter(|_| self.risks(id)) else { return false };
+        self.life.injected.lost.insert(image.facts.id);
+        self.life.injected.may_have_forked |= !image.facts.is_known_copy;
+        self.crash(id);
+        self.stop(id);
+        self.member(id).load(image);
+        self.hide_leader_from(id);
+        self.forget_unkept_writes();
+        true
+    }
+
+    /// Sometimes takes the leader down for a while, because it alone knows what `host` has acknowledged.
+    fn hide_leader_from(&mut self, host: u64) {
+        let leader = self.leading_host().filter(|id| *id != host && self.disasters.one_in(2));
+        if let Some(leader) = leader.filter(|id| self.crash(*id)) {
+            self.keep_down(leader, 8_000_000);
+        }
+    }
+
+    fn keep_down(&mut self, id: u64, down_us: u64) {
+        self.member(id).down_until_us = self.now_us + down_us;
+        self.plan(self.now_us + down_us, id, Event::Start);
+    }
+
+    fn add_stray(&mut self, like: u64) -> u64 {
+        let id = self.add_host();
+        let (name, size) = (self.members[&like].name.clone(), self.members[&like].size);
+        let stray = self.member(id);
+        (stray.name, stray.size, stray.is_stray) = (name, size, true);
+        self.plan(self.now_us + 1, id, Event::Start);
+        id
+    }
+
+    fn boot_copy(&mut self, id: u64) -> bool {
+        let Some(image) = self.old_image(id) else { return false };
+        let (stray, is_known) = (self.add_stray(id), image.facts.is_known_copy);
+        if is_known {
+            let at_us = self.now_us + self.disasters.between(5_000_000, 25_000_000);
+            self.plan(at_us, stray, Event::Life(LifeEvent::StopStray));
+        } else {
+            self.life.injected.may_have_forked = true;
+            self.life.injected.doubtful.insert(image.facts.id);
+        }
+        self.member(stray).load(image);
+        self.restart_slowly(id);
+        self.hide_leader_from(id);
+        true
+    }
+
+    fn start_namesake(&mut self, id: u64) -> bool {
+        if self.life.size == 1 || self.members[&id].size == 1 {
+            return false;
+        }
+        let stray = self.add_stray(id);
+        self.plan(self.now_us + 15_000_000, stray, Event::Life(LifeEvent::StopStray));
+        self.restart_slowly(id);
+        true
+    }
+
+    fn restart_slowly(&mut self, id: u64) {
+        if !self.disasters.one_in(3) && self.crash(id) {
+            self.keep_down(id, 7_000_000);
+        }
+    }
+
+    fn diverge(&mut self, id: u64) -> bool {
+        // A majority with the same wrong data could not be told from a right one.
+        let right = self.members.values().filter(|it| it.id != id && !it.facts.is_wrong);
+        let has_witness = right.filter_map(Member::node).any(|node| node.is_ready());
+        let are_all_sound = self.known_voters().all(|id| self.is_sound(id));
+        let key = format!("wrong/{}", self.now_us).into();
+        let member = self.members.get_mut(&id).expect("a member");
+        let node = member.process.as_mut().map(|process| process.server.node_mut());
+        let Some(node) = node.filter(|node| node.is_ready() && has_witness && are_all_sound) else {
+            return false;
+        };
+        let applier = &mut node.applier;
+        applier
+            .mvcc
+            .put(&mut applier.store, &PutRequest { key, ..PutRequest::default() })
+            .expect("sound");
+        applier.commit().expect("sound");
+        (member.facts.is_wrong, self.life.injected.has_diverged) = (true, true);
+        true
+    }
+
+    /// Restarts a host at another address, which may be the former one of another host.
+    fn move_host(&mut self, id: u64) -> bool {
+        let address = 500 + self.disasters.below(8);
+        if self.members.values().any(|member| member.address == address) {
+            return false;
+        }
+        self.crash(id);
+        self.stop(id);
+        (self.member(id).address, self.member(id).url) = (address, url_of(address));
+        self.publish_dns();
+        true
+    }
+
+    fn first_boots_empty(&mut self) -> bool {
+        let has_old_flags = self.members.get(&1).is_some_and(|first| first.knows_only_itself);
+        if !has_old_flags || self.life.size == 1 || self.life.task.is_some() || !self.can_spare(1) {
+            return false;
+        }
+        for id in self.wanted_hosts().into_iter().filter(|id| *id != 1) {
+            self.crash(id);
+            self.keep_down(id, 10_000_000);
+        }
+        self.lose_volume(1)
+    }
+
+    fn lose_everything(&mut self) -> bool {
+        let injected = &self.life.injected;
+        let is_calm =
+            !injected.may_have_forked && !injected.has_lost_everything && !injected.has_diverged;
+        let has_only_members = self.members.len() == self.life.size && self.life.task.is_none();
+        if !self.params.backs_up
+            || !is_calm
+            || !has_only_members
+            || self.life_params().grows_from_one
+        {
+            return false;
+        }
+        let Ok(restored) = self.archive.latest() else { return false };
+        for id in self.member_ids() {
+            self.stop(id);
+            self.plan(self.now_us + 1_000_000, id, Event::Start);
+            let member = self.member(id);
+            member.wipe();
+            (member.has_data, member.files, member.asides) = Default::default();
+            (member.known_members, member.cause, member.restores_latest) = (Vec::new(), None, true);
+        }
+        self.life.ledger.keep_only_those_of(&restored);
+        (self.life.images, self.life.shelved) = Default::default();
+        (self.life.injected.has_lost_everything, self.archive.is_unmounted) = (true, true);
+        let at_us = self.now_us + self.disasters.below(15_000_000);
+        self.plan(at_us, 0, Event::Life(LifeEvent::BackupMounted));
+        true
+    }
+}

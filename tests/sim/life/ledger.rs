@@ -1,0 +1,188 @@
+//! Writes with keys of their own, which can be looked for in every data directory whatever became of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use prost::Message;
+use ringd::apply::Applier;
+use ringd::apply::envelope::Kind;
+use ringd::internals::life::Life;
+use ringd::internals::open::Moment;
+use ringd::internals::{self, settings::Repair};
+use ringd::node::Output;
+use ringd::node::io::{Done, Io, Now, Queue, Work};
+use ringd::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+
+use crate::member::Member;
+use crate::random::Random;
+use crate::volume::{Image, Mounted};
+use crate::world::World;
+
+#[derive(Default)]
+pub struct Ledger {
+    last: u64,
+    /// The numbers of the writes without a response, each with its host and process.
+    pending: Vec<(u64, u64, u64)>,
+    /// The number of each acknowledged write, and the ID of the cluster that has acknowledged it.
+    pub(super) acknowledged: BTreeMap<u64, u64>,
+}
+
+/// What a store has.
+#[derive(Default)]
+pub(super) struct Keys {
+    pub writes: BTreeSet<u64>,
+    /// Whether a value differs from what was written.
+    pub has_wrong_value: bool,
+    pub has_wrong_key: bool,
+}
+
+fn key_of(number: u64) -> String {
+    format!("ledger/{number:06}")
+}
+
+fn value_of(number: u64) -> Vec<u8> {
+    Random::new(number).bytes(200)
+}
+
+/// Reads the keys from `key` to `end`. Returns `None` if a checksum fails.
+fn read(applier: &Applier, key: &str, end: &str) -> Option<Keys> {
+    let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
+    let (request, mut body) = (RangeRequest { key, range_end, ..Default::default() }, Vec::new());
+    applier.mvcc.range(applier.store.view(), &request, &mut body).ok()?;
+    let mut keys = Keys::default();
+    for kv in RangeResponse::decode(&body[..]).ok()?.kvs {
+        let key = String::from_utf8_lossy(&kv.key);
+        match key.strip_prefix("ledger/").and_then(|number| number.parse().ok()) {
+            Some(number) if kv.value == value_of(number) => _ = keys.writes.insert(number),
+            _ if key.starts_with("wrong/") => keys.has_wrong_key = true,
+            _ => keys.has_wrong_value = true,
+        }
+    }
+    Some(keys)
+}
+
+pub(super) fn keys_of(applier: &Applier) -> Option<Keys> {
+    read(applier, "\0", "\0")
+}
+
+pub(super) fn has_wrong_key(applier: &Applier) -> Option<bool> {
+    Some(read(applier, "wrong/", "wrong0")?.has_wrong_key)
+}
+
+impl Ledger {
+    pub(super) fn has_writes(&self) -> bool {
+        !self.acknowledged.is_empty()
+    }
+
+    pub(super) fn keep_only_those_of(&mut self, restored: &Applier) {
+        let kept = keys_of(restored).expect("a sound restore").writes;
+        self.acknowledged.retain(|number, _| kept.contains(number));
+    }
+}
+
+impl World {
+    pub(super) fn write_ledger(&mut self) {
+        if self.params.has_model() || self.clients_stop {
+            return;
+        }
+        let id = self.disasters.pick(&self.member_ids());
+        let (member, ledger) =
+            (self.members.get_mut(&id).expect("a member"), &mut self.life.ledger);
+        let Some(process) = member.process.as_mut().filter(|process| process.is_open) else {
+            return;
+        };
+        ledger.last += 1;
+        let (key, value) = (key_of(ledger.last).into(), value_of(ledger.last).into());
+        let put = PutRequest { key, value, ..PutRequest::default() }.encode_to_vec();
+        if process.server.node_mut().propose(Kind::Put, &put).is_ok() {
+            ledger.pending.retain(|(number, ..)| number + 20 > ledger.last);
+            ledger.pending.push((ledger.last, id, member.incarnation));
+            self.wake_member(id);
+        }
+    }
+
+    /// A member acknowledges a write in the turn in which it applies it.
+    pub fn note_acknowledged(&mut self, id: u64) {
+        let (member, ledger) = (&self.members[&id], &mut self.life.ledger);
+        let applier = &member.node().expect("it has a turn").applier;
+        ledger.pending.retain(|&(number, host, incarnation)| {
+            let is_applied = (host, incarnation) == (id, member.incarnation)
+                && read(applier, &key_of(number), "").is_some_and(|keys| !keys.writes.is_empty());
+            ledger.acknowledged.extend(is_applied.then_some((number, applier.cluster.id)));
+            !is_applied
+        });
+    }
+
+    /// Keeps the data of a host that leaves the simulation or is emptied, as a careful person would.
+    pub fn shelve(&mut self, id: u64) {
+        if let Some(member) = self.members.get(&id).filter(|_| !self.params.has_model()) {
+            self.life.shelved.extend(member.asides.values().cloned());
+            self.life.shelved.extend(member.has_data.then(|| member.image(&mut Random::new(0))));
+        }
+    }
+
+    /// The writes that a start on `image` would know as committed, had no bit flipped. With `is_forced`, also the rest of
+    /// its log, as after `--force-new-cluster`.
+    fn writes_in(&mut self, mut image: Image, is_forced: bool) -> BTreeSet<u64> {
+        image.log.undo_rot();
+        image.store.undo_rot();
+        (image.log.is_full, image.store.is_full) = (false, false);
+        let mut member = Member::new(1, self.seed, &self.params, false);
+        member.load(image);
+        member.level_max = ringd::version::LEVEL;
+        let mut settings = member.begin_process();
+        (settings.size, settings.repair, settings.force_new_cluster) =
+            (0, Repair::Nothing, is_forced);
+        settings.node.replay_dirty_bytes = u64::MAX / 2;
+        let moment = Moment { now_ms: 0, unix_ms: 0, random: 1 };
+        let mut volume = Mounted { member: &mut member, archive: &mut self.archive };
+        let Ok(opened) = volume.open(&Life::new(settings, None), moment) else {
+            return BTreeSet::new();
+        };
+        let mut node = opened.node;
+        loop {
+            node.turn(0, &mut Output::default()).expect("a sound store");
+            node.drive(&[Queue::PageLoad], Now::without_commit_delay(0), |work| match work {
+                Work::PageLoad(load) => Some(Done::PageLoad(load.number)),
+                _ => None,
+            });
+            if node.unapplied() == 0 {
+                return keys_of(&node.applier).expect("a sound store").writes;
+            }
+        }
+    }
+
+    /// The writes in all data directories except the current one of the host `except`.
+    fn kept_writes(&mut self, except: u64, is_forced: bool) -> BTreeSet<u64> {
+        let current = self.members.values().filter(|member| member.has_data && member.id != except);
+        let mut images: Vec<Image> =
+            current.map(|member| member.image(&mut Random::new(0))).collect();
+        images.extend(self.members.values().flat_map(|member| member.asides.values().cloned()));
+        images.extend(self.life.shelved.iter().cloned());
+        images.into_iter().flat_map(|image| self.writes_in(image, is_forced)).collect()
+    }
+
+    /// Whether the disks of the other hosts record the commit of every acknowledged write.
+    pub(super) fn are_writes_kept_without(&mut self, host: u64) -> bool {
+        let kept = self.kept_writes(host, false);
+        self.life.ledger.acknowledged.keys().all(|number| kept.contains(number))
+    }
+
+    /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy.
+    pub(super) fn forget_unkept_writes(&mut self) {
+        if self.life.injected.may_be_stopped || self.life.injected.may_have_forked {
+            let kept = self.kept_writes(0, true);
+            self.life.ledger.acknowledged.retain(|number, _| kept.contains(number));
+        }
+    }
+
+    /// The acknowledged writes that no data directory has.
+    pub(super) fn lost_writes(&mut self) -> Vec<u64> {
+        let stores = self.nodes().filter(|(_, node)| internals::has_store(node));
+        let mut kept: BTreeSet<u64> =
+            stores.filter_map(|(_, it)| keys_of(&it.applier)).flat_map(|it| it.writes).collect();
+        if !self.life.ledger.acknowledged.keys().all(|number| kept.contains(number)) {
+            kept.extend(self.kept_writes(0, true));
+        }
+        self.life.ledger.acknowledged.keys().copied().filter(|it| !kept.contains(it)).collect()
+    }
+}

@@ -1,0 +1,177 @@
+//! Runs in which data is damaged, lost, copied or rolled back, and in which members are repaired and replaced.
+//!
+//! ```text
+//! faults.rs    what happens to disks, directories and clocks
+//! operator.rs  a person who resizes the cluster, and repairs it by hand
+//! ledger.rs    writes that are followed into every data directory
+//! checks.rs    what must hold at all times, and at the end
+//! ```
+//!
+//! The seed decides whether a run is *reckless*. A run that is not keeps a majority of sound volumes, and boots only
+//! copies that every member can recognise. It has all clients and all checks of the other runs. A reckless run may fork
+//! the history or lose the majority, so no single model describes it, and the ledger takes the clients' place.
+
+mod checks;
+mod faults;
+mod ledger;
+mod operator;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ringd::node::Node;
+
+use crate::params::{Fault, Params};
+use crate::random::Random;
+use crate::volume::Image;
+use crate::world::{Event, World};
+pub use faults::LifeFault;
+use ledger::Ledger;
+use operator::Task;
+
+#[derive(Clone, Debug)]
+pub struct LifeParams {
+    pub is_managed: bool,
+    /// The value of `--ringd-repair`, if it is given.
+    pub repair: Option<bool>,
+    pub is_reckless: bool,
+    pub has_stale_dns: bool,
+    /// Whether the cluster begins with one member, which keeps its first flags when the cluster grows.
+    pub grows_from_one: bool,
+    fault_every_us: u64,
+    weights: Vec<u64>,
+}
+
+impl Params {
+    /// Turns the parameters of an ordinary run into those of a run with the faults of this module.
+    pub fn add_life(&mut self, random: &mut Random) {
+        let (is_managed, is_reckless) = (random.one_in(2), random.one_in(2));
+        let grows_from_one = is_managed && is_reckless && random.one_in(6);
+        let weight = |_| if random.one_in(2) { 0 } else { 1 + random.below(8) };
+        self.life = Some(LifeParams {
+            weights: LifeFault::ALL.iter().map(weight).collect(),
+            is_managed,
+            repair: random.pick(&[None, None, Some(true), Some(true), Some(true), Some(false)]),
+            is_reckless,
+            has_stale_dns: random.one_in(2),
+            grows_from_one,
+            fault_every_us: random.pick(&[1_500_000, 4_000_000, 10_000_000]),
+        });
+        self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
+        (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
+        self.older = if is_managed { 0 } else { self.older };
+        // The runs are long, so the load is light.
+        (self.clients, self.think_us) = (self.clients.min(2), self.think_us.max(200_000));
+        self.fault_every_us = self.fault_every_us.max(2_000_000);
+        if is_reckless {
+            (self.clients, self.lockers, self.candidates, self.observers) = (0, 0, 0, 0);
+        }
+        for (fault, weight) in Fault::ALL.iter().zip(&mut self.fault_weights) {
+            match fault {
+                // The operator of this module changes the members.
+                Fault::Add | Fault::Promote | Fault::Remove => *weight = 0,
+                Fault::Crash => *weight += 1,
+                _ => {}
+            }
+        }
+    }
+
+    /// Whether one model describes all members.
+    pub fn has_model(&self) -> bool {
+        self.life.as_ref().is_none_or(|life| !life.is_reckless)
+    }
+
+    pub fn is_managed(&self) -> bool {
+        self.life.as_ref().is_some_and(|life| life.is_managed)
+    }
+}
+
+pub enum LifeEvent {
+    Fault,
+    /// A second fault, on the host that has just begun to recover from one.
+    Again(LifeFault),
+    Tick,
+    /// A passing read error ends.
+    DiskRecovers,
+    /// A person stops a process that should never have been started.
+    StopStray,
+    BackupMounted,
+}
+
+/// What the simulator has injected so far. Every excuse in the checks follows from this, and none from the outcome.
+#[derive(Default)]
+pub struct Injected {
+    /// The members that can never go on: their volume was lost or rolled back, or their log is damaged.
+    lost: BTreeSet<u64>,
+    /// The members that have had a passing read error, or a copy that nobody could recognise. They may be replaced.
+    doubtful: BTreeSet<u64>,
+    /// Whether a copy, a rollback or a second founding may have gone unnoticed.
+    may_have_forked: bool,
+    /// Whether a majority may be damaged or lost at once.
+    may_be_stopped: bool,
+    has_diverged: bool,
+    has_lost_everything: bool,
+    /// The members that the operator has removed, or has asked the cluster to do without.
+    unwanted: BTreeSet<u64>,
+}
+
+#[derive(Default)]
+pub struct LifeState {
+    injected: Injected,
+    pub ledger: Ledger,
+    task: Option<Task>,
+    /// The number of members that the operator wants.
+    size: usize,
+    /// The latest snapshot of each host's volume.
+    images: BTreeMap<u64, Image>,
+    /// The data directories of hosts that have left the simulation.
+    pub shelved: Vec<Image>,
+    /// The removals that were checked.
+    removed: BTreeSet<u64>,
+    /// For each host and member: the stored token of that member, and the applied index at which it was first seen.
+    tokens: BTreeMap<(u64, u64), (u64, u64)>,
+}
+
+impl World {
+    pub fn begin_life(&mut self) {
+        let Some(life) = &self.params.life else { return };
+        self.life.size = self.params.members as usize;
+        self.committed_history.may_be_damaged = true;
+        self.plan(life.fault_every_us, 0, Event::Life(LifeEvent::Fault));
+        self.plan(0, 0, Event::Life(LifeEvent::Tick));
+    }
+
+    fn life_params(&self) -> &LifeParams {
+        self.params.life.as_ref().expect("the run has a life")
+    }
+
+    pub fn life_event(&mut self, id: u64, event: LifeEvent) {
+        match event {
+            LifeEvent::Fault => self.next_life_fault(),
+            LifeEvent::Again(fault) => self.inflict_on(id, fault),
+            LifeEvent::Tick => {
+                self.write_ledger();
+                self.operate();
+                self.check_life();
+                self.plan(self.now_us + 400_000, 0, Event::Life(LifeEvent::Tick));
+            }
+            LifeEvent::DiskRecovers => {
+                if let Some(member) = self.members.get_mut(&id) {
+                    member.log_disk.end_passing_errors();
+                    member.store_disk.end_passing_errors();
+                }
+            }
+            LifeEvent::StopStray => self.retire(id),
+            LifeEvent::BackupMounted => self.archive.is_unmounted = false,
+        }
+    }
+
+    fn nodes(&self) -> impl Iterator<Item = (u64, &Node)> {
+        self.members.values().filter_map(|member| Some((member.id, member.node()?)))
+    }
+
+    /// The host of the leader with the highest term.
+    fn leading_host(&self) -> Option<u64> {
+        let leaders = self.nodes().filter(|(_, node)| node.raft().is_leader());
+        leaders.max_by_key(|(_, node)| node.raft().term()).map(|(id, _)| id)
+    }
+}

@@ -1,0 +1,278 @@
+//! A person who resizes the cluster, replaces members by hand, and decides after CORRUPT.
+
+use prost::Message;
+use ringd::apply::envelope::Kind;
+use ringd::autopilot::{Report, Resize};
+use ringd::internals;
+use ringd::membership::{self, Change, Cluster};
+use ringd::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use ringd::raft::NodeId;
+
+use crate::member::Member;
+use crate::world::{Event, World};
+
+/// After the faults, the operator leaves the cluster alone for this long.
+const UNATTENDED_US: u64 = 45_000_000;
+
+#[derive(Clone)]
+pub(super) enum Task {
+    /// `ringd resize` runs. The hosts change when it has succeeded.
+    Command(Resize),
+    /// The flag has changed. These hosts have yet to be restarted with it.
+    Flags(Vec<u64>),
+    /// The member `old` is replaced by the one on the new host `new`.
+    Replace { old: u64, new: Option<u64> },
+}
+
+impl World {
+    pub(super) fn add_host(&mut self) -> u64 {
+        let id = self.next_member;
+        self.next_member += 1;
+        let mut member = Member::new(id, self.seed, &self.params, true);
+        member.size = if self.params.is_managed() { self.life.size } else { 0 };
+        member.restores_latest = self.life.injected.has_lost_everything;
+        self.members.insert(id, member);
+        id
+    }
+
+    /// The smallest size that the cluster is asked to have.
+    pub(super) fn least_size(&self) -> usize {
+        match &self.life.task {
+            Some(Task::Command(resize)) => resize.size.min(self.life.size),
+            _ => self.life.size,
+        }
+    }
+
+    pub(super) fn operate(&mut self) {
+        match self.life.task.clone() {
+            Some(Task::Command(resize)) => self.continue_resize(resize, true),
+            Some(Task::Flags(mut hosts)) => match hosts.pop() {
+                Some(id) if self.disasters.one_in(4) => {
+                    self.life.task = Some(Task::Flags(hosts));
+                    self.member(id).size = self.life.size;
+                    self.crash(id);
+                }
+                Some(_) => {}
+                None => {
+                    self.continue_resize(Resize { size: self.life.size, names: Vec::new() }, false)
+                }
+            },
+            Some(Task::Replace { old, new }) => self.continue_repair_by_hand(old, new),
+            None => {}
+        }
+        if self.is_healed {
+            self.disarm(AlarmType::Nospace);
+        }
+        if self.is_healed && self.params.faulty_us + UNATTENDED_US <= self.now_us {
+            self.attend();
+        }
+    }
+
+    /// Does what the messages of the members ask for.
+    fn attend(&mut self) {
+        self.members.values_mut().for_each(|member| member.nearly_full_since_us = None);
+        let may_repair = self.life_params().repair != Some(false);
+        let needs_person = |it: &Member| !it.is_stray && it.is_damaged() && !may_repair;
+        let damaged: Vec<u64> =
+            self.members.values().filter(|it| needs_person(it)).map(|it| it.facts.id).collect();
+        self.life.injected.lost.extend(damaged);
+        if !self.params.is_managed() {
+            self.begin_repair_by_hand();
+        } else if !may_repair && !self.life.injected.may_be_stopped {
+            let lost = &self.life.injected.lost;
+            let broken =
+                self.members.values().find(|it| !it.is_stray && lost.contains(&it.facts.id));
+            broken.map(|it| it.id).into_iter().for_each(|id| self.empty_by_hand(id));
+        }
+        if self.life.injected.has_diverged {
+            self.decide_difference(may_repair);
+        }
+    }
+
+    fn empty_by_hand(&mut self, id: u64) {
+        self.stop(id);
+        self.shelve(id);
+        let member = self.member(id);
+        member.wipe();
+        (member.has_data, member.files, member.cause, member.known_members) = Default::default();
+        self.plan(self.now_us + 1, id, Event::Start);
+    }
+
+    /// Replaces wrong stores as `ringd repair` does, and then disarms CORRUPT.
+    fn decide_difference(&mut self, may_repair: bool) {
+        let is_alarmed =
+            self.nodes().any(|(_, node)| node.applier.alarms.active(AlarmType::Corrupt));
+        let is_right = |it: &&Member| !it.is_stray && !it.facts.is_wrong && !it.is_damaged();
+        let source = self
+            .members
+            .values()
+            .filter(is_right)
+            .filter_map(Member::node)
+            .find(|it| it.is_ready());
+        let source = source.map(|node| node.raft().id());
+        let wrong = self.members.values_mut().find(|it| !it.is_stray && it.facts.is_wrong);
+        match (wrong, source) {
+            _ if !is_alarmed => {}
+            (None, _) => self.disarm(AlarmType::Corrupt),
+            (Some(wrong), Some(source)) if may_repair => {
+                let process = wrong.process.as_mut().filter(|it| !it.is_asked_to_replace);
+                if let Some(process) = process {
+                    process.is_asked_to_replace =
+                        internals::request_store_replacement(process.server.node_mut(), source);
+                }
+            }
+            (Some(wrong), Some(NodeId(_))) => _ = self.life.injected.lost.insert(wrong.facts.id),
+            (Some(_), None) => {}
+        }
+    }
+
+    fn disarm(&mut self, alarm: AlarmType) {
+        let Some(id) = self.leading_host() else { return };
+        let node = self.process(id).server.node_mut();
+        for raised in node.applier.alarms.get(alarm as i32).alarms {
+            let (action, member_id, alarm) =
+                (AlarmAction::Deactivate as i32, raised.member_id, raised.alarm);
+            let _ = node
+                .propose(Kind::Alarm, &AlarmRequest { action, member_id, alarm }.encode_to_vec());
+        }
+    }
+
+    pub(super) fn begin_repair_by_hand(&mut self) -> bool {
+        let Some(leader) = self.leading_host().filter(|_| self.life.task.is_none()) else {
+            return false;
+        };
+        let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
+        let injected = &self.life.injected;
+        let lost = cluster.members().map(|member| member.id).find(|id| injected.lost.contains(id));
+        // The cluster may have removed the member already, while its machine is down.
+        let old = lost.or((cluster.members().len() < self.life.size).then_some(0));
+        self.life.task = old.map(|old| Task::Replace { old, new: None });
+        self.life.injected.unwanted.extend(old);
+        old.is_some()
+    }
+
+    fn continue_repair_by_hand(&mut self, old: u64, new: Option<u64>) {
+        let Some(leader) = self.leading_host() else { return };
+        let node = self.members[&leader].node().expect("it leads");
+        // The operator acts on a member list that no entry is about to change.
+        if node.applier.applied_index() < node.raft().last_index().0 || !node.is_ready() {
+            return;
+        }
+        let cluster = node.applier.cluster.clone();
+        let change = match (cluster.member(old), new.and_then(|id| cluster.member(id))) {
+            (Some(_), _) => Change::Remove(old),
+            (_, Some(added))
+                if added.is_learner && !self.life.injected.lost.contains(&added.id) =>
+            {
+                self.start_added(added.id, &cluster);
+                Change::Promote(added.id)
+            }
+            (_, None)
+                if cluster.members().len() < self.life.size
+                    && new.is_none_or(|id| !cluster.is_removed(id)) =>
+            {
+                let id = new.unwrap_or_else(|| self.add_host());
+                self.member(id).is_kept_down = true;
+                self.life.task = Some(Task::Replace { old, new: Some(id) });
+                let peer_urls = vec![self.members[&id].url.clone()];
+                Change::Add(membership::Member {
+                    id,
+                    peer_urls,
+                    is_learner: true,
+                    ..Default::default()
+                })
+            }
+            (_, added) => {
+                new.filter(|_| added.is_none()).into_iter().for_each(|id| self.retire(id));
+                self.count("members replaced by hand");
+                self.life.task = None;
+                return;
+            }
+        };
+        let _ = self.process(leader).server.node_mut().propose_change(change);
+        self.wake_member(leader);
+    }
+
+    fn start_added(&mut self, id: u64, cluster: &Cluster) {
+        if let Some(member) = self.members.get_mut(&id).filter(|member| member.incarnation == 0) {
+            (member.initial, member.is_kept_down) = ((cluster.clone(), id, true), false);
+            self.start(id);
+        }
+    }
+
+    pub(super) fn begin_resize(&mut self) -> bool {
+        let size = self.disasters.pick(&[1, 3, 3, 5, 7]);
+        // The leader cannot know of a loss that has only just happened, or of damage that nobody has found.
+        let is_calm = self
+            .known_voters()
+            .all(|id| self.is_sound(id) && !self.life.injected.doubtful.contains(&id));
+        let has_strays = self.members.values().any(|member| member.is_stray);
+        let is_safe = is_calm && !has_strays && !self.life.injected.has_diverged;
+        if self.life.task.is_some() || size == self.life.size || !is_safe {
+            return false;
+        }
+        let hosts = self.wanted_hosts();
+        let is_growing = size > self.life.size;
+        if !is_growing {
+            let ids: Vec<u64> = self.members.values().map(|member| member.facts.id).collect();
+            self.life.injected.unwanted.extend(ids);
+        }
+        // An empty process with the size 1 cannot tell a hidden cluster from none, so the manual demands the command.
+        if size == 1 || self.life_params().grows_from_one || self.disasters.one_in(2) {
+            let old = hosts.iter().map(|id| self.members[id].name.clone());
+            let names: Vec<String> =
+                old.chain((self.next_member..).map(|id| format!("m{id}"))).take(size).collect();
+            self.life.task = Some(Task::Command(Resize::parse(&names.join(",")).expect("names")));
+        } else {
+            (self.life.size, self.life.task) = (size, Some(Task::Flags(hosts)));
+            self.add_wanted_hosts();
+        }
+        true
+    }
+
+    fn add_wanted_hosts(&mut self) {
+        while self.wanted_hosts().len() < self.life.size {
+            let id = self.add_host();
+            let at_us = self.now_us + self.disasters.around(1_000_000);
+            self.plan(at_us, id, Event::Start);
+        }
+        self.publish_dns();
+    }
+
+    fn continue_resize(&mut self, resize: Resize, is_command: bool) {
+        let Some(leader) = self.leading_host() else { return };
+        // The flags have no say while an earlier command is pinned, so the operator repeats the size as a command.
+        let is_pinned =
+            self.members[&leader].node().is_some_and(|node| node.applier.spec().is_pinned);
+        let request =
+            Report::of_command(0, Some(resize.clone()).filter(|_| is_command || is_pinned));
+        let Some(response) = self.ask(leader, request) else { return };
+        let Some(view) = response.view().filter(|view| resize.progress(view).is_ok()) else {
+            return;
+        };
+        let is_kept = |it: &Member| match is_command {
+            true => resize.names.contains(&it.name),
+            false => view.members.iter().any(|member| member.name == it.name),
+        };
+        if !is_command && view.members.len() != resize.size {
+            return;
+        }
+        let left: Vec<u64> =
+            self.members.values().filter(|it| !is_kept(it)).map(|it| it.id).collect();
+        left.into_iter().for_each(|id| self.retire(id));
+        (self.life.size, self.life.task) = (resize.size, None);
+        for member in self.members.values_mut().filter(|member| !member.knows_only_itself) {
+            member.size = resize.size;
+        }
+        // Hosts that were added meanwhile have taken numbers, so the new ones get their names from the command.
+        let new =
+            resize.names.iter().filter(|name| self.members.values().all(|it| it.name != **name));
+        for name in new.cloned().collect::<Vec<String>>() {
+            let id = self.add_host();
+            self.member(id).name = name;
+            self.plan(self.now_us + 1, id, Event::Start);
+        }
+        self.publish_dns();
+        self.count(if is_command { "resizes by command" } else { "resizes by flags" });
+    }
+}
