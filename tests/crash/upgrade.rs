@@ -236,7 +236,8 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
 fn member_serves_writes_after_rollback_to_older_release() {
     let test = "member_serves_writes_after_rollback_to_older_release";
     let Some(releases) = releases_or_skip(test) else { return };
-    for release in &releases {
+    // 0.3.0 chooses its proposal IDs like the current build.
+    for release in &releases[..2] {
         block_on(async {
             let mut upgrade = Upgrade::start(release, LONG_LOG, 30).await;
             let follower = (upgrade.cluster.leader().await + 1) % MEMBERS;
