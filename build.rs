@@ -31,11 +31,15 @@ const SCHEMAS: &[&str] = &[
     "leasepb.proto",
     "membershippb.proto",
     "mvccpb.proto",
+    "repair.proto",
     "ringdpb.proto",
     "v3electionpb.proto",
     "v3lockpb.proto",
     "versionpb.proto",
 ];
+
+/// Files whose Rust types are not public, with the private module that they go into instead of their package's.
+const PRIVATE: &[(&str, &str)] = &[("repair.proto", "repairpb")];
 
 /// Fields whose automatic snake_case name would be mangled (`peer_ur_ls`), as (schema name, Rust name). The embedded
 /// descriptors keep etcd's names.
@@ -61,6 +65,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     {
         if let Some((_, rust)) = RUST_NAMES.iter().find(|(schema, _)| *schema == field.name()) {
             field.name = Some((*rust).to_owned());
+        }
+    }
+    for file in &mut for_rust.file {
+        if let Some((_, module)) = PRIVATE.iter().find(|(name, _)| *name == file.name()) {
+            file.package = Some((*module).to_owned());
         }
     }
     prost_build::Config::new().bytes(["."]).compile_fds(for_rust)?;

@@ -49,6 +49,9 @@ fn main() -> ExitCode {
     if args.next_if(|arg| arg == "resize").is_some() {
         return shell::commands::resize::run(args);
     }
+    if args.next_if(|arg| arg == "repair").is_some() {
+        return shell::commands::ctl::run("ringd repair", args);
+    }
     if args.next_if(|arg| arg == "console").is_some() {
         return shell::commands::console::run(args);
     }

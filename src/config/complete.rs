@@ -17,6 +17,7 @@ const SUBCOMMANDS: &[(&str, &str)] = &[
     ("snapshot", "Restore a backup, or show what it contains"),
     ("backup", "List, verify and restore the continuous backup, or undo changes"),
     ("resize", "Set the size of a self-managed cluster"),
+    ("repair", "Show in what the members differ, or replace the data of one"),
     ("console", "Serve a web page about a cluster"),
     ("adopt", "Take over the data of a stopped etcd member"),
     ("export", "Write a data directory for etcd"),

@@ -17,6 +17,7 @@ pub fn text() -> String {
         \x20 ringd snapshot     restore a backup, or show what it contains\n\
         \x20 ringd backup       list, verify and restore a continuous backup, or undo writes\n\
         \x20 ringd resize       set the size of a self-managed cluster\n\
+        \x20 ringd repair       show in what the members differ, or replace the data of one\n\
         \x20 ringd console      serve a web page about a cluster\n\
         \x20 ringd adopt        take over the data of a stopped etcd member\n\
         \x20 ringd export       write a data directory for etcd\n\

@@ -5,6 +5,7 @@
 //! txn.rs      parser for the input of `txn`
 //! print/      responses in the formats of --write-out
 //! inspect/    the commands usage, top and history
+//! repair.rs   the differences that `ringd repair` reports
 //! failure.rs  exit codes; hint.rs: what to try after an error
 //! quote.rs, number.rs  strings, numbers and durations in Go's syntax
 //! ```
@@ -20,4 +21,5 @@ pub(crate) mod inspect;
 pub mod number;
 pub mod print;
 pub mod quote;
+pub(crate) mod repair;
 pub mod txn;

@@ -65,6 +65,12 @@ pub mod ringdpb {
     include!(concat!(env!("OUT_DIR"), "/ringdpb.rs"));
 }
 
+/// Messages of the service `ringdpb.Repair`.
+#[allow(clippy::all)]
+pub(crate) mod repairpb {
+    include!(concat!(env!("OUT_DIR"), "/repairpb.rs"));
+}
+
 /// Messages of the gRPC health service, `grpc.health.v1`.
 #[allow(clippy::all)]
 pub mod health {

@@ -66,6 +66,7 @@ pub fn rule(method: Method) -> Rule {
         | Method::Defragment
         | Method::Snapshot
         | Method::Downgrade
+        | Method::ReplaceStore
         | Method::MoveLeader => Rule::Admin,
         // These calls consist of proposals and reads, each of which is checked on its own.
         Method::Lock | Method::Unlock | Method::Campaign | Method::Proclaim | Method::Resign => {

@@ -97,6 +97,7 @@ methods! {
     Usage, "ringdpb.Inspect", "Usage", Unary;
     Top, "ringdpb.Inspect", "Top", Unary;
     History, "ringdpb.Inspect", "History", Unary;
+    ReplaceStore, "ringdpb.Repair", "ReplaceStore", Unary;
     HealthCheck, "grpc.health.v1.Health", "Check", Unary;
     HealthList, "grpc.health.v1.Health", "List", Unary;
     HealthWatch, "grpc.health.v1.Health", "Watch", ServerStream;

@@ -164,6 +164,7 @@ impl Core {
             Method::Usage => self.usage(credentials, caller, message),
             Method::Top => UnaryResult::Top(message),
             Method::History => self.history(credentials, caller, message),
+            Method::ReplaceStore => self.replace_store(message),
             Method::HealthCheck => self.health_check(message),
             Method::HealthList => self.health_list(message),
             Method::Authenticate => self.authenticate(caller, message),

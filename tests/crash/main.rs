@@ -43,6 +43,7 @@ mod quorum;
 mod reachability;
 #[path = "../releases/mod.rs"]
 mod releases;
+mod repair_command;
 #[allow(dead_code)]
 #[path = "../wire/server.rs"]
 mod server;

@@ -255,7 +255,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-fn duration(text: &str) -> Result<Duration, String> {
+pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let ns = read_duration(text)?;
     u64::try_from(ns).map(Duration::from_nanos).map_err(|_| "must not be negative".to_owned())
 }

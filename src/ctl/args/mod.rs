@@ -9,6 +9,7 @@ mod kv;
 mod tools;
 
 use std::ffi::{OsStr, OsString};
+use std::time::Duration;
 
 use clap::builder::PossibleValuesParser;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -230,19 +231,42 @@ pub(crate) struct Console {
     pub global: Global,
 }
 
-/// Parses the arguments of `ringd console`. Also returns warnings about environment variables.
-pub(crate) fn parse_console(
+/// Shows in what the members of a cluster differ, or replaces the data of one member
+#[derive(Debug, Parser)]
+#[command(name = "ringd repair", disable_version_flag = true)]
+#[command(
+    after_help = "It takes the endpoints and credentials of `ringd ctl`; see `ringd ctl options`."
+)]
+pub(crate) struct Repair {
+    /// The name or ID of the member whose data is replaced; without it, nothing is changed
+    pub name: Option<String>,
+    /// The member whose data is copied; required if the other members differ
+    #[arg(long, value_name = "NAME", requires = "name")]
+    pub from: Option<String>,
+    /// Do not ask for a confirmation
+    #[arg(long, requires = "name")]
+    pub yes: bool,
+    /// How long to wait for the replacement
+    #[arg(long, value_parser = global::duration, value_name = "TIME", default_value = "30m")]
+    pub wait: Duration,
+    #[command(flatten)]
+    pub global: Global,
+}
+
+/// Parses the arguments of a command that takes the global options of `ringd ctl`, such as `ringd console`. Also
+/// returns warnings about environment variables.
+pub(crate) fn parse_own<T: Parser>(
+    name: &str,
     args: Vec<OsString>,
     env: &[(OsString, OsString)],
-) -> OrHelp<(Console, Vec<String>)> {
-    let (matches, _, warnings) =
-        match read("ringd console", &cobra::adapt(Console::command()), args, env)? {
-            Ok(read) => read,
-            Err(help) => return Ok(Err(help)),
-        };
-    let console =
-        Console::from_arg_matches(&matches).map_err(|error| Failure::error(error.to_string()))?;
-    Ok(Ok((console, warnings)))
+) -> OrHelp<(T, Vec<String>)> {
+    let (matches, _, warnings) = match read(name, &cobra::adapt(T::command()), args, env)? {
+        Ok(read) => read,
+        Err(help) => return Ok(Err(help)),
+    };
+    let parsed =
+        T::from_arg_matches(&matches).map_err(|error| Failure::error(error.to_string()))?;
+    Ok(Ok((parsed, warnings)))
 }
 
 /// Parses the words that follow `watch` on an input line in interactive mode.

@@ -12,4 +12,5 @@ pub mod lease;
 pub mod lock_election;
 pub mod maintenance;
 pub mod reflection;
+pub mod repair;
 pub mod watch;

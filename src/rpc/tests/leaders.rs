@@ -10,6 +10,7 @@ use crate::proto::etcdserverpb::{
     MemberUpdateRequest, PutRequest, RangeRequest, RangeResponse, SnapshotRequest, StatusRequest,
     StatusResponse, WatchCreateRequest, WatchRequest, watch_request,
 };
+use crate::proto::repairpb::ReplaceStoreRequest;
 use crate::proto::v3electionpb::LeaderRequest;
 use crate::proto::v3lockpb::LockRequest;
 use crate::raft::{Body, LogIndex, Message, NodeId, Term};
@@ -445,4 +446,22 @@ fn cancelled_reads_are_removed_from_the_queue() {
     fixture.server.disconnect(id);
     pass(&mut fixture, 200);
     assert!(fixture.server.core.reads.is_empty());
+}
+
+#[test]
+fn replace_store_is_refused_unless_it_names_this_member_and_another_one() {
+    let mut fixture = one_of_three();
+    hear_the_leader(&mut fixture, 1);
+    let mut peer = fixture.connect();
+    for (member_id, source_id, expected) in [
+        (OTHER, THIRD, (Some("9"), "the request is meant for another member")),
+        (MEMBER, MEMBER, (Some("3"), "a member cannot be its own source")),
+        (MEMBER, 99, (Some("5"), "etcdserver: member not found")),
+    ] {
+        let request = ReplaceStoreRequest { member_id, source_id };
+        let stream = peer.call(&mut fixture, path(Method::ReplaceStore), &request);
+        fixture.settle();
+        peer.take(&mut fixture);
+        assert_eq!(peer.status(stream), expected);
+    }
 }

@@ -485,6 +485,20 @@ fn every_rpc_enforces_the_permission_that_it_requires() {
 }
 
 #[test]
+fn only_root_may_replace_a_store() {
+    let mut world = World::new();
+    for (user, expected) in [
+        ("", "etcdserver: user name is empty"),
+        ("from-b", "etcdserver: permission denied"),
+        ("root", "the request is meant for another member"),
+    ] {
+        let stream =
+            world.call(user, Method::ReplaceStore.describe().path, &Raw(Default::default()));
+        assert_eq!(world.peer.status(stream).1, expected);
+    }
+}
+
+#[test]
 fn locks_and_elections_require_permission_on_their_keys() {
     let mut world = World::new();
     let lock = LockRequest { name: "b".into(), lease: 0 };

@@ -206,6 +206,16 @@ impl Client {
         self.unary(Rpc::Path(path), request, until, Retry::Unavailable)
     }
 
+    /// Makes a unary call that must not run twice, of an RPC that [`Method`] does not list.
+    pub(crate) fn write<R: Message + Default>(
+        &mut self,
+        path: &'static str,
+        request: &impl Message,
+        until: Instant,
+    ) -> Result<R, Error> {
+        self.unary(Rpc::Path(path), request, until, Retry::Refused)
+    }
+
     /// Makes a unary call, and resends the request to the next member if the current one is slow to respond. Use it
     /// only for a small request that is safe to execute twice.
     pub fn call_anywhere<R: Message + Default>(

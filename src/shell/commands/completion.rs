@@ -5,7 +5,7 @@ use clap::{Arg, ArgAction, Command, CommandFactory, ValueHint};
 use super::{adopt, backup, ctl, export, migrate, resize, utl};
 use crate::bench::Options;
 use crate::config::{self, UsageError};
-use crate::ctl::args::Console;
+use crate::ctl::args::{Console, Repair};
 
 /// Generates the completion script for bash, zsh or fish.
 pub fn script(shell: &str) -> Result<String, UsageError> {
@@ -20,6 +20,7 @@ pub fn script(shell: &str) -> Result<String, UsageError> {
         check,
         backup::Backup::command().name("backup"),
         resize::Arguments::command().name("resize"),
+        Repair::command().name("repair").mut_args(|arg| arg.hide(false)),
         Console::command().name("console").mut_args(|arg| arg.hide(false)),
         adopt::Adopt::command().name("adopt"),
         export::Arguments::command().name("export"),

@@ -24,16 +24,19 @@ use crate::shell::disk::files;
 /// Runs the command until it is interrupted. `args`: the arguments after `console`.
 pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let env: Vec<_> = std::env::vars_os().collect();
-    let ended = args::parse_console(args.collect(), &env).and_then(|parsed| match parsed {
-        Err(help) => {
-            out::print(help);
-            Ok(())
-        }
-        Ok((console, warnings)) => {
-            warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
-            serve(&console)
-        }
-    });
+    let ended =
+        args::parse_own::<Console>("ringd console", args.collect(), &env).and_then(|parsed| {
+            match parsed {
+                Err(help) => {
+                    out::print(help);
+                    Ok(())
+                }
+                Ok((console, warnings)) => {
+                    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+                    serve(&console)
+                }
+            }
+        });
     ended.map_or_else(
         |failure| {
             eprintln!("{failure}");

@@ -15,6 +15,7 @@ mod members;
 mod mirror;
 mod offline;
 mod password;
+mod repair;
 mod save;
 mod signals;
 pub(super) mod verify;
@@ -33,12 +34,16 @@ pub(super) use context::{Context, failure};
 /// Result of a command: an exit code, or an error to print.
 type Ended = Result<ExitCode, Failure>;
 
-/// Runs the command. `name` is the program name for messages, and `args` are the arguments after it.
+/// Runs the command. `name` is the program name for messages, and `args` are the arguments after it. The name
+/// `ringd repair` selects that command.
 pub fn run(name: &'static str, args: impl IntoIterator<Item = OsString>) -> ExitCode {
     let mut args: Vec<OsString> = args.into_iter().collect();
+    let env: Vec<_> = std::env::vars_os().collect();
+    if name == repair::NAME {
+        return exit_code(repair::run(args, &env));
+    }
     // etcdctl takes this as an abbreviation, since it has no `history`.
     args.iter_mut().take(1).filter(|first| *first == "h").for_each(|first| *first = "help".into());
-    let env: Vec<_> = std::env::vars_os().collect();
     if let Some((command, global, warnings)) = args::parse_inspect(name, args.clone(), &env) {
         warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
         return exit_code(inspect::run(&command, &global));

@@ -1,0 +1,218 @@
+//! `ringd repair`: shows in what the members differ, and replaces the data of the member that a person names.
+
+mod compare;
+mod member;
+
+use std::ffi::OsString;
+use std::io::{BufRead, Read};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use super::{Context, Ended, failure};
+use crate::client::Method;
+use crate::ctl::args::{self, Repair};
+use crate::ctl::failure::{EXIT_ERROR, Failure};
+use crate::grpc::Code;
+use crate::proto::etcdserverpb::{self as pb, AlarmType, alarm_request::AlarmAction};
+use crate::proto::repairpb::{ReplaceStoreRequest, ReplaceStoreResponse};
+use crate::shell::client::error::Error;
+use crate::shell::commands::out;
+use crate::text::escape;
+use compare::{Comparison, Extent, compare};
+use member::Member;
+
+pub const NAME: &str = "ringd repair";
+const REPLACE_STORE: &str = "/ringdpb.Repair/ReplaceStore";
+/// The first and the longest pause between two comparisons while a store is being replaced.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// `args`: the arguments after `repair`.
+pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
+    let (asked, warnings) = match args::parse_own::<Repair>(NAME, args, env)? {
+        Ok(parsed) => parsed,
+        Err(help) => {
+            out::print(help);
+            return Ok(ExitCode::SUCCESS);
+        }
+    };
+    warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
+    let mut context = Context::new(&asked.global)?;
+    let request = pb::MemberListRequest { linearizable: true };
+    let mut listed: pb::MemberListResponse = context.call(Method::MemberList, &request)?;
+    listed.members.sort_by(|one, other| one.name.cmp(&other.name));
+    let members = listed.members.into_iter().map(|listed| Member::new(&context, listed));
+    let mut members = members.collect::<Result<Vec<_>, _>>()?;
+    // A wrong name should fail before the comparison, which can take minutes.
+    let target = asked.name.as_ref().map(|name| find(&members, name)).transpose()?;
+    let source = asked.from.as_ref().map(|name| find(&members, name)).transpose()?;
+    if source.is_some() && source == target {
+        return Err(Failure::arguments("--from must name another member"));
+    }
+    let mut comparison = compare_all(&mut members);
+    out::print(comparison.text(&members));
+    match target {
+        Some(target) => {
+            let source = choose_source(&members, &comparison, target, source)?;
+            confirm(&asked, &members[target], &members[source])?;
+            request_replacement(&context, &mut members, target, source)?;
+            comparison = wait(&mut members, target, source, asked.wait)?;
+            out::print(comparison.text(&members));
+            end_alarm(&mut context, &comparison)?;
+        }
+        None if !comparison.differences.is_empty() => out::print(
+            "Decide which data is right. `ringd repair NAME` replaces the data of the member NAME.\n",
+        ),
+        None => {}
+    }
+    Ok(if comparison.is_equal() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
+}
+
+fn compare_all(members: &mut [Member]) -> Comparison {
+    compare(members, (0..members.len()).collect(), Extent::Everything)
+}
+
+/// Finds the member with this name or hexadecimal ID.
+fn find(members: &[Member], name: &str) -> Result<usize, Failure> {
+    let is_it = |it: &pb::Member| it.name == name || format!("{:x}", it.id) == name;
+    let found: Vec<usize> = (0..members.len()).filter(|at| is_it(&members[*at].listed)).collect();
+    let (name, all) = (escape(name.as_bytes()), members.iter());
+    let all: Vec<_> = all.map(|it| format!("{} ({:x})", it.name, it.listed.id)).collect();
+    let text = match found[..] {
+        [at] => return Ok(at),
+        [] => format!("no member is called {name}"),
+        _ => format!("several members are called {name}; give an ID"),
+    };
+    Err(Failure::arguments(text).with_hint(format!("the members are {}", all.join(", "))))
+}
+
+/// Returns the member whose data is copied: the one that was `named`, or any other if all others are known to be equal.
+fn choose_source(
+    members: &[Member],
+    comparison: &Comparison,
+    target: usize,
+    named: Option<usize>,
+) -> Result<usize, Failure> {
+    if let Some(source) = named {
+        return match comparison.compared.contains(&source) {
+            true => Ok(source),
+            false => Err(Failure::error(format!(
+                "{} cannot be the source, because its data could not be read",
+                members[source].name
+            ))),
+        };
+    }
+    let others: Vec<usize> = (0..members.len()).filter(|at| *at != target).collect();
+    let leader = others.iter().find(|at| members[**at].listed.id == comparison.leader);
+    let source = *leader.or(others.first()).ok_or_else(|| {
+        Failure::error("there is no other member to copy from").with_hint("restore a backup")
+    })?;
+    if !others.iter().all(|other| comparison.are_equal(source, *other)) {
+        return Err(Failure::arguments("the other members are not known to have the same data")
+            .with_hint("name the member with the right data in --from"));
+    }
+    Ok(source)
+}
+
+fn confirm(asked: &Repair, target: &Member, source: &Member) -> Result<(), Failure> {
+    let (name, id) = (&target.name, target.listed.id);
+    out::print(format!(
+        "\nAll data of {name} ({id:x}) will be replaced by the data of {} ({:x}).\n\
+         The cluster will no longer have what only {name} has.\n",
+        source.name, source.listed.id
+    ));
+    if asked.yes {
+        return Ok(());
+    }
+    out::print("Type yes to go on: ");
+    let mut answer = String::new();
+    match std::io::stdin().lock().take(100).read_line(&mut answer) {
+        Ok(_) if answer.trim() == "yes" => Ok(()),
+        _ => Err(Failure::error("not confirmed; nothing was changed")),
+    }
+}
+
+fn request_replacement(
+    context: &Context,
+    members: &mut [Member],
+    target: usize,
+    source: usize,
+) -> Result<(), Failure> {
+    let (member_id, source_id) = (members[target].listed.id, members[source].listed.id);
+    let (request, name) =
+        (ReplaceStoreRequest { member_id, source_id }, members[target].name.clone());
+    let refused = |why: String| format!("{name} has not begun to replace its data: {why}");
+    let client =
+        members[target].client().map_err(|why| Failure::error(refused(why.to_string())))?;
+    // Connect first, so that a later failure is one of the call itself.
+    let connected = client.token(context.until());
+    let error = match connected
+        .map(|_| client.write::<ReplaceStoreResponse>(REPLACE_STORE, &request, context.until()))
+    {
+        Ok(Ok(_)) => return Ok(()),
+        // The member may have begun, or even restarted, before it could answer. The comparison will tell.
+        Ok(Err(error @ (Error::Lost(_) | Error::Deadline(_)))) => {
+            eprintln!("warning: {name} has not answered: {error}");
+            return Ok(());
+        }
+        Ok(Err(error)) | Err(error) => error,
+    };
+    let failed = failure(EXIT_ERROR, &error);
+    let failed = Failure { text: refused(escape(failed.text.as_bytes())), ..failed };
+    Err(match error {
+        Error::Status { code, .. } if code == Code::Unimplemented as u32 => failed
+            .with_hint("it runs etcd or an older ringd; remove the member and add it again, empty"),
+        _ => failed,
+    })
+}
+
+/// Waits until `target` has the same data as `source`. Returns a comparison of all members that shows this.
+fn wait(
+    members: &mut [Member],
+    target: usize,
+    source: usize,
+    limit: Duration,
+) -> Result<Comparison, Failure> {
+    let (name, source_name) = (members[target].name.clone(), members[source].name.clone());
+    out::print(format!("Waiting until {name} has the data of {source_name}.\n"));
+    let (began, mut pause) = (Instant::now(), PAUSE_MIN);
+    loop {
+        std::thread::sleep(pause);
+        pause = (2 * pause).min(PAUSE_MAX);
+        let mut comparison = compare(members, vec![target, source], Extent::UntilDifferent);
+        if comparison.is_equal() {
+            comparison = compare_all(members);
+            if comparison.are_equal(target, source) {
+                return Ok(comparison);
+            }
+        }
+        if began.elapsed() >= limit {
+            let state = match comparison.unread.first() {
+                Some((at, why)) => format!("{} was not compared: {why}", members[*at].name),
+                None => format!("{name} still differs from {source_name}"),
+            };
+            return Err(Failure::error(format!("the time of --wait is over, and {state}"))
+                .with_hint(format!("{name} may still be at work; see its log")));
+        }
+    }
+}
+
+/// Disarms CORRUPT if all members are equal.
+fn end_alarm(context: &mut Context, comparison: &Comparison) -> Result<(), Failure> {
+    let alarm = AlarmType::Corrupt.into();
+    let list = pb::AlarmRequest { alarm, ..Default::default() };
+    let raised = context.call::<pb::AlarmResponse>(Method::Alarm, &list)?.alarms;
+    if raised.is_empty() {
+        return Ok(());
+    }
+    if !comparison.is_equal() {
+        out::print("The alarm CORRUPT stays, until all members are known to have the same data.\n");
+        return Ok(());
+    }
+    for pb::AlarmMember { member_id, .. } in raised {
+        let request = pb::AlarmRequest { action: AlarmAction::Deactivate.into(), member_id, alarm };
+        context.call::<pb::AlarmResponse>(Method::Alarm, &request)?;
+    }
+    out::print("Disarmed the alarm CORRUPT.\n");
+    Ok(())
+}

@@ -1,0 +1,213 @@
+//! `ringd repair` on members that differ although all their checksums hold.
+
+use std::io::Write;
+use std::process::{Command, Stdio};
+
+use ringd::proto::etcdserverpb as pb;
+use ringd::store::{MemoryDisk, Store, Tree};
+
+use crate::block_on;
+use crate::client::Client;
+use crate::cluster::Cluster;
+use crate::server::Kind;
+
+const KEY_INDEX: Tree = Tree(0);
+const REVISIONS: Tree = Tree(1);
+const META: Tree = Tree(2);
+const LEASES: Tree = Tree(3);
+const KEYS: usize = 100;
+
+/// Runs `ringd` with `input`, and returns its exit code and all its output.
+fn ringd(cluster: &Cluster, line: &str, input: &str) -> (i32, String) {
+    let mut command = Command::new(Kind::Ringd.binary().expect("the binary"));
+    command.env("ETCDCTL_ENDPOINTS", cluster.members[0].client.to_string());
+    command.args(line.split(' ')).stdin(Stdio::piped());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    // The command may end without reading.
+    let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
+    let output = child.wait_with_output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    println!("$ ringd {line}\n{text}");
+    (output.status.code().unwrap(), text)
+}
+
+#[track_caller]
+fn expect(cluster: &Cluster, line: &str, code: i32, parts: &[&str]) -> String {
+    let (found, text) = ringd(cluster, line, "");
+    assert!(found == code && parts.iter().all(|part| text.contains(part)), "{found}: {text}");
+    text
+}
+
+/// Three members with more keys than one page of the comparison holds.
+fn filled() -> Cluster {
+    let mut cluster = Cluster::stopped(3, &["--bcrypt-cost=4"]);
+    (0..3).for_each(|at| cluster.launch(at));
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    block_on(async {
+        let client = Client::connect(cluster.members[0].client).await;
+        for number in 0..KEYS {
+            let (key, value) =
+                (format!("key{number:02}").into(), format!("secret{number:02}").into());
+            let put = pb::PutRequest { key, value, ..Default::default() };
+            client.call("/etcdserverpb.KV/Put", &put).await.message::<pb::PutResponse>();
+        }
+        cluster.expect_equal_hashes().await;
+    });
+    cluster
+}
+
+/// Restarts a member with a store that `change` has changed, and whose checksums hold.
+fn tamper(cluster: &mut Cluster, at: usize, change: impl FnOnce(&mut Store)) {
+    cluster.signal(at, libc::SIGTERM);
+    assert!(cluster.wait_end(at).success());
+    let path = cluster.data_dir(at).join("member/ringd/store");
+    let disk = MemoryDisk::with_image(64 << 20, &std::fs::read(&path).unwrap());
+    let mut store = disk.open().unwrap();
+    change(&mut store);
+    store.commit(store.committed_mark());
+    disk.checkpoint(&mut store);
+    std::fs::write(&path, disk.image()).unwrap();
+    cluster.run(at);
+}
+
+/// Returns the first entry of `tree` whose key or value contains `part`.
+fn entry_with(store: &Store, tree: Tree, part: &str) -> (Vec<u8>, Vec<u8>) {
+    let mut cursor = store.view().cursor(tree);
+    while cursor.next().unwrap() {
+        let entry = (cursor.key().to_vec(), cursor.value().unwrap().to_vec());
+        if [&entry.0, &entry.1].iter().any(|it| String::from_utf8_lossy(it).contains(part)) {
+            return entry;
+        }
+    }
+    panic!("{part} is not in the checkpoint");
+}
+
+/// Replaces the value `old`, which must have no lease, with `new` on one member.
+fn falsify(cluster: &mut Cluster, at: usize, old: &str, new: &str) {
+    tamper(cluster, at, |store| {
+        let (key, record) = entry_with(store, REVISIONS, old);
+        let record = [record.strip_suffix(old.as_bytes()).unwrap(), new.as_bytes()].concat();
+        store.put(REVISIONS, &key, &record, false).unwrap();
+    });
+}
+
+fn raise_corrupt(cluster: &Cluster, at: usize) {
+    block_on(async {
+        let request = pb::AlarmRequest {
+            action: pb::alarm_request::AlarmAction::Activate.into(),
+            member_id: cluster.id(at).await,
+            alarm: pb::AlarmType::Corrupt.into(),
+        };
+        let client = Client::connect(cluster.members[0].client).await;
+        let response = client.call("/etcdserverpb.Maintenance/Alarm", &request).await;
+        response.message::<pb::AlarmResponse>();
+    });
+}
+
+fn names(cluster: &Cluster) -> [String; 3] {
+    [0, 1, 2].map(|at| cluster.members[at].name.clone())
+}
+
+#[test]
+fn repair_shows_differences_and_changes_nothing_without_a_confirmation() {
+    let mut cluster = filled();
+    let [a, b, c] = names(&cluster);
+    expect(&cluster, "repair", 0, &[&format!("have the same data: {a}, {b}, {c}\n")]);
+
+    expect(&cluster, "ctl put key10 newer", 0, &[]);
+    falsify(&mut cluster, 1, "secret10", "forged10");
+    let history = ["and their history differs", "The current keys are the same"];
+    expect(&cluster, "repair", 1, &history);
+
+    falsify(&mut cluster, 2, "secret77", "forged77");
+    raise_corrupt(&cluster, 2);
+    let key = format!("Keys that differ: 1\n  \"key77\"\n    {a}, {b}: revision 79, version 1");
+    let text = expect(&cluster, "repair", 1, &[&key, &format!("group 3: {c}\n")]);
+    assert!(!text.contains("secret") && !text.contains("forged"), "{text}");
+
+    expect(&cluster, "repair nobody", 128, &["no member is called nobody"]);
+    expect(&cluster, &format!("repair {c} --yes"), 128, &["--from"]);
+    expect(&cluster, &format!("repair {c} --from {c} --yes"), 128, &["another member"]);
+    for input in ["", "no\n"] {
+        let (code, text) = ringd(&cluster, &format!("repair {c} --from {a}"), input);
+        assert!(code == 1 && text.contains("nothing was changed"), "{text}");
+    }
+    expect(&cluster, "repair", 1, &[&key]);
+
+    let calls = r#"grpc_server_started_total{grpc_method="ReplaceStore",grpc_service="ringdpb.Repair",grpc_type="unary"} 0"#;
+    assert!(cluster.metrics(2).contains(calls));
+
+    cluster.kill(1);
+    block_on(cluster.leader());
+    let unreachable = format!("{b} was not compared: it cannot be reached");
+    expect(&cluster, "repair", 1, &["key77", &unreachable]);
+    expect(&cluster, &format!("repair {c} --from {b} --yes"), 1, &["cannot be the source"]);
+    expect(&cluster, "ctl alarm list", 0, &["CORRUPT"]);
+}
+
+#[test]
+fn repair_finds_differences_that_the_hash_does_not_cover() {
+    let mut cluster = filled();
+    let [a, b, c] = names(&cluster);
+    for line in ["user add alice:wonderland", "role add app", "lease grant 600"] {
+        expect(&cluster, &format!("ctl {line}"), 0, &[]);
+    }
+    expect(&cluster, "repair", 0, &[]);
+    tamper(&mut cluster, 1, |store| {
+        for (tree, part) in
+            [(KEY_INDEX, "key42"), (META, "user/alice"), (META, "role/app"), (LEASES, "")]
+        {
+            assert!(store.delete(tree, &entry_with(store, tree, part).0).unwrap());
+        }
+    });
+    let kinds = ["Keys", "Users", "Roles", "Leases"].map(|it| format!("{it} that differ: 1\n"));
+    // The first page of keys is too large for this limit.
+    let text =
+        expect(&cluster, "repair --max-recv-bytes=300", 1, &kinds.each_ref().map(|it| &**it));
+    assert!(text.contains(&format!("group 1: {a}, {c}\n")) && !text.contains("hash"), "{text}");
+    assert_eq!(text.matches(&format!("    {b}: missing\n")).count(), 4, "{text}");
+}
+
+#[test]
+fn repair_takes_no_change_in_progress_for_a_difference() {
+    let cluster = filled();
+    let at = cluster.members[1].client;
+    std::thread::scope(|scope| {
+        let comparing = scope.spawn(|| (0..5).for_each(|_| _ = expect(&cluster, "repair", 0, &[])));
+        block_on(async {
+            let client = Client::connect(at).await;
+            for id in (1..).take_while(|_| !comparing.is_finished()) {
+                let put = pb::PutRequest { key: "key50".into(), lease: id, ..Default::default() };
+                let grant = pb::LeaseGrantRequest { id, ttl: 60 };
+                client.call("/etcdserverpb.Lease/LeaseGrant", &grant).await;
+                client.call("/etcdserverpb.KV/Put", &put).await.message::<pb::PutResponse>();
+                client
+                    .call("/etcdserverpb.Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id })
+                    .await;
+            }
+        });
+    });
+}
+
+#[test]
+fn repair_gives_the_majority_the_data_of_one_member_and_then_ends_the_alarm() {
+    let mut cluster = filled();
+    let [a, b, c] = names(&cluster);
+    falsify(&mut cluster, 0, "secret77", "forged77");
+    falsify(&mut cluster, 1, "secret77", "forged77");
+    raise_corrupt(&cluster, 2);
+    for line in ["user add root:sesame", "user grant-role root root", "auth enable"] {
+        expect(&cluster, &format!("ctl {line}"), 0, &[]);
+    }
+    let root = "--user=root:sesame";
+    let (code, text) =
+        ringd(&cluster, &format!("repair {a} --from {c} --wait 60s {root}"), "yes\n");
+    assert!(code == 1 && text.contains(&format!("group 1: {a}, {c}\n")), "{text}");
+    assert!(text.contains("The alarm CORRUPT stays"), "{text}");
+
+    let ended = ["have the same data", "Disarmed the alarm CORRUPT"];
+    expect(&cluster, &format!("repair {b} --yes --wait 60s {root}"), 0, &ended);
+    expect(&cluster, &format!("ctl put written again {root}"), 0, &[]);
+    expect(&cluster, &format!("ctl get key77 {root}"), 0, &["secret77"]);
+    expect(&cluster, &format!("repair {root}"), 0, &[]);
+}
