@@ -226,7 +226,7 @@ mod tests {
             (format!("{peers} {secret} --ringd-restore-backup=latest"), "needs --ringd-backup-url"),
             (
                 format!("{peers} {secret} --ringd-backup-url=x --ringd-restore-backup=true"),
-                "latest, none, or",
+                "latest, if-present, none, or",
             ),
         ] {
             let error = parse(&flags).unwrap_err();
