@@ -200,7 +200,8 @@ impl<'a> Situation<'a> {
     }
 
     fn update_address(&self) -> Option<Step> {
-        self.members.iter().filter(|it| it.is_running).find_map(|it| {
+        // An old copy sends reports too, but its Raft messages are refused.
+        self.members.iter().filter(|it| it.is_heard).find_map(|it| {
             let report = it.report.filter(|report| report.size > 0)?;
             let change =
                 Change::UpdatePeerUrls { id: report.id, peer_urls: report.peer_urls.clone() };
