@@ -43,7 +43,7 @@ pub enum Decision {
     Join(Cluster),
     /// Start this new cluster.
     Found(Cluster),
-    /// The ID was added and removed again. Draw a new one, and start over.
+    /// The ID was added and removed again, or may be in use. Draw a new one, and start over.
     NewId,
     /// An operator has removed this member from a cluster with ordinary flags.
     Removed,
@@ -60,6 +60,8 @@ pub struct Joiner {
     last_members: Vec<String>,
     /// When each name last sent a request as a waiting process.
     askers: BTreeMap<String, u64>,
+    /// The ID of the process that may found a cluster with this one.
+    first_founder: Option<u64>,
     quiet_from_ms: u64,
     leader_urls: Vec<String>,
     is_repair_begun: bool,
@@ -73,6 +75,7 @@ impl Joiner {
             own,
             last_members: Vec::new(),
             askers: BTreeMap::new(),
+            first_founder: None,
             quiet_from_ms: now_ms,
             leader_urls: Vec::new(),
             is_repair_begun: false,
@@ -81,6 +84,16 @@ impl Joiner {
 
     pub fn report(&self) -> Report {
         Report { state: State::Waiting(self.waiting.clone()), ..self.own.clone() }
+    }
+
+    /// The response to `request`. A namesake of the first founder must not take the agreement for its own.
+    pub(crate) fn response_to(&self, request: &Report) -> Report {
+        let mut waiting = self.waiting.clone();
+        if waiting.founders.first() == Some(&request.name) && self.first_founder != Some(request.id)
+        {
+            waiting.founders.clear();
+        }
+        Report { state: State::Waiting(waiting), ..self.own.clone() }
     }
 
     /// The leader's URLs, if the last round did not reach it. The next round should ask there too.
@@ -154,10 +167,7 @@ impl Joiner {
         if let Some(refusal) = reports.iter().find_map(|it| it.waiting()?.refusal.as_ref()) {
             return Decision::Refused(refusal.clone());
         }
-        match self.founders(responses, &reports, now_ms) {
-            Ok(()) => Decision::Found(cluster_of(&reports)),
-            Err(reason) => Decision::Wait(reason),
-        }
+        self.founders(responses, &reports, now_ms).unwrap_or_else(Decision::Wait)
     }
 
     fn join(&mut self, views: &[&View], reports: &[&Report]) -> Decision {
@@ -227,13 +237,13 @@ impl Joiner {
         }
     }
 
-    /// Succeeds if this process must found a cluster of `reports`, which are sorted by name and include its own.
+    /// Decides on a cluster of `reports`, which are sorted by name and include its own. The error says why it must wait.
     fn founders(
         &mut self,
         responses: &[Response],
         reports: &[&Report],
         now_ms: u64,
-    ) -> Result<(), String> {
+    ) -> Result<Decision, String> {
         let silent = responses.iter().filter_map(|it| {
             it.report.as_ref().err().map(|error| format!("{} ({error})", it.address))
         });
@@ -286,6 +296,10 @@ impl Joiner {
                 "{all} are empty; waiting a moment for members of an existing cluster"
             ));
         }
+        // The earlier first founder may have founded a cluster with this ID.
+        if *self.first_founder.get_or_insert(reports[0].id) != reports[0].id {
+            return Ok(Decision::NewId);
+        }
         self.waiting.founders = names;
         let (founders, own) = (&self.waiting.founders, self.own.id);
         let disagrees =
@@ -296,7 +310,7 @@ impl Joiner {
         if reports[0].id != own {
             return Err(format!("waiting for {} to found the cluster", reports[0].name));
         }
-        Ok(())
+        Ok(Decision::Found(cluster_of(reports)))
     }
 }
 

@@ -137,7 +137,7 @@ impl Waiting {
     /// Handles a peer's request, and returns the response.
     pub fn respond(&mut self, request: &Report, now_ms: u64) -> Report {
         self.joiner.receive(request, now_ms);
-        self.report()
+        if self.obstacle.is_some() { self.own.clone() } else { self.joiner.response_to(request) }
     }
 
     /// Records that a member has tried to open a Raft connection to this process.
