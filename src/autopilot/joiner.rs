@@ -180,6 +180,10 @@ impl Joiner {
         if !former.may_join(view.cluster, view.history) {
             return if is_managed { Decision::Wait(FORCED.to_owned()) } else { Decision::Removed };
         }
+        if is_managed && views.iter().filter_map(|view| view.member(id)).any(|it| self.is_other(it))
+        {
+            return Decision::NewId;
+        }
         if let Some(view) = views.iter().rfind(|view| view.member(id).is_some()) {
             return Decision::Join(Cluster::restore(view.cluster, view.members.iter().cloned()));
         }
@@ -194,6 +198,14 @@ impl Joiner {
             return Decision::Removed;
         }
         Decision::Wait(self.explain(view, reports))
+    }
+
+    /// Whether `member`, which has this process's ID, has run before or is elsewhere. This directory is then a copy, or was
+    /// rolled back.
+    fn is_other(&self, member: &Member) -> bool {
+        let is_here = member.peer_urls.iter().any(|url| self.own.peer_urls.contains(url));
+        // A founder whose address has changed keeps its ID, because the first election may need it.
+        !member.client_urls.is_empty() || (member.is_learner && !is_here)
     }
 
     fn explain(&self, view: &View, reports: &[&Report]) -> String {

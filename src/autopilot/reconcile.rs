@@ -202,7 +202,7 @@ impl<'a> Situation<'a> {
     fn update_address(&self) -> Option<Step> {
         // An old copy sends reports too, but its Raft messages are refused.
         self.members.iter().filter(|it| it.is_heard).find_map(|it| {
-            let report = it.report.filter(|report| report.size > 0)?;
+            let report = it.report.filter(|report| report.size > 0 && report.view().is_some())?;
             let change =
                 Change::UpdatePeerUrls { id: report.id, peer_urls: report.peer_urls.clone() };
             (report.peer_urls != it.member.peer_urls).then(|| self.with_urls_of(report, change))?
