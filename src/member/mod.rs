@@ -18,6 +18,7 @@
 //! bootstrap.rs  the first start with etcd's flags
 //! open.rs       a store and a log become a member
 //! serving.rs    what a running member saves, asks its peers, and ends for
+//! model/        tests that try these rules in all orders, with any two faults
 //! ```
 //!
 //! Invariants:
@@ -30,6 +31,8 @@ pub mod bootstrap;
 pub mod failure;
 mod founding;
 pub mod life;
+#[cfg(test)]
+mod model;
 pub mod open;
 pub mod serving;
 pub mod settings;
