@@ -85,3 +85,38 @@ impl Claims {
         self.sent = self.own;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A status of protocol version 4. Its names must keep their meaning.
+    const JSON: &str = r#"{"number":3,"process":5,"later":1,
+        "start":{"chain":{"origin":7,"first":1,"tokens":[8]},"peer_urls":["u"]},
+        "terms":[{"term":2,"index":2,"proposal":[3,4]}]}"#;
+
+    fn frame(body: &'static str) -> Frame {
+        Frame { kind: STATUS, body: body.into() }
+    }
+
+    #[test]
+    fn status_is_read_from_version_4_on_and_sent_once_per_connection() {
+        let mut claims = Claims::default();
+        assert_eq!(claims.receive_status(3, &frame(JSON)), Ok(false));
+        assert!(claims.receive_status(4, &frame("[1,")).is_err());
+        assert_eq!(claims.receive_status(4, &frame(JSON)), Ok(true));
+        let status = claims.their_status.clone().unwrap();
+        assert_eq!(status.start.chain.last().map(|start| start.token), Some(8));
+        assert!(status.terms != Default::default() && status.start.peer_urls == ["u"]);
+
+        for (version, frames) in [(3, 0), (4, 1)] {
+            let mut out = Vec::new();
+            claims.reset();
+            for _ in 0..2 {
+                claims.set_own_status(&status);
+                claims.take_output(version, &mut out);
+            }
+            assert_eq!(out.windows(6).filter(|it| it == b"tokens").count(), frames);
+        }
+    }
+}
