@@ -402,7 +402,27 @@ impl Node {
         if output.notices.contains(&Notice::AlarmsChanged) {
             self.requests.nospace_retry_ms = 0;
         }
+        self.assert_invariants();
         Ok(())
+    }
+
+    /// Checks what must hold after each turn. It takes constant time, and stays on in release builds.
+    fn assert_invariants(&self) {
+        let applied = self.applier.applied_index();
+        assert!(applied <= self.raft.commit_index().0, "only committed entries are applied");
+        assert!(
+            self.applier.store.durable_mark() <= applied,
+            "a checkpoint has only applied entries"
+        );
+        assert!(
+            self.applier.applied_term() <= self.raft.term().0,
+            "no entry is from a future term"
+        );
+        self.log.assert_invariants();
+        // Raft goes on from a snapshot before its store is in place.
+        if self.snapshots.incoming.is_none() {
+            self.requests.assert_invariants(applied);
+        }
     }
 
     /// The time by which the event loop has to call `Node::turn` again, even if no message or I/O result arrives.

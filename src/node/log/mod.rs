@@ -60,6 +60,22 @@ impl Log {
             consumers: Consumers::default(),
         }
     }
+
+    pub fn assert_invariants(&self) {
+        assert!(
+            self.durable_commit <= self.written_commit,
+            "a commit index is written before it is durable"
+        );
+        assert!(
+            self.write_ahead.is_none() || self.write.is_some(),
+            "a write is queued only behind another"
+        );
+        if let (Some(first), Some(last)) =
+            (self.pending_batches.front(), self.pending_batches.back())
+        {
+            assert!(first.batch <= last.batch, "batches become durable in order");
+        }
+    }
 }
 
 /// A log batch that is not durable yet, and that Raft is waiting for.

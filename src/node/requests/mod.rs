@@ -67,4 +67,21 @@ impl Requests {
             audit: None,
         }
     }
+
+    pub fn assert_invariants(&self, applied: u64) {
+        if let (Some(first), Some(last)) = (self.committed.front(), self.committed.back()) {
+            assert_eq!(
+                first.index.0,
+                applied + 1,
+                "the next committed entry follows the applied one"
+            );
+            assert_eq!(
+                last.index.0,
+                applied + self.committed.len() as u64,
+                "committed entries have no gap"
+            );
+        }
+        let waits_in_vain = self.reads.front().is_some_and(|(_, index)| index.0 <= applied);
+        assert!(!waits_in_vain, "a read is served once its index is applied");
+    }
 }
