@@ -158,6 +158,8 @@ impl<'a> Mounted<'a> {
 
     pub fn put_data(&mut self, id: u64, cluster: Cluster, has_state: bool) {
         self.expect(self.disk.data.is_none(), Violation::DataDeleted);
+        // An ID that a person has added is never drawn.
+        (self.last_id, self.drawn_id) = (self.last_id.max(id), self.drawn_id.max(id));
         let applied = Shared::new(Applied { cluster, spec: Spec::default() });
         self.change(|disk| disk.data = Some(Data::new(id, applied, has_state)));
     }
