@@ -168,7 +168,7 @@ const EDGES: Edges = &[
         ],
     ),
     // Re-exports for the tests.
-    ("internals", &["member", "node", "autopilot", "apply", "store", "mutants"]),
+    ("internals", &["member", "node", "autopilot", "raft", "mutants"]),
     ("main", &["shell", "config", "version"]),
 ];
 

@@ -819,7 +819,9 @@ fn compaction_survives_a_crash_at_any_point() {
         for (key, revision, value) in &shown {
             assert_eq!(fixture.get(key, *revision), *value, "step {crash_at}, {key} at {revision}");
         }
-        let left = fixture.node().applier.store.entry_bytes();
+        // Each restart adds a term to that record.
+        let terms = serde_json::to_vec(fixture.node().applier.terms()).unwrap();
+        let left = fixture.node().applier.store.entry_bytes() - terms.len() as u64;
         assert_eq!(left, *left_without_a_crash.get_or_insert(left), "step {crash_at}");
         if ended && crash_at != usize::MAX {
             assert!(crash_at > 50, "only {crash_at} steps");
