@@ -288,6 +288,12 @@ impl Model {
             let connected = world.machines.iter().filter(|it| !it.is_cut_off);
             connected.filter_map(|it| it.host.request()).any(|it| it.replaces(member))
                 || running().any(|it| it.id == member.id && !it.has_state)
+                || world.machines.iter().filter_map(Machine::reachable).any(|it| {
+                    let name = it.applied.cluster.member(it.id).map(|listed| &listed.name);
+                    it.applied.cluster.id != cluster.id
+                        && it.has_state
+                        && name == Some(&member.name)
+                })
         };
         // With a leader, the first snapshot begins before a member gives up.
         if host.size > 0 && !can_elect && !own.has_state && cluster.members().all(has_no_state) {

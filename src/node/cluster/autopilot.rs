@@ -178,6 +178,13 @@ impl Node {
                     return;
                 }
             }
+            // For a member without a state, a peer that has founded another cluster is as good as empty.
+            State::Member(view)
+                if self.is_self_managed() && !self.has_state() && view.has_state =>
+            {
+                let state = State::Waiting(Waiting::default());
+                return self.receive_report(Report { state, ..report }, now_ms);
+            }
             State::Member(view) if self.is_self_managed() => return self.meet_other_cluster(view),
             _ => return,
         }
