@@ -80,6 +80,13 @@ impl World {
         let fault = match LifeFault::ALL[self.disasters.weighted(&weights)] {
             _ if life.grows_from_one && self.life.size == 1 => LifeFault::Resize,
             _ if life.grows_from_one && self.disasters.one_in(3) => LifeFault::FirstBootsEmpty,
+            _ if life.is_managed
+                && life.is_reckless
+                && self.params.backs_up
+                && self.disasters.one_in(8) =>
+            {
+                LifeFault::LoseEverything
+            }
             fault => fault,
         };
         let hosts = self.wanted_hosts();
@@ -95,7 +102,8 @@ impl World {
     /// Plans a second fault for a host that has just joined or founded a cluster.
     pub fn note_created(&mut self, id: u64) {
         self.count("data directories created");
-        if self.disasters.one_in(3) {
+        let has_aside = self.members.get(&id).is_some_and(|member| !member.asides.is_empty());
+        if self.disasters.one_in(if has_aside { 2 } else { 4 }) {
             let fault = self.disasters.pick(&[
                 LifeFault::RotLog,
                 LifeFault::RotStore,
@@ -280,6 +288,14 @@ impl World {
         let fault = self.disasters.pick(&[LifeFault::RollBack, LifeFault::BootCopy]);
         let at_us = self.now_us + self.disasters.between(2_000_000, 25_000_000);
         self.plan(at_us, id, Event::Life(LifeEvent::Again(fault)));
+        // A member that misses the writes in between can elect a leader without them, together with the old data.
+        let leader = self.leading_host();
+        let third = self.wanted_hosts().into_iter().find(|it| *it != id && Some(*it) != leader);
+        if let Some(third) = third.filter(|_| !self.params.has_model() && self.disasters.one_in(2))
+        {
+            self.crash(third);
+            self.keep_down(third, at_us + 1 - self.now_us);
+        }
         true
     }
 
