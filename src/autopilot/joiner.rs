@@ -59,7 +59,7 @@ pub struct Joiner {
     /// The names of the members of the last cluster that was seen. Each must say that it is empty before a founding.
     last_members: Vec<String>,
     /// When each name last sent a request as a waiting process.
-    askers: BTreeMap<String, u64>,
+    requesters: BTreeMap<String, u64>,
     /// The ID of the process that may found a cluster with this one.
     first_founder: Option<u64>,
     quiet_from_ms: u64,
@@ -74,7 +74,7 @@ impl Joiner {
             waiting: own.waiting().cloned().unwrap_or_default(),
             own,
             last_members: Vec::new(),
-            askers: BTreeMap::new(),
+            requesters: BTreeMap::new(),
             first_founder: None,
             quiet_from_ms: now_ms,
             leader_urls: Vec::new(),
@@ -118,11 +118,11 @@ impl Joiner {
 
     /// Handles the report in a peer's request.
     pub fn receive(&mut self, report: &Report, now_ms: u64) {
-        self.askers.retain(|_, at_ms| now_ms < *at_ms + FRESH_MS);
+        self.requesters.retain(|_, at_ms| now_ms < *at_ms + FRESH_MS);
         match &report.state {
             State::Member(view) => self.saw_cluster(view, now_ms),
-            State::Waiting(_) if self.askers.len() < REPORTS_MAX => {
-                self.askers.insert(report.name.clone(), now_ms);
+            State::Waiting(_) if self.requesters.len() < REPORTS_MAX => {
+                self.requesters.insert(report.name.clone(), now_ms);
             }
             State::Waiting(_) | State::Command(_) => {}
         }
@@ -281,8 +281,8 @@ impl Joiner {
         if let Some(at) = (0..urls.len()).find(|at| urls[..*at].contains(&urls[*at])) {
             return Err(format!("two peers advertise the URL {}", urls[at]));
         }
-        let askers = self.askers.iter().filter(|(_, at_ms)| now_ms < **at_ms + FRESH_MS);
-        let expected = askers.map(|(name, _)| name).chain(&self.last_members);
+        let requesters = self.requesters.iter().filter(|(_, at_ms)| now_ms < **at_ms + FRESH_MS);
+        let expected = requesters.map(|(name, _)| name).chain(&self.last_members);
         let expected = expected.chain(&self.waiting.founders);
         let missing: BTreeSet<&String> = expected.filter(|name| !names.contains(name)).collect();
         if !missing.is_empty() {

@@ -18,11 +18,11 @@ mod leases;
 mod levels;
 mod log_space;
 mod mutants;
+mod periodic_checks;
 mod quorum;
 mod replacement;
 mod rot;
 mod slow_disks;
-mod upkeep;
 mod users;
 
 use seeded::Random;

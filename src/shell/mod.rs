@@ -45,7 +45,7 @@ use crate::member::serving::{self, Stop};
 use crate::member::settings::Settings;
 use crate::node::StopReason;
 use crate::rpc::ListenerKind;
-use autopilot::round::Asker;
+use autopilot::round::ReportClient;
 use autopilot::volume::Directory;
 use commands::adopt;
 use commands::backup::founding;
@@ -149,8 +149,8 @@ fn serve(
     let has_waited = begin != Begin::Open;
     if let Begin::Wait(reason) = begin {
         tls.start(config, &config.data_dir)?;
-        let asker = Asker::new(config, extensions, &tls);
-        autopilot::waiting::run((&life, reason), &mut directory, (&bound, &tls, &asker), clock)?;
+        let client = ReportClient::new(config, extensions, &tls);
+        autopilot::waiting::run((&life, reason), &mut directory, (&bound, &tls, &client), clock)?;
         life.created();
     }
     let failed = |failure: Failure, directory: &Directory| {
@@ -188,9 +188,9 @@ fn serve(
     }
     restart::prepare(&life.store_damaged("a page of the store cannot be read".to_owned()));
     restart::set_repairable(life.may_be_repaired(&directory));
-    let asker = Asker::new(config, extensions, &tls);
+    let client = ReportClient::new(config, extensions, &tls);
     if let Some(round) = serving::round_before_force(&life, &directory) {
-        serving::allow_force(&directory, &asker.round(&round.report, &round.urls))?;
+        serving::allow_force(&directory, &client.round(&round.report, &round.urls))?;
     }
     let (mut server, peers, serving) = open::server(
         (config, extensions),
@@ -227,7 +227,7 @@ fn serve(
         let _saving =
             runtime::spawn(autopilot::member::save_files(reactor.clone(), directory.files.clone()));
         let _exchanging =
-            runtime::spawn(autopilot::member::exchange_reports(reactor.clone(), asker));
+            runtime::spawn(autopilot::member::exchange_reports(reactor.clone(), client));
         run_until_stopped(&reactor, bound).await
     });
     let result = match ended? {

@@ -61,7 +61,7 @@ pub struct Reactor {
     workers: IoWorkers,
     archive: OnceCell<ArchiveThreads>,
     /// Lets other threads wake the event loop.
-    bell: Wakeup,
+    wakeup: Wakeup,
     connections_max: usize,
     read_jobs: Cell<usize>,
     stopping: Cell<bool>,
@@ -82,8 +82,8 @@ impl Reactor {
             .saturating_sub(FDS_RESERVED + (threads as u64 - 1) * WORKER_FDS);
         store_disk.read_through(server.node().applier.store.warmer());
         // The loop waits on a single cross-thread wake-up, which the log thread and the I/O workers share.
-        let bell = log_disk.bell.clone();
-        let workers = IoWorkers::start(threads - 1, &mut server, &tls, clock, &bell)?;
+        let wakeup = log_disk.wakeup.clone();
+        let workers = IoWorkers::start(threads - 1, &mut server, &tls, clock, &wakeup)?;
         let server = Rc::new(RefCell::new(server));
         Ok(Rc::new(Reactor {
             clients: Clients::new(server.clone(), tls, clock),
@@ -96,7 +96,7 @@ impl Reactor {
             peers,
             workers,
             archive: OnceCell::new(),
-            bell,
+            wakeup,
             connections_max: usize::try_from(fds).unwrap_or(usize::MAX).clamp(1, CONNECTIONS_MAX),
             read_jobs: Cell::new(0),
             stopping: Cell::new(false),
@@ -105,7 +105,7 @@ impl Reactor {
 
     /// Starts the threads that run the jobs of the continuous backup.
     pub fn start_archive(&self, location: &Location) -> std::io::Result<()> {
-        let threads = ArchiveThreads::start(location, &self.bell)?;
+        let threads = ArchiveThreads::start(location, &self.wakeup)?;
         self.archive.get_or_init(|| threads);
         Ok(())
     }
@@ -224,7 +224,7 @@ impl Reactor {
             let deadline = deadline.min(self.peers.next_deadline_ms());
             let deadline = at.map_or(deadline, |at_ms| at_ms.min(deadline));
             alarm
-                .wait(&self.clock, deadline, &self.clients.wake, &self.bell, &self.log_disk.fence)
+                .wait(&self.clock, deadline, &self.clients.wake, &self.wakeup, &self.log_disk.fence)
                 .await;
         }
     }

@@ -189,7 +189,7 @@ impl Backup {
 
     fn next_task(&mut self, node: &mut Node, lane: Lane) -> Option<Task> {
         if lane == Lane::Upkeep {
-            return self.next_upkeep(node);
+            return self.next_maintenance(node);
         }
         let from = self.consumer.map_or(0, |(_, after)| after).max(node.raft.oldest_index().0);
         let tail = Task::Tail { timeline: self.timeline, from };
@@ -270,7 +270,7 @@ impl Node {
             broken_since_ms: None,
             snapshot: None,
             entries: Retry::of_entries(),
-            upkeep: Retry::of_upkeep(),
+            upkeep: Retry::of_maintenance(),
             needs_probe: true,
             is_stopping: false,
             status: BackupStatus::default(),

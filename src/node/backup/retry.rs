@@ -27,7 +27,7 @@ impl Retry {
         Retry { pause_max_ms: 4_000, ..Retry::default() }
     }
 
-    pub fn of_upkeep() -> Retry {
+    pub fn of_maintenance() -> Retry {
         Retry { pause_max_ms: 60_000, ..Retry::default() }
     }
 

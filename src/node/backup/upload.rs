@@ -22,9 +22,9 @@ const SMALL_SHARE: usize = 16;
 const REPLAY_FACTOR: u64 = 4;
 const REPLAY_BYTES_MIN: u64 = 1 << 30;
 /// Each object in the archive delays the next survey by this time, so that listing costs little.
-const SURVEY_MS_PER_OBJECT: u64 = 50;
+const LISTING_MS_PER_OBJECT: u64 = 50;
 /// An archive that does not grow is surveyed this many times less often.
-const IDLE_SURVEY_FACTOR: u64 = 6;
+const IDLE_LISTING_FACTOR: u64 = 6;
 
 /// One gapless run of uploads.
 pub(super) struct Upload {
@@ -197,7 +197,7 @@ impl Backup {
     }
 
     /// Chooses the next merged segment, survey, test write or snapshot step.
-    pub(super) fn next_upkeep(&mut self, node: &mut Node) -> Option<Task> {
+    pub(super) fn next_maintenance(&mut self, node: &mut Node) -> Option<Task> {
         if let Stage::Uploading(upload) = &mut self.stage {
             if upload.merging.as_ref().is_some_and(|(_, due_ms)| node.now_ms >= *due_ms) {
                 upload.end_merging();
@@ -207,7 +207,7 @@ impl Backup {
             }
         }
         if self.snapshot.is_none() {
-            if let Some(end) = self.due_survey(node) {
+            if let Some(end) = self.due_listing(node) {
                 return Some(Task::Survey { timeline: self.timeline, end, now_ms: node.unix_ms() });
             }
             if self.needs_probe {
@@ -222,7 +222,7 @@ impl Backup {
     }
 
     /// The point to check, if a survey is due.
-    fn due_survey(&mut self, node: &Node) -> Option<Point> {
+    fn due_listing(&mut self, node: &Node) -> Option<Point> {
         let upload = match &mut self.stage {
             Stage::Uploading(upload) => upload,
             Stage::Rootless { prune_ms } if self.needs_probe && node.now_ms >= *prune_ms => {
@@ -232,7 +232,7 @@ impl Backup {
             _ => return None,
         };
         let is_due = upload.survey.is_none_or(|(ended_ms, pause_ms, checked)| {
-            let factor = if checked == upload.uploaded { IDLE_SURVEY_FACTOR } else { 1 };
+            let factor = if checked == upload.uploaded { IDLE_LISTING_FACTOR } else { 1 };
             node.now_ms >= ended_ms + pause_ms * factor
         });
         // The entries before the last snapshot say nothing about what can be restored after it.
@@ -380,7 +380,7 @@ impl Backup {
             return;
         }
         let pause_ms =
-            self.settings.survey_interval_ms().max(objects as u64 * SURVEY_MS_PER_OBJECT);
+            self.settings.survey_interval_ms().max(objects as u64 * LISTING_MS_PER_OBJECT);
         upload.survey = Some((node.now_ms, pause_ms, end));
         self.status.oldest_ms = oldest_ms;
         if base.is_none() && matches!(upload.base, Base::Found(..)) {

@@ -10,7 +10,7 @@ use crate::shell::runtime::mailbox::Wakeup;
 
 /// Clients come first on a busy machine. The threads still get a quarter and a tenth of a core.
 const ENTRIES_NICENESS: libc::c_int = 5;
-const UPKEEP_NICENESS: libc::c_int = 10;
+const MAINTENANCE_NICENESS: libc::c_int = 10;
 const FAILED_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct ArchiveThreads {
@@ -20,14 +20,14 @@ pub struct ArchiveThreads {
 }
 
 impl ArchiveThreads {
-    /// `bell` is rung after each job.
-    pub fn start(location: &Location, bell: &Wakeup) -> io::Result<ArchiveThreads> {
+    /// `wakeup` is rung after each job.
+    pub fn start(location: &Location, wakeup: &Wakeup) -> io::Result<ArchiveThreads> {
         survive_client_panics();
         // Each lane has at most one job, so no sender ever waits.
         let (finished, outcomes) = sync_channel(2);
         let spawn = |name: &str, niceness: libc::c_int| {
             let (sender, jobs) = sync_channel::<Box<Job>>(1);
-            let (location, finished, bell) = (location.clone(), finished.clone(), bell.clone());
+            let (location, finished, wakeup) = (location.clone(), finished.clone(), wakeup.clone());
             let work = move || {
                 // SAFETY: no pointers are passed. On Linux it affects only this thread, and a failure does no harm.
                 unsafe { libc::nice(niceness) };
@@ -35,14 +35,14 @@ impl ArchiveThreads {
                 for job in jobs {
                     // Without a receiver, the member has stopped.
                     let _ = finished.send(job.run(&mut bucket));
-                    bell.ring();
+                    wakeup.ring();
                 }
             };
             std::thread::Builder::new().name(name.to_owned()).spawn(work).map(|_| sender)
         };
         Ok(ArchiveThreads {
             entries: spawn("ringd-backup", ENTRIES_NICENESS)?,
-            upkeep: spawn("ringd-upkeep", UPKEEP_NICENESS)?,
+            upkeep: spawn("ringd-upkeep", MAINTENANCE_NICENESS)?,
             outcomes,
         })
     }

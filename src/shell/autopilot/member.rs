@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::round::Asker;
+use super::round::ReportClient;
 use crate::autopilot::{Report, Response};
 use crate::member::serving::POLL_INTERVAL_MS;
 use crate::shell::disk::volume::MemberFiles;
@@ -39,13 +39,13 @@ pub async fn save_files(reactor: Rc<Reactor>, files: Arc<MemberFiles>) {
 }
 
 /// Exchanges reports with the peers whenever a round is due, forever.
-pub async fn exchange_reports(reactor: Rc<Reactor>, asker: Asker) {
+pub async fn exchange_reports(reactor: Rc<Reactor>, client: ReportClient) {
     loop {
         let now_ms = reactor.clock().now_ms();
         if let Some(round) = reactor.with_life(|serving, node| serving.next_round(node, now_ms)) {
-            let (asker, request) = (asker.clone(), round.clone());
+            let (client, request) = (client.clone(), round.clone());
             let ask = move || {
-                let responses = asker.round(&request.report, &request.urls).into_iter();
+                let responses = client.round(&request.report, &request.urls).into_iter();
                 let reports = responses.filter_map(|it| Some((it.address, it.report.ok()?)));
                 serde_json::to_string(&reports.collect::<Vec<_>>()).unwrap_or_default()
             };

@@ -17,22 +17,22 @@ use crate::shell::network::tls::Tls;
 use crate::tls::{self, Material};
 
 #[derive(Clone)]
-pub struct Asker {
+pub struct ReportClient {
     tls: Arc<dyn Fn() -> Arc<Material> + Send + Sync>,
     local: Option<IpAddr>,
     /// The peers of `--ringd-peers`.
     peers: Vec<Peer>,
 }
 
-impl Asker {
-    pub fn new(config: &Config, extensions: &Extensions, tls: &Tls) -> Asker {
+impl ReportClient {
+    pub fn new(config: &Config, extensions: &Extensions, tls: &Tls) -> ReportClient {
         let peers = extensions.self_managed.iter().flat_map(|it| it.peers.clone()).collect();
-        Asker { tls: Arc::new(tls.current(true)), local: local_address::of(config), peers }
+        ReportClient { tls: Arc::new(tls.current(true)), local: local_address::of(config), peers }
     }
 
     /// Loads the certificates itself, for a command.
-    pub fn open(config: &Config, extensions: &Extensions) -> Result<Asker, String> {
-        Ok(Asker::new(config, extensions, &Tls::open(config, extensions)?))
+    pub fn open(config: &Config, extensions: &Extensions) -> Result<ReportClient, String> {
+        Ok(ReportClient::new(config, extensions, &Tls::open(config, extensions)?))
     }
 
     /// Sends `report` to the peers of the flags and to `more`. Returns within [`ROUND_TIMEOUT_MS`].
@@ -42,10 +42,10 @@ impl Asker {
         let more = more.filter(|peer| !self.peers.contains(peer));
         let peers: Vec<Peer> =
             self.peers.iter().cloned().chain(more).take(ROUND_PEERS_MAX).collect();
-        let (asker, request) = (self.clone(), Arc::<[u8]>::from(reports::request(report)));
+        let (client, request) = (self.clone(), Arc::<[u8]>::from(reports::request(report)));
         let ask = move |peer: Peer| match peer {
-            Peer::Url(url) => vec![asker.ask(&url, &url, &request, deadline)],
-            Peer::Name(name) => asker.ask_addresses(&name, &request, deadline),
+            Peer::Url(url) => vec![client.ask(&url, &url, &request, deadline)],
+            Peer::Name(name) => client.ask_addresses(&name, &request, deadline),
         };
         // The slack lets the threads report their own timeouts.
         let found = in_parallel(&peers, deadline + Duration::from_millis(100), ask);
@@ -61,9 +61,9 @@ impl Asker {
             Ok(urls) => urls,
             Err(error) => return vec![silent(name, &error.to_string())],
         };
-        let (asker, name, request) = (self.clone(), name.clone(), request.clone());
+        let (client, name, request) = (self.clone(), name.clone(), request.clone());
         let found =
-            in_parallel(&urls, deadline, move |url| asker.ask(&url, &name, &request, deadline));
+            in_parallel(&urls, deadline, move |url| client.ask(&url, &name, &request, deadline));
         let responses = urls.iter().zip(found);
         responses.map(|(url, found)| found.unwrap_or_else(|| silent(url, "timed out"))).collect()
     }

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use super::listen::{Listeners, Shared};
-use super::round::Asker;
+use super::round::ReportClient;
 use super::volume::Directory;
 use crate::autopilot::WAITING_INTERVAL_MS;
 use crate::member::life::{End, Life};
@@ -20,7 +20,7 @@ use crate::shell::runtime::signals;
 pub fn run(
     (life, reason): (&Life, Reason),
     directory: &mut Directory,
-    (bound, tls, asker): (&[Bound], &Tls, &Asker),
+    (bound, tls, client): (&[Bound], &Tls, &ReportClient),
     clock: Clock,
 ) -> Result<(), End> {
     signals::exit_until_listening()
@@ -33,7 +33,7 @@ pub fn run(
     let (mut logged, mut next_log_ms) = (String::new(), 0);
     loop {
         let (report, urls) = lock(&shared.waiting).request();
-        let responses = asker.round(&report, &urls);
+        let responses = client.round(&report, &urls);
         let mut step = lock(&shared.waiting).decide(&responses, clock.now_ms());
         if let Step::CarryOut(plan) = step {
             let outcome = plan.carry_out(&life.settings, directory);

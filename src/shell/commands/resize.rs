@@ -9,7 +9,7 @@ use clap::Parser;
 use super::command;
 use crate::autopilot::{Report, Resize, WAITING_INTERVAL_MS};
 use crate::config::{self, Command, Config};
-use crate::shell::autopilot::round::Asker;
+use crate::shell::autopilot::round::ReportClient;
 use crate::shell::startup::config_file::read_config;
 
 #[derive(Debug, Parser)]
@@ -44,11 +44,11 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn resize(arguments: &Arguments) -> Result<String, String> {
-    let (asker, wanted) = (asker(arguments)?, &arguments.wanted);
+    let (client, wanted) = (client(arguments)?, &arguments.wanted);
     let deadline = Instant::now() + Duration::from_nanos(arguments.timeout.max(0) as u64);
     let (mut leader_urls, mut shown) = (Vec::new(), String::new());
     loop {
-        let responses = asker.round(&Report::of_command(0, Some(wanted.clone())), &leader_urls);
+        let responses = client.round(&Report::of_command(0, Some(wanted.clone())), &leader_urls);
         let reports = || responses.iter().filter_map(|response| response.report.as_ref().ok());
         let leader = reports().find_map(|it| it.view().filter(|view| view.leader == Some(it.id)));
         let views = || reports().filter_map(Report::view);
@@ -79,7 +79,7 @@ fn resize(arguments: &Arguments) -> Result<String, String> {
     }
 }
 
-fn asker(arguments: &Arguments) -> Result<Asker, String> {
+fn client(arguments: &Arguments) -> Result<ReportClient, String> {
     // The flags of a server are complete only with a size.
     let flags = arguments.flags.iter().cloned().chain([format!(
         "--ringd-cluster-size={}",
@@ -103,5 +103,5 @@ fn asker(arguments: &Arguments) -> Result<Asker, String> {
     if extensions.self_managed.is_none() {
         return Err("give the members' --ringd-peers".to_owned());
     }
-    Asker::open(&config, &extensions)
+    ReportClient::open(&config, &extensions)
 }

@@ -132,7 +132,7 @@ pub struct LogDisk {
     on_thread: Cell<usize>,
     /// Wakes the event loop when a write on the WAL writer thread has finished, or when any WAL write has hit a full
     /// disk.
-    pub bell: Wakeup,
+    pub wakeup: Wakeup,
     /// Whether the last attempt to create a WAL segment hit a full disk. While this is set, the warning about the full
     /// disk is not logged again.
     full: Cell<bool>,
@@ -141,11 +141,11 @@ pub struct LogDisk {
 
 impl LogDisk {
     pub async fn open(dir: &Path, durability: Durability) -> io::Result<LogDisk> {
-        let bell = Wakeup::default();
+        let wakeup = Wakeup::default();
         Ok(LogDisk {
-            thread: LogThread::start(bell.clone())?,
+            thread: LogThread::start(wakeup.clone())?,
             on_thread: Cell::new(0),
-            bell,
+            wakeup,
             dir: dir.to_owned(),
             durability,
             open: RefCell::default(),
@@ -279,7 +279,7 @@ impl LogDisk {
             expect_no_space(&error, &self.path(segment), offset, &mut is_told);
             if !self.drop_spares(0).await {
                 self.is_write_refused.set(true);
-                self.bell.ring();
+                self.wakeup.ring();
                 Timer::new(FULL_DISK_RETRY).await;
             }
         }

@@ -47,15 +47,15 @@ pub struct LogThread {
 }
 
 impl LogThread {
-    /// Starts the WAL writer thread. The thread wakes the event loop through `bell` whenever a write is durable or has
+    /// Starts the WAL writer thread. The thread wakes the event loop through `wakeup` whenever a write is durable or has
     /// hit a full disk.
-    pub fn start(bell: Wakeup) -> io::Result<LogThread> {
+    pub fn start(wakeup: Wakeup) -> io::Result<LogThread> {
         let (writes, queue) = channel::<Write>();
         let (sender, news): (SyncSender<News>, _) = sync_channel(4);
         let report = move |news: News| {
             // The receiver is gone while the process exits, so the result is ignored.
             drop(sender.send(news));
-            bell.ring();
+            wakeup.ring();
         };
         let work = move || {
             for write in queue {

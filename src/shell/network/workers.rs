@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 
 /// The state shared by an I/O worker and the main thread.
 struct Shared {
-    bell: Wakeup,
+    wakeup: Wakeup,
     sockets: Mailbox<(OwnedFd, ListenerSettings, Counted)>,
     commands: Mailbox<WorkerCommands>,
     events: Mailbox<WorkerEvents>,
@@ -55,15 +55,15 @@ impl IoWorkers {
             keep_freed_memory();
         }
         let start = |number: usize| {
-            let bell = Wakeup::default();
+            let wakeup = Wakeup::default();
             let shared = Arc::new(Shared {
                 // One slot per possible connection, so that `accept` never finds this mailbox full.
-                sockets: Mailbox::new(CONNECTIONS_MAX, reactor, &bell),
-                commands: Mailbox::new(MAILBOX_BATCHES_MAX, reactor, &bell),
-                events: Mailbox::new(MAILBOX_BATCHES_MAX, &bell, reactor),
+                sockets: Mailbox::new(CONNECTIONS_MAX, reactor, &wakeup),
+                commands: Mailbox::new(MAILBOX_BATCHES_MAX, reactor, &wakeup),
+                events: Mailbox::new(MAILBOX_BATCHES_MAX, &wakeup, reactor),
                 load: Arc::default(),
                 flushes: AtomicU64::new(0),
-                bell,
+                wakeup,
             });
             let (worker, tls, theirs) =
                 (server.add_worker(), tls.for_worker(count), shared.clone());
@@ -116,7 +116,7 @@ impl IoWorkers {
             for _ in 0..4 {
                 let before = shared.flushes.load(Ordering::SeqCst);
                 self.send(server);
-                shared.bell.ring();
+                shared.wakeup.ring();
                 while shared.flushes.load(Ordering::SeqCst) == before && Instant::now() < deadline {
                     std::thread::sleep(Duration::from_micros(100));
                 }
@@ -173,6 +173,6 @@ async fn serve(worker: IoWorker, tls: Tls, clock: Clock, shared: &Shared, fence:
         report();
         clients.resume_paused();
         let deadline_ms = worker.borrow().next_deadline(clock.now_ms());
-        alarm.wait(&clock, deadline_ms, &clients.wake, &shared.bell, &fence).await;
+        alarm.wait(&clock, deadline_ms, &clients.wake, &shared.wakeup, &fence).await;
     }
 }

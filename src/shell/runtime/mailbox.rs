@@ -81,7 +81,7 @@ mod tests {
     #[test]
     fn sender_is_woken_when_a_full_queue_is_drained() {
         let (sender, receiver) = (Wakeup::default(), Wakeup::default());
-        let is_rung = |bell: &Wakeup| bell.poll(Waker::noop()).is_ready();
+        let is_rung = |wakeup: &Wakeup| wakeup.poll(Waker::noop()).is_ready();
         let mailbox = Mailbox::new(2, &sender, &receiver);
         let mut numbers = 0..;
         (0..5).for_each(|_| mailbox.send_with(|| numbers.next()));

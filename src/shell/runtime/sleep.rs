@@ -17,7 +17,7 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// Sleeps until `deadline_ms`, until a task of this thread signals `wake`, or until another thread signals `bell`.
+    /// Sleeps until `deadline_ms`, until a task of this thread signals `wake`, or until another thread signals `wakeup`.
     /// Even if one of these has already happened, the runtime first polls for I/O, so that a busy loop cannot starve
     /// sockets and disks.
     pub async fn wait(
@@ -25,12 +25,12 @@ impl Alarm {
         clock: &Clock,
         deadline_ms: u64,
         wake: &Notify,
-        bell: &Wakeup,
+        wakeup: &Wakeup,
         fence: &Fence,
     ) {
         let is_woken = |context: &mut Context<'_>| {
             // `|` and not `||`: both flags must be reset, and both must register the waker.
-            wake.poll(context.waker()).is_ready() | bell.poll(context.waker()).is_ready()
+            wake.poll(context.waker()).is_ready() | wakeup.poll(context.waker()).is_ready()
         };
         let take_wakes = || poll_fn(|context| Poll::Ready(is_woken(context)));
         if deadline_ms <= clock.now_ms() || take_wakes().await {
