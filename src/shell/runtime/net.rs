@@ -130,7 +130,13 @@ impl Listener {
     pub async fn accept(&self) -> io::Result<Stream> {
         match self {
             Listener::Uring(listener) => {
-                listener.accept().await.map(Stream::Uring).map_err(to_io_error)
+                let stream = listener.accept().await.map_err(to_io_error)?;
+                // glommio accepts without this flag. The connection would stay open, and unread, after a restart in place.
+                // SAFETY: `stream` keeps the descriptor open.
+                match unsafe { libc::fcntl(stream.as_raw_fd(), libc::F_SETFD, libc::FD_CLOEXEC) } {
+                    0 => Ok(Stream::Uring(stream)),
+                    _ => Err(io::Error::last_os_error()),
+                }
             }
             Listener::Epoll(socket) => socket.accept().await.map(Stream::Epoll),
         }
