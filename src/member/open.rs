@@ -58,6 +58,8 @@ impl Life {
             volume.remove(File::Joining)?;
         }
         if settings.force_new_cluster {
+            // The store may know of a later start, which must not count against the new cluster's only member.
+            volume.remove(File::Starts)?;
             volume.remove(File::Retired)?;
         }
         let chain = record_start(&node, volume, moment.random)?;

@@ -14,8 +14,6 @@ use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::raft::NodeId;
 
-/// A process is a copy if its member has been reachable elsewhere for this long. A dead connection times out earlier.
-const SECOND_PROCESS_MS: u64 = 7_000;
 /// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
 /// lost acknowledged entries.
 const CONFIRMING_HEARTBEATS: u64 = 3;
@@ -28,7 +26,12 @@ pub(crate) struct StartStatus {
     pub peer_urls: Vec<String>,
     /// Whether a leader has found all entries that this member is known to have acknowledged.
     is_confirmed: bool,
-    /// The token of the last process of each member that the sender has found to be a copy.
+    /// For each member: the last process that has connected while the sender was connected to another one.
+    second: BTreeMap<u64, u64>,
+    /// A second process of the sender's own member that a peer has told it of. The sender has thus outlived the start of
+    /// that process, which no delayed message of an earlier process can claim.
+    runs_beside: Option<u64>,
+    /// For each member: the last process that the sender has found to be a copy.
     copies: BTreeMap<u64, u64>,
     /// The members whose committed entries differ from the sender's.
     forked: BTreeSet<u64>,
@@ -37,8 +40,6 @@ pub(crate) struct StartStatus {
 #[derive(Default)]
 pub(super) struct Copies {
     pub own: StartStatus,
-    /// For each member with a second process: its token, and when it was first and last seen beside the other one.
-    second: BTreeMap<u64, (u64, u64, u64)>,
     /// The members that say that their committed entries differ from this member's.
     refusing: BTreeSet<u64>,
     /// The member that has found this process to be a copy.
@@ -71,13 +72,16 @@ impl Node {
         if mutants::follows(OldRule::CopiesAccepted) {
             return true;
         }
-        if self.is_refused_process(from, &status.start.chain, dialled) {
+        if self.is_refused_process(from, status, dialled) {
             return false;
         }
-        let own = self.integrity.copies.own.chain.last().map(|start| start.token);
-        if own.is_some() && status.start.copies.get(&self.raft.id().0).copied() == own {
-            self.integrity.copies.refused_by = Some(from);
+        let (id, process) = (self.raft.id().0, self.status().process);
+        let Copies { own, refused_by, .. } = &mut self.integrity.copies;
+        if status.start.copies.get(&id) == Some(&process) {
+            *refused_by = Some(from);
         }
+        own.runs_beside =
+            status.start.second.get(&id).copied().filter(|it| *it != process).or(own.runs_beside);
         true
     }
 
@@ -106,24 +110,25 @@ impl Node {
     fn is_refused_process(
         &mut self,
         from: NodeId,
-        chain: &Chain,
+        status: &Status,
         dialled: Option<&Status>,
     ) -> bool {
-        let Some(start) = chain.last() else { return false };
-        let (stored, now_ms) = (self.applier.starts().of(from.0), self.now_ms);
-        let other = dialled.and_then(|it| it.start.chain.last()).filter(|other| *other != start);
-        let is_copy = if stored.is_some_and(|stored| chain.has_missed(stored)) {
-            true
-        } else if other.is_some() && stored != Some(start) {
-            let seen = self.integrity.copies.second.entry(from.0).or_default();
-            let is_continued = seen.0 == start.token && now_ms < seen.2 + SECOND_PROCESS_MS / 2;
-            *seen = (start.token, if is_continued { seen.1 } else { now_ms }, now_ms);
-            other == stored && seen.1 + SECOND_PROCESS_MS <= now_ms
-        } else {
-            return false;
-        };
-        let copies = &mut self.integrity.copies.own.copies;
-        if is_copy && copies.insert(from.0, start.token) != Some(start.token) {
+        let (own, chain) = (&mut self.integrity.copies.own, &status.start.chain);
+        let stored = self.applier.starts().of(from.0);
+        let is_stored = |it: &Status| stored.is_some() && it.start.chain.last() == stored;
+        // Two processes have one token if a full disk could record neither start.
+        let other = dialled
+            .filter(|it| it.process != status.process && (is_stored(it) || !is_stored(status)));
+        let is_copy = own.copies.get(&from.0) == Some(&status.process)
+            || stored.is_some_and(|stored| chain.has_missed(stored))
+            || other
+                .is_some_and(|it| is_stored(it) && it.start.runs_beside == Some(status.process));
+        if !is_copy {
+            // The other process may have died unnoticed. Its connection then ends soon.
+            own.second.extend(other.map(|_| (from.0, status.process)));
+            return other.is_some();
+        }
+        if own.copies.insert(from.0, status.process) != Some(status.process) {
             tracing::warn!(
                 remote_peer_id = %format_args!("{:x}", from.0),
                 "refusing a process whose data directory is a copy, or was rolled back"
@@ -159,12 +164,12 @@ impl Node {
             self.leadership().since_ms + CONFIRMING_HEARTBEATS * self.options.heartbeat_ms;
         let is_confirmed =
             confirmed_ms <= self.now_ms && self.hears_leader() && self.is_caught_up();
-        let (Copies { own, second, refusing, .. }, cluster) =
+        let (Copies { own, refusing, .. }, cluster) =
             (&mut self.integrity.copies, &self.applier.cluster);
         own.is_confirmed |= is_confirmed;
         let is_member = |id: &u64| cluster.member(*id).is_some();
         own.copies.retain(|id, _| is_member(id));
-        second.retain(|id, _| is_member(id));
+        own.second.retain(|id, _| is_member(id));
         own.forked.retain(is_member);
         refusing.retain(is_member);
         if self.forked_members().next().is_some() {

@@ -18,7 +18,7 @@ pub(crate) struct Status {
     /// Rises with each change in one process, because a status may overtake an earlier one on another connection.
     number: u64,
     /// Differs between processes.
-    process: u64,
+    pub process: u64,
     pub store: StoreStatus,
     pub start: StartStatus,
     pub terms: Terms,

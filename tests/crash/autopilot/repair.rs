@@ -73,8 +73,13 @@ fn damaged_store_is_replaced_in_place_while_clients_of_the_others_see_no_error()
         cluster.launch(2);
         if what.ends_with("store") {
             cluster.wait_ready(2);
+            let mut idle = TcpStream::connect(cluster.members[2].client).expect("a connection");
+            idle.write_all(b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n").expect("a request");
+            idle.read_exact(&mut [0]).expect("a response");
             let store = OpenOptions::new().write(true).open(store_of(&cluster, 2));
             store.and_then(|store| store.set_len(3 * 8192)).expect("the store is cut");
+            idle.set_read_timeout(Some(Duration::from_secs(120))).expect("a timeout");
+            idle.read_to_end(&mut Vec::new()).expect("the restart closes the connection");
         }
         wait_for_new_store(&cluster, 2, what);
         assert_eq!(ctl(&cluster, 0, "alarm list").unwrap(), "");
@@ -159,6 +164,26 @@ fn rolled_back_member_never_votes_again() {
         cluster.wait_for_line(2, "must never vote again");
         assert_eq!(cluster.wait_end(2).code(), Some(1));
     }
+}
+
+#[test]
+fn copy_beside_its_running_original_retires_even_if_it_cannot_record_its_start() {
+    let mut managed = Managed::start(4, 3);
+    fill(&managed.cluster);
+    let (members, copy) = (member_list(&managed.cluster, 0), managed.cluster.data_dir(3));
+    managed.cluster.signal(2, libc::SIGSTOP);
+    output(Command::new("cp").arg("-aT").arg(managed.cluster.data_dir(2)).arg(&copy)).unwrap();
+    managed.cluster.signal(2, libc::SIGCONT);
+    managed.wait_for_voters(&[0, 1, 2]);
+    // This makes the write of the file fail, as a full disk does.
+    std::fs::create_dir(copy.join("member/ringd/starts.tmp")).expect("a folder");
+    managed.cluster.members[3].own_data_dir = Some(copy);
+    managed.cluster.members[3].name = "m2".to_owned();
+    managed.launch(3);
+    managed.cluster.wait_for_line(3, "could not record this start");
+    managed.wait_for_reason(3, "is a copy");
+    ctl(&managed.cluster, 2, "put a 1").unwrap();
+    assert_eq!(member_list(&managed.cluster, 0), members);
 }
 
 #[test]
