@@ -72,7 +72,9 @@ fn emptied_archive_is_noticed_and_gets_a_new_snapshot() {
     let server = lab.server(&["--ringd-backup-retention=7s"]);
     let revision = lab.put(&server, "a", "1");
     lab.wait_for(revision);
+    // A snapshot that was due anyway may refill the archive before the member looks, so it is emptied again and again.
     eventually("the gap is counted", || {
+        let _ = std::fs::remove_dir_all(lab.path("gone"));
         let _ = std::fs::rename(lab.path("archive"), lab.path("gone"));
         (metric(&server, "gaps_total") > 0.0).then_some(())
     });
