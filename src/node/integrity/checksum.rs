@@ -121,6 +121,11 @@ impl Checksums {
         Checksums { window, term: Term(0), compared: BTreeMap::new(), marked_to: 0, next_ms: 0 }
     }
 
+    /// Forgets the comparisons with a member that has restarted, because it may have a new store.
+    pub fn forget(&mut self, member: NodeId) {
+        self.compared.remove(&member);
+    }
+
     #[cfg(test)]
     pub fn pause(&mut self) {
         self.next_ms = u64::MAX;

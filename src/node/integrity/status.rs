@@ -65,6 +65,9 @@ impl Node {
         if status.zip(peers.get(&from)).is_some_and(is_known) {
             return;
         }
+        if status.zip(peers.get(&from)).is_some_and(|(new, old)| new.process != old.process) {
+            self.integrity.checksums.forget(from);
+        }
         peers.retain(|id, _| *id != from && cluster.member(id.0).is_some());
         if let Some(status) = status.filter(|_| cluster.member(from.0).is_some()) {
             peers.insert(from, status.clone());
