@@ -176,8 +176,14 @@ impl World {
     /// after any change that may be under way.
     fn can_spare(&self, host: u64) -> bool {
         let own = self.members[&host].facts.id;
-        let is_at_risk =
-            |id: u64| id == own || !self.is_sound(id) || self.life.injected.doubtful.contains(&id);
+        let is_empty =
+            |id: u64| self.members.values().any(|it| it.facts.id == id && it.facts.applied == 0);
+        let is_at_risk = |id: u64| {
+            id == own
+                || !self.is_sound(id)
+                || is_empty(id)
+                || self.life.injected.doubtful.contains(&id)
+        };
         let mut views =
             self.members.values().filter(|it| !it.is_stray && !it.known_members.is_empty());
         let least = self.least_size();
