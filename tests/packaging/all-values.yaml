@@ -14,7 +14,7 @@ backup:
   url: file:///var/lib/ringd/archive
   recipients: [age1j5nahw2cck2twswfpp90xp8csqq77szkjgj5a86q2c9zawewyfxq7lyd9t]
   credentialsSecret: s3
-  restore: latest
+  restore: if-present
 service: {annotations: {a: b}}
 networkPolicy: {clientsFrom: [{podSelector: {}}], metricsFrom: [{namespaceSelector: {}}]}
 spread: {nodes: required, zones: required}
