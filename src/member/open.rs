@@ -6,7 +6,7 @@ use super::failure::{Failure, Kind};
 use super::life::{Cause, Life};
 use super::serving::Serving;
 use super::settings::{Repair, Settings};
-use super::volume::{Data, File, Joining, Volume};
+use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
 use crate::apply::starts::Chain;
 use crate::apply::{self, Applier};
@@ -49,7 +49,9 @@ impl Life {
                     Kind::Store | Kind::Log | Kind::Refused => damaged,
                 })?
             }
-            _ => recover(settings, open_store(settings, data, moment.now_ms)?, data, moment)?,
+            _ => {
+                recover(settings, open_store(settings, volume, data, moment.now_ms)?, data, moment)?
+            }
         };
         configure(&mut node, settings);
         let id = node.metadata().member_id;
@@ -74,7 +76,12 @@ fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
     apply::Options { lease_ttl_min_s, joins, level_max }
 }
 
-fn open_store(settings: &Settings, data: &mut dyn Data, now_ms: u64) -> Result<Applier, Failure> {
+fn open_store(
+    settings: &Settings,
+    volume: &dyn Volume,
+    data: &mut dyn Data,
+    now_ms: u64,
+) -> Result<Applier, Failure> {
     let (mut store, (name, _)) = (data.open_store()?, data.names());
     let in_store = |error| Failure::at(&name, &error);
     let known = apply::identity(&store).map_err(in_store)?;
@@ -82,7 +89,7 @@ fn open_store(settings: &Settings, data: &mut dyn Data, now_ms: u64) -> Result<A
     let InitialMembership { cluster, member_id, joins } = match known {
         // The stored membership wins: as in etcd, the `--initial-*` flags only apply to the first start.
         Some((cluster, member_id)) => InitialMembership { cluster, member_id, joins: false },
-        None => data.initial_membership()?,
+        None => first_membership(settings, volume, data)?,
     };
     // Two processes with one ID would break Raft, and a self-managed cluster follows either to its address.
     let (stored, own) = (cluster.member(member_id).map_or("", |it| &it.name), &settings.node.name);
@@ -100,6 +107,26 @@ fn open_store(settings: &Settings, data: &mut dyn Data, now_ms: u64) -> Result<A
         store = applier.map_err(in_store)?.store;
     }
     Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)
+}
+
+/// The membership for a store that has none. A store whose newest meta page is damaged may open as it was before its first
+/// checkpoint, and the flags must not give such a member another identity.
+fn first_membership(
+    settings: &Settings,
+    volume: &dyn Volume,
+    data: &mut dyn Data,
+) -> Result<InitialMembership, Failure> {
+    let Some(known) = read_json::<KnownPeers>(volume, File::Peers) else {
+        return data.initial_membership();
+    };
+    let initial = if settings.is_self_managed() { None } else { Some(data.initial_membership()?) };
+    initial.filter(|it| (it.cluster.id, it.member_id) == (known.cluster, known.id)).ok_or_else(
+        || {
+            let line =
+                format!("{}: it has lost the identity of member {:x}", data.names().0, known.id);
+            Failure { kind: Kind::Store, line }
+        },
+    )
 }
 
 /// Returns the node, and the time that must pass before it runs.
