@@ -72,12 +72,18 @@ fn emptied_archive_is_noticed_and_gets_a_new_snapshot() {
     let server = lab.server(&["--ringd-backup-retention=7s"]);
     let revision = lab.put(&server, "a", "1");
     lab.wait_for(revision);
-    // A snapshot that was due anyway may refill the archive before the member looks, so it is emptied again and again.
-    eventually("the gap is counted", || {
-        let _ = std::fs::remove_dir_all(lab.path("gone"));
-        let _ = std::fs::rename(lab.path("archive"), lab.path("gone"));
-        (metric(&server, "gaps_total") > 0.0).then_some(())
+    // A snapshot that is still due would refill the archive before the member looks.
+    let children = |dir: &std::path::Path| std::fs::read_dir(dir).into_iter().flatten().flatten();
+    eventually("the last snapshot is uploaded", || {
+        let timelines = children(&lab.path("archive/v1"));
+        let mut names = timelines.flat_map(|it| children(&it.path().join("snapshots")));
+        names.find(|it| {
+            let name = it.file_name().to_string_lossy().into_owned();
+            name.ends_with(".zst") && name.split('-').nth(2) == Some(&revision.to_string())
+        })
     });
+    std::fs::rename(lab.path("archive"), lab.path("gone")).expect("the archive is moved");
+    eventually("the gap is counted", || (metric(&server, "gaps_total") > 0.0).then_some(()));
     lab.wait_for(revision);
     assert_eq!(lab.dump(&lab.restore("", &[])), "a 1");
     assert_eq!(lab.path("archive/v1").metadata().expect("a folder").mode() & 0o077, 0);
