@@ -107,8 +107,8 @@ fn nospace_recovery_from_etcd_maintenance_guide_works() {
     let script = format!(
         r#"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=:{}
         for _ in $(seq 100); do dd if=/dev/urandom bs=1024 count=1024 | etcdctl put key || break; done
-        etcdctl --write-out=table endpoint status
         for _ in $(seq 300); do etcdctl alarm list | grep NOSPACE && break; sleep 0.1; done
+        etcdctl --write-out=table endpoint status
         rev=$(etcdctl endpoint status --write-out="json" | grep -Eo '"revision":[0-9]*' | grep -Eo '[0-9].*')
         etcdctl compact $rev
         etcdctl defrag
