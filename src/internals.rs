@@ -1,4 +1,4 @@
-//! What this repository's own tests and benchmarks need besides the public items. It exists only with the Cargo feature
+//! Private items for this repository's own tests and benchmarks. This module exists only with the Cargo feature
 //! `internals`, and may change in any release.
 
 pub use crate::mutants::old_rules::OldRule;

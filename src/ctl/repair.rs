@@ -11,7 +11,7 @@ const LISTED_MAX: usize = 20;
 /// Maximum number of bytes of a name that are shown.
 const NAME_BYTES_MAX: usize = 200;
 
-/// What members can differ in, in the order of the report.
+/// The kinds of data that are compared, in the order of the report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Key,
@@ -42,12 +42,12 @@ impl Kind {
     }
 }
 
-/// What one member has under a name.
+/// One member's data for one name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Item {
-    /// What may be shown. It never contains a value.
+    /// The text for the report. It never contains a value.
     pub summary: String,
-    /// What is only compared.
+    /// The part that is compared, but never shown.
     pub digest: Vec<u8>,
 }
 

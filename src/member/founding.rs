@@ -1,4 +1,4 @@
-//! What the founder of a self-managed cluster does with the backup: `--ringd-restore-backup`.
+//! Decides whether a new self-managed cluster starts from the backup: `--ringd-restore-backup`.
 
 use super::settings::Settings;
 use super::volume::Volume;
