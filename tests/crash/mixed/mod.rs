@@ -123,6 +123,11 @@ impl Cluster {
         self.members[at].own_binary = None;
         self.members[at].own_args.push("--ringd-adopt-etcd-data".to_owned());
         self.run(at);
+        // A proposal may be lost while etcd still opens its streams, and etcd's protocol cannot repeat one safely.
+        eventually("a proposal of the new member", || {
+            let reply = self.call(at, "Maintenance/Alarm", &pb::AlarmRequest::default());
+            if reply.text().contains("request timed out") { Err(reply.text()) } else { Ok(()) }
+        });
     }
 
     fn shut_down(&mut self, at: usize) {
