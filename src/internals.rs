@@ -37,3 +37,8 @@ pub fn stored_token(node: &Node, id: u64) -> Option<u64> {
 pub fn knows_of_fork(node: &Node) -> bool {
     node.forked_members().next().is_some()
 }
+
+/// The data of the entries that a leader has replaced, and that the member has yet to save.
+pub fn unsaved_entries(node: &Node) -> Vec<bytes::Bytes> {
+    node.unsaved_entries().iter().map(|entry| entry.data.clone()).collect()
+}

@@ -117,6 +117,7 @@ const EDGES: Edges = &[
             "apply",
             "autopilot",
             "config",
+            "gateway",
             "membership",
             "mvcc",
             "raft",

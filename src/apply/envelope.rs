@@ -172,6 +172,13 @@ pub fn is_compaction(entry: &[u8]) -> bool {
     request_of(entry, Kind::Compaction).is_some()
 }
 
+/// Whether an entry changes keys, leases or users, as a client may have asked.
+pub(crate) fn changes_data(entry: &[u8]) -> bool {
+    let kinds = [Kind::Put, Kind::DeleteRange, Kind::Txn, Kind::LeaseGrant, Kind::LeaseRevoke];
+    let is_auth = |field| (1000..Kind::ClusterVersion as u32).contains(&field);
+    fields(entry).any(|(field, _)| is_auth(field) || kinds.iter().any(|it| *it as u32 == field))
+}
+
 pub(crate) fn is_alarm(entry: &[u8]) -> bool {
     request_of(entry, Kind::Alarm).is_some()
 }

@@ -36,6 +36,11 @@ impl Terms {
         Ok(if is_current { terms } else { Terms::default() })
     }
 
+    /// The term of the applied entry `index`, unless it is older than this list.
+    pub fn term_at(&self, index: u64) -> Option<u64> {
+        self.0.iter().rfind(|start| start.index <= index).map(|start| start.term)
+    }
+
     /// Whether `other` shows different entries than this list, which is complete up to the index `applied`.
     pub fn contradicts(&self, applied: u64, other: &Terms) -> bool {
         let known_to = other.0.last().map_or(0, |last| last.index);

@@ -11,7 +11,7 @@ mod scan;
 mod tests;
 mod token;
 
-use crate::proto::schema::Method;
+use crate::proto::schema::{MESSAGES, Method};
 
 pub use compat::*;
 pub use encode::{Escape, Malformed, string};
@@ -75,6 +75,14 @@ impl Requests {
 pub fn response(method: &Method, message: &[u8]) -> Result<String, Malformed> {
     let mut out = String::with_capacity(message.len() * 2);
     encode::message(method.response, message, Escape::Plain, &mut out)?;
+    Ok(out)
+}
+
+/// Converts the data of a log entry to JSON. Its request has the form that the gateway accepts.
+pub(crate) fn raft_request(entry: &[u8]) -> Result<String, Malformed> {
+    let of = MESSAGES.iter().position(|it| it.name == "etcdserverpb.InternalRaftRequest");
+    let mut out = String::with_capacity(entry.len() * 2);
+    encode::message(of.ok_or(Malformed)?, entry, Escape::Plain, &mut out)?;
     Ok(out)
 }
 

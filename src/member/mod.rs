@@ -18,6 +18,7 @@
 //! bootstrap.rs  the first start with etcd's flags
 //! open.rs       a store and a log become a member
 //! serving.rs    what a running member saves, asks its peers, and ends for
+//! dropped.rs    the file for writes that a leader has replaced in the log
 //! model/        tests that try these rules in all orders, with any two faults
 //! ```
 //!
@@ -28,6 +29,7 @@
 //! - A member that is known to have lost acknowledged writes, or to be a copy, never votes with its ID again.
 
 pub mod bootstrap;
+mod dropped;
 pub mod failure;
 mod founding;
 pub mod life;

@@ -178,6 +178,7 @@ fn configure(node: &mut Node, settings: &Settings) {
     if settings.repair == Repair::Members {
         node.enable_repairs();
     }
+    node.keep_dropped_entries();
     node.limit_learners(settings.max_learners);
     node.set_compression(settings.compression);
     if settings.checkpoints_leases {

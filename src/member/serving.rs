@@ -1,12 +1,13 @@
 //! A running member: the files that it keeps ready for a repair, the reports that it exchanges, and why it ends.
 
+use super::dropped;
 use super::life::{Cause, End, Life, Retirement};
 use super::settings::Repair;
 use super::volume::{File, KnownPeers, Volume, read_json, to_json, with_checksum};
 use crate::autopilot::{self, Report, Response};
 use crate::config::Url;
 use crate::node::{History, Metadata, Node, StopReason};
-use crate::raft::{NodeId, StepError};
+use crate::raft::{Entry, NodeId, StepError};
 
 /// Interval at which the driver calls [`Serving::next_write`] and [`Serving::next_round`].
 pub const POLL_INTERVAL_MS: u64 = 250;
@@ -28,12 +29,37 @@ pub struct Round {
     pub urls: Vec<String>,
 }
 
+/// A file that has to be written.
+pub struct Save {
+    pub file: File,
+    content: Content,
+}
+
+enum Content {
+    Whole(Vec<u8>),
+    Dropped(Vec<Entry>),
+}
+
+impl Save {
+    /// Returns the new content of the file. `read` is called if that depends on the old content. This may take long.
+    pub fn content<E>(
+        self,
+        read: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
+    ) -> Result<Vec<u8>, E> {
+        Ok(match self.content {
+            Content::Whole(content) => content,
+            Content::Dropped(entries) => dropped::append(&read()?.unwrap_or_default(), &entries),
+        })
+    }
+}
+
 pub struct Serving {
     life: Life,
     has_asked_to_join: bool,
     saved_peers: Option<KnownPeers>,
     /// The content of the write of [`File::Peers`] in progress.
     saving_peers: Option<KnownPeers>,
+    is_saving_dropped: bool,
     /// When the last round ended, and the leader at its beginning.
     last_round: Option<(u64, Option<NodeId>)>,
 }
@@ -44,6 +70,7 @@ impl Serving {
             has_asked_to_join: life.has_asked_to_join(volume),
             saved_peers: read_json(volume, File::Peers),
             saving_peers: None,
+            is_saving_dropped: false,
             last_round: None,
             life,
         }
@@ -97,7 +124,7 @@ impl Serving {
     }
 
     /// Returns a file that has to be written. The driver must call [`Serving::written`] before it asks again.
-    pub fn next_write(&mut self, node: &mut Node, free_bytes: u64) -> Option<(File, Vec<u8>)> {
+    pub fn next_write(&mut self, node: &mut Node, free_bytes: u64) -> Option<Save> {
         node.set_free_disk_bytes(free_bytes);
         let urls = node.peers().flat_map(|(_, urls)| urls).cloned().collect();
         let Metadata { cluster_id: cluster, member_id: id } = node.metadata();
@@ -108,9 +135,15 @@ impl Serving {
         };
         let peers = KnownPeers { cluster, id, history, urls };
         if self.saved_peers.as_ref().map_or(!peers.urls.is_empty(), |saved| *saved != peers) {
-            return Some((File::Peers, to_json(self.saving_peers.insert(peers))));
+            let content = Content::Whole(to_json(self.saving_peers.insert(peers)));
+            return Some(Save { file: File::Peers, content });
         }
-        Some((File::Outline, with_checksum(node.poll_outline()?)))
+        if let Some(entries) = node.poll_dropped() {
+            self.is_saving_dropped = true;
+            return Some(Save { file: File::Dropped, content: Content::Dropped(entries) });
+        }
+        let content = Content::Whole(with_checksum(node.poll_outline()?));
+        Some(Save { file: File::Outline, content })
     }
 
     /// Reports the end of a write. A failed one, as on a full disk, is repeated later.
@@ -118,6 +151,7 @@ impl Serving {
         match self.saving_peers.take() {
             Some(peers) if is_durable => self.saved_peers = Some(peers),
             Some(_) => {}
+            None if std::mem::take(&mut self.is_saving_dropped) => node.dropped_saved(is_durable),
             None => node.outline_saved(is_durable),
         }
     }

@@ -23,6 +23,8 @@ pub enum File {
     Starts,
     /// Exists if the member must never vote again.
     Retired,
+    /// The writes that a leader has replaced in the log.
+    Dropped,
 }
 
 /// What a data directory holds.

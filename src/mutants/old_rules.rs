@@ -33,6 +33,8 @@ pub enum OldRule {
     RepairOutlivesChange,
     /// An empty process replaces the member with its name after a few seconds of silence.
     NameIsEnough,
+    /// The entries that a leader replaces are gone, although a rollback may have hidden their commit.
+    DroppedEntriesForgotten,
 }
 
 #[cfg(not(any(test, feature = "mutants")))]

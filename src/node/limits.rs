@@ -251,8 +251,10 @@ pub const REPLACEMENT_FULL_DISK_MS: u64 = 15_000;
 /// Interval at which a member logs why it cannot replace its store.
 pub const REPLACEMENT_LOG_MS: u64 = 60_000;
 
-/// Pause after an outline could not be saved.
-pub const OUTLINE_RETRY_MS: u64 = 10_000;
+/// Pause after an outline or dropped entries could not be saved.
+pub const SAVE_RETRY_MS: u64 = 10_000;
+/// Maximum size of the dropped entries that wait to be saved.
+pub const DROPPED_BYTES_MAX: usize = 8 << 20;
 
 /// The audit log knows the clients of this many recent proposals, which is more than can be pending.
 pub(super) const AUDIT_ORIGINS_MAX: usize = 1 << 14;

@@ -183,7 +183,7 @@ impl Node {
     pub fn new(
         applier: Applier,
         mut log: wal::Writer,
-        recovered: Recovered,
+        mut recovered: Recovered,
         options: Options,
         now_ms: u64,
     ) -> Result<Node, OpenError> {
@@ -205,6 +205,7 @@ impl Node {
         }
         let mut hard_state = recovered.hard_state();
         let has_stale_entries = recovered.has_stale_entries();
+        let dropped = recovered.take_dropped();
         let (start, entries) = recovered.into_log()?;
         let applied = applier.applied_index();
         let replays_to = entries.last().map(|last| last.index.0).filter(|last| *last > applied);
@@ -258,7 +259,7 @@ impl Node {
             background.checkpoint.replay(options.replay_dirty_bytes);
         }
         let mut node = Node {
-            log: Log::new(log, hard_state.commit),
+            log: Log::new(log, hard_state.commit, dropped),
             requests: Requests::new(options.first_id, replays_to),
             cluster: ClusterState::new(now_ms),
             integrity: Integrity::new(&applier, &options, forces_new_cluster, now_ms),

@@ -10,6 +10,7 @@ mod consumers;
 mod crashes;
 mod disasters;
 mod downgrade;
+mod dropped;
 mod failover;
 mod fixture;
 mod histories;

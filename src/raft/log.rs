@@ -39,6 +39,8 @@ pub(super) struct Log {
     handed: LogIndex,
     persisted: LogIndex,
     batches: VecDeque<Batch>,
+    /// The entries that the last truncation or snapshot has dropped before they were known to be committed.
+    pub(super) dropped: Vec<Entry>,
 }
 
 /// A disk write of log entries that has not completed yet. `token` identifies the write. Once the caller reports it as
@@ -91,6 +93,7 @@ impl Log {
             handed: last,
             persisted: last,
             batches: VecDeque::new(),
+            dropped: Vec::new(),
         })
     }
 
@@ -222,7 +225,7 @@ impl Log {
         assert!(keep >= self.commit, "cutting committed entries: {keep} < {}", self.commit);
         let kept = (keep.0 - self.start.index.0) as usize;
         self.bytes -= self.entries.range(kept..).map(Entry::size_bytes).sum::<usize>();
-        self.entries.truncate(kept);
+        self.dropped = self.entries.drain(kept..).collect();
         self.cut_persistence(keep);
     }
 
@@ -240,7 +243,7 @@ impl Log {
         // The durable entries after the commit index may differ from those in the snapshot. `persisted` reaches
         // `position` only when the snapshot's own write completes.
         self.cut_persistence(self.commit);
-        self.entries.clear();
+        self.dropped = self.entries.drain(..).filter(|entry| entry.index > self.commit).collect();
         self.bytes = 0;
         self.start = position;
         self.past = Past::new(position);

@@ -244,6 +244,11 @@ impl Raft {
         self.responds_to_next_append = true;
     }
 
+    /// Returns the uncommitted entries that the last message has replaced, with entries or with a snapshot.
+    pub(crate) fn take_dropped(&mut self) -> Vec<Entry> {
+        std::mem::take(&mut self.log.dropped)
+    }
+
     pub(super) fn handle_append(
         &mut self,
         from: NodeId,

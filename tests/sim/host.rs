@@ -2,8 +2,8 @@
 
 use ringd::internals::life::{Begin, Cause, End, Life};
 use ringd::internals::open::{Moment, Opened};
-use ringd::internals::serving::{POLL_INTERVAL_MS, Stop};
-use ringd::internals::volume::{File, Volume};
+use ringd::internals::serving::{POLL_INTERVAL_MS, Save, Stop};
+use ringd::internals::volume::Volume;
 use ringd::internals::waiting::Waiting;
 
 use crate::archive;
@@ -111,16 +111,16 @@ impl World {
         let round =
             (!process.is_asking).then(|| process.serving.next_round(node, now_ms)).flatten();
         process.is_asking |= round.is_some();
-        if let Some((file, content)) = write {
+        if let Some(save) = write {
             let took_us = member.random.below(4 * self.params.store_op_us.1 + 1);
-            self.plan(now_us + took_us, id, Event::Save(incarnation, file, content));
+            self.plan(now_us + took_us, id, Event::Save(incarnation, save));
         }
         if let Some(round) = round {
             self.begin_round(id, round);
         }
     }
 
-    pub fn save(&mut self, id: u64, incarnation: u64, file: File, content: &[u8]) {
+    pub fn save(&mut self, id: u64, incarnation: u64, save: Save) {
         if self
             .members
             .get(&id)
@@ -128,7 +128,9 @@ impl World {
         {
             return;
         }
-        let is_durable = self.mounted(id).write(file, content).is_ok();
+        let (mut volume, file) = (self.mounted(id), save.file);
+        let content = save.content(|| volume.read(file));
+        let is_durable = content.and_then(|content| volume.write(file, &content)).is_ok();
         if self.members[&id].has_crashed() {
             return self.end(id, End::Failed(String::new()));
         }

@@ -53,6 +53,7 @@ const OLD_RULES: &[&[OldRule]] = {
         &[AsideOverwritten],
         &[RepairOutlivesChange],
         &[NameIsEnough],
+        &[DroppedEntriesForgotten],
     ]
 };
 

@@ -227,19 +227,23 @@ fn simulation_runs_random_seeds_for_hours_on_request() {
         return;
     }
     let started = Instant::now();
-    let mut report = Report::default();
+    let (mut report, mut failed) = (Report::default(), Vec::new());
     let first = setting("SIM_FIRST").unwrap_or(LONG);
     let mut seed = first + setting("SIM_PART").unwrap_or(0) * SEEDS_PER_PART;
     while minutes.is_none_or(|minutes| started.elapsed().as_secs_f64() < 60.0 * minutes)
         && days.is_none_or(|days| (report.simulated_us as f64) < DAY_US * days)
     {
-        report.add(&run(seed));
+        match std::panic::catch_unwind(|| run(seed)) {
+            Ok(world) => report.add(&world),
+            Err(_) => failed.push(seed),
+        }
         seed += 1;
         if report.seeds.is_multiple_of(500) {
             println!("before seed {seed}: {} simulated hours", report.simulated_us / 3_600_000_000);
         }
     }
     report.print(started.elapsed());
+    assert!(failed.is_empty(), "{} seeds have failed: {failed:?}", failed.len());
     if report.seeds >= SEEDS_FOR_LONG {
         report.expect_coverage(true);
     }

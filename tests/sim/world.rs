@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::fmt::Display;
 
-use ringd::internals::volume::File;
+use ringd::internals::serving::Save;
 use ringd::mutants::{self, Mutant};
 use ringd::node::io::{self, Io, Now, Queue, Work};
 use ringd::node::{PageLoad, SnapshotOp};
@@ -77,7 +77,7 @@ pub enum Event {
     /// A job of the backup reaches the object store.
     Archive(u64, Box<ringd::archive::Job>),
     /// The write of a small file ends.
-    Save(u64, File, Vec<u8>),
+    Save(u64, Save),
     Round(u64, RoundEvent),
     Life(LifeEvent),
 }
@@ -321,9 +321,7 @@ impl World {
             Event::Fault => self.next_fault(),
             Event::Disaster(stage) => self.continue_disaster(stage),
             Event::Archive(incarnation, job) => self.run_archive_job(whose, incarnation, *job),
-            Event::Save(incarnation, file, content) => {
-                self.save(whose, incarnation, file, &content)
-            }
+            Event::Save(incarnation, save) => self.save(whose, incarnation, save),
             Event::Round(incarnation, event) => self.continue_round(whose, incarnation, event),
             Event::Life(event) => self.life_event(whose, event),
             Event::CrashLeader => self.crash_leader(),

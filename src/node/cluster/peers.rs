@@ -229,6 +229,7 @@ impl Node {
         {
             self.stop_reason = Some(StopReason::Contradiction(error));
         }
+        self.log.dropped.add(self.raft.take_dropped());
     }
 
     fn note_heard(&mut self, id: NodeId) {

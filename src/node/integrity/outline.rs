@@ -5,7 +5,7 @@
 //! is released all the same. Recovery then finds a gap, and refuses the outline.
 
 use crate::apply::{self, Applier};
-use crate::node::limits::OUTLINE_RETRY_MS;
+use crate::node::limits::SAVE_RETRY_MS;
 use crate::node::{Node, OpenError};
 
 #[derive(Default)]
@@ -72,7 +72,7 @@ impl Node {
             }
             Err(corruption) => {
                 // The log stays, because the last outline will soon be needed.
-                outlines.retry_ms = self.now_ms + OUTLINE_RETRY_MS;
+                outlines.retry_ms = self.now_ms + SAVE_RETRY_MS;
                 self.report_damage(corruption);
             }
         }
@@ -84,7 +84,7 @@ impl Node {
         outlines.saved = outlines.saving.take().filter(|_| is_saved);
         if !is_saved {
             outlines.renew();
-            outlines.retry_ms = self.now_ms + OUTLINE_RETRY_MS;
+            outlines.retry_ms = self.now_ms + SAVE_RETRY_MS;
         }
         self.release_log(self.applier.store.durable_mark());
     }

@@ -4,6 +4,7 @@
 pub(super) mod commit_delay;
 pub(super) mod compression;
 pub(super) mod consumers;
+pub(super) mod dropped;
 pub(super) mod founding;
 pub(super) mod read_back;
 pub(super) mod record;
@@ -19,6 +20,7 @@ use crate::raft::{HardState, LogIndex, Persist, Token};
 use commit_delay::CommitDelay;
 use compression::Compression;
 use consumers::Consumers;
+use dropped::Dropped;
 use read_back::ReadBack;
 use record::{ENTRY, HARD_STATE, SNAPSHOT};
 use space::LogSpace;
@@ -42,10 +44,11 @@ pub(super) struct Log {
     pub space: LogSpace,
     pub read_back: ReadBack,
     pub consumers: Consumers,
+    pub dropped: Dropped,
 }
 
 impl Log {
-    pub fn new(writer: wal::Writer, commit: LogIndex) -> Log {
+    pub fn new(writer: wal::Writer, commit: LogIndex, dropped: Dropped) -> Log {
         Log {
             writer,
             commit_delay: CommitDelay::default(),
@@ -58,6 +61,7 @@ impl Log {
             space: LogSpace::default(),
             read_back: ReadBack::default(),
             consumers: Consumers::default(),
+            dropped,
         }
     }
 

@@ -345,6 +345,7 @@ impl Node {
         }
         // A requested store may end at any index from the requested one on, and the log must continue from there.
         let cut = self.store_request().map_or(cut, |request| cut.min(request.index));
+        let cut = self.log.dropped.limit_cut(cut);
         // The newest entry stays: without it the log would look like one whose end was lost.
         let cut = (cut + 1).min(self.raft.persisted_index().0).saturating_sub(1);
         self.log.writer.release(cut + 1);

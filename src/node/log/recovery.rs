@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::dropped::Dropped;
 use super::record::{self, ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
 use crate::apply::{Applier, FOUNDING_INDEX, envelope};
 use crate::mvcc::MvccError;
@@ -62,6 +63,8 @@ pub struct Recovered {
     pub(in crate::node) forces_new_cluster: bool,
     /// The Raft index of the last entry or snapshot record that was read from the WAL.
     last: u64,
+    /// The uncommitted entries that later records have replaced. A crash may have come before they were saved.
+    dropped: Dropped,
     error: Option<OpenError>,
 }
 
@@ -80,6 +83,7 @@ impl Recovered {
             is_diverged: false,
             forces_new_cluster: false,
             last: 0,
+            dropped: Dropped::default(),
             error: None,
         }
     }
@@ -172,7 +176,8 @@ impl Recovered {
     }
 
     fn forget(&mut self) {
-        self.entries.clear();
+        let commit = self.hard_state.commit;
+        self.dropped.add(self.entries.drain(..).filter(|entry| entry.index > commit));
         self.kept_bytes = 0;
         self.is_diverged = false;
     }
@@ -183,12 +188,14 @@ impl Recovered {
         let applied = self.applied.index;
         // These entries follow one that differs from what the store has applied, so they are stale.
         if entry.index > applied && self.is_diverged {
-            return;
+            return self.dropped.add([entry]);
         }
-        while let Some(last) = self.entries.pop_back_if(|last| last.index >= entry.index) {
-            if last.index <= applied {
-                self.kept_bytes -= last.size_bytes();
+        let kept = self.entries.partition_point(|old| old.index < entry.index);
+        for old in self.entries.drain(kept..) {
+            if old.index <= applied {
+                self.kept_bytes -= old.size_bytes();
             }
+            self.dropped.add([old]);
         }
         let before = self.entries.back().map(|last| last.index);
         if entry.index <= applied {
@@ -240,6 +247,15 @@ impl Recovered {
 
     fn reaches_applied(&self) -> bool {
         self.entries.back().is_some_and(|last| last.index >= self.applied.index)
+    }
+
+    /// Returns the uncommitted entries that are in the WAL, but will not be in the log for Raft.
+    pub(in crate::node) fn take_dropped(&mut self) -> Dropped {
+        if self.has_stale_entries() {
+            let commit = self.hard_state.commit;
+            self.dropped.add(self.entries.iter().filter(|entry| entry.index > commit).cloned());
+        }
+        std::mem::take(&mut self.dropped)
     }
 
     /// Returns the log for Raft: its start position, and the entries after it.

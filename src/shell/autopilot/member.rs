@@ -27,9 +27,12 @@ pub async fn save_files(reactor: Rc<Reactor>, files: Arc<MemberFiles>) {
             restart::set_repairable(serving.restarts_after_damage(node) && !reactor.is_stopping());
             serving.next_write(node, free_bytes)
         });
-        if let Some((file, content)) = write {
-            let files = files.clone();
-            let write = move || files.write(file, &content).err().unwrap_or_default();
+        if let Some(save) = write {
+            let (files, file) = (files.clone(), save.file);
+            let write = move || {
+                let content = save.content(|| files.read(file));
+                content.and_then(|content| files.write(file, &content)).err().unwrap_or_default()
+            };
             let is_durable = on_own_thread(write).await.is_ok_and(|error| error.is_empty());
             reactor.with_life(|serving, node| serving.written(node, is_durable));
             reactor.wake();

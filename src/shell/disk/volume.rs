@@ -1,8 +1,8 @@
 //! The files with which a process joins a cluster, and the data that it sets aside.
 //!
 //! ```text
-//! <data-dir>/member/joining        see `member::volume::File`, also for the next four
-//! <data-dir>/member/ringd/peers, outline, starts, retired
+//! <data-dir>/member/joining        see `member::volume::File`, also for the next five
+//! <data-dir>/member/ringd/peers, outline, starts, retired, dropped
 //! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
 //! <data-dir>/member/aside-2/       the second, and so on
 //! <data-dir>/member/aside-store-1  a store that `ringd repair` has replaced, and so on
@@ -36,6 +36,7 @@ impl MemberFiles {
             File::Outline => self.0.root.join("outline"),
             File::Starts => self.0.root.join("starts"),
             File::Retired => self.0.root.join("retired"),
+            File::Dropped => self.0.root.join("dropped"),
         }
     }
 

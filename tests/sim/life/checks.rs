@@ -1,7 +1,8 @@
 //! What must hold in every run:
 //!
 //! - An acknowledged write survives, and there is one cluster. If a copy, a rollback or a second founding may have gone
-//!   unnoticed, every write is in some data directory instead, and the members that meet raise an alarm.
+//!   unnoticed, every write is in some data directory instead, and the members that meet raise an alarm. A member that
+//!   cannot know of a write's commit saves the write when it is replaced, and logs that.
 //! - No wrong value is served without an alarm, except within a second of the damage.
 //! - The cluster removes no member that can go on, and none whose disk has no room for a successor.
 //! - The cluster heals, or says what a person must do.
@@ -251,14 +252,15 @@ impl World {
         let may_have_forked = self.life.injected.may_have_forked;
         self.require_that(clusters.len() < 2 || may_have_forked, "there are two clusters");
         let is_lost_for_good = self.life.injected.may_be_stopped && may_have_forked;
+        let dropped = if may_have_forked { self.dropped_writes() } else { BTreeSet::new() };
         for (id, node) in self.nodes().filter(|(_, it)| it.is_ready() && internals::has_store(it)) {
             let Some(keys) = keys_of(&node.applier) else { continue };
             let acknowledged = self.life.ledger.acknowledged.iter();
             // After the loss of a whole cluster, nobody is left to meet its successor.
             let due =
                 acknowledged.filter(|(_, by)| !is_lost_for_good || **by == node.applier.cluster.id);
-            let missing: Vec<u64> =
-                due.map(|(number, _)| *number).filter(|it| !keys.writes.contains(it)).collect();
+            let is_missing = |it: &u64| !keys.writes.contains(it) && !dropped.contains(it);
+            let missing: Vec<u64> = due.map(|(number, _)| *number).filter(is_missing).collect();
             let is_current = node.raft().leader().is_some_and(|leader| node.is_heard(leader));
             let is_right =
                 missing.is_empty() || !is_current || (may_have_forked && is_alarmed(node));

@@ -292,7 +292,12 @@ impl World {
             self.crash(id);
         }
         let fault = self.disasters.pick(&[LifeFault::RollBack, LifeFault::BootCopy]);
-        let at_us = self.now_us + self.disasters.between(2_000_000, 25_000_000);
+        // A fork that comes soon may have only writes whose commit no disk records.
+        let (least_us, most_us) = match !self.params.has_model() && self.disasters.one_in(3) {
+            true => (1_000, 500_000),
+            false => (2_000_000, 25_000_000),
+        };
+        let at_us = self.now_us + self.disasters.between(least_us, most_us);
         self.plan(at_us, id, Event::Life(LifeEvent::Again(fault)));
         // A member that misses the writes in between can elect a leader without them, together with the old data.
         let leader = self.leading_host();
@@ -330,13 +335,7 @@ impl World {
             image.facts.members == original.known_members && image.facts.members.len() > 1;
         image.facts.is_known_copy =
             is_known && has_same_members && !has_older && self.life.task.is_none();
-        // An entry whose commit no disk records cannot be told from one that was never committed.
-        if !image.facts.is_known_copy
-            && (self.params.has_model() || !self.are_writes_kept_without(id))
-        {
-            return None;
-        }
-        Some(image)
+        (image.facts.is_known_copy || !self.params.has_model()).then_some(image)
     }
 
     fn roll_back(&mut self, id: u64) -> bool {

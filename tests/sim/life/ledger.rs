@@ -2,11 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use prost::Message;
 use ringd::apply::Applier;
-use ringd::apply::envelope::Kind;
+use ringd::apply::envelope::{self, Kind, Request};
 use ringd::internals::life::Life;
 use ringd::internals::open::Moment;
+use ringd::internals::volume::File;
 use ringd::internals::{self, settings::Repair};
 use ringd::node::Output;
 use ringd::node::io::{Done, Io, Now, Queue, Work};
@@ -43,6 +45,12 @@ fn value_of(number: u64) -> Vec<u8> {
     Random::new(number).bytes(200)
 }
 
+/// The number of the write with this key and this value, if there is one.
+fn number_of(key: &[u8], value: &[u8]) -> Option<u64> {
+    let number = str::from_utf8(key.strip_prefix(b"ledger/")?).ok()?.parse().ok()?;
+    (value == value_of(number)).then_some(number)
+}
+
 /// Reads the keys from `key` to `end`. Returns `None` if a checksum fails.
 fn read(applier: &Applier, key: &str, end: &str) -> Option<Keys> {
     let (key, range_end) = (key.to_owned().into(), end.to_owned().into());
@@ -50,10 +58,9 @@ fn read(applier: &Applier, key: &str, end: &str) -> Option<Keys> {
     applier.mvcc.range(applier.store.view(), &request, &mut body).ok()?;
     let mut keys = Keys::default();
     for kv in RangeResponse::decode(&body[..]).ok()?.kvs {
-        let key = String::from_utf8_lossy(&kv.key);
-        match key.strip_prefix("ledger/").and_then(|number| number.parse().ok()) {
-            Some(number) if kv.value == value_of(number) => _ = keys.writes.insert(number),
-            _ if key.starts_with("wrong/") => keys.has_wrong_key = true,
+        match number_of(&kv.key, &kv.value) {
+            Some(number) => _ = keys.writes.insert(number),
+            _ if kv.key.starts_with(b"wrong/") => keys.has_wrong_key = true,
             _ => keys.has_wrong_value = true,
         }
     }
@@ -120,9 +127,8 @@ impl World {
         }
     }
 
-    /// The writes that a start on `image` would know as committed, had no bit flipped. With `is_forced`, also the rest of
-    /// its log, as after `--force-new-cluster`.
-    fn writes_in(&mut self, mut image: Image, is_forced: bool) -> BTreeSet<u64> {
+    /// The writes that a start on `image` with `--force-new-cluster` would apply or save, had no bit flipped.
+    fn writes_in(&mut self, mut image: Image) -> BTreeSet<u64> {
         image.log.undo_rot();
         image.store.undo_rot();
         (image.log.is_full, image.store.is_full) = (false, false);
@@ -130,8 +136,7 @@ impl World {
         member.load(image);
         member.level_max = ringd::version::LEVEL;
         let mut settings = member.begin_process();
-        (settings.size, settings.repair, settings.force_new_cluster) =
-            (0, Repair::Nothing, is_forced);
+        (settings.size, settings.repair, settings.force_new_cluster) = (0, Repair::Nothing, true);
         settings.node.replay_dirty_bytes = u64::MAX / 2;
         let moment = Moment { now_ms: 0, unix_ms: 0, random: 1 };
         let mut volume = Mounted { member: &mut member, archive: &mut self.archive };
@@ -146,31 +151,46 @@ impl World {
                 _ => None,
             });
             if node.unapplied() == 0 {
-                return keys_of(&node.applier).expect("a sound store").writes;
+                let number = |entry| match envelope::unwrap(entry).ok()?.request {
+                    Request::Put(put) => number_of(&put.key, &put.value),
+                    _ => None,
+                };
+                let unsaved = internals::unsaved_entries(&node).into_iter().filter_map(number);
+                let applied = keys_of(&node.applier).expect("a sound store").writes;
+                return unsaved.chain(applied).collect();
             }
         }
     }
 
-    /// The writes in all data directories except the current one of the host `except`.
-    fn kept_writes(&mut self, except: u64, is_forced: bool) -> BTreeSet<u64> {
-        let current = self.members.values().filter(|member| member.has_data && member.id != except);
+    /// The writes in all data directories.
+    fn kept_writes(&mut self) -> BTreeSet<u64> {
+        let current = self.members.values().filter(|member| member.has_data);
         let mut images: Vec<Image> =
             current.map(|member| member.image(&mut Random::new(0))).collect();
         images.extend(self.members.values().flat_map(|member| member.asides.values().cloned()));
         images.extend(self.life.shelved.iter().cloned());
-        images.into_iter().flat_map(|image| self.writes_in(image, is_forced)).collect()
+        let dropped = self.dropped_writes();
+        images.into_iter().flat_map(|image| self.writes_in(image)).chain(dropped).collect()
     }
 
-    /// Whether the disks of the other hosts record the commit of every acknowledged write.
-    pub(super) fn are_writes_kept_without(&mut self, host: u64) -> bool {
-        let kept = self.kept_writes(host, false);
-        self.life.ledger.acknowledged.keys().all(|number| kept.contains(number))
+    /// The writes that members have saved after a leader replaced them. Such a member cannot know of their commit.
+    pub(super) fn dropped_writes(&self) -> BTreeSet<u64> {
+        let current = self.members.values().map(|member| &member.files);
+        let asides = self.members.values().flat_map(|member| member.asides.values());
+        let old = asides.chain(&self.life.shelved).map(|image| &image.files);
+        let files = current.chain(old).filter_map(|files| files.get(&File::Dropped));
+        let lines = files.flat_map(|file| serde_json::Deserializer::from_slice(file).into_iter());
+        let number = |line: serde_json::Value| {
+            let field = |name| BASE64_STANDARD.decode(line["request"]["put"][name].as_str()?).ok();
+            number_of(&field("key")?, &field("value")?)
+        };
+        lines.filter_map(|line| number(line.expect("a line of JSON"))).collect()
     }
 
     /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy.
     pub(super) fn forget_unkept_writes(&mut self) {
         if self.life.injected.may_be_stopped || self.life.injected.may_have_forked {
-            let kept = self.kept_writes(0, true);
+            let kept = self.kept_writes();
             self.life.ledger.acknowledged.retain(|number, _| kept.contains(number));
         }
     }
@@ -181,7 +201,7 @@ impl World {
         let mut kept: BTreeSet<u64> =
             stores.filter_map(|(_, it)| keys_of(&it.applier)).flat_map(|it| it.writes).collect();
         if !self.life.ledger.acknowledged.keys().all(|number| kept.contains(number)) {
-            kept.extend(self.kept_writes(0, true));
+            kept.extend(self.kept_writes());
         }
         self.life.ledger.acknowledged.keys().copied().filter(|it| !kept.contains(it)).collect()
     }

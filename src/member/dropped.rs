@@ -1,0 +1,76 @@
+//! The file in which a member keeps the writes that a leader has replaced in its log (`node::log::dropped`). It has one
+//! line of JSON per entry, oldest first, so that a person needs no tool to read it.
+
+use std::collections::HashSet;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::gateway;
+use crate::raft::Entry;
+
+/// The oldest lines make room beyond this size.
+const FILE_BYTES_MAX: usize = 16 << 20;
+
+/// Returns the file `old` with the entries that it lacks. A restart finds the same entries in the log again.
+pub(super) fn append(old: &[u8], entries: &[Entry]) -> Vec<u8> {
+    let mut lines: Vec<&[u8]> = old.split(|it| *it == b'\n').filter(|it| !it.is_empty()).collect();
+    let mut known: HashSet<&[u8]> = lines.iter().copied().collect();
+    let (new, old_count) = (entries.iter().map(line_of).collect::<Vec<_>>(), lines.len());
+    lines.extend(new.iter().map(String::as_bytes).filter(|line| known.insert(line)));
+    if lines.len() > old_count {
+        tracing::warn!(
+            writes = lines.len() - old_count,
+            file = "member/ringd/dropped",
+            "saving writes that a new leader has dropped; no client was told that they succeeded, unless a \
+             data directory was copied or rolled back"
+        );
+    }
+    let mut bytes: usize = lines.iter().map(|line| line.len() + 1).sum();
+    let mut file = Vec::new();
+    for (at, line) in lines.iter().enumerate() {
+        if at < old_count && bytes > FILE_BYTES_MAX {
+            bytes -= line.len() + 1;
+        } else {
+            file.extend_from_slice(line);
+            file.push(b'\n');
+        }
+    }
+    file
+}
+
+fn line_of(entry: &Entry) -> String {
+    let request = gateway::raft_request(&entry.data)
+        .unwrap_or_else(|_| format!("\"{}\"", BASE64_STANDARD.encode(&entry.data)));
+    format!(r#"{{"index":{},"term":{},"request":{request}}}"#, entry.index.0, entry.term.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use prost::Message;
+
+    use super::*;
+    use crate::apply::envelope::{self, Kind};
+    use crate::proto::etcdserverpb::PutRequest;
+    use crate::raft::{EntryKind, LogIndex, Term};
+
+    fn put(index: u64, value: Vec<u8>) -> Entry {
+        let put = PutRequest { key: "a".into(), value: value.into(), ..PutRequest::default() };
+        let data = envelope::wrap(7, Kind::Put, &put.encode_to_vec()).into();
+        Entry { term: Term(2), index: LogIndex(index), kind: EntryKind::Normal, data }
+    }
+
+    #[test]
+    fn each_write_is_saved_once_in_the_json_of_the_gateway() {
+        let file = append(b"", &[put(5, b"1".into())]);
+        let line = r#"{"index":5,"term":2,"request":{"header":{"ID":"7"},"put":{"key":"YQ==","value":"MQ=="}}}"#;
+        assert_eq!(String::from_utf8_lossy(&file), format!("{line}\n"));
+        assert_eq!(append(&file, &[put(5, b"1".into())]), file);
+    }
+
+    #[test]
+    fn oldest_lines_make_room() {
+        let add = |file: Vec<u8>, index| append(&file, &[put(index, vec![0; 5 << 20])]);
+        let file = (1..=3).fold(Vec::new(), add);
+        assert!(file.starts_with(br#"{"index":2,"#) && file.len() <= FILE_BYTES_MAX);
+    }
+}
