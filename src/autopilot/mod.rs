@@ -37,7 +37,8 @@ pub const ROUND_TIMEOUT_MS: u64 = 1_500;
 pub(crate) const FRESH_MS: u64 = 2 * (WAITING_INTERVAL_MS + ROUND_TIMEOUT_MS);
 /// Maximum number of processes whose reports are kept.
 pub(crate) const REPORTS_MAX: usize = 64;
-/// The type of the alarm for repeated repairs. etcd's types are 1 (NOSPACE) and 2 (CORRUPT); this one stops no request.
+/// The type of the alarm for repeated repairs, and for a member that gets no store. etcd's types are 1 (NOSPACE) and 2
+/// (CORRUPT); this one stops no request.
 pub const REPAIRS_ALARM: i32 = 3;
 /// The type of the alarm for a second cluster or a forked history. It stops no request either.
 pub(crate) const SPLIT_ALARM: i32 = 4;

@@ -29,7 +29,7 @@ pub(in crate::node) struct Autopilot {
     reached: BTreeMap<String, (u64, u64)>,
     /// Whether this member, as the leader, finishes repairs that it would not begin.
     finishes_repairs: bool,
-    /// The earliest time at which to propose an alarm for a second cluster or a fork again.
+    /// The earliest time at which to propose an alarm that stops no request again.
     next_alarm_ms: u64,
     /// On the leader: a request that is not stored yet.
     resize: Option<Resize>,
@@ -206,7 +206,7 @@ impl Node {
         let is_duplicate = other.leader.is_some()
             && other.members.iter().filter(|it| !it.is_learner).count() > own.voters().count()
             && other.members.iter().any(|it| own.by_name(&it.name).is_some());
-        if self.raise_split_alarm() {
+        if self.raise_warning_alarm(SPLIT_ALARM) {
             tracing::error!(
                 other_cluster_id = format!("{:x}", other.cluster),
                 remedy = "both keep their data; stop the members of the wrong one, and empty their directories",
@@ -219,16 +219,16 @@ impl Node {
         }
     }
 
-    /// Proposes the alarm for a second cluster or a fork, unless it is active or was just proposed. Returns whether it did.
-    pub(in crate::node) fn raise_split_alarm(&mut self) -> bool {
-        let is_active = self.applier.alarms.all().iter().any(|it| it.alarm == SPLIT_ALARM);
+    /// Proposes an alarm that stops no request, unless it is active or one was just proposed. Returns whether it did.
+    pub(in crate::node) fn raise_warning_alarm(&mut self, alarm: i32) -> bool {
+        let is_active = self.applier.alarms.all().iter().any(|it| it.alarm == alarm);
         let is_due = self.cluster.autopilot.next_alarm_ms <= self.now_ms && !is_active;
         // Earlier releases and etcd take an unknown alarm for bad health.
         if !is_due || self.has_older_members() || self.raft.leader().is_none() {
             return false;
         }
         self.cluster.autopilot.next_alarm_ms = self.now_ms + self.options.patience_ms;
-        self.raise_own_alarm(SPLIT_ALARM);
+        self.raise_own_alarm(alarm);
         true
     }
 

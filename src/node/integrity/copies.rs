@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::Status;
 use crate::apply::starts::{self, Chain, Start};
+use crate::autopilot::SPLIT_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::raft::NodeId;
@@ -173,7 +174,7 @@ impl Node {
         own.forked.retain(is_member);
         refusing.retain(is_member);
         if self.forked_members().next().is_some() {
-            self.raise_split_alarm();
+            self.raise_warning_alarm(SPLIT_ALARM);
         }
         let is_informed = self.applier.applied_term() == self.raft.term().0
             && self.applier.applied_index() >= self.integrity.copies.proposed_index;

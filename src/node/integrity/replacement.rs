@@ -11,11 +11,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::autopilot::REPAIRS_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::node::limits::{
     REPAIR_ELECTIONS, REPLACEMENT_FAILURES_MAX, REPLACEMENT_FULL_DISK_MS, REPLACEMENT_LOG_MS,
-    SOURCE_ELECTIONS, STORELESS_ELECTIONS,
+    SOURCE_ELECTIONS, STORELESS_ALARM_ELECTIONS, STORELESS_ELECTIONS,
 };
 use crate::node::snapshot::Incoming;
 use crate::raft::{LogPosition, NodeId};
@@ -234,6 +235,10 @@ impl Node {
         let yields = self.now_ms < need.yields_until_ms;
         self.integrity.replacement.need = Some(need);
         self.note_progress();
+        // CORRUPT would stop the writes of the others, although no write can touch this member's store.
+        if !self.has_store() && self.is_stalled(STORELESS_ALARM_ELECTIONS) {
+            self.raise_warning_alarm(REPAIRS_ALARM);
+        }
         if self.store_request().is_some_and(|request| self.has_failed(request)) {
             self.fail_store_request();
         }

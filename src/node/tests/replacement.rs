@@ -396,7 +396,9 @@ fn member_without_a_store_acknowledges_but_serves_and_releases_nothing() {
     assert!(node.next_deadline(now_ms) > now_ms, "it does not spin");
     assert!(node.applier.store.dirty_bytes() < 32 * PAGE_SIZE as u64);
     node.stop();
-    assert!(node.is_stopped() && !has_seen_alarm(&mut net, leader));
+    assert!(node.is_stopped());
+    let alarms = net.node(leader).applier.alarms.all().iter().map(|it| (it.member_id, it.alarm));
+    assert_eq!(alarms.collect::<Vec<_>>(), [(follower, crate::autopilot::REPAIRS_ALARM)]);
 }
 
 #[test]
