@@ -101,7 +101,9 @@ pub struct Life {
 }
 
 impl Life {
-    pub fn new(settings: Settings, cause: Option<Cause>) -> Life {
+    pub fn new(mut settings: Settings, cause: Option<Cause>) -> Life {
+        // A restart in place has the old flags, but the cluster may have grown since a person forced it.
+        settings.force_new_cluster &= cause.is_none();
         Life { settings, cause }
     }
 

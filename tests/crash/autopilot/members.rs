@@ -93,6 +93,16 @@ fn lost_majority_is_reported_and_repaired_only_on_request() {
     managed.launch(2);
     managed.wait_for_voters(&[0, 1, 2]);
     assert_eq!(ctl(&managed.cluster, 0, "get a").unwrap(), "a\n1\n");
+
+    // The process still has the flag when it restarts in place with a new store.
+    let members = member_list(&managed.cluster, 0);
+    let endpoint = format!("--endpoints={}", managed.cluster.members[0].client);
+    eventually("the store is replaced", || {
+        output(ringd().args(["repair", "m2", "--from=m0", "--yes", &endpoint])).ok()
+    });
+    managed.cluster.wait_for_line(2, "StoreReplaced");
+    managed.wait_for_voters(&[0, 1, 2]);
+    assert_eq!(member_list(&managed.cluster, 2), members);
 }
 
 #[test]
