@@ -35,6 +35,8 @@ pub(crate) struct Situation<'a> {
     pub reached: Vec<(&'a str, u64)>,
     /// Whether a repair may begin. One that has begun is always finished.
     pub begins_repairs: bool,
+    /// Whether CORRUPT waits for a person to decide whose data is right.
+    pub members_differ: bool,
     pub resize: Option<Resize>,
     pub unix_ms: u64,
 }
@@ -116,6 +118,13 @@ impl<'a> Situation<'a> {
         it.member.peer_urls.iter().any(is_there)
     }
 
+    /// While members differ, the one that would be replaced may be the only right one.
+    fn wait_for_decision(&self) -> Option<Step> {
+        let obstacle =
+            "no member is replaced while members differ; run `ringd repair`, and disarm CORRUPT";
+        self.members_differ.then(|| Step::Wait(obstacle.to_owned()))
+    }
+
     /// Removes a damaged member. The repair is stored first, so that the member can come back.
     fn repair(&self) -> Option<Step> {
         let has_left = |it: &Health| {
@@ -132,6 +141,9 @@ impl<'a> Situation<'a> {
             self.members.iter().filter(is_allowed).filter(|it| it.is_damaged || has_left(it));
         let damaged = damaged.find(|it| self.can_spare(it))?;
         let Member { id, name, .. } = damaged.member;
+        if let Some(wait) = self.wait_for_decision() {
+            return Some(wait);
+        }
         if *id == self.leader.id || self.spec.repair_of(*id).is_some() {
             return Some(self.remove(damaged));
         }
@@ -196,7 +208,8 @@ impl<'a> Situation<'a> {
             successors.any(|joiner| is_anywhere || self.has_address_of(joiner, it))
         };
         let mut lost = self.members.iter().filter(|it| !it.is_running).filter(is_replaced);
-        lost.find(|it| self.can_spare(it)).map(|lost| self.remove(lost))
+        let lost = lost.find(|it| self.can_spare(it))?;
+        Some(self.wait_for_decision().unwrap_or_else(|| self.remove(lost)))
     }
 
     fn update_address(&self) -> Option<Step> {

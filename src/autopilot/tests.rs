@@ -164,6 +164,7 @@ fn step(
         waiting,
         reached: Vec::new(),
         begins_repairs: true,
+        members_differ: false,
         resize: None,
         unix_ms: 0,
     }

@@ -91,7 +91,7 @@ fn falsify(cluster: &mut Cluster, at: usize, old: &str, new: &str) {
     });
 }
 
-fn raise_corrupt(cluster: &Cluster, at: usize) {
+pub fn raise_corrupt(cluster: &Cluster, at: usize) {
     block_on(async {
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),

@@ -106,6 +106,7 @@ impl Model {
                             reached: heard.iter().map(|it| (&*it.peer_urls[0], it.id)).collect(),
                             waiting: heard.clone(),
                             begins_repairs: self.settings.repair == Repair::Members,
+                            members_differ: false,
                             resize: resize.map(|size| Resize { size, names: Vec::new() }),
                             unix_ms: 0,
                         };

@@ -424,6 +424,7 @@ impl Node {
             waiting: self.fresh_reports().filter(|report| report.waiting().is_some()).collect(),
             reached: reached.map(|(url, (id, _))| (url.as_str(), *id)).collect(),
             begins_repairs: self.integrity.repairs.is_enabled,
+            members_differ: self.applier.alarms.is_corrupt_without_checksum(),
             resize,
             unix_ms: self.unix_ms(),
         };
@@ -479,13 +480,17 @@ impl Node {
         self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
     }
 
-    /// Disarms a CORRUPT alarm whose member has left with its damaged data. Returns whether there was one.
+    /// Disarms a CORRUPT alarm whose member has left with the data that failed a checksum. Returns whether there was one.
     fn disarm_repaired(&mut self) -> bool {
         let is_repaired =
             |id| self.is_self_managed() || self.applier.spec().repair_of(id).is_some();
-        let corrupt =
-            self.applier.alarms.all().iter().filter(|it| it.alarm == AlarmType::Corrupt as i32);
-        let mut ids = corrupt.map(|raised| raised.member_id);
+        let alarms = &self.applier.alarms;
+        let raisers = alarms.all().iter().map(|raised| raised.member_id);
+        let mut ids = raisers.filter(|id| {
+            alarms.is_raised_by_checksum(*id)
+                || (mutants::follows(OldRule::MajorityIsRight)
+                    && alarms.raised_by(*id, AlarmType::Corrupt))
+        });
         let Some(id) = ids.find(|id| self.applier.cluster.is_removed(*id) && is_repaired(*id))
         else {
             return false;

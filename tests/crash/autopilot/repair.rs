@@ -146,6 +146,23 @@ fn member_with_a_damaged_log_is_suspended_and_resumes_when_the_log_verifies() {
 }
 
 #[test]
+fn no_member_is_replaced_and_the_alarm_stays_while_members_differ() {
+    let mut managed = Managed::start(3, 3);
+    let (members, old) = (member_list(&managed.cluster, 0), block_on(managed.cluster.id(2)));
+    crate::repair_command::raise_corrupt(&managed.cluster, 2);
+    stop(&mut managed.cluster, 2);
+    rot_log(&managed.cluster.data_dir(2).join("member/ringd/wal"));
+    managed.launch(2);
+    eventually("the leader says why it waits", || {
+        let mut lines = (0..2).flat_map(|at| managed.cluster.log(at));
+        lines.find(|line| line.contains("no member is replaced while members differ"))
+    });
+    assert_eq!(member_list(&managed.cluster, 0), members);
+    assert!(ctl(&managed.cluster, 0, "alarm disarm").unwrap().contains("CORRUPT"));
+    wait_for_successor(&managed.cluster, 2, old, "the member");
+}
+
+#[test]
 fn rolled_back_member_never_votes_again() {
     let mut cluster = start(&[]);
     let (dir, saved) = (cluster.data_dir(2), TempDir::new().expect("a temporary directory"));

@@ -110,7 +110,11 @@ impl World {
             .filter_map(Member::node)
             .find(|it| it.is_ready());
         let source = source.map(|node| node.raft().id());
-        let wrong = self.members.values_mut().find(|it| !it.is_stray && it.facts.is_wrong);
+        // The alarm holds up the replacement of a member that cannot run again.
+        let lost = &self.life.injected.lost;
+        let can_run = |it: &Member| it.process.is_some() || !lost.contains(&it.facts.id);
+        let wrong =
+            self.members.values_mut().find(|it| !it.is_stray && it.facts.is_wrong && can_run(it));
         match (wrong, source) {
             _ if !is_alarmed => {}
             (None, _) => self.disarm(AlarmType::Corrupt),
