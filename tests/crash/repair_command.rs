@@ -1,7 +1,9 @@
 //! `ringd repair` on members that differ although all their checksums hold.
 
 use std::io::Write;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 
 use ringd::proto::etcdserverpb as pb;
 use ringd::store::{MemoryDisk, Store, Tree};
@@ -9,7 +11,7 @@ use ringd::store::{MemoryDisk, Store, Tree};
 use crate::block_on;
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::server::Kind;
+use crate::server::{Kind, TIMEOUT};
 
 const KEY_INDEX: Tree = Tree(0);
 const REVISIONS: Tree = Tree(1);
@@ -40,7 +42,11 @@ fn expect(cluster: &Cluster, line: &str, code: i32, parts: &[&str]) -> String {
 
 /// Three members with more keys than one page of the comparison holds.
 fn filled() -> Cluster {
-    let mut cluster = Cluster::stopped(3, &["--bcrypt-cost=4"]);
+    filled_with(&["--bcrypt-cost=4"])
+}
+
+fn filled_with(flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::stopped(3, flags);
     (0..3).for_each(|at| cluster.launch(at));
     (0..3).for_each(|at| cluster.wait_ready(at));
     block_on(async {
@@ -210,4 +216,33 @@ fn repair_gives_the_majority_the_data_of_one_member_and_then_ends_the_alarm() {
     expect(&cluster, &format!("ctl put written again {root}"), 0, &[]);
     expect(&cluster, &format!("ctl get key77 {root}"), 0, &["secret77"]);
     expect(&cluster, &format!("repair {root}"), 0, &[]);
+}
+
+#[test]
+fn backup_gets_a_new_snapshot_after_a_repair() {
+    let archive = tempfile::TempDir::new().expect("a temporary directory");
+    let cluster =
+        filled_with(&[&format!("--ringd-backup-url=file://{}", archive.path().display())]);
+    let wait_for_snapshots = |count: usize| {
+        let children = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
+        let begun = Instant::now();
+        loop {
+            let timelines = children(archive.path().join("v1"));
+            let files = timelines.flat_map(|it| children(it.path().join("snapshots")));
+            if files.filter(|it| it.path().extension().is_some_and(|it| it == "zst")).count()
+                >= count
+            {
+                return;
+            }
+            assert!(begun.elapsed() < TIMEOUT, "the archive lacks snapshot {count}");
+            ringd(&cluster, "ctl put later 1", "");
+            std::thread::sleep(Duration::from_millis(200));
+        }
+    };
+    wait_for_snapshots(1);
+    // The first snapshot is that of the leader, so it would have the leader's wrong data.
+    let (names, leader) = (names(&cluster), block_on(cluster.leader()));
+    let (wrong, right) = (&names[leader], &names[(leader + 1) % 3]);
+    expect(&cluster, &format!("repair {wrong} --from {right} --yes --wait 60s"), 0, &[]);
+    wait_for_snapshots(2);
 }

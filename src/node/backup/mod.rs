@@ -78,6 +78,8 @@ pub(super) struct Backup {
     broken_since_ms: Option<u64>,
     /// The snapshot that is being made. It outlasts the leadership, so that leader changes cannot starve snapshots.
     snapshot: Option<Snapshot>,
+    /// A snapshot up to this index may have the data of a wrong member, so a later one must follow.
+    distrusted_to: Option<u64>,
     entries: Retry,
     upkeep: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -124,6 +126,9 @@ impl Backup {
 
     fn turn(&mut self, node: &mut Node) {
         let timeline = node.applier.history().map_or(0, |record| record.id);
+        if node.may_have_wrong_member() {
+            self.distrusted_to = Some(node.applier.applied_index());
+        }
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
         let is_replaced = !node.raft.is_leader() && node.raft.leader().is_some();
@@ -269,6 +274,7 @@ impl Node {
             unlisted_bytes: 0,
             broken_since_ms: None,
             snapshot: None,
+            distrusted_to: None,
             entries: Retry::of_entries(),
             upkeep: Retry::of_maintenance(),
             needs_probe: true,

@@ -34,6 +34,9 @@ pub(crate) struct StoreStatus {
     /// The member knows or suspects that members differ, so that nobody knows whose store is right.
     pub sees_difference: bool,
     pub request: Option<StoreRequest>,
+    /// A person has asked to replace the store, so its data may be wrong under valid checksums.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_distrusted: bool,
 }
 
 impl StoreStatus {
@@ -113,6 +116,7 @@ impl Node {
             size_bytes: size_bytes.next_multiple_of((size_bytes.next_power_of_two() / 16).max(1)),
             sees_difference: self.sees_difference(),
             request: self.store_request(),
+            is_distrusted: self.keeps_replaced_store(),
         }
     }
 
@@ -420,6 +424,13 @@ impl Node {
         self.applier.alarms.is_corrupt_without_checksum()
             || self.has_checksum_mismatch()
             || self.now_ms < self.integrity.repairs.suspect_until_ms
+    }
+
+    /// Whether a person has yet to decide about a difference, or is replacing the data of a member.
+    pub(in crate::node) fn may_have_wrong_member(&self) -> bool {
+        self.applier.alarms.is_corrupt_without_checksum()
+            || self.keeps_replaced_store()
+            || self.peer_statuses().any(|status| status.store.is_distrusted)
     }
 
     /// Whether this member, the leader or the member `id` knows or suspects that members differ.

@@ -56,6 +56,14 @@ impl Node {
         self.integrity.statuses.peers.get(&id).map(|status| &**status)
     }
 
+    /// The statuses of the members that are running.
+    pub(in crate::node) fn peer_statuses(&self) -> impl Iterator<Item = &Status> {
+        let peers = self.integrity.statuses.peers.iter();
+        peers
+            .filter(|(id, _)| self.is_heard(**id) || self.is_connected_since(**id, self.now_ms))
+            .map(|(_, status)| &**status)
+    }
+
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.
     pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
         let (peers, cluster) = (&mut self.integrity.statuses.peers, &self.applier.cluster);
