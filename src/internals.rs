@@ -18,7 +18,7 @@ pub fn has_store(node: &Node) -> bool {
     node.has_store()
 }
 
-/// Whether the store that is being installed was asked for by a person.
+/// Whether the old store must be kept when the new one is installed.
 pub fn keeps_replaced_store(node: &Node) -> bool {
     node.keeps_replaced_store()
 }

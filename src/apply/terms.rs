@@ -41,6 +41,11 @@ impl Terms {
         self.0.iter().rfind(|start| start.index <= index).map(|start| start.term)
     }
 
+    /// Whether the list has grown so much that it no longer reaches back to the entry `index`.
+    pub fn has_forgotten(&self, index: u64) -> bool {
+        self.0.len() == TERMS_MAX && self.term_at(index).is_none()
+    }
+
     /// Whether `other` shows different entries than this list, which is complete up to the index `applied`.
     pub fn contradicts(&self, applied: u64, other: &Terms) -> bool {
         let known_to = other.0.last().map_or(0, |last| last.index);

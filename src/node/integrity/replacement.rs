@@ -116,14 +116,14 @@ impl Node {
             size_bytes: size_bytes.next_multiple_of((size_bytes.next_power_of_two() / 16).max(1)),
             sees_difference: self.sees_difference(),
             request: self.store_request(),
-            is_distrusted: self.keeps_replaced_store(),
+            is_distrusted: self.chosen_source().is_some(),
         }
     }
 
     fn own_condition(&self) -> Condition {
         if !self.has_store() {
             Condition::Missing
-        } else if self.background.is_damaged() || self.keeps_replaced_store() {
+        } else if self.background.is_damaged() || self.chosen_source().is_some() {
             Condition::Damaged
         } else {
             Condition::Sound
@@ -191,9 +191,18 @@ impl Node {
         !self.has_store() && !self.has_replaced_store() && self.is_stalled(STORELESS_ELECTIONS)
     }
 
-    /// Whether the store that is being installed was asked for by a person, so that the old one must be kept.
+    /// Whether the old store must be kept when the new one is installed, because no checksum has shown it to be wrong.
     pub(crate) fn keeps_replaced_store(&self) -> bool {
         self.chosen_source().is_some()
+            || self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.keeps_old_store)
+    }
+
+    /// Whether this member's store may have data that the member `source` lacks: members differ, or so many terms have
+    /// passed that a fork could not be seen.
+    pub(in crate::node) fn may_have_more_than(&self, source: NodeId) -> bool {
+        let applied = self.applier.applied_index();
+        let is_too_old = self.status_of(source).is_some_and(|it| it.terms.has_forgotten(applied));
+        self.has_store() && applied > 0 && (is_too_old || self.may_differ(source))
     }
 
     /// Whether a new store is in place, so that the member must start again.
@@ -429,7 +438,7 @@ impl Node {
     /// Whether a person has yet to decide about a difference, or is replacing the data of a member.
     pub(in crate::node) fn may_have_wrong_member(&self) -> bool {
         self.applier.alarms.is_corrupt_without_checksum()
-            || self.keeps_replaced_store()
+            || self.chosen_source().is_some()
             || self.peer_statuses().any(|status| status.store.is_distrusted)
     }
 
@@ -450,7 +459,7 @@ impl Node {
         is_in_log
             && self.raft.persisted_index().0 >= last
             && self.released_log() <= position.index.0
-            && (self.keeps_replaced_store() || !self.may_differ(NodeId(request.source)))
+            && (self.chosen_source().is_some() || !self.may_differ(NodeId(request.source)))
     }
 
     /// Records that a store from `source` is in place. `must_restart` says that this process cannot go on with it.

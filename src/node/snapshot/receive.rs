@@ -59,6 +59,8 @@ pub struct Incoming {
     meta: SnapshotMeta,
     /// Whether this member has asked for the snapshot, to replace its store. Raft then knows nothing of it.
     is_requested: bool,
+    /// Whether the old store is set aside, because it may have data that the snapshot lacks.
+    pub keeps_old_store: bool,
     writer: Writer,
     /// The parameters for importing the snapshot, if it comes from an etcd member. Such a snapshot has already been
     /// saved completely in a file, so no chunks follow.
@@ -212,6 +214,7 @@ impl Node {
             number,
             meta,
             is_requested,
+            keeps_old_store: false,
             // A new member never downgrades to an earlier release, so it may store large values in chunks.
             writer: Writer::new(
                 length,
@@ -426,14 +429,25 @@ impl Node {
     /// Passes a completely received snapshot to Raft, as a message from the current leader. This is safe even if an
     /// earlier leader sent the snapshot, because a snapshot contains only committed entries.
     fn pass_snapshot_to_raft(&mut self) {
+        let Some(leader) = self.raft.leader() else { return };
+        let durable = self.snapshots.incoming.as_ref().filter(|it| it.stage == Stage::Durable);
+        let keeps_old_store = durable.is_some_and(|it| self.may_have_more_than(it.from));
+        let lacks_checkpoint = keeps_old_store
+            && !self.needs_store()
+            && self.applier.store.durable_mark() < self.applier.store.committed_mark();
         let Some(incoming) = self.snapshots.incoming.as_mut().filter(|i| i.stage == Stage::Durable)
         else {
             return;
         };
-        let Some(leader) = self.raft.leader() else { return };
         if leader == self.raft.id() {
             // This member was elected meanwhile, so it has all committed entries.
             return incoming.discard();
+        }
+        incoming.keeps_old_store = keeps_old_store;
+        if lacks_checkpoint {
+            // Only the file is set aside, so it must have all applied entries.
+            self.background.checkpoint.request_run();
+            return;
         }
         let (from, transfer, meta) = (incoming.from, incoming.number, incoming.meta.clone());
         let position = meta.position;

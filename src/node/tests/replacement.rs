@@ -353,6 +353,38 @@ fn members_may_change_during_a_replacement() {
 }
 
 #[test]
+fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
+    for (is_corrupt, terms, is_kept) in [(false, 3, false), (true, 0, true), (false, 70, true)] {
+        let (mut net, leader, follower, other) = cluster();
+        net.put_now(leader, "in no checkpoint", "v");
+        net.settle();
+        let applied = net.node(follower).applier.applied_index();
+        net.isolate(follower);
+        net.run(11_000);
+        for (from, to) in [(leader, other), (other, leader)].into_iter().cycle().take(2 * terms) {
+            net.node(from).raft.transfer_leadership(NodeId(to)).unwrap();
+            net.until("a new leader", |net| net.find_leader() == Some(to));
+        }
+        fill(&mut net, leader, 60);
+        if is_corrupt {
+            alarm(&mut net, leader, AlarmAction::Activate, follower);
+        }
+        checkpoint(&mut net, leader);
+        net.heal();
+        let mut kept_at = None;
+        net.until("a snapshot", |net| {
+            let node = net.node(follower);
+            if node.keeps_replaced_store() {
+                kept_at = Some(node.applier.store.durable_mark());
+            }
+            node.snapshot_counts().received == 1
+        });
+        assert_eq!(kept_at.is_some(), is_kept, "with {terms} terms");
+        assert!(kept_at.is_none_or(|index| index >= applied), "the file has all entries");
+    }
+}
+
+#[test]
 fn snapshot_from_raft_replaces_a_damaged_or_missing_store() {
     for has_store in [true, false] {
         let (mut net, leader, follower, _) = cluster();

@@ -5,7 +5,7 @@
 //! <data-dir>/member/ringd/peers, outline, starts, retired, dropped
 //! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
 //! <data-dir>/member/aside-2/       the second, and so on
-//! <data-dir>/member/aside-store-1  a store that `ringd repair` has replaced, and so on
+//! <data-dir>/member/aside-store-1  a replaced store that may have been right, and so on
 //! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
 //! ```
 
