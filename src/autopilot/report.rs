@@ -118,6 +118,11 @@ impl Report {
                 && (has_its_name || waiting.former.is_some_and(|it| it.id == member.id))
         })
     }
+
+    /// Whether this process waits because its member is suspended or retired.
+    pub(crate) fn has_damaged_data(&self) -> bool {
+        self.waiting().and_then(|waiting| waiting.former).is_some_and(|former| former.is_damaged)
+    }
 }
 
 impl View {

@@ -134,6 +134,13 @@ fn writes_continue_while_many_log_segments_are_removed() {
     run(301_006_872);
 }
 
+/// Regression test. With the first seed, a member without a state gave up its ID while its peers were only suspended.
+/// With the second, two copies of a cluster's only member met without an alarm.
+#[test]
+fn seeds_that_have_found_faults_in_a_members_life_pass() {
+    [500_031, 500_079].into_iter().for_each(|seed| drop(run(seed)));
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -286,7 +286,8 @@ impl Model {
             && running().any(|it| it.is_current && is_voter(it.id));
         let has_no_state = |member| {
             let connected = world.machines.iter().filter(|it| !it.is_cut_off);
-            connected.filter_map(|it| it.host.request()).any(|it| it.replaces(member))
+            let mut requests = connected.filter_map(|it| it.host.request());
+            requests.any(|it| it.replaces(member) && !it.has_damaged_data())
                 || running().any(|it| it.id == member.id && !it.has_state)
                 || world.machines.iter().filter_map(Machine::reachable).any(|it| {
                     let name = it.applied.cluster.member(it.id).map(|listed| &listed.name);

@@ -169,6 +169,9 @@ impl Node {
                 if view.cluster == self.applier.cluster.id && self.is_self_managed() =>
             {
                 self.cluster.is_removal_confirmed |= view.removed.contains(&own);
+                if id == own && report.peer_urls != self.cluster.autopilot.peer_urls {
+                    return self.meet_own_copy(&report.peer_urls);
+                }
                 // A copy of a connected member must not draw that member's connections to itself.
                 let known = self.status_of(NodeId(id)).map(|status| &status.start.peer_urls);
                 if known.is_some_and(|urls| !urls.is_empty() && *urls != report.peer_urls)
@@ -194,6 +197,18 @@ impl Node {
             return;
         }
         self.change_reports(|reports| drop(reports.insert(id, (report, now_ms))));
+    }
+
+    /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.
+    fn meet_own_copy(&mut self, peer_urls: &[String]) {
+        let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
+        if is_alone && self.raise_warning_alarm(SPLIT_ALARM) {
+            tracing::error!(
+                peer_urls = peer_urls.join(","),
+                remedy = "both keep their data; stop the wrong one",
+                "met another process of this member; its data directory was copied"
+            );
+        }
     }
 
     /// Handles a member of another cluster with the same secret. One of the two was founded by mistake, as when an empty
@@ -319,7 +334,8 @@ impl Node {
         others.all(|member| {
             self.fresh_reports().any(|report| match &report.state {
                 State::Member(view) => report.id == member.id && !view.has_state,
-                _ => report.replaces(member),
+                // A suspended member may come back with its state.
+                _ => report.replaces(member) && !report.has_damaged_data(),
             })
         })
     }
