@@ -41,9 +41,9 @@ impl Terms {
         self.0.iter().rfind(|start| start.index <= index).map(|start| start.term)
     }
 
-    /// Whether the list has grown so much that it no longer reaches back to the entry `index`.
-    pub fn has_forgotten(&self, index: u64) -> bool {
-        self.0.len() == TERMS_MAX && self.term_at(index).is_none()
+    /// Whether `other` begins too late to be compared with this list, which is complete up to the index `applied`.
+    pub fn is_forgotten_by(&self, applied: u64, other: &Terms) -> bool {
+        !self.0.is_empty() && other.term_at(applied).is_none()
     }
 
     /// Whether `other` shows different entries than this list, which is complete up to the index `applied`.

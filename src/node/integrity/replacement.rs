@@ -197,11 +197,12 @@ impl Node {
             || self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.keeps_old_store)
     }
 
-    /// Whether this member's store may have data that the member `source` lacks: members differ, or so many terms have
-    /// passed that a fork could not be seen.
+    /// Whether this member's store may have data that the member `source` lacks: members differ, or the source has
+    /// forgotten the terms that would show a fork.
     pub(in crate::node) fn may_have_more_than(&self, source: NodeId) -> bool {
-        let applied = self.applier.applied_index();
-        let is_too_old = self.status_of(source).is_some_and(|it| it.terms.has_forgotten(applied));
+        let (applied, terms) = (self.applier.applied_index(), self.applier.terms());
+        let is_too_old =
+            self.status_of(source).is_some_and(|it| terms.is_forgotten_by(applied, &it.terms));
         self.has_store() && applied > 0 && (is_too_old || self.may_differ(source))
     }
 
