@@ -161,18 +161,24 @@ impl Recovered {
             }
             HARD_STATE => record::decode_hard_state(&data).map(|state| self.hard_state = state),
             ENTRY => record::decode_entry(index, data).map(|entry| self.entry(entry)),
-            SNAPSHOT => record::decode_snapshot(&data)
-                // The record is written only after its store is in place, so it can never be ahead of the store.
-                .filter(|position| position.index <= self.applied.index)
-                .map(|position| {
-                    self.last = position.index.0;
-                    self.forget();
-                }),
+            SNAPSHOT => record::decode_snapshot(&data).map(|position| self.snapshot(position)),
             _ => None,
         };
         if understood.is_none() {
             self.error = Some(OpenError::Record { kind });
         }
+    }
+
+    fn snapshot(&mut self, position: LogPosition) {
+        // The record is written only after its store is in place, so the store has fallen back to an older checkpoint.
+        if position.index > self.applied.index {
+            let (expected_after, found) =
+                (self.applied.index.0, position.index.0.saturating_add(1));
+            self.error = Some(OpenError::Gap { expected_after, found });
+            return;
+        }
+        self.last = position.index.0;
+        self.forget();
     }
 
     fn forget(&mut self) {
@@ -383,6 +389,17 @@ mod tests {
         assert!(raise(version::LEVEL).is_ok());
         let error = raise(version::LEVEL + 1).unwrap_err().to_string();
         assert!(error.contains("needs ringd 9.8.7 or later"), "{error}");
+    }
+
+    #[test]
+    fn store_that_is_older_than_a_snapshot_record_has_a_gap() {
+        let mut recovered = Recovered::new((3, 1), 100, 1 << 20);
+        let record = record::encode_snapshot(LogPosition { index: LogIndex(30), term: Term(5) });
+        recovered.visit(SNAPSHOT, 0, Bytes::copy_from_slice(&record));
+        assert!(matches!(
+            recovered.into_log(),
+            Err(OpenError::Gap { expected_after: 3, found: 31 })
+        ));
     }
 
     #[test]
