@@ -80,6 +80,10 @@ pub fn run(config: &Config) -> ExitCode {
 
 /// Like [`run`], with the settings that `Config` has no fields for.
 pub fn run_extended(config: &Config, extensions: &Extensions) -> ExitCode {
+    if let Err(error) = runtime::pipes::keep_inputs() {
+        eprintln!("cannot read an input from its pipe: {error}");
+        return ExitCode::from(EXIT_USAGE);
+    }
     let backup = match extensions.backup.as_ref().map(archive::settings).transpose() {
         Ok(backup) => backup,
         Err(line) => {

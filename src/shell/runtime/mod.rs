@@ -24,6 +24,7 @@ pub mod mailbox;
 pub mod net;
 pub mod notify;
 mod parking;
+pub mod pipes;
 pub mod restart;
 pub mod signals;
 pub mod sleep;

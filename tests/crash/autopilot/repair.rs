@@ -163,6 +163,25 @@ fn no_member_is_replaced_and_the_alarm_stays_while_members_differ() {
 }
 
 #[test]
+fn configuration_from_a_pipe_outlasts_a_restart_in_place() {
+    let mut cluster = start(&[]);
+    stop(&mut cluster, 2);
+    rot_values(&cluster, 2);
+    let flags = cluster.command(2);
+    let flags: Vec<&str> = flags.get_args().map(|it| it.to_str().expect("UTF-8")).collect();
+    let (name, dir) = (&cluster.members[2].name, cluster.data_dir(2));
+    let settings = flags.iter().filter_map(|flag| flag.strip_prefix("--")?.split_once('='));
+    let settings: String = settings.map(|(key, value)| format!("{key}: {value}\n")).collect();
+    let mut piped = Command::new("bash");
+    piped.args(["-c", r#"exec "$0" --config-file <(echo "$1")"#]).arg(ringd().get_program());
+    piped.arg(format!("name: {name}\ndata-dir: {}\n{settings}", dir.display()));
+    // With an empty configuration, a member would make its data directory here.
+    piped.current_dir(dir.parent().expect("a folder"));
+    cluster.launch_as(2, piped);
+    wait_for_new_store(&cluster, 2, "a member with a piped configuration");
+}
+
+#[test]
 fn rolled_back_member_never_votes_again() {
     let mut cluster = start(&[]);
     let (dir, saved) = (cluster.data_dir(2), TempDir::new().expect("a temporary directory"));
