@@ -284,10 +284,11 @@ impl Model {
         let is_voter = |id| world.log.cluster.voters().any(|it| it.id == id);
         let can_elect = world.is_majority(|id| running().any(|it| it.id == id))
             && running().any(|it| it.is_current && is_voter(it.id));
-        let has_no_state = |member| {
+        let has_no_state = |member: &crate::membership::Member| {
             let connected = world.machines.iter().filter(|it| !it.is_cut_off);
             let mut requests = connected.filter_map(|it| it.host.request());
-            requests.any(|it| it.replaces(member) && !it.has_damaged_data())
+            let has_state = running().any(|it| it.id == member.id && it.has_state);
+            (!has_state && requests.any(|it| it.replaces(member) && !it.has_damaged_data()))
                 || running().any(|it| it.id == member.id && !it.has_state)
                 || world.machines.iter().filter_map(Machine::reachable).any(|it| {
                     let name = it.applied.cluster.member(it.id).map(|listed| &listed.name);

@@ -332,11 +332,10 @@ impl Node {
         }
         let mut others = self.applier.cluster.members().filter(|it| it.id != self.raft.id().0);
         others.all(|member| {
-            self.fresh_reports().any(|report| match &report.state {
-                State::Member(view) => report.id == member.id && !view.has_state,
-                // A suspended member may come back with its state.
-                _ => report.replaces(member) && !report.has_damaged_data(),
-            })
+            let own = self.fresh_reports().filter(|it| it.id == member.id).find_map(Report::view);
+            // The member's own report beats that of a namesake. A suspended member may come back with its state.
+            let is_empty = |it: &Report| it.replaces(member) && !it.has_damaged_data();
+            own.map_or_else(|| self.fresh_reports().any(is_empty), |view| !view.has_state)
         })
     }
 
