@@ -72,7 +72,14 @@ impl World {
     fn attend(&mut self) {
         self.members.values_mut().for_each(|member| member.nearly_full_since_us = None);
         let may_repair = self.life_params().repair != Some(false);
-        let needs_person = |it: &Member| !it.is_stray && it.is_damaged() && !may_repair;
+        // A store that was damaged while its outline did not fit the log can only be replaced with its member.
+        let doubtful = &self.life.injected.doubtful;
+        let asks = |it: &Member| {
+            let status = it.waiting.as_ref().map_or("", |waiting| waiting.1.status());
+            doubtful.contains(&it.facts.id) && status.contains("replace it with `etcdctl member`")
+        };
+        let needs_person =
+            |it: &Member| !it.is_stray && it.is_damaged() && (!may_repair || asks(it));
         let damaged: Vec<u64> =
             self.members.values().filter(|it| needs_person(it)).map(|it| it.facts.id).collect();
         self.life.injected.lost.extend(damaged);
