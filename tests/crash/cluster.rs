@@ -259,6 +259,12 @@ impl Cluster {
         assert_no_panic(&running.log);
     }
 
+    /// Whether a member has exited by itself. If so, [`Self::wait_end`] must follow before any signal.
+    pub fn has_exited(&mut self, at: usize) -> bool {
+        let running = self.members[at].running.as_mut();
+        running.is_some_and(|it| it.child.try_wait().expect("waiting for a child").is_some())
+    }
+
     /// Waits for a member to exit by itself.
     pub fn wait_end(&mut self, at: usize) -> ExitStatus {
         let mut running = self.members[at].running.take().expect("the member runs");

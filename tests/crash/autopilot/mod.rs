@@ -3,6 +3,7 @@
 
 mod founding;
 mod members;
+mod random_faults;
 mod repair;
 
 use std::io::{Read, Write};
