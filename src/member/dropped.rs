@@ -46,16 +46,18 @@ fn line_of(entry: &Entry) -> String {
 
 #[cfg(test)]
 mod tests {
-    use prost::Message;
+    use prost::encoding::bytes::encode;
 
     use super::*;
     use crate::apply::envelope::{self, Kind};
-    use crate::proto::etcdserverpb::PutRequest;
     use crate::raft::{EntryKind, LogIndex, Term};
 
     fn put(index: u64, value: Vec<u8>) -> Entry {
-        let put = PutRequest { key: "a".into(), value: value.into(), ..PutRequest::default() };
-        let data = envelope::wrap(7, Kind::Put, &put.encode_to_vec()).into();
+        // The fields 1 and 2 of a put are its key and its value.
+        let mut put = Vec::new();
+        encode(1, &b"a".to_vec(), &mut put);
+        encode(2, &value, &mut put);
+        let data = envelope::wrap(7, Kind::Put, &put).into();
         Entry { term: Term(2), index: LogIndex(index), kind: EntryKind::Normal, data }
     }
 
