@@ -102,6 +102,7 @@ impl World {
     /// Plans a second fault for a host that has just joined or founded a cluster.
     pub fn note_created(&mut self, id: u64) {
         self.count("data directories created");
+        self.adopt_namesake(id);
         let has_aside = self.members.get(&id).is_some_and(|member| !member.asides.is_empty());
         if self.disasters.one_in(if has_aside { 2 } else { 4 }) {
             let fault = self.disasters.pick(&[
@@ -396,6 +397,21 @@ impl World {
         self.plan(self.now_us + 15_000_000, stray, Event::Life(LifeEvent::StopStray));
         self.restart_slowly(id);
         true
+    }
+
+    /// If a member is lost, its namesake may be admitted first. The person then keeps that one, and stops the other.
+    fn adopt_namesake(&mut self, id: u64) {
+        let Some(name) = self.members.get(&id).filter(|it| it.is_stray).map(|it| it.name.clone())
+        else {
+            return;
+        };
+        let original = self.members.values_mut().find(|it| !it.is_stray && it.name == name);
+        let Some(original) = original else { return };
+        original.is_stray = true;
+        let original = original.id;
+        self.member(id).is_stray = false;
+        self.plan(self.now_us + 1, original, Event::Life(LifeEvent::StopStray));
+        self.publish_dns();
     }
 
     fn restart_slowly(&mut self, id: u64) {

@@ -160,7 +160,10 @@ impl World {
                     member.store_disk.end_passing_errors();
                 }
             }
-            LifeEvent::StopStray => self.retire(id),
+            LifeEvent::StopStray if self.members.get(&id).is_some_and(|it| it.is_stray) => {
+                self.retire(id)
+            }
+            LifeEvent::StopStray => {}
             LifeEvent::BackupMounted => self.archive.is_unmounted = false,
         }
     }

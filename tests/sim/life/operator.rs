@@ -218,7 +218,8 @@ impl World {
             .known_voters()
             .all(|id| self.is_sound(id) && !self.life.injected.doubtful.contains(&id));
         let has_strays = self.members.values().any(|member| member.is_stray);
-        let is_safe = is_calm && !has_strays && !self.life.injected.has_diverged;
+        let is_founded = self.known_voters().next().is_some();
+        let is_safe = is_calm && is_founded && !has_strays && !self.life.injected.has_diverged;
         if self.life.task.is_some() || size == self.life.size || !is_safe {
             return false;
         }
