@@ -137,7 +137,14 @@ pub(crate) fn lost_majority<'a>(
     reports: &[&Report],
 ) -> Option<String> {
     let voters: Vec<&Member> = members.filter(|member| !member.is_learner).collect();
-    let is_lost = |member: &&&Member| reports.iter().any(|report| report.replaces(member));
+    let is_replaced = |member: &Member| reports.iter().any(|report| report.replaces(member));
+    let has_no_state = |member: &Member| {
+        reports.iter().any(|it| it.id == member.id && it.view().is_none_or(|view| !view.has_state))
+    };
+    // The founder was damaged before it sent a first snapshot.
+    let is_state_lost = reports.iter().any(|report| report.has_damaged_data())
+        && voters.iter().all(|member| is_replaced(member) || has_no_state(member));
+    let is_lost = |member: &&&Member| is_state_lost || is_replaced(member);
     let lost: Vec<&String> = voters.iter().filter(is_lost).map(|member| &member.name).collect();
     (!lost.is_empty() && voters.len() - lost.len() <= voters.len() / 2).then(|| {
         format!(

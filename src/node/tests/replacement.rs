@@ -360,11 +360,11 @@ fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
         net.settle();
         let applied = net.node(follower).applier.applied_index();
         net.isolate(follower);
-        net.run(11_000);
         for (from, to) in [(leader, other), (other, leader)].into_iter().cycle().take(2 * terms) {
             net.node(from).raft.transfer_leadership(NodeId(to)).unwrap();
             net.until("a new leader", |net| net.find_leader() == Some(to));
         }
+        net.run(11_000);
         fill(&mut net, leader, 60);
         if is_corrupt {
             alarm(&mut net, leader, AlarmAction::Activate, follower);
@@ -373,6 +373,8 @@ fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
         net.heal();
         let mut kept_at = None;
         net.until("a snapshot", |net| {
+            // A step would also install the store that this turn accepts.
+            net.fixture(follower).turn();
             let node = net.node(follower);
             if node.keeps_replaced_store() {
                 kept_at = Some(node.applier.store.durable_mark());
