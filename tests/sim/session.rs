@@ -274,6 +274,8 @@ fn failure(op: OpId, outcome: &Outcome) -> Reply {
         "mvcc: required revision is a future revision" => Refused::FutureRevision,
         FOR_LEARNER | "too many requests" => return Reply::Refused(op),
         "no leader" | "leader changed" | "context deadline exceeded" => return Reply::Unknown(op),
+        // The services for locks and elections pass this on without its code.
+        "corrupt cluster" => return Reply::Unknown(op),
         text if text.starts_with("request timed out") => return Reply::Unknown(op),
         text => panic!("no client of this simulator can get this error: {text}"),
     };
