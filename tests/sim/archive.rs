@@ -303,7 +303,11 @@ impl World {
                 "at index {index} the state is {found:?}, not {wanted:?}, or keys differ"
             ));
         }
-        let applied_ms = self.archive.applied_ms.range(index..).next().map_or(0, |(_, ms)| *ms);
+        // A segment may end with a new leader's empty entry, which has no time of its own and changes nothing.
+        let same =
+            (1..=index).rev().take_while(|it| history.summary(*it).as_ref() == Some(&wanted));
+        let since = same.last().unwrap_or(index);
+        let applied_ms = self.archive.applied_ms.range(since..).next().map_or(0, |(_, ms)| *ms);
         let is_right = match target {
             Target::Time(ms) => {
                 let earlier =
