@@ -3,7 +3,7 @@
 use ringd::internals::{self, volume::File};
 use ringd::proto::etcdserverpb::PutRequest;
 
-use super::LifeEvent;
+use super::{LifeEvent, TICK_US};
 use crate::member::{Member, url_of};
 use crate::volume::Image;
 use crate::world::{Event, World};
@@ -289,21 +289,22 @@ impl World {
             .is_some_and(|node| node.applier.store.durable_mark() >= member.members_index);
         image.facts.members = if is_durable { member.known_members.clone() } else { Vec::new() };
         self.life.images.insert(id, image);
-        if !self.disasters.one_in(3) {
+        let fault = self.disasters.pick(&[LifeFault::RollBack, LifeFault::BootCopy]);
+        // A fork right after the next write of the ledger may have only a write whose commit no disk records.
+        let is_soon = !self.params.has_model() && self.disasters.one_in(3);
+        if !is_soon && !self.disasters.one_in(3) {
             self.crash(id);
         }
-        let fault = self.disasters.pick(&[LifeFault::RollBack, LifeFault::BootCopy]);
-        // A fork that comes soon may have only writes whose commit no disk records.
-        let (least_us, most_us) = match !self.params.has_model() && self.disasters.one_in(3) {
-            true => (1_000, 500_000),
-            false => (2_000_000, 25_000_000),
+        let at_us = match is_soon {
+            true => self.now_us.next_multiple_of(TICK_US) + self.disasters.between(5_000, 80_000),
+            false => self.now_us + self.disasters.between(2_000_000, 25_000_000),
         };
-        let at_us = self.now_us + self.disasters.between(least_us, most_us);
         self.plan(at_us, id, Event::Life(LifeEvent::Again(fault)));
         // A member that misses the writes in between can elect a leader without them, together with the old data.
         let leader = self.leading_host();
         let third = self.wanted_hosts().into_iter().find(|it| *it != id && Some(*it) != leader);
-        if let Some(third) = third.filter(|_| !self.params.has_model() && self.disasters.one_in(2))
+        if let Some(third) =
+            third.filter(|_| is_soon || (!self.params.has_model() && self.disasters.one_in(2)))
         {
             self.crash(third);
             self.keep_down(third, at_us + 1 - self.now_us);

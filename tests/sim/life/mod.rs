@@ -28,6 +28,9 @@ pub use faults::LifeFault;
 use ledger::Ledger;
 use operator::Task;
 
+/// Interval of the ledger's writes, the operator's steps and the checks.
+const TICK_US: u64 = 400_000;
+
 #[derive(Clone, Debug)]
 pub struct LifeParams {
     pub is_managed: bool,
@@ -152,7 +155,7 @@ impl World {
                 self.write_ledger();
                 self.operate();
                 self.check_life();
-                self.plan(self.now_us + 400_000, 0, Event::Life(LifeEvent::Tick));
+                self.plan(self.now_us + TICK_US, 0, Event::Life(LifeEvent::Tick));
             }
             LifeEvent::DiskRecovers => {
                 if let Some(member) = self.members.get_mut(&id) {
