@@ -170,7 +170,7 @@ impl Node {
             {
                 self.cluster.is_removal_confirmed |= view.removed.contains(&own);
                 if id == own && report.peer_urls != self.cluster.autopilot.peer_urls {
-                    return self.meet_own_copy(&report.peer_urls);
+                    return self.meet_own_copy(view, &report.peer_urls);
                 }
                 // A copy of a connected member must not draw that member's connections to itself.
                 let known = self.status_of(NodeId(id)).map(|status| &status.start.peer_urls);
@@ -200,8 +200,10 @@ impl Node {
     }
 
     /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.
-    fn meet_own_copy(&mut self, peer_urls: &[String]) {
-        let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
+    fn meet_own_copy(&mut self, other: &View, peer_urls: &[String]) {
+        let own = self.raft.id();
+        let is_alone = self.raft.configuration().is_sole_voter(own)
+            || other.members.iter().all(|it| it.is_learner || it.id == own.0);
         if is_alone && self.raise_warning_alarm(SPLIT_ALARM) {
             tracing::error!(
                 peer_urls = peer_urls.join(","),
