@@ -97,6 +97,19 @@ impl World {
     }
 
     fn empty_by_hand(&mut self, id: u64) {
+        // While members differ, none is replaced. So the lost ones are removed first, beginning with those that are down.
+        if let Some(leader) = self.leading_host().filter(|_| self.life.injected.has_diverged) {
+            let (own, lost) = (self.members[&id].facts.id, &self.life.injected.lost);
+            let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
+            let voters = cluster.voters().map(|it| it.id).filter(|id| lost.contains(id));
+            if let Some(leaving) =
+                voters.min_by_key(|id| *id == own).filter(|_| cluster.voters().count() > 1)
+            {
+                let _ =
+                    self.process(leader).server.node_mut().propose_change(Change::Remove(leaving));
+                return self.wake_member(leader);
+            }
+        }
         self.stop(id);
         self.shelve(id);
         let member = self.member(id);
