@@ -25,7 +25,11 @@ fn hunt(first_seed: u64, switch: impl Fn(bool)) -> (u64, Duration, Option<String
         let result = catch_unwind(AssertUnwindSafe(|| run_quietly(first_seed + seeds)));
         switch(false);
         seeds += 1;
-        if let Err(panic) = result {
+        // A seed that also fails without the bug shows nothing about it.
+        let passes_without = || catch_unwind(|| run_quietly(first_seed + seeds - 1)).is_ok();
+        if let Err(panic) = result
+            && passes_without()
+        {
             let text = panic.downcast_ref::<String>().cloned();
             let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
             return (seeds, started.elapsed(), Some(text.unwrap_or_default()));
