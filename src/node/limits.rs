@@ -241,7 +241,7 @@ pub const SOURCE_ELECTIONS: u64 = 2;
 /// A member without a store waits in vain after this many election timeouts without progress. That leaves time for its
 /// peers to restart.
 pub const STORELESS_ELECTIONS: u64 = 30;
-/// It raises an alarm after this many, which leaves time to commit the alarm.
+/// A member without a store raises an alarm after this many election timeouts, early enough to commit it before a restart.
 pub const STORELESS_ALARM_ELECTIONS: u64 = 20;
 
 /// After this many failed requests for a store, further ones no longer postpone CORRUPT, and a person's request ends.

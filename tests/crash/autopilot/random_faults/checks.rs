@@ -1,4 +1,4 @@
-//! What must hold after each round, and at the end.
+//! The checks that run after each round, and at the end of the test.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! What a person does, as the manual describes it, and the wait for a healthy cluster.
+//! The operator follows the manual, and waits until the cluster is healthy.
 //!
 //! The operator disarms only the alarm for repeated repairs, and NOSPACE after a disk was enlarged. Any other alarm has
 //! to end by itself.

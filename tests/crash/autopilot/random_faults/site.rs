@@ -46,7 +46,7 @@ pub struct Site {
     logs: [Vec<String>; 4],
 }
 
-/// What the current round has done to a member.
+/// The effects of the current round's faults on one member.
 #[derive(Clone, Copy, Default)]
 pub struct Harm {
     /// Bits of its files were flipped.
