@@ -72,7 +72,7 @@ impl Chain {
 }
 
 /// The latest stored start of each member.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Starts(BTreeMap<u64, Start>);
 
 impl Starts {

@@ -7,6 +7,7 @@ mod cluster;
 mod compaction;
 mod compression;
 mod consumers;
+mod copies;
 mod crashes;
 mod disasters;
 mod downgrade;

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::status::Status;
-use crate::apply::starts::{self, Chain, Start};
+use crate::apply::starts::{self, Chain, Start, Starts};
 use crate::autopilot::SPLIT_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
@@ -36,11 +36,13 @@ pub(crate) struct StartStatus {
     copies: BTreeMap<u64, u64>,
     /// The members whose committed entries differ from the sender's.
     forked: BTreeSet<u64>,
+    /// The starts in the sender's applied state.
+    stored: Starts,
 }
 
 #[derive(Default)]
 pub(super) struct Copies {
-    pub own: StartStatus,
+    own: StartStatus,
     /// The members that say that their committed entries differ from this member's.
     refusing: BTreeSet<u64>,
     /// The member that has found this process to be a copy.
@@ -53,6 +55,10 @@ impl Node {
     pub(crate) fn set_start(&mut self, chain: Chain, peer_urls: Vec<String>) {
         self.integrity.copies.own = StartStatus { chain, peer_urls, ..StartStatus::default() };
         self.renew_status();
+    }
+
+    pub(super) fn start_status(&self) -> StartStatus {
+        StartStatus { stored: self.applier.starts().clone(), ..self.integrity.copies.own.clone() }
     }
 
     /// Whether to admit the messages of a connection on which the member `from` has sent `status`. `dialled` is the status
@@ -83,7 +89,8 @@ impl Node {
         }
         own.runs_beside =
             status.start.second.get(&id).copied().filter(|it| *it != process).or(own.runs_beside);
-        true
+        // A copy follows nobody while it waits for that verdict. It cannot judge itself, since only the peer may see a fork.
+        !status.start.stored.of(id).is_some_and(|stored| own.chain.has_missed(stored))
     }
 
     fn is_forked_from(&mut self, from: NodeId, status: &Status) -> bool {

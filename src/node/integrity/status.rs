@@ -43,7 +43,7 @@ impl Node {
             number: self.status().number,
             process: self.options.seed,
             store: self.store_status(),
-            start: self.integrity.copies.own.clone(),
+            start: self.start_status(),
             terms: self.applier.terms().clone(),
         };
         if **self.status() != status {

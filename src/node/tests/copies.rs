@@ -1,0 +1,20 @@
+//! Tests of start tokens.
+
+use super::cluster::Net;
+use crate::apply::starts::Chain;
+use crate::raft::NodeId;
+
+#[test]
+fn copy_follows_no_leader_that_knows_of_a_later_start() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let copy = Chain::default().extended(1, None);
+    let original = copy.extended(2, None);
+    net.node(follower).set_start(original.clone(), Vec::new());
+    net.until("a stored start", |net| net.node(leader).applier.starts().of(follower).is_some());
+    net.run(200);
+    let status = net.node(leader).status().clone();
+    for (chain, is_admitted) in [(original, true), (copy.extended(3, None), false)] {
+        net.node(follower).set_start(chain, Vec::new());
+        assert_eq!(net.node(follower).admits_process(NodeId(leader), &status, None), is_admitted);
+    }
+}
