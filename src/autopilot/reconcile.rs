@@ -112,10 +112,9 @@ impl<'a> Situation<'a> {
         }
     }
 
-    /// Whether `joiner` is the process at the address of `it`. An old copy or a stranger can claim any name and ID.
-    fn has_address_of(&self, joiner: &Report, it: &Health) -> bool {
-        let is_there = |url: &String| self.reached.contains(&(url, joiner.id));
-        it.member.peer_urls.iter().any(is_there)
+    /// Whether `joiner` is the process at the address of `member`. An old copy or a stranger can claim any name and ID.
+    fn has_address_of(&self, joiner: &Report, member: &Member) -> bool {
+        member.peer_urls.iter().any(|url| self.reached.contains(&(url, joiner.id)))
     }
 
     /// While members differ, the one that would be replaced may be the only right one.
@@ -133,7 +132,8 @@ impl<'a> Situation<'a> {
                 joiner.waiting().and_then(|waiting| waiting.former).is_some_and(is_damaged)
             });
             let is_believed = mutants::follows(OldRule::AnyRequestBelieved);
-            !it.is_heard && asking.any(|joiner| is_believed || self.has_address_of(joiner, it))
+            !it.is_heard
+                && asking.any(|joiner| is_believed || self.has_address_of(joiner, it.member))
         };
         let is_allowed =
             |it: &&Health| self.begins_repairs || self.spec.repair_of(it.member.id).is_some();
@@ -157,15 +157,18 @@ impl<'a> Situation<'a> {
             let former = joiner.waiting()?.former.filter(|it| self.cluster.is_removed(it.id))?;
             let at = self.spec.repairs.iter().position(|repair| repair.old.id == former.id)?;
             let repair = &self.spec.repairs[at];
-            // A repair admits only one member, and an operator may have added one by hand.
-            let is_used =
-                self.cluster.member(repair.new).is_some() || self.cluster.is_removed(repair.new);
             let add = Change::Add(Member { id: joiner.id, is_learner: true, ..repair.old.clone() });
-            if is_used || self.cluster.check(&add).is_err() {
+            // A repair admits only one member, and an operator may have added one by hand.
+            if !repair.is_open(self.cluster) || self.cluster.check(&add).is_err() {
                 return None;
             }
             if repair.new == joiner.id {
                 return Some(Step::Change(add));
+            }
+            if !self.has_address_of(joiner, &repair.old)
+                && !mutants::follows(OldRule::AnyRequestBelieved)
+            {
+                return None;
             }
             let mut spec = self.spec.clone();
             spec.repairs[at].new = joiner.id;
@@ -205,7 +208,7 @@ impl<'a> Situation<'a> {
         let is_replaced = |it: &&Health| {
             let is_anywhere = it.is_gone || mutants::follows(OldRule::NameIsEnough);
             let mut successors = self.joiners().filter(|joiner| joiner.replaces(it.member));
-            successors.any(|joiner| is_anywhere || self.has_address_of(joiner, it))
+            successors.any(|joiner| is_anywhere || self.has_address_of(joiner, it.member))
         };
         let mut lost = self.members.iter().filter(|it| !it.is_running).filter(is_replaced);
         let lost = lost.find(|it| self.can_spare(it))?;

@@ -37,6 +37,13 @@ pub struct Repair {
     pub unix_ms: u64,
 }
 
+impl Repair {
+    /// Whether the new member has yet to be added.
+    pub(crate) fn is_open(&self, cluster: &Cluster) -> bool {
+        cluster.member(self.new).is_none() && !cluster.is_removed(self.new)
+    }
+}
+
 /// The request of `ringd resize`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resize {
@@ -129,7 +136,7 @@ impl Spec {
         let mut spec = self.clone();
         spec.repairs.retain(|repair| cluster.member(repair.old.id).is_none());
         for repair in &mut spec.repairs {
-            if cluster.member(repair.new).is_none() && !cluster.is_removed(repair.new) {
+            if repair.is_open(cluster) {
                 // A removed ID marks the repair as used, also for release 0.3.0.
                 repair.new = repair.old.id;
             }

@@ -155,6 +155,7 @@ fn step(
         report: None,
     });
     let leader = &Report { id: 1, ..empty(1, size, &[]) };
+    let reached = waiting.iter().map(|it| (it.peer_urls[0].as_str(), it.id)).collect();
     let (members, waiting) = (members.collect(), waiting.iter().collect());
     Situation {
         leader,
@@ -162,7 +163,7 @@ fn step(
         spec,
         members,
         waiting,
-        reached: Vec::new(),
+        reached,
         begins_repairs: true,
         members_differ: false,
         resize: None,
@@ -204,7 +205,8 @@ fn stopped_learner_makes_room_only_for_a_spare() {
 fn ordinary_cluster_admits_only_the_successor_of_a_repaired_member() {
     let former = Some(Former { cluster: 9, id: 3, history: 0, is_damaged: true });
     let state = State::Waiting(Waiting { former, ..Waiting::default() });
-    let joiner = [Report { state, ..empty(7, 0, &[]) }];
+    let copy = [Report { state, ..empty(7, 0, &[]) }];
+    let joiner = [Report { peer_urls: member(3).peer_urls, ..copy[0].clone() }];
     let mut cluster = Cluster::restore(9, (1..=2).map(member)).with_removed([3]);
     assert_eq!(
         step(&cluster, &Spec::default(), 0, &[], &joiner),
@@ -213,6 +215,7 @@ fn ordinary_cluster_admits_only_the_successor_of_a_repaired_member() {
     );
 
     let spec = Spec::default().with_repair(&member(3), 0);
+    assert_eq!(step(&cluster, &spec, 0, &[], &copy), None, "it is at another address");
     let Some(Step::Store(spec)) = step(&cluster, &spec, 0, &[], &joiner) else {
         panic!("the ID is stored first")
     };

@@ -64,8 +64,14 @@ impl Node {
 
     /// On the leader: the URLs of members that a waiting process wants to replace. A round must ask who is there.
     pub(crate) fn urls_to_verify(&self) -> Vec<String> {
-        let members = self.applier.cluster.members().filter(|_| self.raft.is_leader());
-        let silent = members.filter(|member| !self.is_heard(NodeId(member.id)));
+        if !self.raft.is_leader() {
+            return Vec::new();
+        }
+        let cluster = &self.applier.cluster;
+        let open = self.applier.spec().repairs.iter().filter(|it| it.is_open(cluster));
+        let removed = open.map(|repair| &repair.old).filter(|old| cluster.is_removed(old.id));
+        let silent =
+            cluster.members().chain(removed).filter(|member| !self.is_heard(NodeId(member.id)));
         let claimed = silent.filter(|member| self.fresh_reports().any(|it| it.replaces(member)));
         claimed.flat_map(|member| member.peer_urls.clone()).collect()
     }
