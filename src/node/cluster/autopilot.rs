@@ -288,8 +288,11 @@ impl Node {
     /// Whether this member has waited in vain for a first snapshot, and must become an empty process again.
     pub(crate) fn must_start_over(&self) -> bool {
         // A member may have received the state since its last report, so all reports must be renewed first.
-        let since_ms = self.cluster.autopilot.orphaned_since_ms.filter(|_| self.is_orphaned());
-        since_ms.is_some_and(|ms| ms + FRESH_MS < self.now_ms)
+        let since_ms = self.cluster.autopilot.orphaned_since_ms;
+        since_ms.is_some_and(|ms| {
+            let waited_ms = self.now_ms - ms;
+            waited_ms > FRESH_MS && self.is_orphaned(waited_ms >= GONE_MS)
+        })
     }
 
     /// Changes the reports, and makes the transport notice new addresses.
@@ -333,8 +336,9 @@ impl Node {
         (is_damage && self.can_be_repaired()).then(|| Cause::Damaged(reason.to_string()))
     }
 
-    /// Whether this member waits for a first snapshot that no member has any more.
-    fn is_orphaned(&self) -> bool {
+    /// Whether this member waits for a first snapshot that no member has any more. A process at another address may
+    /// be a mere namesake, so it stands for a member only with `trusts_names`.
+    fn is_orphaned(&self, trusts_names: bool) -> bool {
         if self.has_state() || !self.is_self_managed() {
             return false;
         }
@@ -342,7 +346,11 @@ impl Node {
         others.all(|member| {
             let own = self.fresh_reports().filter(|it| it.id == member.id).find_map(Report::view);
             // The member's own report beats that of a namesake. A suspended member may come back with its state.
-            let is_empty = |it: &Report| it.replaces(member) && !it.has_damaged_data();
+            let is_there =
+                |it: &Report| it.peer_urls.iter().any(|url| member.peer_urls.contains(url));
+            let is_empty = |it: &Report| {
+                it.replaces(member) && !it.has_damaged_data() && (trusts_names || is_there(it))
+            };
             own.map_or_else(|| self.fresh_reports().any(is_empty), |view| !view.has_state)
         })
     }
@@ -362,7 +370,7 @@ impl Node {
             self.change_reports(|reports| reports.retain(|_, (_, at_ms)| is_kept(*at_ms)));
         }
         let since_ms = self.cluster.autopilot.orphaned_since_ms.unwrap_or(now_ms);
-        self.cluster.autopilot.orphaned_since_ms = self.is_orphaned().then_some(since_ms);
+        self.cluster.autopilot.orphaned_since_ms = self.is_orphaned(true).then_some(since_ms);
         self.continue_repairs();
         if !self.raft.is_leader() {
             self.cluster.autopilot.resize = None;
