@@ -7,6 +7,7 @@
 //! <data-dir>/member/aside-2/       the second, and so on
 //! <data-dir>/member/aside-store-1  a replaced store that may have been right, and so on
 //! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
+//! <wal-dir>/starts                 with --wal-dir, this file is here
 //! ```
 
 use std::io;
@@ -21,6 +22,7 @@ use crate::member::volume::{Contents, File, Space};
 
 /// Every name of data that was set aside begins like this.
 const ASIDE: &str = "aside";
+const STARTS: &str = "starts";
 
 pub struct MemberFiles(Paths);
 
@@ -34,7 +36,9 @@ impl MemberFiles {
             File::Joining => self.0.member.join("joining"),
             File::Peers => self.0.root.join("peers"),
             File::Outline => self.0.root.join("outline"),
-            File::Starts => self.0.root.join("starts"),
+            // Votes and acknowledgements are in the log, so a rollback of its volume must take the starts along.
+            File::Starts if self.0.wal_is_separate => self.0.wal.join(STARTS),
+            File::Starts => self.0.root.join(STARTS),
             File::Retired => self.0.root.join("retired"),
             File::Dropped => self.0.root.join("dropped"),
         }
@@ -156,7 +160,8 @@ fn move_log(from: &Path, to: &Path) -> io::Result<()> {
         return Ok(());
     }
     files::create_dir_durably(to)?;
-    for name in ["format".into()].into_iter().chain(names).filter(|name| from.join(name).exists()) {
+    let small = ["format", STARTS].map(Into::into);
+    for name in small.into_iter().chain(names).filter(|name| from.join(name).exists()) {
         files::rename(&from.join(&name), &to.join(&name))?;
     }
     files::sync_dir(to).and_then(|()| files::sync_dir(from))

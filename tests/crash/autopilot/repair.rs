@@ -203,6 +203,37 @@ fn rolled_back_member_never_votes_again() {
 }
 
 #[test]
+fn member_whose_log_directory_was_rolled_back_retires_without_a_leader() {
+    let (mut cluster, dir) = (Cluster::stopped(3, &[]), TempDir::new().expect("a directory"));
+    let (log, saved) = (dir.path().join("log"), dir.path().join("saved"));
+    cluster.members[2].own_args = vec![format!("--wal-dir={}", log.display())];
+    (0..3).for_each(|at| cluster.launch(at));
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    stop(&mut cluster, 2);
+    output(Command::new("cp").arg("-a").arg(&log).arg(&saved)).unwrap();
+    // The store goes back too, as if the member had crashed before a checkpoint. It would otherwise know the start.
+    let store = std::fs::read(store_of(&cluster, 2)).expect("the store");
+    cluster.run(2);
+    let starts = std::fs::read(log.join("starts")).expect("the starts are beside the log");
+    let starts: Value = serde_json::from_slice(&starts[..starts.len() - 4]).expect("JSON");
+    let token = starts["tokens"].as_array().and_then(|it| it.last()).expect("a token").to_string();
+    eventually("a peer has stored the start", || {
+        stop(&mut cluster, 0);
+        let store = std::fs::read(store_of(&cluster, 0)).expect("the store");
+        cluster.run(0);
+        std::thread::sleep(Duration::from_secs(1));
+        memchr::memmem::find(&store, token.as_bytes())
+    });
+    (0..3).for_each(|at| cluster.kill(at));
+    std::fs::remove_dir_all(&log)
+        .and_then(|()| std::fs::rename(&saved, &log))
+        .expect("rolled back");
+    std::fs::write(store_of(&cluster, 2), store).expect("the store");
+    [0, 2].into_iter().for_each(|at| cluster.launch(at));
+    cluster.wait_for_line(2, "is a copy, or was rolled back");
+}
+
+#[test]
 fn copy_beside_its_running_original_retires_even_if_it_cannot_record_its_start() {
     let mut managed = Managed::start(4, 3);
     fill(&managed.cluster);
