@@ -166,10 +166,7 @@ impl Life {
     pub fn retire(&self, retirement: Retirement, volume: &mut dyn Volume) -> End {
         let recorded = match mutants::follows(OldRule::LossForgotten) {
             true => Ok(()),
-            // The file's existence is enough, and a full disk has room for a rename.
-            false => volume
-                .write(File::Retired, &to_json(&retirement))
-                .or_else(|_| volume.rename(File::Starts, File::Retired)),
+            false => volume.write(File::Retired, &to_json(&retirement)),
         };
         if let Err(error) = recorded {
             tracing::error!(%error, "could not record that this member must never vote again");

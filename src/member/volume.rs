@@ -51,9 +51,8 @@ pub trait Volume {
     fn space(&self) -> Space;
     /// Returns `None` if the file does not exist.
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure>;
+    /// [`File::Retired`] is created even on a full disk, but may then be empty.
     fn write(&mut self, file: File, content: &[u8]) -> Result<(), Failure>;
-    /// Needs no free space.
-    fn rename(&mut self, from: File, to: File) -> Result<(), Failure>;
     fn remove(&mut self, file: File) -> Result<(), Failure>;
 
     /// Moves the data aside as the copy `number`, in place of any copy with that number.

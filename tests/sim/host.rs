@@ -99,7 +99,7 @@ impl World {
                 let mut volume = self.mounted(id);
                 let end = life.retire(retirement, &mut volume);
                 let member = volume.member;
-                member.facts.is_retired |= !member.has_crashed() && !member.store_disk.is_full;
+                member.facts.is_retired |= !member.has_crashed();
                 return self.end(id, end);
             }
             None if now_us < process.next_poll_us => return,

@@ -122,21 +122,16 @@ impl Volume for Mounted<'_> {
     }
 
     fn write(&mut self, file: File, content: &[u8]) -> Result<(), Failure> {
-        self.expect_room()?;
+        let content = match self.expect_room() {
+            Err(_) if file == File::Retired => &[],
+            room => room.map(|()| content)?,
+        };
         self.perform(|member| {
             member.files.insert(file, content.to_vec());
             member.facts.is_retired |= file == File::Retired;
             if file == File::Joining {
                 member.used_ids += std::mem::take(&mut member.has_drawn_id) as u64;
             }
-        })
-    }
-
-    fn rename(&mut self, from: File, to: File) -> Result<(), Failure> {
-        let content = self.read(from)?.ok_or("no such file".to_owned())?;
-        self.perform(|member| {
-            member.files.remove(&from);
-            member.files.insert(to, content);
         })
     }
 

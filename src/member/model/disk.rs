@@ -200,10 +200,6 @@ impl Volume for Mounted<'_> {
         Ok(())
     }
 
-    fn rename(&mut self, _: File, _: File) -> Result<(), Failure> {
-        unreachable!("small files always fit")
-    }
-
     fn remove(&mut self, file: File) -> Result<(), Failure> {
         assert_eq!(file, File::Joining);
         self.change(|disk| disk.joining_file = None);

@@ -57,10 +57,6 @@ impl Volume for Directory<'_> {
         Ok(self.files.write(file, content)?)
     }
 
-    fn rename(&mut self, from: File, to: File) -> Result<(), Failure> {
-        Ok(self.files.rename(from, to)?)
-    }
-
     fn remove(&mut self, file: File) -> Result<(), Failure> {
         Ok(self.files.remove(file)?)
     }

@@ -34,6 +34,8 @@ use std::path::{Path, PathBuf};
 pub const FORMAT: u32 = 2;
 
 const FORMAT_HEAD: &str = "ringd data directory";
+/// The name of the log's file `format` after its member has retired.
+pub(super) const RETIRED_FORMAT: &str = "format.retired";
 
 /// Why a data directory cannot be used. Each message is one line that names the directory and the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -300,7 +302,7 @@ impl Paths {
         // form may be started with the other.
         let (own, of_etcd) = (root.join("wal"), member.join("wal"));
         let wal_dir = match wal_dir {
-            None if !own.exists() && of_etcd.join("format").exists() => Some(of_etcd.as_path()),
+            None if !own.exists() && log_format(&of_etcd).exists() => Some(of_etcd.as_path()),
             Some(dir) if dir == of_etcd && own.exists() => None,
             wal_dir => wal_dir,
         };
@@ -314,6 +316,11 @@ impl Paths {
             root,
             member,
         }
+    }
+
+    /// Whether the log belongs to a member that must never vote again.
+    pub fn is_retired(&self) -> bool {
+        self.root.exists() && log_format(&self.wal).ends_with(RETIRED_FORMAT)
     }
 
     fn unusable(&self, path: &Path) -> impl FnOnce(io::Error) -> DataDirError + use<> {
@@ -368,7 +375,7 @@ impl Paths {
             return Err(DataDirError::Etcd { dir: dir(), found });
         }
         // An adoption that was interrupted in its last step leaves both etcd's and ringd's log there.
-        match first_etcd_log(&self.wal).filter(|_| !self.wal.join("format").exists()) {
+        match first_etcd_log(&self.wal).filter(|_| !log_format(&self.wal).exists()) {
             Some(found) => Err(DataDirError::EtcdLog { dir: self.wal.clone(), found }),
             None => Ok(()),
         }
@@ -471,7 +478,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
             }
             _ => return Err(self.damaged(&store, "the file is missing".to_owned())),
         }
-        let log_format = self.wal.join("format");
+        let log_format = log_format(&self.wal);
         match std::fs::read_to_string(&log_format) {
             Ok(text) => match parse_format(&text) {
                 Some((FORMAT, of_log)) if of_log == identity => Ok(()),
@@ -508,6 +515,12 @@ To restore from the data directory of a stopped member, or from a copy of all of
             what: what.to_owned(),
         }
     }
+}
+
+/// The file with the identity of the log in `wal`. `format` wins, because the other one may be left from a former member.
+fn log_format(wal: &Path) -> PathBuf {
+    let (usual, retired) = (wal.join("format"), wal.join(RETIRED_FORMAT));
+    if !usual.exists() && retired.exists() { retired } else { usual }
 }
 
 fn first_etcd_log(dir: &Path) -> Option<PathBuf> {

@@ -7,6 +7,7 @@
 //! <data-dir>/member/aside-2/       the second, and so on
 //! <data-dir>/member/aside-store-1  a replaced store that may have been right, and so on
 //! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
+//! <wal>/format.retired             the log's `format`, once the member has retired
 //! <wal-dir>/starts                 with --wal-dir, this file is here
 //! ```
 
@@ -16,7 +17,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::data_dir::{Paths, remove_tree};
+use super::data_dir::{Paths, RETIRED_FORMAT, remove_tree};
 use super::{files, segments};
 use crate::member::volume::{Contents, File, Space};
 
@@ -47,21 +48,32 @@ impl MemberFiles {
     pub fn read(&self, file: File) -> Result<Option<Vec<u8>>, String> {
         use io::ErrorKind::{NotADirectory, NotFound};
         match std::fs::read(self.path(file)) {
-            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => Ok(None),
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory) => {
+                Ok((file == File::Retired && self.0.is_retired()).then(Vec::new))
+            }
             read => read.map(Some).map_err(at(&self.path(file))),
         }
     }
 
     pub fn write(&self, file: File, content: &[u8]) -> Result<(), String> {
-        files::replace_durably(&self.path(file), content).map_err(at(&self.path(file)))
+        // The rename needs no free space, and stops the releases that do not know the file.
+        let is_renamed =
+            file == File::Retired && self.rename_in_log("format", RETIRED_FORMAT).is_ok();
+        match files::replace_durably(&self.path(file), content) {
+            Err(error) if !is_renamed => Err(at(&self.path(file))(error)),
+            _ => Ok(()),
+        }
     }
 
-    pub fn rename(&self, from: File, to: File) -> Result<(), String> {
-        let to = self.path(to);
-        files::rename(&self.path(from), &to).and_then(|()| sync_parent(&to)).map_err(at(&to))
+    fn rename_in_log(&self, from: &str, to: &str) -> io::Result<()> {
+        let wal = &self.0.wal;
+        files::rename(&wal.join(from), &wal.join(to)).and_then(|()| files::sync_dir(wal))
     }
 
     pub fn remove(&self, file: File) -> Result<(), String> {
+        if file == File::Retired && self.0.is_retired() {
+            self.rename_in_log(RETIRED_FORMAT, "format").map_err(at(&self.0.wal))?;
+        }
         let path = self.path(file);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(at(&path)(error)),
@@ -160,7 +172,7 @@ fn move_log(from: &Path, to: &Path) -> io::Result<()> {
         return Ok(());
     }
     files::create_dir_durably(to)?;
-    let small = ["format", STARTS].map(Into::into);
+    let small = ["format", RETIRED_FORMAT, STARTS].map(Into::into);
     for name in small.into_iter().chain(names).filter(|name| from.join(name).exists()) {
         files::rename(&from.join(&name), &to.join(&name))?;
     }

@@ -200,6 +200,26 @@ fn rolled_back_member_never_votes_again() {
         cluster.wait_for_line(2, "must never vote again");
         assert_eq!(cluster.wait_end(2).code(), Some(1));
     }
+    if let Some(old) = crate::upgrade::binary_or_skip("a retired member under 0.3.0", "b46aeed") {
+        cluster.members[2].own_binary = Some(old);
+        cluster.launch(2);
+        cluster.wait_for_line(2, "it does not contain this member's log");
+        assert_eq!(cluster.wait_end(2).code(), Some(1));
+        cluster.members[2].own_binary = None;
+    }
+    // A full disk has no room for this file.
+    std::fs::remove_file(dir.join("member/ringd/retired")).expect("removed");
+    cluster.launch(2);
+    cluster.wait_for_line(2, "must never vote again");
+    assert_eq!(cluster.wait_end(2).code(), Some(1));
+
+    output(ringd().arg("check").arg(&dir)).expect("the data can be read");
+    for flags in [&["--force-new-cluster".to_owned()][..], &[]] {
+        cluster.members[2].own_args = flags.to_vec();
+        cluster.run(2);
+        eventually("a write", || ctl(&cluster, 2, "put b 1").ok());
+        stop(&mut cluster, 2);
+    }
 }
 
 #[test]
