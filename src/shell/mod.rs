@@ -174,6 +174,9 @@ fn serve(
         false if extensions.self_managed.is_some() => None,
         false => Some(join::initial_membership(config, &tls.peer_client_config(), true)?),
     };
+    if life.may_be_repaired(&directory) {
+        directory.files.ensure_store_file();
+    }
     let data_dir =
         DataDir::open(&config.data_dir, config.wal_dir.as_deref(), store_file::initial_store)
             .map_err(|error| {

@@ -81,6 +81,14 @@ impl MemberFiles {
         }
     }
 
+    /// Puts an empty file in the place of a missing store, which then counts as damaged like any store that is cut short.
+    pub fn ensure_store_file(&self) {
+        if self.0.root.join("format").exists() {
+            // If this fails, opening the directory reports the missing file.
+            let _ = std::fs::File::create_new(self.0.root.join("store"));
+        }
+    }
+
     pub fn contents(&self) -> Contents {
         let number = |name: &str| match name.strip_prefix(ASIDE)? {
             "" => Some(1),

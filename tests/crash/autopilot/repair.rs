@@ -96,7 +96,10 @@ fn two_damaged_stores_are_replaced_from_the_third() {
     ctl(&cluster, 0, "put a 1").unwrap();
     (1..3).for_each(|at| stop(&mut cluster, at));
     for at in 1..3 {
-        std::fs::write(store_of(&cluster, at), [0; 8192]).expect("the store is overwritten");
+        let store = store_of(&cluster, at);
+        let damaged =
+            if at == 1 { std::fs::write(store, [0; 8192]) } else { std::fs::remove_file(store) };
+        damaged.expect("the store is overwritten or deleted");
         cluster.launch(at);
     }
     (1..3).for_each(|at| wait_for_new_store(&cluster, at, "a member without a store"));
