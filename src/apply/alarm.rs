@@ -7,6 +7,7 @@ use crate::store::{Corruption, Store};
 use super::state::META;
 
 pub(super) const PREFIX: &[u8] = b"alarm/";
+pub(super) const DIFFERED: &[u8] = b"differed";
 /// The value of the record of a CORRUPT alarm that only a failed checksum has raised. All others are empty.
 const BY_CHECKSUM: &[u8] = &[1];
 
@@ -16,6 +17,8 @@ pub struct Alarms {
     raised: Vec<AlarmMember>,
     /// The active alarms that only a failed checksum has raised.
     by_checksum: Vec<AlarmMember>,
+    /// See [`Alarms::differed_until`].
+    differed_until: Option<u64>,
 }
 
 fn record_key(member_id: u64, alarm: i32) -> Vec<u8> {
@@ -44,7 +47,9 @@ impl Alarms {
             by_checksum.extend((cursor.value()? == BY_CHECKSUM).then_some(alarm));
             more = cursor.next()?;
         }
-        Ok(Alarms { raised, by_checksum })
+        let record = store.view().get(META, DIFFERED)?;
+        let differed_until = record.and_then(|it| it.try_into().ok()).map(u64::from_be_bytes);
+        Ok(Alarms { raised, by_checksum, differed_until })
     }
 
     pub fn all(&self) -> &[AlarmMember] {
@@ -73,6 +78,11 @@ impl Alarms {
 
     pub(crate) fn is_corrupt_without_checksum(&self) -> bool {
         self.raised.iter().any(|raised| self.is_raised_without_checksum(raised.member_id))
+    }
+
+    /// The last index at which a CORRUPT alarm without a failed checksum was active, if one has ended.
+    pub(crate) fn differed_until(&self) -> Option<u64> {
+        self.differed_until
     }
 
     /// The alarms of one type, or all alarms for `NONE`.
@@ -122,6 +132,20 @@ impl Alarms {
             self.by_checksum.retain(|other| *other != member);
         }
         Ok(response)
+    }
+
+    /// Like [`Alarms::deactivate`], and records the end of a difference. `applied` is the index of the previous entry.
+    pub(super) fn deactivate_after(
+        &mut self,
+        store: &mut Store,
+        &AlarmRequest { member_id, alarm, .. }: &AlarmRequest,
+        applied: u64,
+    ) -> Result<AlarmResponse, Corruption> {
+        if alarm == AlarmType::Corrupt as i32 && self.is_raised_without_checksum(member_id) {
+            store.put(META, DIFFERED, &applied.to_be_bytes(), false)?;
+            self.differed_until = Some(applied);
+        }
+        self.deactivate(store, member_id, alarm)
     }
 
     pub fn deactivate(

@@ -690,7 +690,7 @@ impl Applier {
                 self.alarms.activate_because(&mut self.store, request, is_checksum)
             }
             AlarmAction::Deactivate => {
-                self.alarms.deactivate(&mut self.store, request.member_id, request.alarm)
+                self.alarms.deactivate_after(&mut self.store, request, self.applied_index - 1)
             }
         }
         .map_err(MvccError::from)?;

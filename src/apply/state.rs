@@ -23,6 +23,7 @@
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "starts"                 the latest start of each member, JSON (starts.rs)
 //!             "terms"                  where the latest terms begin, JSON (terms.rs)
+//!             "differed"               the last index with a CORRUPT alarm that no checksum has raised, u64 BE
 //!             "alarm/" ++ member BE ++ alarm BE    1 if only a failed checksum has raised it, else empty
 //!             "auth/enabled"           1 or 0, one byte; absent until auth is first enabled
 //!             "auth/revision"          u64 BE; absent before the first change (default 1)
@@ -139,8 +140,8 @@ pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
         || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD, super::history::PARENT]
             .contains(&key)
-            // Earlier releases do not keep these two.
-            && ![super::starts::RECORD, super::terms::RECORD].contains(&key)
+            // Earlier releases do not keep these.
+            && ![super::starts::RECORD, super::terms::RECORD, super::alarm::DIFFERED].contains(&key)
             && !key.starts_with(b"mvcc/"))
 }
 
@@ -271,6 +272,7 @@ pub(super) fn forget_cluster(store: &mut Store) -> Result<(), Corruption> {
         super::spec::RECORD,
         super::starts::RECORD,
         super::terms::RECORD,
+        super::alarm::DIFFERED,
     ]);
     all.chain(keys.iter().map(Vec::as_slice)).try_for_each(|key| store.delete(META, key).map(drop))
 }

@@ -1,17 +1,15 @@
 //! `ringd repair` on members that differ although all their checksums hold.
 
 use std::io::Write;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
 
 use ringd::proto::etcdserverpb as pb;
 use ringd::store::{MemoryDisk, Store, Tree};
 
-use crate::block_on;
 use crate::client::Client;
 use crate::cluster::Cluster;
-use crate::server::{Kind, TIMEOUT};
+use crate::server::Kind;
+use crate::{block_on, eventually};
 
 const KEY_INDEX: Tree = Tree(0);
 const REVISIONS: Tree = Tree(1);
@@ -218,31 +216,46 @@ fn repair_gives_the_majority_the_data_of_one_member_and_then_ends_the_alarm() {
     expect(&cluster, &format!("repair {root}"), 0, &[]);
 }
 
+/// Restores the latest state of a backup, and returns whether its store contains `text`.
+fn backup_has(cluster: &Cluster, url: &str, text: &str) -> bool {
+    let dir = tempfile::TempDir::new().expect("a temporary directory");
+    let data = dir.path().join("restored");
+    ringd(cluster, &format!("backup restore {url} --data-dir {}", data.display()), "");
+    let store = std::fs::read(data.join("member/ringd/store")).unwrap_or_default();
+    memchr::memmem::find(&store, text.as_bytes()).is_some()
+}
+
 #[test]
-fn backup_gets_a_new_snapshot_after_a_repair() {
-    let archive = tempfile::TempDir::new().expect("a temporary directory");
-    let cluster =
-        filled_with(&[&format!("--ringd-backup-url=file://{}", archive.path().display())]);
-    let wait_for_snapshots = |count: usize| {
-        let children = |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten();
-        let begun = Instant::now();
-        loop {
-            let timelines = children(archive.path().join("v1"));
-            let files = timelines.flat_map(|it| children(it.path().join("snapshots")));
-            if files.filter(|it| it.path().extension().is_some_and(|it| it == "zst")).count()
-                >= count
-            {
-                return;
+fn backup_gets_the_right_data_after_a_repair_even_if_all_members_restart() {
+    for restarts in [false, true] {
+        let archive = tempfile::TempDir::new().expect("a temporary directory");
+        let url = format!("file://{}", archive.path().display());
+        let restart_with = |cluster: &mut Cluster, flags: &[String], members: &[usize]| {
+            // An orderly stop makes a checkpoint, so that no member applies the alarm again.
+            for at in cluster.running() {
+                cluster.signal(at, libc::SIGTERM);
+                cluster.wait_end(at);
             }
-            assert!(begun.elapsed() < TIMEOUT, "the archive lacks snapshot {count}");
-            ringd(&cluster, "ctl put later 1", "");
-            std::thread::sleep(Duration::from_millis(200));
+            for at in members {
+                cluster.members[*at].own_args = flags.to_vec();
+                cluster.launch(*at);
+            }
+            members.iter().for_each(|at| cluster.wait_ready(*at));
+        };
+        let (mut cluster, backs_up) = (filled(), [format!("--ringd-backup-url={url}")]);
+        let [a, b, c] = names(&cluster);
+        (0..2).for_each(|at| falsify(&mut cluster, at, "secret77", "forged77"));
+        restart_with(&mut cluster, &backs_up, &[0, 1]);
+        eventually("a wrong backup", || backup_has(&cluster, &url, "forged77").then_some(()));
+
+        // Without the flag, no member can take the new snapshot before the restart.
+        restart_with(&mut cluster, if restarts { &[] } else { &backs_up }, &[0, 1, 2]);
+        raise_corrupt(&cluster, 2);
+        ringd(&cluster, &format!("repair {a} --from {c} --yes --wait 60s"), "");
+        expect(&cluster, &format!("repair {b} --from {c} --yes --wait 60s"), 0, &["Disarmed"]);
+        if restarts {
+            restart_with(&mut cluster, &backs_up, &[0, 1, 2]);
         }
-    };
-    wait_for_snapshots(1);
-    // The first snapshot is that of the leader, so it would have the leader's wrong data.
-    let (names, leader) = (names(&cluster), block_on(cluster.leader()));
-    let (wrong, right) = (&names[leader], &names[(leader + 1) % 3]);
-    expect(&cluster, &format!("repair {wrong} --from {right} --yes --wait 60s"), 0, &[]);
-    wait_for_snapshots(2);
+        eventually("a right backup", || backup_has(&cluster, &url, "secret77").then_some(()));
+    }
 }

@@ -247,7 +247,8 @@ impl Backup {
                 let is_old =
                     node.unix_ms().saturating_sub(base.ms) >= self.settings.snapshot_interval_ms();
                 let since_base = base.at.index..node.applier.applied_index();
-                self.distrusted_to.is_some_and(|index| since_base.contains(&index))
+                let distrusted_to = self.distrusted_to.max(node.applier.alarms.differed_until());
+                distrusted_to.is_some_and(|index| since_base.contains(&index))
                     || (is_old && upload.uploaded.index > base.at.index)
                     || *bytes > (REPLAY_FACTOR * base.bytes).max(REPLAY_BYTES_MIN)
                     // The newest state must not depend on a key that was replaced.
