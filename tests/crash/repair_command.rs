@@ -96,11 +96,15 @@ fn falsify(cluster: &mut Cluster, at: usize, old: &str, new: &str) {
 }
 
 pub fn raise_corrupt(cluster: &Cluster, at: usize) {
+    raise(cluster, at, pb::AlarmType::Corrupt.into());
+}
+
+fn raise(cluster: &Cluster, at: usize, alarm: i32) {
     block_on(async {
         let request = pb::AlarmRequest {
             action: pb::alarm_request::AlarmAction::Activate.into(),
             member_id: cluster.id(at).await,
-            alarm: pb::AlarmType::Corrupt.into(),
+            alarm,
         };
         let client = Client::connect(cluster.members[0].client).await;
         let response = client.call("/etcdserverpb.Maintenance/Alarm", &request).await;
@@ -117,6 +121,9 @@ fn repair_shows_differences_and_changes_nothing_without_a_confirmation() {
     let mut cluster = filled();
     let [a, b, c] = names(&cluster);
     expect(&cluster, "repair", 0, &[&format!("have the same data: {a}, {b}, {c}\n")]);
+
+    raise(&cluster, 1, 4);
+    expect(&cluster, "repair", 0, &[&format!("{b} has raised the alarm of type 4")]);
 
     expect(&cluster, "ctl put key10 newer", 0, &[]);
     falsify(&mut cluster, 1, "secret10", "forged10");

@@ -11,7 +11,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::autopilot::REPAIRS_ALARM;
+use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::node::limits::{
@@ -81,6 +81,8 @@ pub(in crate::node) struct Replacement {
     is_enabled: bool,
     is_done: bool,
     free_disk_bytes: Option<u64>,
+    /// Whether a snapshot from Raft has displaced a store that may have been right, and no alarm says so yet.
+    has_unreported_aside: bool,
     /// Set while this member needs a new store.
     need: Option<Need>,
 }
@@ -206,6 +208,25 @@ impl Node {
         self.has_store() && applied > 0 && (is_too_old || self.may_differ(source))
     }
 
+    /// Records that a snapshot from Raft is about to displace a store that is kept. A person must look at that store.
+    pub(in crate::node) fn note_store_aside(&mut self) {
+        tracing::error!(
+            remedy = "compare member/aside-store-N in the data directory with the cluster, and disarm the alarm",
+            "a snapshot replaces a store that may have data which the cluster lacks; raising the alarm of type 4"
+        );
+        self.integrity.replacement.has_unreported_aside = true;
+        // The proposal leaves before the store is replaced, because this process may end with that.
+        self.report_store_aside();
+    }
+
+    fn report_store_aside(&mut self) {
+        if !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty() {
+            self.integrity.replacement.has_unreported_aside = false;
+        } else {
+            self.raise_warning_alarm(SPLIT_ALARM);
+        }
+    }
+
     /// Whether a new store is in place, so that the member must start again.
     pub(crate) fn has_replaced_store(&self) -> bool {
         self.integrity.replacement.is_done
@@ -237,6 +258,9 @@ impl Node {
 
     /// Asks for a store, watches the transfer, and turns to another source if it fails. Runs once per heartbeat.
     pub(in crate::node) fn continue_replacement(&mut self) {
+        if self.integrity.replacement.has_unreported_aside {
+            self.report_store_aside();
+        }
         if self.is_replacing_file() {
             return self.note_progress();
         }

@@ -467,6 +467,9 @@ impl Node {
                 incoming.discard();
             }
         }
+        if is_wanted && keeps_old_store {
+            self.note_store_aside();
+        }
     }
 
     /// The next file operation for the incoming snapshot.

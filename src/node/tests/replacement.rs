@@ -383,6 +383,9 @@ fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
         });
         assert_eq!(kept_at.is_some(), is_kept, "with {terms} terms");
         assert!(kept_at.is_none_or(|index| index >= applied), "the file has all entries");
+        net.run(8_000);
+        let alarms = net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms;
+        assert_eq!(alarms.iter().any(|it| it.member_id == follower), is_kept, "with {terms} terms");
     }
 }
 

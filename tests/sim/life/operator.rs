@@ -3,7 +3,7 @@
 use prost::Message;
 use ringd::apply::envelope::Kind;
 use ringd::autopilot::{Report, Resize};
-use ringd::internals;
+use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{self, Change, Cluster};
 use ringd::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use ringd::raft::NodeId;
@@ -61,7 +61,7 @@ impl World {
             None => {}
         }
         if self.is_healed {
-            self.disarm(AlarmType::Nospace);
+            self.disarm(AlarmType::Nospace as i32);
         }
         if self.is_healed && self.params.faulty_us + UNATTENDED_US <= self.now_us {
             self.attend();
@@ -136,8 +136,12 @@ impl World {
         let wrong =
             self.members.values_mut().find(|it| !it.is_stray && it.facts.is_wrong && can_run(it));
         match (wrong, source) {
+            // A member has set a store aside while the members differed.
+            (None, _) if !is_alarmed && !self.life.injected.may_have_forked => {
+                self.disarm(SPLIT_ALARM)
+            }
             _ if !is_alarmed => {}
-            (None, _) => self.disarm(AlarmType::Corrupt),
+            (None, _) => self.disarm(AlarmType::Corrupt as i32),
             (Some(wrong), Some(source)) if may_repair => {
                 let process = wrong.process.as_mut().filter(|it| !it.is_asked_to_replace);
                 if let Some(process) = process {
@@ -150,10 +154,10 @@ impl World {
         }
     }
 
-    fn disarm(&mut self, alarm: AlarmType) {
+    fn disarm(&mut self, alarm: i32) {
         let Some(id) = self.leading_host() else { return };
         let node = self.process(id).server.node_mut();
-        for raised in node.applier.alarms.get(alarm as i32).alarms {
+        for raised in node.applier.alarms.get(alarm).alarms {
             let (action, member_id, alarm) =
                 (AlarmAction::Deactivate as i32, raised.member_id, raised.alarm);
             let _ = node

@@ -9,6 +9,7 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use super::{Context, Ended, failure};
+use crate::autopilot::SPLIT_ALARM;
 use crate::client::Method;
 use crate::ctl::args::{self, Repair};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -51,6 +52,7 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
     }
     let mut comparison = compare_all(&mut members);
     out::print(comparison.text(&members));
+    mention_other_data(&mut context, &members)?;
     match target {
         Some(target) => {
             let source = choose_source(&members, &comparison, target, source)?;
@@ -70,6 +72,20 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
 
 fn compare_all(members: &mut [Member]) -> Comparison {
     compare(members, (0..members.len()).collect(), Extent::Everything)
+}
+
+/// Names the members that have raised the alarm for data that the comparison cannot see.
+fn mention_other_data(context: &mut Context, members: &[Member]) -> Result<(), Failure> {
+    let list = pb::AlarmRequest { alarm: SPLIT_ALARM, ..Default::default() };
+    for raised in context.call::<pb::AlarmResponse>(Method::Alarm, &list)?.alarms {
+        let member = members.iter().find(|it| it.listed.id == raised.member_id);
+        let name = member.map_or_else(|| format!("{:x}", raised.member_id), |it| it.name.clone());
+        out::print(format!(
+            "{name} has raised the alarm of type 4: it has set a store aside, or refuses a member with other data.\n\
+             That data was not compared, and may be the right one. The log of {name} says where it is.\n"
+        ));
+    }
+    Ok(())
 }
 
 /// Finds the member with this name or hexadecimal ID.
