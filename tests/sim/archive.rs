@@ -292,6 +292,7 @@ impl World {
         let alarms = applier.alarms.all().iter().map(|raised| (raised.member_id, raised.alarm));
         let found = Summary {
             members: wanted.members,
+            warnings: wanted.warnings,
             ..Summary::new(at, leases, alarms, [], applier.level)
         };
         let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };

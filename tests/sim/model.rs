@@ -593,6 +593,8 @@ pub struct Summary {
     pub at: At,
     pub leases: Digest,
     pub alarms: Digest,
+    /// The alarms that etcd does not know. They concern members, so a backup leaves them out.
+    pub warnings: Digest,
     pub members: Digest,
     pub level: u16,
 }
@@ -612,8 +614,11 @@ impl Summary {
         };
         let digest_alarm =
             |digest: Digest, (member, alarm): (u64, i32)| digest.word(member).word(alarm as u64);
+        let (warnings, alarms): (Vec<_>, Vec<_>) =
+            alarms.into_iter().partition(|(_, alarm)| *alarm > 2);
         Summary {
             at,
+            warnings: warnings.into_iter().fold(Digest::EMPTY, digest_alarm),
             leases: leases.into_iter().fold(Digest::EMPTY, |digest, id| digest.word(id as u64)),
             alarms: alarms.into_iter().fold(Digest::EMPTY, digest_alarm),
             members: members.into_iter().fold(Digest::EMPTY, digest_member),
