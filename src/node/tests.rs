@@ -24,6 +24,7 @@ mod periodic_checks;
 mod quorum;
 mod replacement;
 mod rot;
+mod self_managed;
 mod slow_disks;
 mod users;
 

@@ -51,3 +51,20 @@ fn failed_save_is_repeated() {
     }
     assert_eq!(poll(&mut net, old), [0; 0]);
 }
+
+#[test]
+fn log_keeps_a_dropped_write_until_it_is_saved() {
+    let (mut net, old, id) = replace_a_write(1);
+    let leader = net.leader();
+    for _ in 0..40 {
+        (0..10).for_each(|_| _ = net.put(leader, "k", &"x".repeat(2_500)));
+        net.run(50);
+    }
+    super::disasters::checkpoint(&mut net, old);
+    net.run(500);
+    assert_eq!(net.node(old).snapshot_counts().received, 0);
+    net.stop(old);
+    net.start(old);
+    net.settle();
+    assert_eq!(poll(&mut net, old), [id]);
+}
