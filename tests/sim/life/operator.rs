@@ -243,7 +243,12 @@ impl World {
         let hosts = self.wanted_hosts();
         let is_growing = size > self.life.size;
         if !is_growing {
-            let ids: Vec<u64> = self.members.values().map(|member| member.facts.id).collect();
+            // A waiting process may be in the member list already.
+            let id_of = |it: &Member| {
+                it.waiting.as_ref().map_or(it.facts.id, |waiting| waiting.1.request().0.id)
+            };
+            let ids: Vec<u64> =
+                self.members.values().flat_map(|it| [it.facts.id, id_of(it)]).collect();
             self.life.injected.unwanted.extend(ids);
         }
         // An empty process with the size 1 cannot tell a hidden cluster from none, so the manual demands the command.
