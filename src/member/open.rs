@@ -38,16 +38,7 @@ impl Life {
         let (mut node, wait_ms) = match &self.cause {
             Some(Cause::StoreDamaged { damage, .. }) => {
                 let damaged = Failure { kind: Kind::Store, line: damage.clone() };
-                let outline = read_checked(volume, File::Outline).ok().flatten();
-                let options = applier_options(settings, false);
-                let open =
-                    |outline: Vec<u8>| node::open_outline(&outline, options, moment.now_ms).ok();
-                let applier = outline.and_then(open).ok_or_else(|| damaged.clone())?;
-                // An outline that does not fit the log is no further damage.
-                recover(settings, applier, data, moment).map_err(|failure| match failure.kind {
-                    Kind::Environment => failure,
-                    Kind::Store | Kind::Log | Kind::Refused => damaged,
-                })?
+                recover_on_outline(settings, volume, data, moment)?.ok_or(damaged)?
             }
             _ => {
                 recover(settings, open_store(settings, volume, data, moment.now_ms)?, data, moment)?
@@ -64,6 +55,10 @@ impl Life {
             volume.remove(File::Starts)?;
             volume.remove(File::Retired)?;
         }
+        if let Some(outline) = node.first_outline() {
+            // A member must start on a full disk.
+            let _ = volume.write(File::NextOutline, &with_checksum(outline));
+        }
         let chain = record_start(&node, volume, moment.random)?;
         node.set_start(chain, settings.peer_urls.clone());
         let serving = Serving::new(self.clone(), volume);
@@ -74,6 +69,25 @@ impl Life {
 fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
     let Settings { lease_ttl_min_s, level_max, .. } = *settings;
     apply::Options { lease_ttl_min_s, joins, level_max }
+}
+
+/// Returns `None` if no outline fits the log. That is no further damage.
+fn recover_on_outline(
+    settings: &Settings,
+    volume: &dyn Volume,
+    data: &mut dyn Data,
+    moment: Moment,
+) -> Result<Option<(Node, u64)>, Failure> {
+    for file in [File::Outline, File::NextOutline] {
+        let Ok(Some(outline)) = read_checked(volume, file) else { continue };
+        let options = applier_options(settings, false);
+        let Ok(applier) = node::open_outline(&outline, options, moment.now_ms) else { continue };
+        match recover(settings, applier, data, moment) {
+            Err(Failure { kind: Kind::Store | Kind::Log | Kind::Refused, .. }) => {}
+            result => return result.map(Some),
+        }
+    }
+    Ok(None)
 }
 
 fn open_store(

@@ -59,7 +59,8 @@ pub struct Serving {
     saved_peers: Option<KnownPeers>,
     /// The content of the write of [`File::Peers`] in progress.
     saving_peers: Option<KnownPeers>,
-    is_saving_dropped: bool,
+    /// The file of the write in progress.
+    saving: Option<File>,
     /// When the last round ended, and the leader at its beginning.
     last_round: Option<(u64, Option<NodeId>)>,
 }
@@ -70,7 +71,7 @@ impl Serving {
             has_asked_to_join: life.has_asked_to_join(volume),
             saved_peers: read_json(volume, File::Peers),
             saving_peers: None,
-            is_saving_dropped: false,
+            saving: None,
             last_round: None,
             life,
         }
@@ -126,6 +127,15 @@ impl Serving {
     /// Returns a file that has to be written. The driver must call [`Serving::written`] before it asks again.
     pub fn next_write(&mut self, node: &mut Node, free_bytes: u64) -> Option<Save> {
         node.set_free_disk_bytes(free_bytes);
+        self.due_write(node).inspect(|save| self.saving = Some(save.file))
+    }
+
+    fn due_write(&mut self, node: &mut Node) -> Option<Save> {
+        // This comes first, because a snapshot waits for it, and other writes may fail again and again.
+        if let Some(outline) = node.poll_next_outline() {
+            let content = Content::Whole(with_checksum(outline));
+            return Some(Save { file: File::NextOutline, content });
+        }
         let urls = node.peers().flat_map(|(_, urls)| urls).cloned().collect();
         let Metadata { cluster_id: cluster, member_id: id } = node.metadata();
         // After a crash, the store may lack the history's ID until a leader has confirmed the log.
@@ -139,7 +149,6 @@ impl Serving {
             return Some(Save { file: File::Peers, content });
         }
         if let Some(entries) = node.poll_dropped() {
-            self.is_saving_dropped = true;
             return Some(Save { file: File::Dropped, content: Content::Dropped(entries) });
         }
         let content = Content::Whole(with_checksum(node.poll_outline()?));
@@ -148,11 +157,12 @@ impl Serving {
 
     /// Reports the end of a write. A failed one, as on a full disk, is repeated later.
     pub fn written(&mut self, node: &mut Node, is_durable: bool) {
-        match self.saving_peers.take() {
-            Some(peers) if is_durable => self.saved_peers = Some(peers),
-            Some(_) => {}
-            None if std::mem::take(&mut self.is_saving_dropped) => node.dropped_saved(is_durable),
-            None => node.outline_saved(is_durable),
+        match self.saving.take() {
+            Some(File::Peers) if is_durable => self.saved_peers = self.saving_peers.take(),
+            Some(File::Dropped) => node.dropped_saved(is_durable),
+            Some(File::Outline) => node.outline_saved(is_durable),
+            Some(File::NextOutline) => node.next_outline_saved(),
+            _ => {}
         }
     }
 

@@ -19,6 +19,8 @@ pub enum File {
     Peers,
     /// What the member needs to run without its store.
     Outline,
+    /// The outline for the time between a restart of the log and the next write of `Outline`.
+    NextOutline,
     /// The tokens of the latest starts.
     Starts,
     /// Exists if the member must never vote again.

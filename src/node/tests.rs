@@ -68,6 +68,7 @@ struct Fixture {
     /// Whether the member may replace its store. The fixture then saves outlines and lets the scrubber run.
     replaces_store: bool,
     outline: Option<Vec<u8>>,
+    next_outline: Option<Vec<u8>>,
 }
 
 const MEMBER: u64 = 7;
@@ -100,6 +101,7 @@ impl Fixture {
             compresses: false,
             replaces_store: false,
             outline: None,
+            next_outline: None,
         }
     }
 

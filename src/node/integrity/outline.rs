@@ -3,6 +3,9 @@
 //! An outline is of use only while the log continues from it. So it is saved only when its last entry is durable in the
 //! log, and the log keeps the later entries until there is a newer outline. On a full disk, or if saving fails, the log
 //! is released all the same. Recovery then finds a gap, and refuses the outline.
+//!
+//! A snapshot from Raft restarts the log, and so does a start with a checkpoint that is ahead of the log. The *next
+//! outline* is saved before that. It is that of the new store, and fits the log from the restart on.
 
 use crate::apply::{self, Applier};
 use crate::node::limits::SAVE_RETRY_MS;
@@ -19,6 +22,17 @@ pub(in crate::node) struct Outlines {
     /// The index of the outline that the driver is saving.
     saving: Option<u64>,
     retry_ms: u64,
+    /// Whether the driver saves next outlines.
+    is_polled: bool,
+    next: Option<NextOutline>,
+}
+
+/// The outline of the incoming snapshot with this index.
+enum NextOutline {
+    Taken(u64, Vec<u8>),
+    Saving(u64),
+    /// It is durable, or could not be saved.
+    Done(u64),
 }
 
 impl Outlines {
@@ -75,6 +89,44 @@ impl Node {
                 outlines.retry_ms = self.now_ms + SAVE_RETRY_MS;
                 self.report_damage(corruption);
             }
+        }
+    }
+
+    /// The next outline for a member that has just been opened.
+    pub(crate) fn first_outline(&self) -> Option<Vec<u8>> {
+        let is_possible = self.has_store() && self.applier.applied_index() > 0;
+        is_possible.then(|| self.applier.outline().ok())?
+    }
+
+    /// Whether the complete snapshot must wait, because its outline is not saved yet.
+    pub(in crate::node) fn waits_for_next_outline(&mut self) -> bool {
+        let applier = self.snapshots.incoming.as_ref().and_then(|it| it.applier.as_ref());
+        let outlines = &mut self.integrity.outlines;
+        let Some(applier) = applier.filter(|_| outlines.is_polled) else { return false };
+        let index = applier.applied_index();
+        match outlines.next {
+            Some(NextOutline::Done(done)) if done == index => return false,
+            Some(NextOutline::Taken(taken, _)) if taken == index => {}
+            Some(NextOutline::Saving(_)) => {}
+            _ => outlines.next = applier.outline().ok().map(|it| NextOutline::Taken(index, it)),
+        }
+        outlines.next.is_some()
+    }
+
+    /// Returns a next outline to save, if one is due. The driver must then call [`Node::next_outline_saved`].
+    pub(crate) fn poll_next_outline(&mut self) -> Option<Vec<u8>> {
+        let outlines = &mut self.integrity.outlines;
+        outlines.is_polled = true;
+        let taken = outlines.next.take_if(|next| matches!(next, NextOutline::Taken(..)));
+        let Some(NextOutline::Taken(index, outline)) = taken else { return None };
+        outlines.next = Some(NextOutline::Saving(index));
+        Some(outline)
+    }
+
+    /// Lets the snapshot go on, also after a failure: the member needs it more than the outline.
+    pub(crate) fn next_outline_saved(&mut self) {
+        if let Some(NextOutline::Saving(index)) = self.integrity.outlines.next {
+            self.integrity.outlines.next = Some(NextOutline::Done(index));
         }
     }
 

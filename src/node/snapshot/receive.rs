@@ -70,7 +70,7 @@ pub struct Incoming {
     /// The store that is being built from the snapshot. Once it is durable, it moves into `applier`.
     store: Option<Store>,
     /// The state machine that was opened on the received store. Set once that store is durable.
-    applier: Option<Applier>,
+    pub applier: Option<Applier>,
     stage: Stage,
     /// Number of disk operations in flight on the file that receives the snapshot.
     ops_out: usize,
@@ -435,6 +435,7 @@ impl Node {
         let lacks_checkpoint = keeps_old_store
             && !self.needs_store()
             && self.applier.store.durable_mark() < self.applier.store.committed_mark();
+        let lacks_outline = durable.is_some() && self.waits_for_next_outline();
         let Some(incoming) = self.snapshots.incoming.as_mut().filter(|i| i.stage == Stage::Durable)
         else {
             return;
@@ -447,6 +448,9 @@ impl Node {
         if lacks_checkpoint {
             // Only the file is set aside, so it must have all applied entries.
             self.background.checkpoint.request_run();
+            return;
+        }
+        if lacks_outline {
             return;
         }
         let (from, transfer, meta) = (incoming.from, incoming.number, incoming.meta.clone());

@@ -19,6 +19,10 @@ impl Fixture {
             self.outline = Some(outline);
             self.node().outline_saved(true);
         }
+        if let Some(outline) = self.node().poll_next_outline() {
+            self.next_outline = Some(outline);
+            self.node().next_outline_saved();
+        }
     }
 }
 
@@ -474,6 +478,28 @@ fn outline_is_refused_if_the_log_does_not_continue_from_it() {
     net.fixture(follower).disks.log.files.clear();
     let result = start_without_store(&mut net, follower);
     assert!(matches!(result, Err(OpenError::LogBehindStore { .. })));
+}
+
+#[test]
+fn some_outline_fits_the_log_at_each_step_of_a_snapshot() {
+    for steps in 0..6 {
+        let (mut net, leader, follower, _) = cluster();
+        net.isolate(follower);
+        net.run(11_000);
+        fill(&mut net, leader, 60);
+        checkpoint(&mut net, leader);
+        net.heal();
+        let old = net.fixture(follower).outline.clone();
+        net.until("the next outline", |net| net.fixture(follower).next_outline.is_some());
+        assert_eq!(net.node(follower).snapshot_counts().received, 0);
+        (0..steps).for_each(|_| net.step());
+        let outlines = [old, net.fixture(follower).next_outline.clone()];
+        let fits = outlines.into_iter().any(|outline| {
+            net.fixture(follower).outline = outline;
+            start_without_store(&mut net, follower).is_ok()
+        });
+        assert!(fits, "after {steps} steps");
+    }
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The files with which a process joins a cluster, and the data that it sets aside.
 //!
 //! ```text
-//! <data-dir>/member/joining        see `member::volume::File`, also for the next five
-//! <data-dir>/member/ringd/peers, outline, starts, retired, dropped
+//! <data-dir>/member/joining        see `member::volume::File`, also for the next six
+//! <data-dir>/member/ringd/peers, outline, outline-next, starts, retired, dropped
 //! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
 //! <data-dir>/member/aside-2/       the second, and so on
 //! <data-dir>/member/aside-store-1  a replaced store that may have been right, and so on
@@ -37,6 +37,7 @@ impl MemberFiles {
             File::Joining => self.0.member.join("joining"),
             File::Peers => self.0.root.join("peers"),
             File::Outline => self.0.root.join("outline"),
+            File::NextOutline => self.0.root.join("outline-next"),
             // Votes and acknowledgements are in the log, so a rollback of its volume must take the starts along.
             File::Starts if self.0.wal_is_separate => self.0.wal.join(STARTS),
             File::Starts => self.0.root.join(STARTS),
