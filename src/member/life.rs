@@ -128,11 +128,13 @@ impl Life {
         let is_under_way = joining.is_some_and(|joining| joining.former.is_some());
         let is_joining = is_under_way || (self.settings.is_self_managed() && !is_restore);
         Ok(match self.cause.clone() {
-            // The configuration file may name another directory by now.
-            Some(Cause::StoreReplaced | Cause::StoreDamaged { .. }) if !contents.has_data => {
+            // A person may have emptied the directory, or edited the configuration. The old flags must not found a cluster.
+            Some(Cause::StoreReplaced | Cause::StoreDamaged { .. } | Cause::ReadAgain { .. })
+                if !contents.has_data =>
+            {
                 let dir = &self.settings.data_dir;
                 return Err(End::Failed(format!(
-                    "this member has restarted for a repair, but {dir} has no data; has its configuration changed?"
+                    "this member has restarted for a repair, but {dir} has no data; if you have emptied it or changed the configuration, check the flags and start the member again"
                 )));
             }
             Some(Cause::Suspended { damage, waited_ms }) => {

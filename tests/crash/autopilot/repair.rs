@@ -149,6 +149,20 @@ fn member_with_a_damaged_log_is_suspended_and_resumes_when_the_log_verifies() {
 }
 
 #[test]
+fn suspended_member_exits_if_its_directory_is_emptied() {
+    let mut cluster = start(&[]);
+    stop(&mut cluster, 2);
+    rot_log(&cluster.data_dir(2).join("member/ringd/wal"));
+    cluster.launch(2);
+    cluster.wait_for_line(2, "this member is suspended");
+    let root = cluster.data_dir(2).join("member/ringd");
+    std::fs::rename(&root, cluster.data_dir(2).join("moved")).expect("moved");
+    cluster.wait_for_line(2, "has no data");
+    assert_eq!(cluster.wait_end(2).code(), Some(1));
+    assert!(!root.exists(), "it has created new data");
+}
+
+#[test]
 fn no_member_is_replaced_and_the_alarm_stays_while_members_differ() {
     let mut managed = Managed::start(3, 3);
     let (members, old) = (member_list(&managed.cluster, 0), block_on(managed.cluster.id(2)));
