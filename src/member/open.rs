@@ -44,6 +44,9 @@ impl Life {
                 recover(settings, open_store(settings, volume, data, moment.now_ms)?, data, moment)?
             }
         };
+        if !settings.force_new_cluster {
+            expect_whole_log(&node, volume, data)?;
+        }
         configure(&mut node, settings);
         let id = node.metadata().member_id;
         if read_json::<Joining>(volume, File::Joining).is_none_or(|joining| joining.id == id) {
@@ -179,6 +182,16 @@ fn recover(
     let log = wal::Writer::new(settings.wal, log);
     let node = Node::new(applier, log, recovered, options, now_ms);
     Ok((node.map_err(|error| Failure::at(&name, &error))?, wait_ms))
+}
+
+/// Fails if the newest segments of the log are gone. The member would vote without knowing what it has acknowledged.
+fn expect_whole_log(node: &Node, volume: &dyn Volume, data: &dyn Data) -> Result<(), Failure> {
+    let written = read_json::<KnownPeers>(volume, File::Peers).map_or(0, |known| known.segment);
+    if written <= node.durable_segment() {
+        return Ok(());
+    }
+    let line = format!("{}: {} is missing or empty", data.names().1, wal::SegmentId(written));
+    Err(Failure { kind: Kind::Log, line })
 }
 
 fn configure(node: &mut Node, settings: &Settings) {

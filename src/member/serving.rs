@@ -143,7 +143,7 @@ impl Serving {
             0 => self.saved_peers.as_ref().map_or(0, |saved| saved.history),
             history => history,
         };
-        let peers = KnownPeers { cluster, id, history, urls };
+        let peers = KnownPeers { cluster, id, history, urls, segment: node.durable_segment() };
         if self.saved_peers.as_ref().map_or(!peers.urls.is_empty(), |saved| *saved != peers) {
             let content = Content::Whole(to_json(self.saving_peers.insert(peers)));
             return Some(Save { file: File::Peers, content });

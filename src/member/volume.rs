@@ -15,7 +15,7 @@ use crate::store::Store;
 pub enum File {
     /// The ID with which the process asks to join. It is durably gone before a member runs with that ID.
     Joining,
-    /// The IDs and the other members' URLs, for when the store cannot be read.
+    /// The IDs and the other members' URLs, for when the store cannot be read, and the log's newest segment.
     Peers,
     /// What the member needs to run without its store.
     Outline,
@@ -89,6 +89,9 @@ pub struct KnownPeers {
     pub id: u64,
     pub history: u64,
     pub urls: Vec<String>,
+    /// A segment of the log that has been written. The log itself cannot show that its newest files are gone.
+    #[serde(default)]
+    pub segment: u64,
 }
 
 /// The content of [`File::Joining`].

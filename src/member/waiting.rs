@@ -280,7 +280,7 @@ fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String>
 }
 
 fn begin_joining(name: &str, reason: &Reason, volume: &mut dyn Volume) -> Result<Joining, Failure> {
-    let KnownPeers { cluster, id, history, urls } =
+    let KnownPeers { cluster, id, history, urls, .. } =
         read_json(volume, File::Peers).unwrap_or_default();
     // An ID from an interrupted attempt may be in the member list by now, unless its member has been created.
     let earlier = read_json::<Joining>(volume, File::Joining);

@@ -41,6 +41,8 @@ pub(super) struct Log {
     written_commit: LogIndex,
     /// The last commit index that is durable in the WAL.
     pub durable_commit: LogIndex,
+    /// The newest segment with a durable batch; 0 if there is none.
+    durable_segment: u64,
     pub space: LogSpace,
     pub read_back: ReadBack,
     pub consumers: Consumers,
@@ -50,6 +52,7 @@ pub(super) struct Log {
 impl Log {
     pub fn new(writer: wal::Writer, commit: LogIndex, dropped: Dropped) -> Log {
         Log {
+            durable_segment: newest_segment(&writer),
             writer,
             commit_delay: CommitDelay::default(),
             compression: Compression::default(),
@@ -82,6 +85,10 @@ impl Log {
     }
 }
 
+fn newest_segment(writer: &wal::Writer) -> u64 {
+    writer.segments().last().map_or(0, |info| info.segment.0)
+}
+
 /// A log batch that is not durable yet, and that Raft is waiting for.
 pub(super) struct PendingBatch {
     batch: wal::BatchSeq,
@@ -91,6 +98,10 @@ pub(super) struct PendingBatch {
 }
 
 impl Node {
+    pub(crate) fn durable_segment(&self) -> u64 {
+        self.log.durable_segment
+    }
+
     /// Appends Raft's new entries and hard state to the log. Raft is told when they are durable.
     pub(super) fn write_persist(&mut self, persist: Persist) {
         let mut batch = None;
@@ -221,6 +232,8 @@ impl Node {
             self.adapt_log_compression(took_us, now_us);
         }
         let Some(durable) = self.log.writer.op_done(op) else { return };
+        // No segment is begun while a write is in flight.
+        self.log.durable_segment = newest_segment(&self.log.writer);
         while let Some(written) =
             self.log.pending_batches.pop_front_if(|first| first.batch <= durable)
         {

@@ -149,6 +149,23 @@ fn member_with_a_damaged_log_is_suspended_and_resumes_when_the_log_verifies() {
 }
 
 #[test]
+fn member_whose_log_files_were_deleted_is_suspended_until_they_are_back() {
+    let mut cluster = start(&[]);
+    let root = cluster.data_dir(2).join("member/ringd");
+    eventually("the segment is recorded", || {
+        let peers: Value = serde_json::from_slice(&std::fs::read(root.join("peers")).ok()?).ok()?;
+        (peers["segment"] != 0).then_some(())
+    });
+    stop(&mut cluster, 2);
+    let (log, moved) = (root.join("wal/0000000000000001.log"), cluster.data_dir(2).join("moved"));
+    std::fs::rename(&log, &moved).expect("moved");
+    cluster.launch(2);
+    cluster.wait_for_line(2, "0000000000000001.log is missing");
+    std::fs::rename(&moved, &log).expect("moved back");
+    wait_for_voters(&cluster, &[0, 1, 2]);
+}
+
+#[test]
 fn suspended_member_exits_if_its_directory_is_emptied() {
     let mut cluster = start(&[]);
     stop(&mut cluster, 2);
