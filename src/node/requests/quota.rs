@@ -27,8 +27,7 @@ impl Node {
         let member_id = self.options.metadata.member_id;
         let raised = self.applier.alarms.raised_by(member_id, AlarmType::Nospace);
         // A member that has no data yet must not stop the writes of the others.
-        let is_empty = !self.has_store()
-            || (self.applier.applied_index() == 0 && self.integrity.repairs.is_enabled);
+        let is_empty = !self.has_store() || self.applier.applied_index() == 0;
         if is_empty && !mutants::follows(OldRule::RoomNotChecked) {
             return;
         }

@@ -543,7 +543,7 @@ impl Node {
         self.yield_disk_space();
         self.reject_snapshot();
         // Data that was set aside may fill the disk of a new member. That must not stop the writes of the others.
-        let is_new = self.applier.applied_index() == 0 && self.integrity.repairs.is_enabled;
+        let is_new = self.applier.applied_index() == 0;
         if is_new || (is_requested && !mutants::follows(OldRule::RoomNotChecked)) {
             tracing::warn!("the disk has no space for the data of the cluster; trying again");
         } else {
