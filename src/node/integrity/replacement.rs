@@ -200,12 +200,12 @@ impl Node {
     }
 
     /// Whether this member's store may have data that the member `source` lacks: members differ, or the source has
-    /// forgotten the terms that would show a fork.
+    /// forgotten the terms that would show a fork. Even a store that does not open may have such data.
     pub(in crate::node) fn may_have_more_than(&self, source: NodeId) -> bool {
         let (applied, terms) = (self.applier.applied_index(), self.applier.terms());
         let is_too_old =
             self.status_of(source).is_some_and(|it| terms.is_forgotten_by(applied, &it.terms));
-        self.has_store() && applied > 0 && (is_too_old || self.may_differ(source))
+        applied > 0 && (is_too_old || self.may_differ(source))
     }
 
     /// Records that a snapshot from Raft is about to displace a store that is kept. A person must look at that store.

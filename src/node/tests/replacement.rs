@@ -358,7 +358,12 @@ fn members_may_change_during_a_replacement() {
 
 #[test]
 fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
-    for (is_corrupt, terms, is_kept) in [(false, 3, false), (true, 0, true), (false, 70, true)] {
+    for (is_corrupt, terms, has_store, is_kept) in [
+        (false, 3, true, false),
+        (true, 0, true, true),
+        (false, 70, true, true),
+        (true, 0, false, true),
+    ] {
         let (mut net, leader, follower, other) = cluster();
         net.put_now(leader, "in no checkpoint", "v");
         net.settle();
@@ -374,6 +379,9 @@ fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
             alarm(&mut net, leader, AlarmAction::Activate, follower);
         }
         checkpoint(&mut net, leader);
+        if !has_store {
+            start_without_store(&mut net, follower).unwrap();
+        }
         net.heal();
         let mut kept_at = None;
         net.until("a snapshot", |net| {
@@ -386,7 +394,10 @@ fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
             node.snapshot_counts().received == 1
         });
         assert_eq!(kept_at.is_some(), is_kept, "with {terms} terms");
-        assert!(kept_at.is_none_or(|index| index >= applied), "the file has all entries");
+        assert!(
+            !has_store || kept_at.is_none_or(|index| index >= applied),
+            "the file has all entries"
+        );
         net.run(8_000);
         let alarms = net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms;
         assert_eq!(alarms.iter().any(|it| it.member_id == follower), is_kept, "with {terms} terms");
