@@ -221,6 +221,17 @@ fn repair_gives_the_majority_the_data_of_one_member_and_then_ends_the_alarm() {
     expect(&cluster, &format!("ctl put written again {root}"), 0, &[]);
     expect(&cluster, &format!("ctl get key77 {root}"), 0, &["secret77"]);
     expect(&cluster, &format!("repair {root}"), 0, &[]);
+
+    let (aside, restored) =
+        (cluster.data_dir(0).join("member/aside-store-1"), cluster.data_dir(0).join("restored"));
+    expect(
+        &cluster,
+        &format!("snapshot restore {} --data-dir {}", aside.display(), restored.display()),
+        0,
+        &[],
+    );
+    let store = std::fs::read(restored.join("member/ringd/store")).unwrap();
+    assert!(memchr::memmem::find(&store, b"forged77").is_some(), "the replaced data can be read");
 }
 
 /// Restores the latest state of a backup, and returns whether its store contains `text`.

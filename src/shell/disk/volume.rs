@@ -5,7 +5,7 @@
 //! <data-dir>/member/ringd/peers, outline, outline-next, starts, retired, dropped
 //! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
 //! <data-dir>/member/aside-2/       the second, and so on
-//! <data-dir>/member/aside-store-1  a replaced store that may have been right, and so on
+//! <data-dir>/member/aside-store-1/ a replaced store that may have been right, with an empty log; and so on
 //! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
 //! <wal>/format.retired             the log's `format`, once the member has retired
 //! <wal-dir>/starts                 with --wal-dir, this file is here
@@ -192,13 +192,21 @@ fn at(path: &Path) -> impl Fn(io::Error) -> String + use<'_> {
     move |error| format!("{}: {error}", path.display())
 }
 
-/// Gives the store file at `store` a second name, so that it outlives its replacement.
+/// Links the store file at `store` into a data directory of its own, so that it outlives its replacement and the offline
+/// commands can read it. That directory has an empty log, and counts as retired.
 pub fn keep_store(store: &Path) -> io::Result<()> {
     let member = store.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
     let mut names = (1..).map(|number| member.join(format!("{ASIDE}-store-{number}")));
     let path = names.find(|path| !path.exists()).expect("there are always more names");
     tracing::warn!(path = %path.display(), "setting the old store aside");
-    std::fs::hard_link(store, &path).and_then(|()| files::sync_dir(member))
+    let (root, format) =
+        (path.join("member/ringd"), std::fs::read(store.with_file_name("format"))?);
+    files::create_dir_durably(&root.join("wal"))?;
+    files::write_synced(&path.join("member/lock"), b"")?;
+    files::write_synced(&root.join("wal").join(RETIRED_FORMAT), &format)?;
+    files::write_synced(&root.join("format"), &format)?;
+    std::fs::hard_link(store, root.join("store"))?;
+    [root.join("wal"), root, path.join("member")].iter().try_for_each(|dir| files::sync_dir(dir))
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {
