@@ -7,6 +7,8 @@ use super::{Former, Report, Resize, Spec, join_names, name_order};
 use crate::membership::{Change, Cluster, Member};
 use crate::mutants::{self, OldRule};
 
+const MEMBERS_DIFFER: &str = "no member is replaced while members differ, and none is added or removed; run `ringd repair`, and disarm CORRUPT";
+
 /// The health of one member as the leader sees it. The leader has one too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health<'a> {
@@ -56,6 +58,16 @@ pub(crate) enum Step {
     Wait(String),
 }
 
+impl Step {
+    /// While members differ, a member that leaves may be the only right one, and a new one copies the leader.
+    fn changes_members(&self) -> bool {
+        !matches!(
+            self,
+            Step::Store(_) | Step::Change(Change::UpdatePeerUrls { .. }) | Step::Wait(_)
+        )
+    }
+}
+
 impl<'a> Situation<'a> {
     /// Returns `None` if the cluster is as it should be.
     pub fn next_step(&self) -> Option<Step> {
@@ -75,7 +87,10 @@ impl<'a> Situation<'a> {
         // A rule that has to wait must not hold up the later ones.
         let (waits, steps): (Vec<Step>, Vec<Step>) =
             rules.iter().filter_map(|rule| rule(self)).partition(|it| matches!(it, Step::Wait(_)));
-        steps.into_iter().chain(waits).next()
+        let is_held = |step: &Step| self.members_differ && step.changes_members();
+        let (held, steps): (Vec<Step>, Vec<Step>) = steps.into_iter().partition(is_held);
+        let decision = held.first().map(|_| Step::Wait(MEMBERS_DIFFER.to_owned()));
+        steps.into_iter().chain(decision).chain(waits).next()
     }
 
     fn voters(&self) -> impl Iterator<Item = &Health<'a>> {
@@ -117,13 +132,6 @@ impl<'a> Situation<'a> {
         member.peer_urls.iter().any(|url| self.reached.contains(&(url, joiner.id)))
     }
 
-    /// While members differ, the one that would be replaced may be the only right one.
-    fn wait_for_decision(&self) -> Option<Step> {
-        let obstacle =
-            "no member is replaced while members differ; run `ringd repair`, and disarm CORRUPT";
-        self.members_differ.then(|| Step::Wait(obstacle.to_owned()))
-    }
-
     /// Removes a damaged member. The repair is stored first, so that the member can come back.
     fn repair(&self) -> Option<Step> {
         let has_left = |it: &Health| {
@@ -141,9 +149,6 @@ impl<'a> Situation<'a> {
             self.members.iter().filter(is_allowed).filter(|it| it.is_damaged || has_left(it));
         let damaged = damaged.find(|it| self.can_spare(it))?;
         let Member { id, name, .. } = damaged.member;
-        if let Some(wait) = self.wait_for_decision() {
-            return Some(wait);
-        }
         if *id == self.leader.id || self.spec.repair_of(*id).is_some() {
             return Some(self.remove(damaged));
         }
@@ -212,7 +217,7 @@ impl<'a> Situation<'a> {
         };
         let mut lost = self.members.iter().filter(|it| !it.is_running).filter(is_replaced);
         let lost = lost.find(|it| self.can_spare(it))?;
-        Some(self.wait_for_decision().unwrap_or_else(|| self.remove(lost)))
+        Some(self.remove(lost))
     }
 
     fn update_address(&self) -> Option<Step> {

@@ -144,6 +144,16 @@ fn step(
     down: &[u64],
     waiting: &[Report],
 ) -> Option<Step> {
+    step_while(false, (cluster, spec), size, down, waiting)
+}
+
+fn step_while(
+    members_differ: bool,
+    (cluster, spec): (&Cluster, &Spec),
+    size: usize,
+    down: &[u64],
+    waiting: &[Report],
+) -> Option<Step> {
     let health = |member: &'_ Member| !down.contains(&member.id);
     let members = cluster.members().map(|member| Health {
         member,
@@ -165,7 +175,7 @@ fn step(
         waiting,
         reached,
         begins_repairs: true,
-        members_differ: false,
+        members_differ,
         resize: None,
         unix_ms: 0,
     }
@@ -188,6 +198,21 @@ fn only_a_silent_member_with_the_same_name_is_replaced() {
     );
     let at_its_address = Report { peer_urls: member(3).peer_urls, ..empty(4, 3, &[]) };
     assert_eq!(step(&cluster, &spec, 3, &[3], &[at_its_address]), None, "it may only be stopped");
+}
+
+#[test]
+fn no_member_is_added_promoted_or_removed_while_members_differ() {
+    let learner = Member { is_learner: true, ..member(4) };
+    let three = Cluster::restore(9, (1..=3).map(member));
+    let four = Cluster::restore(9, (1..=3).map(member).chain([learner]));
+    for (cluster, size, waiting) in
+        [(&three, 5, vec![empty(4, 5, &[])]), (&four, 5, Vec::new()), (&three, 1, Vec::new())]
+    {
+        let spec = Spec { size, ..Spec::default() };
+        let next = |differ| step_while(differ, (cluster, &spec), size, &[], &waiting);
+        assert!(matches!(next(false), Some(Step::Change(_))), "{:?}", next(false));
+        assert!(matches!(next(true), Some(Step::Wait(_))), "{:?}", next(true));
+    }
 }
 
 #[test]
