@@ -85,6 +85,7 @@ impl World {
         self.life.injected.lost.extend(damaged);
         if !self.params.is_managed() {
             self.begin_repair_by_hand();
+            self.disarm_after_repair_by_hand();
         } else if !may_repair && !self.life.injected.may_be_stopped {
             let lost = &self.life.injected.lost;
             let broken =
@@ -93,6 +94,15 @@ impl World {
         }
         if self.life.injected.has_diverged {
             self.decide_difference(may_repair);
+        }
+    }
+
+    /// The manual asks for this after a member with a damaged page was replaced by hand.
+    fn disarm_after_repair_by_hand(&mut self) {
+        let (injected, removed) = (&self.life.injected, &self.life.removed);
+        let ids: Vec<u64> = injected.unwanted.intersection(removed).copied().collect();
+        if !injected.has_diverged {
+            self.disarm_where(AlarmType::Corrupt as i32, |id| ids.contains(&id));
         }
     }
 
@@ -155,9 +165,14 @@ impl World {
     }
 
     fn disarm(&mut self, alarm: i32) {
+        self.disarm_where(alarm, |_| true);
+    }
+
+    fn disarm_where(&mut self, alarm: i32, is_meant: impl Fn(u64) -> bool) {
         let Some(id) = self.leading_host() else { return };
         let node = self.process(id).server.node_mut();
-        for raised in node.applier.alarms.get(alarm).alarms {
+        let raised = node.applier.alarms.get(alarm).alarms;
+        for raised in raised.into_iter().filter(|it| is_meant(it.member_id)) {
             let (action, member_id, alarm) =
                 (AlarmAction::Deactivate as i32, raised.member_id, raised.alarm);
             let _ = node
