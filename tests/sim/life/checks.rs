@@ -198,9 +198,9 @@ impl World {
 
     /// Whether the snapshots of a diverged leader have reached every other member.
     fn has_only_wrong_data(&self) -> bool {
-        self.members
-            .values()
-            .all(|it| it.is_stray || it.facts.is_wrong || !self.is_sound(it.facts.id))
+        self.members.values().all(|it| {
+            it.is_stray || !it.has_data || it.facts.is_wrong || !self.is_sound(it.facts.id)
+        })
     }
 
     fn retire_non_members_of_leader(&mut self) {
