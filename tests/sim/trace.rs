@@ -45,11 +45,14 @@ pub struct Trace {
     pub events: u64,
     kept: VecDeque<Event>,
     landmarks: VecDeque<Event>,
+    kept_max: usize,
 }
 
 impl Trace {
     pub fn new() -> Trace {
-        Trace { hash: Digest::EMPTY, events: 0, kept: VecDeque::new(), landmarks: VecDeque::new() }
+        let (kept, landmarks) = Default::default();
+        let kept_max = crate::runs::setting("SIM_EVENTS").unwrap_or(KEPT);
+        Trace { hash: Digest::EMPTY, events: 0, kept, landmarks, kept_max }
     }
 
     /// Adds an event that happened on `member` to the run's hash and to the list of recent events.
@@ -71,7 +74,7 @@ impl Trace {
             What::Stop => hash.word(3),
             What::Heal => hash.word(4),
         };
-        if self.kept.len() == KEPT {
+        if self.kept.len() >= self.kept_max {
             self.kept.pop_front();
         }
         self.kept.push_back((now_us, member, what));
