@@ -12,6 +12,8 @@ const SLOT_MS: u64 = 100;
 const MARKS_MAX: usize = 1 << 16;
 /// A follower that has not heard from a leader for this long may have missed entries.
 const SILENCE_MS: u64 = 1_500;
+/// A follower is behind if it applies an entry this long after it has heard that the leader has.
+const LAG_MS: u64 = 500;
 /// After any sign that it was behind, a follower distrusts its times for this long.
 const DOUBT_MS: u64 = 2_000;
 
@@ -23,6 +25,8 @@ pub(super) struct Marks {
     /// When this member last heard from a leader, and until when it may be catching up, by the monotonic clock.
     heard_ms: Option<u64>,
     behind_until_ms: u64,
+    /// An index that the leader has applied and this member has not, and since when this member knows that.
+    lacked: Option<(u64, u64)>,
 }
 
 impl Marks {
@@ -39,6 +43,22 @@ impl Marks {
             self.behind_until_ms = now_ms + DOUBT_MS;
         }
         self.heard_ms = Some(now_ms);
+    }
+
+    /// Notes how far the leader has applied. Heartbeats do not tell a follower that gets no entries that it lags.
+    pub fn heard_applied(&mut self, of_leader: u64, own: u64, now_ms: u64) {
+        self.lacked = self
+            .lacked
+            .filter(|(index, _)| *index > own)
+            .or((of_leader > own).then_some((of_leader, now_ms)));
+    }
+
+    /// Notes that this member has applied the entries up to `own`.
+    pub fn applied(&mut self, own: u64, now_ms: u64) {
+        if self.lacked.is_some_and(|(_, since_ms)| now_ms > since_ms + LAG_MS) {
+            self.behind_until_ms = now_ms + DOUBT_MS;
+        }
+        self.lacked.take_if(|(index, _)| *index <= own);
     }
 
     fn is_silent(&self, now_ms: u64) -> bool {
@@ -90,5 +110,24 @@ impl Marks {
     /// Forgets the marks up to `index`, which the archive has.
     pub fn drop_to(&mut self, index: u64) {
         while self.marks.pop_front_if(|mark| mark.index <= index).is_some() {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::LogIndex;
+
+    #[test]
+    fn follower_that_gets_only_heartbeats_knows_that_its_times_are_late() {
+        for (applied_ms, is_late) in [(5_100, false), (8_000, true)] {
+            let mut marks = Marks::default();
+            for now_ms in (0..=applied_ms).step_by(100) {
+                marks.heard(&Body::Heartbeat { commit: LogIndex(3), round: 0 }, now_ms);
+                marks.heard_applied(if now_ms < 5_000 { 3 } else { 9 }, 3, now_ms);
+            }
+            marks.applied(9, applied_ms);
+            assert_eq!(marks.may_be_behind(applied_ms), is_late);
+        }
     }
 }

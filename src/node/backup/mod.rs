@@ -328,6 +328,7 @@ impl Node {
     pub(super) fn mark_backup_time(&mut self, (term, last): (Term, LogIndex), bytes: usize) {
         let (unix_ms, is_own) = (self.unix_ms(), self.raft.is_leader() && self.raft.term() == term);
         if let Some(backup) = &mut self.backup {
+            backup.marks.applied(self.applier.applied_index(), self.now_ms);
             let is_late = !is_own && backup.marks.may_be_behind(self.now_ms);
             backup.marks.add(last.0, unix_ms, is_late, &self.applier);
             backup.unlisted_bytes += bytes as u64;
@@ -337,6 +338,12 @@ impl Node {
     pub(super) fn show_to_backup(&mut self, message: &raft::Body) {
         if let Some(backup) = &mut self.backup {
             backup.marks.heard(message, self.now_ms);
+        }
+    }
+
+    pub(super) fn show_leader_to_backup(&mut self, applied: u64) {
+        if let Some(backup) = &mut self.backup {
+            backup.marks.heard_applied(applied, self.applier.applied_index(), self.now_ms);
         }
     }
 

@@ -185,6 +185,7 @@ impl Node {
     }
 
     pub(in crate::node) fn send_checksum(&mut self, leader: NodeId, from: u64, to: u64) {
+        self.show_leader_to_backup(to);
         if !self.has_store() {
             return;
         }
