@@ -93,7 +93,7 @@ impl World {
 
     fn check_removal(&self, id: u64) -> Check {
         let injected = &self.life.injected;
-        if injected.unwanted.contains(&id) || injected.may_have_forked {
+        if injected.unwanted.contains(&id) || injected.is_shrinking || injected.may_have_forked {
             return Ok(());
         }
         let host = self.members.values().find(|member| member.facts.id == id && !member.is_stray);

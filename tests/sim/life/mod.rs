@@ -113,7 +113,9 @@ pub struct Injected {
     may_be_stopped: bool,
     has_diverged: bool,
     has_lost_everything: bool,
-    /// The members that the operator has removed, or has asked the cluster to do without.
+    /// Whether the operator waits for the cluster to remove members.
+    is_shrinking: bool,
+    /// The members that the operator has removed.
     unwanted: BTreeSet<u64>,
 }
 

@@ -257,15 +257,7 @@ impl World {
         }
         let hosts = self.wanted_hosts();
         let is_growing = size > self.life.size;
-        if !is_growing {
-            // A waiting process may be in the member list already.
-            let id_of = |it: &Member| {
-                it.waiting.as_ref().map_or(it.facts.id, |waiting| waiting.1.request().0.id)
-            };
-            let ids: Vec<u64> =
-                self.members.values().flat_map(|it| [it.facts.id, id_of(it)]).collect();
-            self.life.injected.unwanted.extend(ids);
-        }
+        self.life.injected.is_shrinking = !is_growing;
         // An empty process with the size 1 cannot tell a hidden cluster from none, so the manual demands the command.
         if size == 1 || self.life_params().grows_from_one || self.disasters.one_in(2) {
             let old = hosts.iter().map(|id| self.members[id].name.clone());
@@ -310,6 +302,7 @@ impl World {
             self.members.values().filter(|it| !is_kept(it)).map(|it| it.id).collect();
         left.into_iter().for_each(|id| self.retire(id));
         (self.life.size, self.life.task) = (resize.size, None);
+        self.life.injected.is_shrinking = false;
         for member in self.members.values_mut().filter(|member| !member.knows_only_itself) {
             member.size = resize.size;
         }
