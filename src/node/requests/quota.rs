@@ -26,9 +26,9 @@ impl Node {
     pub(in crate::node) fn raise_nospace(&mut self) {
         let member_id = self.options.metadata.member_id;
         let raised = self.applier.alarms.raised_by(member_id, AlarmType::Nospace);
-        // A member that has no data yet must not stop the writes of the others.
-        let is_empty = !self.has_store() || self.applier.applied_index() == 0;
-        if is_empty && !mutants::follows(OldRule::RoomNotChecked) {
+        // A member that has no data or no vote yet must not stop the writes of the others.
+        let is_new = !self.has_store() || self.applier.applied_index() == 0 || self.is_learner();
+        if is_new && !mutants::follows(OldRule::RoomNotChecked) {
             return;
         }
         // This runs for each write above the quota. One proposal per request timeout is enough.

@@ -514,11 +514,15 @@ fn some_outline_fits_the_log_at_each_step_of_a_snapshot() {
 }
 
 #[test]
-fn new_member_without_room_for_its_first_snapshot_raises_no_alarm() {
+fn learner_with_a_full_disk_raises_no_alarm() {
     let (mut net, leader, ..) = cluster();
     net.change(leader, Change::Add(newcomer(4, true))).unwrap();
     net.join(4);
     until_receiving(&mut net, 4);
+    net.node(4).handle_full_disk();
+    net.run(2_000);
+    assert_eq!(net.node(leader).applier.alarms.all(), []);
+    net.until("a state", |net| net.node(4).is_ready());
     net.node(4).handle_full_disk();
     net.run(2_000);
     assert_eq!(net.node(leader).applier.alarms.all(), []);
