@@ -44,6 +44,8 @@ pub struct Contents {
 pub struct Space {
     pub free: u64,
     pub store: u64,
+    /// The free space for the log, if it is on another file system.
+    pub log_free: Option<u64>,
 }
 
 /// A member's data directory and backup. Each change is durable when its call returns. A crash may come between any two

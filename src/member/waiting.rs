@@ -260,9 +260,14 @@ impl Plan {
 
 /// Returns why a process must not ask for the removal of the member that it was.
 fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String> {
-    let Space { free, store } = volume.space();
-    // The old data is kept, and a new store grows in steps beyond its content.
-    let needed = store + store / 4;
+    let Space { free, store, log_free } = volume.space();
+    // The old data is kept. A new store grows in steps beyond its content, and a new log needs two segments.
+    let (store, log) = (store + store / 4, 2 * life.settings.wal.segment_bytes);
+    let (disk, free, needed) = match log_free {
+        Some(log_free) if log_free < log => ("the disk of its log", log_free, log),
+        Some(_) => ("its disk", free, store),
+        None => ("its disk", free, store + log),
+    };
     if !matches!(reason, Reason::Suspended { .. } | Reason::Retired(_)) {
         None
     } else if life.settings.repair < Repair::Members && !life.has_asked_to_join(volume) {
@@ -271,7 +276,7 @@ fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String>
         Some(format!("this member is suspended; if that lasts, {remedy}"))
     } else if free < needed && !mutants::follows(OldRule::RoomNotChecked) {
         Some(format!(
-            "this member is not replaced, because its disk has {free} free bytes and needs {needed}; make room, \
+            "this member is not replaced, because {disk} has {free} free bytes and needs {needed}; make room, \
              and start it again"
         ))
     } else {

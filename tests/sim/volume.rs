@@ -114,7 +114,11 @@ impl Volume for Mounted<'_> {
     }
 
     fn space(&self) -> Space {
-        Space { free: self.member.free_bytes(), store: self.member.store_disk.len() }
+        Space {
+            free: self.member.free_bytes(),
+            store: self.member.store_disk.len(),
+            log_free: None,
+        }
     }
 
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure> {

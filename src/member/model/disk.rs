@@ -176,7 +176,8 @@ impl Volume for Mounted<'_> {
     }
 
     fn space(&self) -> Space {
-        Space { free: if self.disk.room == Room::Enough { 900 } else { 40 }, store: 100 }
+        let free = if self.disk.room == Room::Enough { 900 << 20 } else { 40 << 20 };
+        Space { free, store: 100 << 20, log_free: None }
     }
 
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure> {

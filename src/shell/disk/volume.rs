@@ -108,7 +108,10 @@ impl MemberFiles {
     /// If the free space cannot be found out, it counts as unlimited: a full disk then fails the copy instead.
     pub fn space(&self) -> Space {
         let store = std::fs::metadata(self.0.root.join("store")).map_or(0, |it| it.len());
-        Space { free: free_bytes(&self.0.member).unwrap_or(u64::MAX), store }
+        let device = |dir: &Path| std::fs::metadata(dir).ok().map(|it| it.dev());
+        let is_apart = self.0.wal_is_separate && device(&self.0.wal) != device(&self.0.member);
+        let free = |dir: &Path| free_bytes(dir).unwrap_or(u64::MAX);
+        Space { free: free(&self.0.member), store, log_free: is_apart.then(|| free(&self.0.wal)) }
     }
 
     /// The metric for the disk space of all data that was set aside.
