@@ -1,14 +1,14 @@
 //! The files with which a process joins a cluster, and the data that it sets aside.
 //!
 //! ```text
-//! <data-dir>/member/joining        see `member::volume::File`, also for the next six
-//! <data-dir>/member/ringd/peers, outline, outline-next, starts, retired, dropped
+//! <data-dir>/member/joining        see `member::volume::File`, also for the next five
+//! <data-dir>/member/ringd/peers, outline, outline-next, retired, dropped
 //! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
 //! <data-dir>/member/aside-2/       the second, and so on
 //! <data-dir>/member/aside-store-1/ a replaced store that may have been right, with an empty log; and so on
 //! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
 //! <wal>/format.retired             the log's `format`, once the member has retired
-//! <wal-dir>/starts                 with --wal-dir, this file is here
+//! <wal>/starts                     see `member::volume::File`
 //! ```
 
 use std::io;
@@ -39,8 +39,7 @@ impl MemberFiles {
             File::Outline => self.0.root.join("outline"),
             File::NextOutline => self.0.root.join("outline-next"),
             // Votes and acknowledgements are in the log, so a rollback of its volume must take the starts along.
-            File::Starts if self.0.wal_is_separate => self.0.wal.join(STARTS),
-            File::Starts => self.0.root.join(STARTS),
+            File::Starts => self.0.wal.join(STARTS),
             File::Retired => self.0.root.join("retired"),
             File::Dropped => self.0.root.join("dropped"),
         }

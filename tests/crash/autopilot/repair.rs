@@ -297,7 +297,7 @@ fn copy_beside_its_running_original_retires_even_if_it_cannot_record_its_start()
     managed.cluster.signal(2, libc::SIGCONT);
     managed.wait_for_voters(&[0, 1, 2]);
     // This makes the write of the file fail, as a full disk does.
-    std::fs::create_dir(copy.join("member/ringd/starts.tmp")).expect("a folder");
+    std::fs::create_dir(copy.join("member/ringd/wal/starts.tmp")).expect("a folder");
     managed.cluster.members[3].own_data_dir = Some(copy);
     managed.cluster.members[3].name = "m2".to_owned();
     managed.launch(3);
