@@ -34,13 +34,21 @@ pub(crate) struct Chain {
     /// The number of the start with the first token.
     first: u64,
     tokens: Vec<u64>,
+    /// Whether the chain began in a directory in which release 0.3.0 had run.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_inherited: bool,
 }
 
 impl Chain {
+    /// The empty chain of a directory in which release 0.3.0 has run. A member is upgraded from that only once.
+    pub fn inherited() -> Chain {
+        Chain { is_inherited: true, ..Chain::default() }
+    }
+
     /// Appends `token`, and drops the starts before `stored`.
     pub fn extended(&self, token: u64, stored: Option<Start>) -> Chain {
         if self.tokens.is_empty() {
-            return Chain { origin: token, first: 0, tokens: vec![token] };
+            return Chain { origin: token, first: 0, tokens: vec![token], ..*self };
         }
         let mut chain = self.clone();
         if let Some(stored) = stored.filter(|stored| self.get(stored.number) == Some(*stored)) {
@@ -62,12 +70,13 @@ impl Chain {
         self.get(self.first.checked_add(self.tokens.len().checked_sub(1)? as u64)?)
     }
 
-    /// Whether the directory has missed the start `stored`. One of another origin was made anew, as by `ringd adopt`, and
-    /// its chain shows nothing.
+    /// Whether the directory has missed the start `stored`. One of another origin is from before the upgrade, or was made
+    /// anew, as by `ringd adopt`. In the second case its chain shows nothing.
     pub fn has_missed(&self, stored: Start) -> bool {
-        self.origin == stored.origin
-            && stored.number >= self.first
-            && self.get(stored.number) != Some(stored)
+        match self.origin == stored.origin {
+            true => stored.number >= self.first && self.get(stored.number) != Some(stored),
+            false => self.is_inherited,
+        }
     }
 }
 

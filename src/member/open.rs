@@ -58,11 +58,11 @@ impl Life {
             volume.remove(File::Starts)?;
             volume.remove(File::Retired)?;
         }
+        let chain = record_start(&node, volume, moment.random, settings.force_new_cluster)?;
         if let Some(outline) = node.first_outline() {
             // A member must start on a full disk.
             let _ = volume.write(File::NextOutline, &with_checksum(outline));
         }
-        let chain = record_start(&node, volume, moment.random)?;
         node.set_start(chain, settings.peer_urls.clone());
         let serving = Serving::new(self.clone(), volume);
         Ok(Opened { node, serving, wait_ms })
@@ -217,10 +217,19 @@ fn configure(node: &mut Node, settings: &Settings) {
 }
 
 /// Makes a token for this start durable, and returns the chain that ends with it.
-fn record_start(node: &Node, volume: &mut dyn Volume, random: u64) -> Result<Chain, Failure> {
+fn record_start(
+    node: &Node,
+    volume: &mut dyn Volume,
+    random: u64,
+    is_forced: bool,
+) -> Result<Chain, Failure> {
     let earlier = read_checked(volume, File::Starts)?;
-    let earlier: Chain =
-        earlier.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
+    let has = |file| volume.read(file).is_ok_and(|content| content.is_some());
+    // Release 0.3.0 writes only the first of these files, and the offline commands none.
+    let is_inherited =
+        has(File::Peers) && ![File::Starts, File::Outline, File::NextOutline].into_iter().any(has);
+    let empty = if is_inherited && !is_forced { Chain::inherited() } else { Chain::default() };
+    let earlier: Chain = earlier.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(empty);
     let chain = earlier.extended(random, node.applier.starts().of(node.metadata().member_id));
     match volume.write(File::Starts, &with_checksum(to_json(&chain))) {
         Ok(()) => Ok(chain),

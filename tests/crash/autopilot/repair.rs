@@ -256,6 +256,43 @@ fn rolled_back_member_never_votes_again() {
     }
 }
 
+/// Waits until the store of the first member has the latest start of the member whose log is in `log`.
+fn wait_for_stored_start(cluster: &mut Cluster, log: &Path) {
+    let starts = std::fs::read(log.join("starts")).expect("the starts are beside the log");
+    let starts: Value = serde_json::from_slice(&starts[..starts.len() - 4]).expect("JSON");
+    let token = starts["tokens"].as_array().and_then(|it| it.last()).expect("a token").to_string();
+    eventually("a peer has stored the start", || {
+        stop(cluster, 0);
+        let store = std::fs::read(store_of(cluster, 0)).expect("the store");
+        cluster.run(0);
+        std::thread::sleep(Duration::from_secs(1));
+        memchr::memmem::find(&store, token.as_bytes())
+    });
+}
+
+#[test]
+fn copy_from_before_the_upgrade_retires_without_a_leader() {
+    let Some(old) = crate::upgrade::binary_or_skip("a copy from 0.3.0", "b46aeed") else { return };
+    let mut cluster = Cluster::stopped(3, &[]);
+    let (dir, saved) = (cluster.data_dir(2).join("member"), cluster.data_dir(2).join("saved"));
+    cluster.members[2].own_binary = Some(old);
+    (0..3).for_each(|at| cluster.launch(at));
+    wait_for_voters(&cluster, &[0, 1, 2]);
+    stop(&mut cluster, 2);
+    output(Command::new("cp").arg("-a").arg(&dir).arg(&saved)).unwrap();
+    cluster.members[2].own_binary = None;
+    cluster.run(2);
+    wait_for_stored_start(&mut cluster, &dir.join("ringd/wal"));
+    stop(&mut cluster, 2);
+    cluster.run(2);
+    (0..3).for_each(|at| cluster.kill(at));
+    std::fs::remove_dir_all(&dir)
+        .and_then(|()| std::fs::rename(&saved, &dir))
+        .expect("rolled back");
+    [0, 2].into_iter().for_each(|at| cluster.launch(at));
+    cluster.wait_for_line(2, "is a copy, or was rolled back");
+}
+
 #[test]
 fn member_whose_log_directory_was_rolled_back_retires_without_a_leader() {
     let (mut cluster, dir) = (Cluster::stopped(3, &[]), TempDir::new().expect("a directory"));
@@ -268,16 +305,7 @@ fn member_whose_log_directory_was_rolled_back_retires_without_a_leader() {
     // The store goes back too, as if the member had crashed before a checkpoint. It would otherwise know the start.
     let store = std::fs::read(store_of(&cluster, 2)).expect("the store");
     cluster.run(2);
-    let starts = std::fs::read(log.join("starts")).expect("the starts are beside the log");
-    let starts: Value = serde_json::from_slice(&starts[..starts.len() - 4]).expect("JSON");
-    let token = starts["tokens"].as_array().and_then(|it| it.last()).expect("a token").to_string();
-    eventually("a peer has stored the start", || {
-        stop(&mut cluster, 0);
-        let store = std::fs::read(store_of(&cluster, 0)).expect("the store");
-        cluster.run(0);
-        std::thread::sleep(Duration::from_secs(1));
-        memchr::memmem::find(&store, token.as_bytes())
-    });
+    wait_for_stored_start(&mut cluster, &log);
     (0..3).for_each(|at| cluster.kill(at));
     std::fs::remove_dir_all(&log)
         .and_then(|()| std::fs::rename(&saved, &log))
