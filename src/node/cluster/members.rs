@@ -9,6 +9,7 @@ use smallvec::smallvec;
 
 use crate::apply::{Applier, Outcome, envelope};
 use crate::membership::{Change, ChangeError, Cluster, ProposedChange};
+use crate::node::integrity::replacement::Condition;
 use crate::node::message::Refusal;
 use crate::node::requests::proposals::{ProposeError, refusal_of};
 use crate::node::{Leadership, Node, OpenError, Output};
@@ -196,7 +197,7 @@ impl Node {
                     enough(voters + 1, started)?;
                 }
                 // The new member counts as an absent voter. So does a learner: it may be promoted.
-                if voters > 1 && self.voters_connected() < majority(voters + 1) {
+                if voters > 1 && self.voters_connected().count() < majority(voters + 1) {
                     return Err(Refusal::Unhealthy);
                 }
             }
@@ -206,10 +207,13 @@ impl Node {
             Change::Remove(id) => {
                 let named = cluster.member(*id).is_some_and(|member| !member.name.is_empty());
                 enough(voters - 1, started - usize::from(named))?;
+                // A member without a store votes, but the cluster cannot go on with only such members.
+                let counts =
+                    |it: &NodeId| it.0 == *id || self.store_condition(*it) != Condition::Missing;
                 // A member that is down may always be removed, since it is not part of the quorum.
                 let is_up = self.is_connected_since(NodeId(*id), self.now_ms);
                 // The count still includes the member to be removed, hence `<=`.
-                if is_up && self.voters_connected() <= majority(voters - 1) {
+                if is_up && self.voters_connected().filter(counts).count() <= majority(voters - 1) {
                     return Err(Refusal::Unhealthy);
                 }
             }
@@ -226,15 +230,17 @@ impl Node {
         if is_ready { Ok(()) } else { Err(Refusal::LearnerNotReady) }
     }
 
-    /// Returns how many voters, including this member, have been connected without a break for the last `HEALTH_MS`.
+    /// Returns the voters, including this member, that have been connected without a break for the last `HEALTH_MS`.
     /// Shortly after a leader change the required period is shorter: it starts one election timeout after the change.
     /// The reason is that a new leader did not hear from the other followers before its election.
-    fn voters_connected(&self) -> usize {
+    fn voters_connected(&self) -> impl Iterator<Item = NodeId> {
         // Followers do not talk to each other, so a new leader has not heard from the others before its election.
         let listens_ms = self.cluster.leadership.since_ms + self.options.election_ms;
         let since_ms = self.now_ms.saturating_sub(HEALTH_MS).max(listens_ms).min(self.now_ms);
         let voters = self.applier.cluster.voters();
-        voters.filter(|member| self.is_connected_since(NodeId(member.id), since_ms)).count()
+        voters
+            .map(|member| NodeId(member.id))
+            .filter(move |id| self.is_connected_since(*id, since_ms))
     }
 
     /// Whether adding a member is certain to fail: this member has no leader, and hears too few peers to elect one.

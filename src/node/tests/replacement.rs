@@ -529,6 +529,21 @@ fn learner_with_a_full_disk_raises_no_alarm() {
 }
 
 #[test]
+fn member_without_a_store_does_not_count_as_healthy_for_a_removal() {
+    let (mut net, leader, follower, other) = cluster();
+    start_without_store(&mut net, follower).unwrap();
+    net.node(follower).set_free_disk_bytes(0);
+    net.run(8_000);
+    assert!(net.change(leader, Change::Remove(other)).is_err());
+    net.isolate(other);
+    net.run(2_000);
+    assert!(net.change(leader, Change::Remove(follower)).is_err(), "the majority needs its vote");
+    net.heal();
+    net.run(8_000);
+    net.change(leader, Change::Remove(follower)).unwrap();
+}
+
+#[test]
 fn log_waits_for_an_outline_unless_saving_fails() {
     let (mut net, leader, follower, _) = cluster();
     net.fixture(follower).replaces_store = false;
