@@ -145,6 +145,12 @@ impl Waiting {
         self.joiner.greeted(now_ms);
     }
 
+    /// Returns why the process must end before its next round: data has appeared, as when a volume is mounted late.
+    pub fn must_end(&self, volume: &dyn Volume) -> Option<End> {
+        (self.reason == Reason::Empty && volume.contents().has_data)
+            .then_some(End::Restart(Cause::ReadAgain { waited_ms: 0 }))
+    }
+
     /// Decides from the responses of one round.
     pub fn decide(&mut self, responses: &[Response], now_ms: u64) -> Step {
         if let Some((at_ms, line)) = &self.refusal {

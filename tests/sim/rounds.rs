@@ -84,13 +84,17 @@ impl World {
 
     pub fn continue_round(&mut self, id: u64, incarnation: u64, event: RoundEvent) {
         let member = self.members.get(&id);
-        let Some(member) = member.filter(|it| it.incarnation == incarnation && it.is_running())
-        else {
+        if !member.is_some_and(|it| it.incarnation == incarnation && it.is_running()) {
             return;
-        };
+        }
         match event {
             RoundEvent::Begin => {
-                let (report, urls) = member.waiting.as_ref().expect("it waits").1.request();
+                let volume = self.mounted(id);
+                let waiting = &volume.member.waiting.as_ref().expect("it waits").1;
+                if let Some(end) = waiting.must_end(&volume) {
+                    return self.end(id, end);
+                }
+                let (report, urls) = waiting.request();
                 self.begin_round(id, Round { report, urls });
             }
             RoundEvent::Request(to, place, request) => {

@@ -32,6 +32,9 @@ pub fn run(
     let _listeners = Listeners::start(bound, tls, &shared).map_err(End::Failed)?;
     let (mut logged, mut next_log_ms) = (String::new(), 0);
     loop {
+        if let Some(end) = lock(&shared.waiting).must_end(directory) {
+            return Err(end);
+        }
         let (report, urls) = lock(&shared.waiting).request();
         let responses = client.round(&report, &urls);
         let mut step = lock(&shared.waiting).decide(&responses, clock.now_ms());

@@ -166,6 +166,24 @@ fn member_whose_log_files_were_deleted_is_suspended_until_they_are_back() {
 }
 
 #[test]
+fn members_whose_volumes_appear_late_go_on_with_their_data() {
+    let mut managed = Managed::start(3, 3);
+    let members = member_list(&managed.cluster, 0);
+    let roots = [1, 2].map(|at| managed.cluster.data_dir(at).join("member/ringd"));
+    (1..3).for_each(|at| stop(&mut managed.cluster, at));
+    roots
+        .iter()
+        .for_each(|root| std::fs::rename(root, root.with_extension("away")).expect("moved"));
+    (1..3).for_each(|at| managed.launch(at));
+    (1..3).for_each(|at| managed.wait_for_reason(at, "the majority is lost"));
+    roots
+        .iter()
+        .for_each(|root| std::fs::rename(root.with_extension("away"), root).expect("moved"));
+    managed.wait_for_voters(&[0, 1, 2]);
+    assert_eq!(member_list(&managed.cluster, 0), members);
+}
+
+#[test]
 fn suspended_member_exits_if_its_directory_is_emptied() {
     let mut cluster = start(&[]);
     stop(&mut cluster, 2);
