@@ -12,7 +12,7 @@
 //! With `InitialCorruptCheck`, a member compares its hash with its peers once before it serves clients, and exits on a
 //! mismatch. If no peer responds in time, it starts serving, because the peers may be waiting for it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message;
 
@@ -25,7 +25,7 @@ use crate::node::limits::{
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
-use crate::raft::NodeId;
+use crate::raft::{NodeId, Term};
 use crate::store::Corruption;
 
 struct Work {
@@ -67,6 +67,10 @@ pub(in crate::node) struct HashCheck {
     /// The earliest time for the next KV hash comparison outside the periodic schedule. This rate-limits such
     /// comparisons.
     next_early_ms: u64,
+    /// On the leader, after members have differed: those that have been away, and that a person could not compare.
+    absent: BTreeSet<NodeId>,
+    /// The term in which this member has begun to keep that list.
+    absent_term: Term,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -82,6 +86,8 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
+            absent: BTreeSet::new(),
+            absent_term: Term(0),
             // IDs differ between process starts, so late responses from before a restart match no round.
             last_context: first_id,
             work: VecDeque::new(),
@@ -114,6 +120,28 @@ impl Node {
     /// Whether the corruption check at startup is finished or disabled, so that this member may serve clients.
     pub(in crate::node) fn permits_serving(&self) -> bool {
         self.integrity.hash_check.initial.is_none()
+    }
+
+    /// On the leader: compares the hashes soon after a member has returned that may have missed the end of a difference.
+    pub(in crate::node) fn check_returning_members(&mut self) {
+        let Some(until) = self.applier.alarms.differed_until() else { return };
+        if !self.raft.is_leader() {
+            return;
+        }
+        let peers: Vec<NodeId> = self.peers().map(|(id, _)| id).collect();
+        let check = &mut self.integrity.hash_check;
+        // A member may have returned together with the election.
+        if std::mem::replace(&mut check.absent_term, self.raft.term()) != self.raft.term() {
+            check.expedite(self.now_ms);
+        }
+        check.absent.retain(|id| peers.contains(id));
+        for id in peers {
+            if self.raft.matched(id).is_none_or(|matched| matched.0 <= until) {
+                check.absent.insert(id);
+            } else if self.raft.is_following(id) && check.absent.remove(&id) {
+                check.expedite(self.now_ms);
+            }
+        }
     }
 
     /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
