@@ -36,6 +36,8 @@ pub(crate) struct StartStatus {
     copies: BTreeMap<u64, u64>,
     /// The members whose committed entries differ from the sender's.
     forked: BTreeSet<u64>,
+    /// Whether this process has started as the only voter, and may thus have committed entries that no peer has.
+    was_alone: bool,
     /// The starts in the sender's applied state.
     stored: Starts,
 }
@@ -45,6 +47,8 @@ pub(super) struct Copies {
     own: StartStatus,
     /// The members that say that their committed entries differ from this member's.
     refusing: BTreeSet<u64>,
+    /// Whether the alarm is due for a fork that `refusing` and the status do not show.
+    has_met_fork: bool,
     /// The member that has found this process to be a copy.
     refused_by: Option<NodeId>,
     /// The log index of this leader's last entry with starts.
@@ -53,7 +57,9 @@ pub(super) struct Copies {
 
 impl Node {
     pub(crate) fn set_start(&mut self, chain: Chain, peer_urls: Vec<String>) {
-        self.integrity.copies.own = StartStatus { chain, peer_urls, ..StartStatus::default() };
+        let was_alone = self.raft.configuration().is_sole_voter(self.raft.id());
+        self.integrity.copies.own =
+            StartStatus { chain, peer_urls, was_alone, ..StartStatus::default() };
         self.renew_status();
     }
 
@@ -70,7 +76,7 @@ impl Node {
         dialled: Option<&Status>,
     ) -> bool {
         if self.applier.cluster.member(from.0).is_none() {
-            return !self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
+            return self.admits_stranger(from, status);
         }
         // The forked side of a cluster may depend on a member that was rolled back, so that member must not retire.
         if self.is_forked_from(from, status) {
@@ -82,6 +88,24 @@ impl Node {
         if self.is_refused_process(from, status, dialled) {
             return false;
         }
+        self.heed_verdict(from, status)
+    }
+
+    /// Handles a sender that is not in the member list. It may have joined after this directory was copied.
+    fn admits_stranger(&mut self, from: NodeId, status: &Status) -> bool {
+        let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
+        if self.applier.cluster.is_removed(from.0) || mutants::follows(OldRule::CopiesAccepted) {
+            return !differs;
+        }
+        if differs || status.start.forked.contains(&self.raft.id().0) {
+            self.integrity.copies.has_met_fork = !mutants::follows(OldRule::ForksMix);
+            return false;
+        }
+        self.heed_verdict(from, status)
+    }
+
+    /// Takes what `from` says about this process. Returns false if this is a copy.
+    fn heed_verdict(&mut self, from: NodeId, status: &Status) -> bool {
         let (id, process) = (self.raft.id().0, self.status().process);
         let Copies { own, refused_by, .. } = &mut self.integrity.copies;
         if status.start.copies.get(&id) == Some(&process) {
@@ -137,6 +161,7 @@ impl Node {
             return other.is_some();
         }
         if own.copies.insert(from.0, status.process) != Some(status.process) {
+            self.integrity.copies.has_met_fork |= status.start.was_alone;
             tracing::warn!(
                 remote_peer_id = %format_args!("{:x}", from.0),
                 "refusing a process whose data directory is a copy, or was rolled back"
@@ -180,7 +205,9 @@ impl Node {
         own.second.retain(|id, _| is_member(id));
         own.forked.retain(is_member);
         refusing.retain(is_member);
-        if self.forked_members().next().is_some() {
+        self.integrity.copies.has_met_fork &=
+            self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        if self.integrity.copies.has_met_fork || self.forked_members().next().is_some() {
             self.raise_warning_alarm(SPLIT_ALARM);
         }
         let is_informed = self.applier.applied_term() == self.raft.term().0

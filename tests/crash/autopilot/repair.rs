@@ -334,6 +334,33 @@ fn member_whose_log_directory_was_rolled_back_retires_without_a_leader() {
 }
 
 #[test]
+fn copy_from_before_the_cluster_grew_raises_an_alarm() {
+    let mut managed = Managed::start(3, 1);
+    let dir = managed.cluster.data_dir(0);
+    let (dir, saved) = (dir.join("member"), dir.join("saved"));
+    managed.cluster.signal(0, libc::SIGTERM);
+    managed.cluster.wait_end(0);
+    output(Command::new("cp").arg("-a").arg(&dir).arg(&saved)).unwrap();
+    (managed.size, managed.listed) = (3, 3);
+    managed.launch_first();
+    managed.wait_for_voters(&[0, 1, 2]);
+    managed.cluster.kill(0);
+    eventually("a write of the others", || ctl(&managed.cluster, 1, "put a 1").ok());
+    std::fs::remove_dir_all(&dir)
+        .and_then(|()| std::fs::rename(&saved, &dir))
+        .expect("rolled back");
+    (1..3).for_each(|at| managed.cluster.signal(at, libc::SIGSTOP));
+    managed.launch(0);
+    eventually("a write of the copy", || ctl(&managed.cluster, 0, "put b 1").ok());
+    (1..3).for_each(|at| managed.cluster.signal(at, libc::SIGCONT));
+    for at in [1, 0] {
+        eventually("the alarm", || {
+            ctl(&managed.cluster, at, "alarm list").ok().filter(|it| it.contains("alarm:4"))
+        });
+    }
+}
+
+#[test]
 fn copy_beside_its_running_original_retires_even_if_it_cannot_record_its_start() {
     let mut managed = Managed::start(4, 3);
     fill(&managed.cluster);
