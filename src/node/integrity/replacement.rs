@@ -205,7 +205,9 @@ impl Node {
         let (applied, terms) = (self.applier.applied_index(), self.applier.terms());
         let is_too_old =
             self.status_of(source).is_some_and(|it| terms.is_forgotten_by(applied, &it.terms));
-        applied > 0 && (is_too_old || self.may_differ(source))
+        // A source of an earlier release sends no status, and may be on the other side of a known fork.
+        let knows_fork = self.forked_members().next().is_some();
+        applied > 0 && (is_too_old || knows_fork || self.may_differ(source))
     }
 
     /// Records that a snapshot from Raft is about to displace a store that is kept. A person must look at that store.
