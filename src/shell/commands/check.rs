@@ -104,6 +104,9 @@ fn parse(args: impl Iterator<Item = OsString>) -> Result<Option<Arguments>, Stri
 fn check(arguments: &Arguments) -> Result<Report, String> {
     let data_dir = DataDir::inspect(&arguments.data_dir, arguments.wal_dir.as_deref())
         .map_err(|error| error.to_string())?;
+    if data_dir.is_retired() {
+        eprintln!("warning: {}", super::offline::RETIRED);
+    }
     let mut report = Report::new(&data_dir);
     let store_path = data_dir.store_path();
     let in_store = |error: &dyn std::fmt::Display| format!("{}: {error}", store_path.display());

@@ -55,6 +55,9 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
 fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String, String> {
     let source =
         DataDir::inspect(data_dir, wal_dir.as_deref()).map_err(|error| error.to_string())?;
+    if source.is_retired() {
+        return Err(format!("{}: {}", data_dir.display(), offline::RETIRED));
+    }
     let mut node = offline::member(&source)?;
     let in_target = |error: io::Error| format!("{}: {error}", target.display());
     let unfinished = target.join(UNFINISHED);

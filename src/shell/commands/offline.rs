@@ -121,6 +121,8 @@ pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     Ok(node)
 }
 
+pub(super) const RETIRED: &str = "this directory is retired, and must never vote again; `ringd snapshot restore` makes a new cluster from its data";
+
 /// Formats the revision and the numbers of keys and members for a command's summary line.
 pub fn summary(node: &Node) -> Result<String, String> {
     let applier = &node.applier;

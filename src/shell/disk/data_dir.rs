@@ -221,6 +221,11 @@ impl DataDir {
         Paths::new(data_dir, None).root.exists()
     }
 
+    /// Whether the member must never vote again.
+    pub(crate) fn is_retired(&self) -> bool {
+        log_format(&self.wal).ends_with(RETIRED_FORMAT)
+    }
+
     pub fn store_path(&self) -> PathBuf {
         self.root.join("store")
     }

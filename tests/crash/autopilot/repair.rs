@@ -266,6 +266,8 @@ fn rolled_back_member_never_votes_again() {
     assert_eq!(cluster.wait_end(2).code(), Some(1));
 
     output(ringd().arg("check").arg(&dir)).expect("the data can be read");
+    let exported = output(ringd().arg("export").arg(&dir).arg(saved.path().join("etcd")));
+    assert!(exported.unwrap_err().contains("is retired"));
     for flags in [&["--force-new-cluster".to_owned()][..], &[]] {
         cluster.members[2].own_args = flags.to_vec();
         cluster.run(2);
