@@ -95,7 +95,9 @@ impl MemberFiles {
             rest => rest.strip_prefix('-')?.parse().ok(),
         };
         let complete = asides(&self.0.member).filter(|path| path.join("member/ringd").exists());
-        let numbers = complete.filter_map(|path| number(path.file_name()?.to_str()?));
+        // A person may have moved the first half of a copy away. Its log must not be replaced either.
+        let logs = asides(&self.0.wal).filter(|_| self.0.wal_is_separate);
+        let numbers = complete.chain(logs).filter_map(|path| number(path.file_name()?.to_str()?));
         let has_data = self.0.root.exists();
         Contents {
             has_data,

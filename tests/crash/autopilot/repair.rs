@@ -396,6 +396,14 @@ fn member_with_a_separate_log_directory_is_repaired() {
     managed.launch(2);
     wait_for_successor(&managed.cluster, 2, old, "the member");
     assert!(managed.path("log2/aside/format").exists());
+
+    std::fs::remove_dir_all(managed.cluster.data_dir(2).join("member/aside")).expect("removed");
+    let old = block_on(managed.cluster.id(2));
+    stop(&mut managed.cluster, 2);
+    rot_log(&managed.path("log2"));
+    managed.launch(2);
+    wait_for_successor(&managed.cluster, 2, old, "the member");
+    assert!(["aside", "aside-2"].iter().all(|it| managed.path("log2").join(it).exists()));
 }
 
 #[test]
