@@ -542,12 +542,13 @@ impl Node {
         let is_requested = incoming.is_requested;
         self.yield_disk_space();
         self.reject_snapshot();
-        // Data that was set aside may fill the disk of a new member. That must not stop the writes of the others.
-        let is_new = self.applier.applied_index() == 0;
-        if is_new || (is_requested && !mutants::follows(OldRule::RoomNotChecked)) {
-            tracing::warn!("the disk has no space for the data of the cluster; trying again");
-        } else {
-            self.raise_nospace();
+        if mutants::follows(OldRule::RoomNotChecked) {
+            return self.raise_nospace();
+        }
+        // NOSPACE would stop the writes of the others, which go on without this member, and would free no space.
+        tracing::warn!("the disk has no space for the data of the cluster; trying again");
+        if !is_requested && self.applier.applied_index() > 0 {
+            self.raise_warning_alarm(crate::autopilot::REPAIRS_ALARM);
         }
     }
 
