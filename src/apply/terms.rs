@@ -19,6 +19,18 @@ struct TermStart {
     index: u64,
     /// The index and the ID of an early proposal in the term. It tells two leaders of one term apart.
     proposal: Option<(u64, u64)>,
+    /// The entries from `index` up to this one are no proposals. It stays behind if an earlier release applies entries.
+    #[serde(default)]
+    empty_to: u64,
+}
+
+impl TermStart {
+    /// Whether this term is known to have something else at the index of the proposal of `other`.
+    fn lacks_proposal_of(&self, other: &TermStart) -> bool {
+        other.proposal.is_some_and(|(index, id)| {
+            index <= self.empty_to || self.proposal.is_some_and(|own| own.0 == index && own.1 != id)
+        })
+    }
 }
 
 /// The latest terms without a gap, oldest first.
@@ -60,9 +72,7 @@ impl Terms {
             let Ok(at) = self.0.binary_search_by_key(&theirs.index, |own| own.index) else {
                 return true;
             };
-            let proposals = self.0[at].proposal.zip(theirs.proposal);
-            self.0[at].term != theirs.term
-                || proposals.is_some_and(|(own, theirs)| own.0 == theirs.0 && own.1 != theirs.1)
+            self.0[at].term != theirs.term || self.0[at].lacks_proposal_of(theirs)
         })
     }
 }
@@ -73,7 +83,7 @@ impl Applier {
     }
 
     /// Records the entry that was just applied. `term_before` is that of its predecessor, and `proposal` its ID or 0.
-    /// Returns whether the list has changed.
+    /// Returns whether the list has a new term or proposal.
     #[inline]
     pub(crate) fn note_term(
         &mut self,
@@ -82,19 +92,19 @@ impl Applier {
     ) -> Result<bool, Corruption> {
         let (term, index, list) = (self.applied_term, self.applied_index, &mut self.terms.0);
         let proposal = (proposal != 0).then_some((index, proposal));
-        if term != term_before {
+        let is_new = term != term_before;
+        if is_new {
             list.drain(..list.len().saturating_sub(TERMS_MAX - 1));
-            list.push(TermStart { term, index, proposal });
-        } else if let Some(last) =
-            list.last_mut().filter(|it| it.proposal.is_none() && proposal.is_some())
-        {
-            last.proposal = proposal;
-        } else {
-            return Ok(false);
+            list.push(TermStart { term, index, proposal: None, empty_to: index - 1 });
         }
+        let Some(last) = list.last_mut().filter(|it| it.proposal.is_none()) else {
+            return Ok(false);
+        };
+        last.proposal = proposal;
+        last.empty_to += u64::from(proposal.is_none() && last.empty_to + 1 == index);
         // This cannot fail: there are only numbers.
         let json = serde_json::to_vec(&self.terms).unwrap_or_default();
-        self.store.put(META, RECORD, &json, false).map(|()| true)
+        self.store.put(META, RECORD, &json, false).map(|()| is_new || proposal.is_some())
     }
 }
 
@@ -103,7 +113,12 @@ mod tests {
     use super::*;
 
     fn terms(starts: &[(u64, u64, u64)]) -> Terms {
-        let start = |&(term, index, id)| TermStart { term, index, proposal: Some((index + 1, id)) };
+        let start = |&(term, index, id)| TermStart {
+            term,
+            index,
+            proposal: Some((index + 1, id)),
+            empty_to: index,
+        };
         Terms(starts.iter().map(start).collect())
     }
 
@@ -113,6 +128,24 @@ mod tests {
         for (part, applied) in [(&whole.0[..1], 9), (&whole.0[1..], 30), (&[][..], 30)] {
             let part = Terms(part.to_vec());
             assert!(!part.contradicts(applied, &whole) && !whole.contradicts(30, &part));
+        }
+    }
+
+    #[test]
+    fn two_leaders_of_one_term_contradict_wherever_their_first_proposals_are() {
+        let term =
+            |proposal, empty_to| Terms(vec![TermStart { term: 3, index: 10, proposal, empty_to }]);
+        let early = term(Some((12, 7)), 11);
+        for (other, differs) in [
+            (term(Some((13, 8)), 12), true),
+            (term(Some((11, 8)), 10), true),
+            (term(None, 12), true),
+            (term(None, 11), false),
+            // An earlier release has applied the entries in between.
+            (term(Some((20, 8)), 10), false),
+        ] {
+            assert_eq!(early.contradicts(30, &other), differs, "{other:?}");
+            assert_eq!(other.contradicts(30, &early), differs, "{other:?}");
         }
     }
 
