@@ -6,8 +6,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Applier;
 use super::state::META;
+use super::{Applier, FOUNDING_INDEX};
 use crate::store::{Corruption, Store};
 
 pub(super) const RECORD: &[u8] = b"terms";
@@ -22,6 +22,9 @@ struct TermStart {
     /// The entries from `index` up to this one are no proposals. It stays behind if an earlier release applies entries.
     #[serde(default)]
     empty_to: u64,
+    /// Whether the term may have begun before `index`. Only the first of a list can be like that.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_partial: bool,
 }
 
 impl TermStart {
@@ -45,7 +48,13 @@ impl Terms {
         // An earlier release or an offline command may have applied entries without keeping the list.
         let is_current =
             terms.0.last().is_some_and(|it| it.index <= applied.0 && it.term == applied.1);
-        Ok(if is_current { terms } else { Terms::default() })
+        if is_current {
+            return Ok(terms);
+        }
+        // The next election may be weeks away, so the list begins in the middle of this term.
+        let (index, term) = applied;
+        let first = TermStart { term, index, proposal: None, empty_to: 0, is_partial: true };
+        Ok(Terms((index > FOUNDING_INDEX).then_some(first).into_iter().collect()))
     }
 
     /// The term of the applied entry `index`, unless it is older than this list.
@@ -55,7 +64,8 @@ impl Terms {
 
     /// Whether `other` begins too late to be compared with this list, which is complete up to the index `applied`.
     pub fn is_forgotten_by(&self, applied: u64, other: &Terms) -> bool {
-        !self.0.is_empty() && other.term_at(applied).is_none()
+        let has_same_term = |own: &TermStart| other.0.first().is_some_and(|it| it.term == own.term);
+        self.0.last().is_some_and(|own| other.term_at(applied).is_none() && !has_same_term(own))
     }
 
     /// Whether `other` shows different entries than this list, which is complete up to the index `applied`.
@@ -66,13 +76,14 @@ impl Terms {
 
     fn lacks_one_of(&self, other: &Terms, known_to: u64) -> bool {
         let Some(first) = self.0.first() else { return false };
-        let mut comparable =
-            other.0.iter().filter(|it| (first.index..=known_to).contains(&it.index));
-        comparable.any(|theirs| {
-            let Ok(at) = self.0.binary_search_by_key(&theirs.index, |own| own.index) else {
-                return true;
+        other.0.iter().filter(|theirs| theirs.index <= known_to).any(|theirs| {
+            let Some(own) = self.0.iter().rfind(|own| own.index <= theirs.index) else {
+                // Terms never fall.
+                return theirs.term > first.term;
             };
-            self.0[at].term != theirs.term || self.0[at].lacks_proposal_of(theirs)
+            own.term != theirs.term
+                || (own.index != theirs.index && !theirs.is_partial)
+                || own.lacks_proposal_of(theirs)
         })
     }
 }
@@ -95,7 +106,13 @@ impl Applier {
         let is_new = term != term_before;
         if is_new {
             list.drain(..list.len().saturating_sub(TERMS_MAX - 1));
-            list.push(TermStart { term, index, proposal: None, empty_to: index - 1 });
+            list.push(TermStart {
+                term,
+                index,
+                proposal: None,
+                empty_to: index - 1,
+                is_partial: false,
+            });
         }
         let Some(last) = list.last_mut().filter(|it| it.proposal.is_none()) else {
             return Ok(false);
@@ -118,6 +135,7 @@ mod tests {
             index,
             proposal: Some((index + 1, id)),
             empty_to: index,
+            is_partial: false,
         };
         Terms(starts.iter().map(start).collect())
     }
@@ -133,8 +151,9 @@ mod tests {
 
     #[test]
     fn two_leaders_of_one_term_contradict_wherever_their_first_proposals_are() {
-        let term =
-            |proposal, empty_to| Terms(vec![TermStart { term: 3, index: 10, proposal, empty_to }]);
+        let term = |proposal, empty_to| {
+            Terms(vec![TermStart { term: 3, index: 10, proposal, empty_to, is_partial: false }])
+        };
         let early = term(Some((12, 7)), 11);
         for (other, differs) in [
             (term(Some((13, 8)), 12), true),
@@ -147,6 +166,27 @@ mod tests {
             assert_eq!(early.contradicts(30, &other), differs, "{other:?}");
             assert_eq!(other.contradicts(30, &early), differs, "{other:?}");
         }
+    }
+
+    #[test]
+    fn list_that_begins_within_a_term_shows_a_fork() {
+        let within = |term, index| {
+            Terms(vec![TermStart { term, index, proposal: None, empty_to: 0, is_partial: true }])
+        };
+        let whole = terms(&[(2, 2, 7), (3, 10, 8)]);
+        for (own, applied, differs) in [
+            (within(2, 5), 9, false),
+            (within(3, 10), 15, false),
+            (within(3, 12), 15, false),
+            (within(2, 5), 10, true),
+            (within(2, 12), 12, true),
+        ] {
+            assert_eq!(own.contradicts(applied, &whole), differs, "{own:?} at {applied}");
+            assert!(differs || !whole.contradicts(30, &own), "{own:?}");
+        }
+        assert!(within(2, 12).contradicts(12, &within(3, 11)));
+        assert!(!within(2, 5).is_forgotten_by(9, &within(2, 40)));
+        assert!(within(2, 5).is_forgotten_by(9, &within(3, 40)));
     }
 
     #[test]
