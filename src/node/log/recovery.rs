@@ -142,7 +142,9 @@ impl Recovered {
         if self.forces_new_cluster {
             return Err(MvccError::damaged("--force-new-cluster needs a sound store").into());
         }
-        if self.metadata.is_none() || self.is_diverged {
+        // A founder that has never heard from a peer has written nothing.
+        let is_unwritten = self.metadata.is_none() && self.applied.index.0 > FOUNDING_INDEX;
+        if is_unwritten || self.is_diverged {
             let (last, applied) = (self.last, self.applied.index.0);
             return Err(OpenError::LogBehindStore { last, applied });
         }
@@ -400,6 +402,12 @@ mod tests {
             recovered.into_log(),
             Err(OpenError::Gap { expected_after: 3, found: 31 })
         ));
+    }
+
+    #[test]
+    fn empty_log_fits_only_the_outline_of_a_founder() {
+        assert!(Recovered::new((FOUNDING_INDEX, 1), 100, 1 << 20).expect_outline().is_ok());
+        assert!(Recovered::new((3, 1), 100, 1 << 20).expect_outline().is_err());
     }
 
     #[test]
