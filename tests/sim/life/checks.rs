@@ -262,7 +262,14 @@ impl World {
                 acknowledged.filter(|(_, by)| !is_lost_for_good || **by == node.applier.cluster.id);
             let is_missing = |it: &u64| !keys.writes.contains(it) && !dropped.contains(it);
             let missing: Vec<u64> = due.map(|(number, _)| *number).filter(is_missing).collect();
-            let is_current = node.raft().leader().is_some_and(|leader| node.is_heard(leader));
+            // A member that lags behind its leader serves only stale reads. A leader without a store cannot fill it.
+            let leader = node.raft().leader().filter(|leader| node.is_heard(*leader));
+            let is_stuck = |(_, it): (u64, &Node)| {
+                Some(it.raft().id()) == leader
+                    && !internals::has_store(it)
+                    && it.raft().commit_index() > node.raft().commit_index()
+            };
+            let is_current = leader.is_some() && !self.nodes().any(is_stuck);
             let is_right =
                 missing.is_empty() || !is_current || (may_have_forked && is_alarmed(node));
             self.require_that(
