@@ -42,7 +42,12 @@ pub(crate) struct Chain {
 impl Chain {
     /// The empty chain of a directory in which release 0.3.0 has run. A member is upgraded from that only once.
     pub fn inherited() -> Chain {
-        Chain { is_inherited: true, ..Chain::default() }
+        Chain::default().as_inherited()
+    }
+
+    /// This chain, for a directory that cannot have been made anew if any other origin is stored.
+    pub fn as_inherited(&self) -> Chain {
+        Chain { is_inherited: true, ..self.clone() }
     }
 
     /// Appends `token`, and drops the starts before `stored`.

@@ -58,6 +58,10 @@ pub(super) struct Copies {
 impl Node {
     pub(crate) fn set_start(&mut self, chain: Chain, peer_urls: Vec<String>) {
         let was_alone = self.raft.configuration().is_sole_voter(self.raft.id());
+        // Release 0.3.0 leaves no trace in the directory of a single member. If a peer has stored a start of this one,
+        // the cluster has grown without this directory.
+        let is_unstored = self.applier.starts().of(self.raft.id().0).is_none();
+        let chain = if was_alone && is_unstored { chain.as_inherited() } else { chain };
         self.integrity.copies.own =
             StartStatus { chain, peer_urls, was_alone, ..StartStatus::default() };
         self.renew_status();
