@@ -36,7 +36,8 @@ pub(crate) struct StartStatus {
     copies: BTreeMap<u64, u64>,
     /// The members whose committed entries differ from the sender's.
     forked: BTreeSet<u64>,
-    /// Whether this process has started as the only voter, and may thus have committed entries that no peer has.
+    /// Whether this process has started as the only voter, and that start is not stored. It may have committed entries
+    /// that no peer has.
     was_alone: bool,
     /// The starts in the sender's applied state.
     stored: Starts,
@@ -204,6 +205,9 @@ impl Node {
         let (Copies { own, refusing, .. }, cluster) =
             (&mut self.integrity.copies, &self.applier.cluster);
         own.is_confirmed |= is_confirmed;
+        // After a restart, a delayed message of this process looks like that of a copy, and must raise no alarm.
+        let stored = self.applier.starts().of(self.raft.id().0);
+        own.was_alone &= stored.is_none() || stored != own.chain.last();
         let is_member = |id: &u64| cluster.member(*id).is_some();
         own.copies.retain(|id, _| is_member(id));
         own.second.retain(|id, _| is_member(id));
