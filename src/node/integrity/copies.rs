@@ -34,8 +34,8 @@ pub(crate) struct StartStatus {
     runs_beside: Option<u64>,
     /// For each member: the last process that the sender has found to be a copy.
     copies: BTreeMap<u64, u64>,
-    /// The members whose committed entries differ from the sender's.
-    forked: BTreeSet<u64>,
+    /// For each member: a process whose committed entries differ from the sender's. It may be a copy beside the original.
+    forks: BTreeMap<u64, u64>,
     /// Whether this process has started as the only voter, and that start is not stored. It may have committed entries
     /// that no peer has.
     was_alone: bool,
@@ -48,6 +48,8 @@ pub(super) struct Copies {
     own: StartStatus,
     /// The members that say that their committed entries differ from this member's.
     refusing: BTreeSet<u64>,
+    /// For each member: the last process whose fork was logged.
+    logged: BTreeMap<u64, u64>,
     /// Whether the alarm is due for a fork that `refusing` and the status do not show.
     has_met_fork: bool,
     /// The member that has found this process to be a copy.
@@ -102,7 +104,7 @@ impl Node {
         if self.applier.cluster.is_removed(from.0) || mutants::follows(OldRule::CopiesAccepted) {
             return !differs;
         }
-        if differs || status.start.forked.contains(&self.raft.id().0) {
+        if differs || self.is_called_forked(status) {
             self.integrity.copies.has_met_fork = !mutants::follows(OldRule::ForksMix);
             return false;
         }
@@ -122,18 +124,25 @@ impl Node {
         !status.start.stored.of(id).is_some_and(|stored| own.chain.has_missed(stored))
     }
 
+    fn is_called_forked(&self, status: &Status) -> bool {
+        status.start.forks.get(&self.raft.id().0) == Some(&self.status().process)
+    }
+
     fn is_forked_from(&mut self, from: NodeId, status: &Status) -> bool {
         if mutants::follows(OldRule::ForksMix) {
             return false;
         }
         let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
-        let is_refusing = status.start.forked.contains(&self.raft.id().0);
-        let Copies { own, refusing, .. } = &mut self.integrity.copies;
-        let was_known = own.forked.contains(&from.0) || refusing.contains(&from.0);
-        for (set, is_in) in [(&mut own.forked, differs), (refusing, is_refusing)] {
-            _ = if is_in { set.insert(from.0) } else { set.remove(&from.0) };
-        }
-        if (differs || is_refusing) && !was_known {
+        let is_refusing = self.is_called_forked(status);
+        let Copies { own, refusing, logged, .. } = &mut self.integrity.copies;
+        _ = if differs {
+            own.forks.insert(from.0, status.process)
+        } else {
+            own.forks.remove(&from.0)
+        };
+        _ = if is_refusing { refusing.insert(from.0) } else { refusing.remove(&from.0) };
+        if (differs || is_refusing) && logged.insert(from.0, status.process) != Some(status.process)
+        {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", from.0),
                 revision = self.applier.mvcc.current_revision(),
@@ -192,7 +201,10 @@ impl Node {
     /// The members whose committed entries differ from this member's.
     pub(crate) fn forked_members(&self) -> impl Iterator<Item = NodeId> + '_ {
         let Copies { own, refusing, .. } = &self.integrity.copies;
-        own.forked.union(refusing).map(|id| NodeId(*id))
+        own.forks
+            .keys()
+            .chain(refusing.iter().filter(|id| !own.forks.contains_key(id)))
+            .map(|id| NodeId(*id))
     }
 
     /// Confirms this member's start, raises the alarm for a fork, and as the leader stores new starts. Runs once per
@@ -202,7 +214,7 @@ impl Node {
             self.leadership().since_ms + CONFIRMING_HEARTBEATS * self.options.heartbeat_ms;
         let is_confirmed =
             confirmed_ms <= self.now_ms && self.hears_leader() && self.is_caught_up();
-        let (Copies { own, refusing, .. }, cluster) =
+        let (Copies { own, refusing, logged, .. }, cluster) =
             (&mut self.integrity.copies, &self.applier.cluster);
         own.is_confirmed |= is_confirmed;
         // After a restart, a delayed message of this process looks like that of a copy, and must raise no alarm.
@@ -211,7 +223,8 @@ impl Node {
         let is_member = |id: &u64| cluster.member(*id).is_some();
         own.copies.retain(|id, _| is_member(id));
         own.second.retain(|id, _| is_member(id));
-        own.forked.retain(is_member);
+        own.forks.retain(|id, _| is_member(id));
+        logged.retain(|id, _| is_member(id));
         refusing.retain(is_member);
         self.integrity.copies.has_met_fork &=
             self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
