@@ -136,7 +136,9 @@ impl Node {
         }
         check.absent.retain(|id| peers.contains(id));
         for id in peers {
-            if self.raft.matched(id).is_none_or(|matched| matched.0 <= until) {
+            // A learner computes no hash until it is promoted.
+            let is_learner = self.raft.configuration().is_learner(id);
+            if is_learner || self.raft.matched(id).is_none_or(|matched| matched.0 <= until) {
                 check.absent.insert(id);
             } else if self.raft.is_following(id) && check.absent.remove(&id) {
                 check.expedite(self.now_ms);
