@@ -186,12 +186,10 @@ fn recover(
 
 /// Fails if the newest segments of the log are gone. The member would vote without knowing what it has acknowledged.
 fn expect_whole_log(node: &Node, volume: &dyn Volume, data: &dyn Data) -> Result<(), Failure> {
-    let written = read_json::<KnownPeers>(volume, File::Peers).map_or(0, |known| known.segment);
-    if written <= node.durable_segment() {
-        return Ok(());
-    }
-    let line = format!("{}: {} is missing or empty", data.names().1, wal::SegmentId(written));
-    Err(Failure { kind: Kind::Log, line })
+    let known: KnownPeers = read_json(volume, File::Peers).unwrap_or_default();
+    known.lost_segment(node.durable_segment()).map_or(Ok(()), |loss| {
+        Err(Failure { kind: Kind::Log, line: format!("{}: {loss}", data.names().1) })
+    })
 }
 
 fn configure(node: &mut Node, settings: &Settings) {

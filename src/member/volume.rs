@@ -96,6 +96,14 @@ pub struct KnownPeers {
     pub segment: u64,
 }
 
+impl KnownPeers {
+    /// Describes the loss, if the log has had a later segment than `newest`.
+    pub fn lost_segment(&self, newest: u64) -> Option<String> {
+        (newest < self.segment)
+            .then(|| format!("{} is missing or empty", wal::SegmentId(self.segment)))
+    }
+}
+
 /// The content of [`File::Joining`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joining {

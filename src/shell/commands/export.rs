@@ -59,6 +59,9 @@ fn export(Arguments { data_dir, target, wal_dir }: &Arguments) -> Result<String,
         return Err(format!("{}: {}", data_dir.display(), offline::RETIRED));
     }
     let mut node = offline::member(&source)?;
+    if let Some(loss) = offline::lost_segment(&source, node.durable_segment()) {
+        return Err(format!("{}: {loss}", source.wal_path().display()));
+    }
     let in_target = |error: io::Error| format!("{}: {error}", target.display());
     let unfinished = target.join(UNFINISHED);
     // Remove the leftovers of an interrupted export first, so that they do not count as content of the target.

@@ -11,6 +11,7 @@ use wal::{SegmentId, SegmentSource};
 use crate::apply::{self, Applier};
 use crate::config::{Command, Config};
 use crate::member::settings;
+use crate::member::volume::KnownPeers;
 use crate::node::io::{Done, Io, Now, Queue, Work};
 use crate::node::{self, Metadata, Node, Output};
 use crate::shell::commands::command;
@@ -119,6 +120,12 @@ pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     let mut node = start.into_node(records, recovered).map_err(|error| in_log(&error))?;
     catch_up(&mut node, last).map_err(|error| in_log(&error))?;
     Ok(node)
+}
+
+/// Describes the loss, if the newest files of the log are gone. `newest` is its last segment with a batch, or 0.
+pub(super) fn lost_segment(data_dir: &DataDir, newest: u64) -> Option<String> {
+    let peers = std::fs::read(data_dir.store_path().with_file_name("peers")).ok()?;
+    serde_json::from_slice::<KnownPeers>(&peers).ok()?.lost_segment(newest)
 }
 
 pub(super) const RETIRED: &str = "this directory is retired, and must never vote again; `ringd snapshot restore` makes a new cluster from its data";

@@ -159,6 +159,13 @@ fn member_whose_log_files_were_deleted_is_suspended_until_they_are_back() {
     stop(&mut cluster, 2);
     let (log, moved) = (root.join("wal/0000000000000001.log"), cluster.data_dir(2).join("moved"));
     std::fs::rename(&log, &moved).expect("moved");
+    let (dir, target) = (cluster.data_dir(2), cluster.data_dir(2).join("etcd"));
+    for result in [
+        output(ringd().arg("check").arg(&dir)),
+        output(ringd().arg("export").arg(&dir).arg(target)),
+    ] {
+        assert!(result.unwrap_err().contains("0000000000000001.log is missing"));
+    }
     cluster.launch(2);
     cluster.wait_for_line(2, "0000000000000001.log is missing");
     std::fs::rename(&moved, &log).expect("moved back");

@@ -64,6 +64,9 @@ impl Source {
             other => other.to_string(),
         })?;
         let mut node = offline::member(&dir)?;
+        if let Some(loss) = offline::lost_segment(&dir, node.durable_segment()) {
+            eprintln!("warning: the log's file {loss}, so the last writes may be missing");
+        }
         // Empty entries, such as that of a new leader, hold no client's write.
         let left_out = node.raft().unapplied().filter(|entry| !entry.data.is_empty()).count();
         if left_out > 0 {
