@@ -64,7 +64,9 @@ impl Node {
         // Release 0.3.0 leaves no trace in the directory of a single member. If a peer has stored a start of this one,
         // the cluster has grown without this directory.
         let is_unstored = self.applier.starts().of(self.raft.id().0).is_none();
-        let chain = if was_alone && is_unstored { chain.as_inherited() } else { chain };
+        let is_single = self.applier.cluster.members().len() == 1;
+        let chain =
+            if was_alone && is_single && is_unstored { chain.as_inherited() } else { chain };
         self.integrity.copies.own =
             StartStatus { chain, peer_urls, was_alone, ..StartStatus::default() };
         self.renew_status();
