@@ -12,7 +12,7 @@
 //! With `InitialCorruptCheck`, a member compares its hash with its peers once before it serves clients, and exits on a
 //! mismatch. If no peer responds in time, it starts serving, because the peers may be waiting for it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
@@ -67,10 +67,10 @@ pub(in crate::node) struct HashCheck {
     /// The earliest time for the next KV hash comparison outside the periodic schedule. This rate-limits such
     /// comparisons.
     next_early_ms: u64,
-    /// On the leader, after members have differed: those that have been away, and that a person could not compare.
-    absent: BTreeSet<NodeId>,
-    /// The term in which this member has begun to keep that list.
-    absent_term: Term,
+    /// On the leader, after members have differed: those whose hash it has yet to see, each with whether it is away.
+    uncompared: BTreeMap<NodeId, bool>,
+    /// The term in which this member has begun that list.
+    uncompared_term: Term,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -86,8 +86,8 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
-            absent: BTreeSet::new(),
-            absent_term: Term(0),
+            uncompared: BTreeMap::new(),
+            uncompared_term: Term(0),
             // IDs differ between process starts, so late responses from before a restart match no round.
             last_context: first_id,
             work: VecDeque::new(),
@@ -128,20 +128,28 @@ impl Node {
         if !self.raft.is_leader() {
             return;
         }
-        let peers: Vec<NodeId> = self.peers().map(|(id, _)| id).collect();
+        let is_following = |id| self.is_heard(id) && self.raft.is_following(id);
+        let peers: BTreeMap<NodeId, bool> =
+            self.peers().map(|(id, _)| (id, is_following(id))).collect();
         let check = &mut self.integrity.hash_check;
         // A member may have returned together with the election.
-        if std::mem::replace(&mut check.absent_term, self.raft.term()) != self.raft.term() {
-            check.expedite(self.now_ms);
+        if std::mem::replace(&mut check.uncompared_term, self.raft.term()) != self.raft.term() {
+            check.uncompared = peers.keys().map(|id| (*id, true)).collect();
         }
-        check.absent.retain(|id| peers.contains(id));
-        for id in peers {
+        check.uncompared.retain(|id, _| peers.contains_key(id));
+        let is_comparing = check.round.is_some() || !check.work.is_empty();
+        for (id, is_following) in peers {
             // A learner computes no hash until it is promoted.
             let is_learner = self.raft.configuration().is_learner(id);
             if is_learner || self.raft.matched(id).is_none_or(|matched| matched.0 <= until) {
-                check.absent.insert(id);
-            } else if self.raft.is_following(id) && check.absent.remove(&id) {
-                check.expedite(self.now_ms);
+                check.uncompared.insert(id, true);
+            } else if let Some(is_away) = check.uncompared.get_mut(&id) {
+                if std::mem::replace(is_away, !is_following) && is_following {
+                    // The first attempt after a return does not wait for the rate limit.
+                    check.early_ms = Some(self.now_ms + HASH_EXTRA_CHECK_DELAY_MS);
+                } else if is_following && !is_comparing {
+                    check.expedite(self.now_ms);
+                }
             }
         }
     }
@@ -196,6 +204,10 @@ impl Node {
                 self.integrity.hash_check.initial = None;
                 self.evaluate_initial_check(&round);
             } else {
+                self.integrity
+                    .hash_check
+                    .uncompared
+                    .retain(|id, _| !round.hashes.contains_key(&id.0));
                 self.evaluate_hashes(&round);
             }
         }

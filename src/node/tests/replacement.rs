@@ -611,19 +611,25 @@ fn members_that_differ_are_replaced_only_at_a_persons_request() {
 
 #[test]
 fn wrong_member_that_was_down_during_the_decision_is_found_when_it_returns() {
-    for has_election in [false, true] {
+    for (has_election, blinks) in [(false, false), (true, false), (false, true)] {
         let (mut net, leader, follower, other) = cluster();
         plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
         net.isolate(follower);
         alarm(&mut net, leader, AlarmAction::Activate, follower);
         alarm(&mut net, leader, AlarmAction::Deactivate, follower);
-        net.run(70_000);
+        net.run(8_000);
         net.heal();
+        if blinks {
+            net.run(1_000);
+            net.isolate(follower);
+            net.run(20_000);
+            net.heal();
+        }
         if has_election {
             net.node(leader).raft.transfer_leadership(NodeId(other)).unwrap();
         }
-        net.run(8_000);
-        assert_eq!(corrupt_members(&mut net, leader), [follower]);
+        net.run(12_000);
+        assert_eq!(corrupt_members(&mut net, leader), [follower], "{has_election} {blinks}");
     }
 }
 
