@@ -36,8 +36,8 @@ pub(crate) struct StartStatus {
     copies: BTreeMap<u64, u64>,
     /// For each member: a process whose committed entries differ from the sender's. It may be a copy beside the original.
     forks: BTreeMap<u64, u64>,
-    /// Whether this process has started as the only voter, and that start is not stored. It may have committed entries
-    /// that no peer has.
+    /// Whether this process has started as the only voter, and no other voter is known to have stored that start. It may
+    /// have committed entries that no peer has.
     was_alone: bool,
     /// The starts in the sender's applied state.
     stored: Starts,
@@ -221,7 +221,9 @@ impl Node {
         own.is_confirmed |= is_confirmed;
         // After a restart, a delayed message of this process looks like that of a copy, and must raise no alarm.
         let stored = self.applier.starts().of(self.raft.id().0);
-        own.was_alone &= stored.is_none() || stored != own.chain.last();
+        own.was_alone &= stored.is_none()
+            || stored != own.chain.last()
+            || self.raft.configuration().is_sole_voter(self.raft.id());
         let is_member = |id: &u64| cluster.member(*id).is_some();
         own.copies.retain(|id, _| is_member(id));
         own.second.retain(|id, _| is_member(id));
