@@ -154,6 +154,11 @@ impl Node {
         }
     }
 
+    pub(super) fn uncompared_members(&self) -> Vec<u64> {
+        let ids = self.integrity.hash_check.uncompared.keys().filter(|_| self.raft.is_leader());
+        ids.map(|id| id.0).collect()
+    }
+
     /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
     /// the other members, if that is due.
     pub(in crate::node) fn check_hashes(&mut self) {

@@ -37,6 +37,9 @@ pub(crate) struct StoreStatus {
     /// A person has asked to replace the store, so its data may be wrong under valid checksums.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_distrusted: bool,
+    /// On the leader, after members have differed: those whose hash it has yet to see.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub uncompared: Vec<u64>,
 }
 
 impl StoreStatus {
@@ -119,6 +122,7 @@ impl Node {
             sees_difference: self.sees_difference(),
             request: self.store_request(),
             is_distrusted: self.chosen_source().is_some(),
+            uncompared: self.uncompared_members(),
         }
     }
 
@@ -439,11 +443,19 @@ impl Node {
         } else if self.has_older_members() {
             // No checksums show whether such members agree with the source.
             Err(ReplacementRefused::NoSource)
-        } else if self.may_differ(id) {
+        } else if self.may_differ(id) || self.is_uncompared(id) {
             Err(ReplacementRefused::MembersDiffer)
         } else {
             Ok(())
         }
+    }
+
+    /// Whether the member `id` may be the wrong one of an earlier difference, as far as the leader knows.
+    fn is_uncompared(&self, id: NodeId) -> bool {
+        let Some(leader) = self.raft.leader() else { return false };
+        let status =
+            if leader == self.raft.id() { Some(&**self.status()) } else { self.status_of(leader) };
+        status.is_some_and(|status| status.store.uncompared.contains(&id.0))
     }
 
     /// The new store needs room to grow, and the log needs a further segment.

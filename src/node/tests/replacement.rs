@@ -634,6 +634,21 @@ fn wrong_member_that_was_down_during_the_decision_is_found_when_it_returns() {
 }
 
 #[test]
+fn member_that_has_not_been_compared_since_a_difference_is_no_source() {
+    let (mut net, leader, follower, other) = cluster();
+    plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    net.isolate(follower);
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    net.run(12_000);
+    net.heal();
+    net.run(500);
+    damage(&mut net, other);
+    net.until("a request", |net| source_of(net, other).is_some());
+    assert_eq!(source_of(&mut net, other), Some(leader));
+}
+
+#[test]
 fn member_that_an_earlier_release_outvotes_stays_and_raises_corrupt() {
     let (mut net, leader, follower, _) = cluster();
     let now_ms = net.fixture(follower).now_ms;
