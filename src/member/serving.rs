@@ -144,7 +144,11 @@ impl Serving {
             history => history,
         };
         let peers = KnownPeers { cluster, id, history, urls, segment: node.durable_segment() };
-        if self.saved_peers.as_ref().map_or(!peers.urls.is_empty(), |saved| *saved != peers) {
+        if self
+            .saved_peers
+            .as_ref()
+            .map_or(!peers.urls.is_empty() || peers.segment > 0, |saved| *saved != peers)
+        {
             let content = Content::Whole(to_json(self.saving_peers.insert(peers)));
             return Some(Save { file: File::Peers, content });
         }

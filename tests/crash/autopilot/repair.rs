@@ -191,6 +191,15 @@ fn members_whose_volumes_appear_late_go_on_with_their_data() {
 }
 
 #[test]
+fn only_member_records_its_newest_log_file_too() {
+    let cluster = Cluster::start_direct(1, &[]);
+    eventually("the segment is recorded", || {
+        let peers = std::fs::read(cluster.data_dir(0).join("member/ringd/peers")).ok()?;
+        (serde_json::from_slice::<Value>(&peers).ok()?["segment"] == 1).then_some(())
+    });
+}
+
+#[test]
 fn suspended_member_exits_if_its_directory_is_emptied() {
     let mut cluster = start(&[]);
     stop(&mut cluster, 2);
