@@ -68,6 +68,11 @@ impl Terms {
         self.0.last().is_some_and(|own| other.term_at(applied).is_none() && !has_same_term(own))
     }
 
+    /// Whether this list began at an upgrade or an adoption, and has forgotten no term since.
+    pub fn is_partial(&self) -> bool {
+        self.0.first().is_some_and(|first| first.is_partial)
+    }
+
     /// Whether `other` shows different entries than this list, which is complete up to the index `applied`.
     pub fn contradicts(&self, applied: u64, other: &Terms) -> bool {
         let known_to = other.0.last().map_or(0, |last| last.index);

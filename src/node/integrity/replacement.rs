@@ -214,8 +214,14 @@ impl Node {
         applied > 0 && (is_too_old || knows_fork || self.may_differ(source))
     }
 
-    /// Records that a snapshot from Raft is about to displace a store that is kept. A person must look at that store.
-    pub(in crate::node) fn note_store_aside(&mut self) {
+    /// Records that a snapshot from `source` is about to displace a store that is kept, and asks a person to look at it.
+    pub(in crate::node) fn note_store_aside(&mut self, source: NodeId) {
+        // Members that were upgraded or adopted at different indexes often cannot compare their terms.
+        let is_usual = self.applier.terms().is_partial()
+            && self.status_of(source).is_some_and(|status| status.terms.is_partial());
+        if is_usual && self.forked_members().next().is_none() && !self.may_differ(source) {
+            return;
+        }
         tracing::error!(
             remedy = "compare member/aside-store-N in the data directory with the cluster, and disarm the alarm",
             "a snapshot replaces a store that may have data which the cluster lacks; raising the alarm of type 4"

@@ -472,7 +472,7 @@ impl Node {
             }
         }
         if is_wanted && keeps_old_store {
-            self.note_store_aside();
+            self.note_store_aside(from);
         }
     }
 
