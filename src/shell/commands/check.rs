@@ -138,16 +138,16 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     let verified = verified.map_err(|error| format!("{}: {error}", log.dir.display()))?;
     report.log(&verified, &recovered);
     let newest = verified.recovered.segments.last().map_or(0, |last| last.segment.0);
-    if let Some(loss) =
-        super::offline::lost_segment(&data_dir, newest).filter(|_| report.is_sound())
-    {
-        report.finding(Finding::at(&log.dir, None, loss));
-    }
     // Loading damaged files would only report the same damage again.
     if let Some(start) = start
         && report.is_sound()
     {
         report.together(start.into_node(verified.recovered, recovered).map(drop));
+    }
+    if let Some(loss) =
+        super::offline::lost_segment(&data_dir, newest).filter(|_| report.is_sound())
+    {
+        report.finding(Finding::at(&log.dir, None, loss));
     }
     Ok(report)
 }
