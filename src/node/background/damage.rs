@@ -22,6 +22,9 @@ const RELAPSE_MS: u64 = 30_000;
 /// Maximum number of corrupt pages to remember.
 const PAGES_MAX: usize = 64;
 
+/// Stands for both meta pages, because the ID of the first is that of `PageId::NONE`.
+const META_PAGE: PageId = PageId(1);
+
 #[derive(Default)]
 pub(super) struct Damage {
     /// Corrupt pages, in the order in which they were found. `PageId::NONE` stands for a malformed record.
@@ -59,7 +62,9 @@ impl Node {
                     false => 0,
                 };
         }
-        if self.background.damage.add(corruption.page) {
+        let is_meta =
+            corruption.page == PageId::NONE && self.applier.store.scrub_step(META_PAGE, 0).is_err();
+        if self.background.damage.add(if is_meta { META_PAGE } else { corruption.page }) {
             let remedy = match self.can_replace_store() {
                 true => "replacing the store",
                 false => "raising the CORRUPT alarm",
@@ -87,7 +92,7 @@ impl Node {
             if page == PageId::NONE {
                 damage.add(page);
             } else if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
-                damage.add(corruption.page);
+                damage.add(PageId(corruption.page.0.max(META_PAGE.0)));
             }
         }
         if damage.pages.is_empty() {
