@@ -34,9 +34,10 @@ async fn count_keys(client: &Client) -> usize {
 /// XFS needs free space for the whole range of an allocation, including the part that is already allocated.
 #[test]
 fn on_xfs_a_store_grows_until_the_disk_is_full() {
-    /// Of the 512 MiB disk, the log uses 192 and XFS 64. A store that hit this XFS limitation would stop at 160 MiB.
-    const STORE_MIB: usize = 200;
-    let Some(disk) = Disk::make("xfs", 512) else {
+    /// Of the 1,024 MiB disk, XFS uses 64. The log uses at least 128, and up to 448 while checkpoints lag. A store that
+    /// hit this XFS limitation would stop at 416 MiB or earlier.
+    const STORE_MIB: usize = 440;
+    let Some(disk) = Disk::make("xfs", 1024) else {
         return skip_unprivileged("XFS", &["mkfs.xfs", "mount"], "this user may not mount it");
     };
     let mut server = Server::start_at(Kind::Ringd, &[], &disk.data_dir());
