@@ -36,7 +36,10 @@ impl World {
             self.plan(at_us, id, Event::SnapshotDone(incarnation, op));
             return;
         }
-        let mut full = false;
+        if op == SnapshotOp::Install {
+            self.lose_witness(id);
+        }
+        let (member, mut full) = (self.members.get_mut(&id).expect("it runs"), false);
         match &op {
             SnapshotOp::Create if member.free_bytes() < member.store_disk.len() => full = true,
             SnapshotOp::Create => {

@@ -62,8 +62,6 @@ pub struct Process {
     pub next_poll_us: u64,
     pub is_saving: bool,
     pub is_asking: bool,
-    /// Whether the operator has asked this process to replace its store.
-    pub is_asked_to_replace: bool,
     /// Whether the process has had a damaged store file, which it may still be reading after its replacement.
     pub had_damaged_file: bool,
     pub threads: Vec<Thread>,
@@ -137,6 +135,8 @@ pub struct Member {
     pub waiting: Option<Box<(Life, Waiting)>>,
     /// The responses of the round in progress.
     pub responses: Vec<Response>,
+    /// Whether the operator has asked the latest process to replace its store.
+    pub is_asked_to_replace: bool,
     /// Why the process executes itself anew.
     pub cause: Option<Cause>,
     /// The error with which a process has last exited.
@@ -217,6 +217,7 @@ impl Member {
             members_index: 0,
             waiting: None,
             responses: Vec::new(),
+            is_asked_to_replace: false,
             cause: None,
             last_error: String::new(),
             steps_until_crash: None,
@@ -279,7 +280,7 @@ impl Member {
     /// Begins a new process, which may be of a newer release. Returns its settings: production's defaults for its flags,
     /// with smaller limits.
     pub fn begin_process(&mut self) -> Settings {
-        self.incarnation += 1;
+        (self.incarnation, self.is_asked_to_replace) = (self.incarnation + 1, false);
         if self.incarnation > 1 && self.releases.one_in(2) {
             self.level_max = version::LEVEL;
         }
@@ -362,7 +363,6 @@ impl Member {
             next_poll_us: 0,
             is_saving: false,
             is_asking: false,
-            is_asked_to_replace: false,
             had_damaged_file: false,
             transport: Transport::new(own),
             sockets: BTreeMap::new(),

@@ -496,6 +496,7 @@ impl World {
 
     pub fn retire(&mut self, id: u64) {
         self.stop(id);
+        self.lose_witness(id);
         self.shelve(id);
         self.members.remove(&id);
     }

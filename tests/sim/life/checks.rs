@@ -49,7 +49,7 @@ impl World {
         let is_explained = match end {
             End::Removed { .. } | End::Restart(Cause::Removed) => is_removed || has_bad_data,
             End::Restart(Cause::Orphaned) => injected.may_be_stopped || injected.may_have_forked,
-            End::Restart(Cause::StoreReplaced) => has_bad_data || injected.has_diverged,
+            End::Restart(Cause::StoreReplaced) => has_bad_data || member.is_asked_to_replace,
             End::Restart(_) => has_bad_data,
             End::Failed(_) => {
                 let is_joining =
@@ -84,20 +84,24 @@ impl World {
                 *seen = (token, applier.applied_index());
             }
         }
+        let remaining = member.known_members.len();
         self.require_that(!is_serving_copy, format_args!("a copy serves on host {id}"));
         for other in removed {
             self.note(id, format_args!("member {other} is removed"));
-            self.require(self.check_removal(other));
+            self.require(self.check_removal(other, remaining));
         }
     }
 
-    fn check_removal(&self, id: u64) -> Check {
+    /// `remaining` is the number of members after the removal.
+    fn check_removal(&self, id: u64, remaining: usize) -> Check {
         let injected = &self.life.injected;
-        if injected.unwanted.contains(&id) || injected.is_shrinking || injected.may_have_forked {
+        if injected.unwanted.contains(&id) || injected.may_have_forked {
             return Ok(());
         }
         let host = self.members.values().find(|member| member.facts.id == id && !member.is_stray);
-        let Some(host) = host else { return Ok(()) };
+        let Some(host) = host.filter(|host| !self.is_surplus(host, remaining)) else {
+            return Ok(());
+        };
         if !injected.lost.contains(&id) && !injected.doubtful.contains(&id) {
             return Err(format!("member {id} is removed, although it can go on"));
         }
@@ -186,7 +190,7 @@ impl World {
         }
         let injected = &self.life.injected;
         let is_excused =
-            injected.may_be_stopped || injected.may_have_forked || self.has_only_wrong_data();
+            injected.may_be_stopped || injected.may_have_forked || self.is_difference_hidden();
         self.require_that(is_excused, format_args!("the cluster does not recover: {verdict:?}"));
         self.require_that(
             self.is_need_said(),
@@ -196,11 +200,11 @@ impl World {
         false
     }
 
-    /// Whether the snapshots of a diverged leader have reached every other member.
-    fn has_only_wrong_data(&self) -> bool {
-        self.members.values().all(|it| {
-            it.is_stray || !it.has_data || it.facts.is_wrong || !self.is_sound(it.facts.id)
-        })
+    /// Whether faults have taken the last right store, so that no hash can show the wrong ones. The excuse ends if a
+    /// right store comes back, as after a passing error.
+    fn is_difference_hidden(&self) -> bool {
+        self.life.injected.has_lost_witnesses
+            && !self.members.values().any(|it| self.is_witness(it))
     }
 
     fn retire_non_members_of_leader(&mut self) {
@@ -262,21 +266,21 @@ impl World {
                 acknowledged.filter(|(_, by)| !is_lost_for_good || **by == node.applier.cluster.id);
             let is_missing = |it: &u64| !keys.writes.contains(it) && !dropped.contains(it);
             let missing: Vec<u64> = due.map(|(number, _)| *number).filter(is_missing).collect();
-            // A member that lags behind its leader serves only stale reads. A leader without a store cannot fill it.
+            // After a recovery, all members must be current. Otherwise only those count that would answer a linearizable
+            // read: they have applied what their leader has committed.
             let leader = node.raft().leader().filter(|leader| node.is_heard(*leader));
-            let is_stuck = |(_, it): (u64, &Node)| {
+            let is_ahead = |(_, it): (u64, &Node)| {
                 Some(it.raft().id()) == leader
-                    && !internals::has_store(it)
-                    && it.raft().commit_index() > node.raft().commit_index()
+                    && it.raft().commit_index().0 > node.applier.applied_index()
             };
-            let is_current = leader.is_some() && !self.nodes().any(is_stuck);
+            let is_current = has_recovered || (leader.is_some() && !self.nodes().any(is_ahead));
             let is_right =
                 missing.is_empty() || !is_current || (may_have_forked && is_alarmed(node));
             self.require_that(
                 is_right,
                 format_args!("member {id} serves without the writes {missing:?}"),
             );
-            let is_wrong = keys.has_wrong_key && !is_alarmed(node) && !self.has_only_wrong_data();
+            let is_wrong = keys.has_wrong_key && !is_alarmed(node) && !self.is_difference_hidden();
             self.require_that(
                 !is_wrong,
                 format_args!("member {id} serves wrong data without an alarm"),

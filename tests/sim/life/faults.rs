@@ -200,12 +200,29 @@ impl World {
         if !self.members[&host].has_data || self.members[&host].facts.id == 0 {
             return false;
         }
-        if self.can_spare(host) {
-            return true;
+        if !self.can_spare(host) {
+            if self.params.has_model() || !self.disasters.one_in(4) {
+                return false;
+            }
+            self.life.injected.may_be_stopped = true;
         }
-        let is_risked = !self.params.has_model() && self.disasters.one_in(4);
-        self.life.injected.may_be_stopped |= is_risked;
-        is_risked
+        self.lose_witness(host);
+        true
+    }
+
+    /// Whether a host has a sound store without the key of [`LifeFault::Diverge`], whose hash can show that key.
+    pub(super) fn is_witness(&self, host: &Member) -> bool {
+        let is_right = host.has_data && host.facts.applied > 0 && !host.facts.is_wrong;
+        is_right && !host.is_stray && self.is_sound(host.facts.id)
+    }
+
+    /// Records that the simulator takes away the store of `host`, or has let it fall behind the leader's log.
+    pub fn lose_witness(&mut self, host: u64) {
+        if self.life.injected.has_diverged {
+            let witnesses = self.members.values().filter(|it| self.is_witness(it));
+            let is_last = witnesses.map(|it| it.id).eq([host]);
+            self.life.injected.has_lost_witnesses |= is_last;
+        }
     }
 
     fn rot_store(&mut self, id: u64, is_lasting: bool) -> bool {
@@ -250,6 +267,7 @@ impl World {
             return false;
         }
         self.crash(id);
+        self.lose_witness(id);
         self.plan(self.now_us + 50_000, id, Event::Start);
         let member = self.members.get_mut(&id).expect("a member");
         self.life.injected.doubtful.insert(member.facts.id);

@@ -112,9 +112,9 @@ pub struct Injected {
     /// Whether a majority may be damaged or lost at once.
     may_be_stopped: bool,
     has_diverged: bool,
+    /// Whether a fault, the operator or a lag behind the leader's log has hit the last right store after that.
+    has_lost_witnesses: bool,
     has_lost_everything: bool,
-    /// Whether the operator waits for the cluster to remove members.
-    is_shrinking: bool,
     /// The members that the operator has removed.
     unwanted: BTreeSet<u64>,
 }

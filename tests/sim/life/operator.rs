@@ -43,6 +43,20 @@ impl World {
         }
     }
 
+    /// Whether the operator has asked for a cluster without the member on `host`. `remaining` members are left.
+    pub(super) fn is_surplus(&self, host: &Member, remaining: usize) -> bool {
+        match &self.life.task {
+            Some(Task::Command(resize)) => !resize.names.contains(&host.name),
+            Some(Task::Flags(_)) => {
+                // A member that is being replaced is missing from the list for a while.
+                let is_gone = |it: &&Member| self.life.removed.contains(&it.facts.id);
+                let gone = self.members.values().filter(is_gone);
+                remaining + gone.filter(|it| !self.is_sound(it.facts.id)).count() >= self.life.size
+            }
+            _ => false,
+        }
+    }
+
     pub(super) fn operate(&mut self) {
         match self.life.task.clone() {
             Some(Task::Command(resize)) => self.continue_resize(resize, true),
@@ -121,6 +135,7 @@ impl World {
             }
         }
         self.stop(id);
+        self.lose_witness(id);
         self.shelve(id);
         let member = self.member(id);
         member.wipe();
@@ -153,9 +168,9 @@ impl World {
             _ if !is_alarmed => {}
             (None, _) => self.disarm(AlarmType::Corrupt as i32),
             (Some(wrong), Some(source)) if may_repair => {
-                let process = wrong.process.as_mut().filter(|it| !it.is_asked_to_replace);
-                if let Some(process) = process {
-                    process.is_asked_to_replace =
+                if let Some(process) = wrong.process.as_mut().filter(|_| !wrong.is_asked_to_replace)
+                {
+                    wrong.is_asked_to_replace =
                         internals::request_store_replacement(process.server.node_mut(), source);
                 }
             }
@@ -256,8 +271,6 @@ impl World {
             return false;
         }
         let hosts = self.wanted_hosts();
-        let is_growing = size > self.life.size;
-        self.life.injected.is_shrinking = !is_growing;
         // An empty process with the size 1 cannot tell a hidden cluster from none, so the manual demands the command.
         if size == 1 || self.life_params().grows_from_one || self.disasters.one_in(2) {
             let old = hosts.iter().map(|id| self.members[id].name.clone());
@@ -302,7 +315,6 @@ impl World {
             self.members.values().filter(|it| !is_kept(it)).map(|it| it.id).collect();
         left.into_iter().for_each(|id| self.retire(id));
         (self.life.size, self.life.task) = (resize.size, None);
-        self.life.injected.is_shrinking = false;
         for member in self.members.values_mut().filter(|member| !member.knows_only_itself) {
             member.size = resize.size;
         }
