@@ -141,7 +141,8 @@ impl Life {
                 Begin::Wait(Reason::Suspended { damage, waited_ms })
             }
             Some(Cause::Removed) => Begin::Wait(Reason::Removed),
-            Some(Cause::Orphaned) => Begin::Wait(Reason::Orphaned),
+            // The real volume may have been mounted since, or the configuration may name another directory.
+            Some(Cause::Orphaned) if volume.has_stateless_store() => Begin::Wait(Reason::Orphaned),
             _ if !contents.has_data && is_joining => Begin::Wait(Reason::Empty),
             _ => Begin::Open,
         })

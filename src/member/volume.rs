@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::bootstrap::InitialMembership;
 use super::failure::Failure;
+use crate::apply;
 use crate::archive::Catalog;
 use crate::autopilot::Former;
 use crate::membership::Cluster;
@@ -53,6 +54,8 @@ pub struct Space {
 pub trait Volume {
     fn contents(&self) -> Contents;
     fn space(&self) -> Space;
+    /// Whether the store opens, and [`is_stateless`] holds for it.
+    fn has_stateless_store(&self) -> bool;
     /// Returns `None` if the file does not exist.
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure>;
     /// [`File::Retired`] is created even on a full disk, but may then be empty.
@@ -115,6 +118,11 @@ pub struct Joining {
     pub is_discarding: bool,
     /// The URLs of the former member's peers.
     pub urls: Vec<String>,
+}
+
+/// Whether `store` belongs to a member that was created to join a cluster, and has never received the state.
+pub fn is_stateless(store: &Store) -> bool {
+    store.committed_mark() == 0 && apply::identity(store).is_ok_and(|it| it.is_some())
 }
 
 /// Reads a file of JSON. One that is missing or cannot be read gives `None`.

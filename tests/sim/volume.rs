@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ringd::archive::Catalog;
 use ringd::internals::bootstrap::InitialMembership;
 use ringd::internals::failure::Failure;
-use ringd::internals::volume::{Contents, Data, File, Space, Volume};
+use ringd::internals::volume::{Contents, Data, File, Space, Volume, is_stateless};
 use ringd::membership::Cluster;
 use ringd::store::{self, Store};
 
@@ -119,6 +119,12 @@ impl Volume for Mounted<'_> {
             store: self.member.store_disk.len(),
             log_free: None,
         }
+    }
+
+    fn has_stateless_store(&self) -> bool {
+        let (map, len) = self.member.store_disk.clone().map();
+        let store = Store::open(map, len, store::Options::default());
+        self.member.has_data && store.is_ok_and(|it| is_stateless(&it))
     }
 
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure> {

@@ -180,6 +180,10 @@ impl Volume for Mounted<'_> {
         Space { free, store: 100 << 20, log_free: None }
     }
 
+    fn has_stateless_store(&self) -> bool {
+        self.disk.data.as_ref().is_some_and(|data| !data.has_state)
+    }
+
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure> {
         let data = self.disk.data.as_ref();
         Ok(match file {

@@ -45,6 +45,10 @@ impl MemberFiles {
         }
     }
 
+    pub fn store_path(&self) -> PathBuf {
+        self.0.root.join("store")
+    }
+
     pub fn read(&self, file: File) -> Result<Option<Vec<u8>>, String> {
         use io::ErrorKind::{NotADirectory, NotFound};
         match std::fs::read(self.path(file)) {
@@ -85,7 +89,7 @@ impl MemberFiles {
     pub fn ensure_store_file(&self) {
         if self.0.root.join("format").exists() {
             // If this fails, opening the directory reports the missing file.
-            let _ = std::fs::File::create_new(self.0.root.join("store"));
+            let _ = std::fs::File::create_new(self.store_path());
         }
     }
 
@@ -108,7 +112,7 @@ impl MemberFiles {
 
     /// If the free space cannot be found out, it counts as unlimited: a full disk then fails the copy instead.
     pub fn space(&self) -> Space {
-        let store = std::fs::metadata(self.0.root.join("store")).map_or(0, |it| it.len());
+        let store = std::fs::metadata(self.store_path()).map_or(0, |it| it.len());
         let device = |dir: &Path| std::fs::metadata(dir).ok().map(|it| it.dev());
         let is_apart = self.0.wal_is_separate && device(&self.0.wal) != device(&self.0.member);
         let free = |dir: &Path| free_bytes(dir).unwrap_or(u64::MAX);

@@ -80,6 +80,10 @@ impl Managed {
     }
 
     fn launch(&mut self, at: usize) {
+        self.cluster.launch_as(at, self.command(at));
+    }
+
+    fn command(&self, at: usize) -> Command {
         let (member, mut command) = (&self.cluster.members[at], ringd());
         command
             .args(["--name", &member.name, "--data-dir"])
@@ -90,7 +94,7 @@ impl Managed {
             .args(self.peer_flags())
             .args(&self.flags);
         choose_io(&mut command, at);
-        self.cluster.launch_as(at, command);
+        command
     }
 
     fn launch_first(&mut self) {

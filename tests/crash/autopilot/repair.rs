@@ -190,6 +190,19 @@ fn members_whose_volumes_appear_late_go_on_with_their_data() {
     assert_eq!(member_list(&managed.cluster, 0), members);
 }
 
+/// A process without a state restarts in place to delete its files. Meanwhile, the real volume may have been mounted.
+#[test]
+fn member_that_starts_over_keeps_data_that_has_appeared() {
+    let mut managed = Managed::start(1, 1);
+    ctl(&managed.cluster, 0, "put kept value").expect("written");
+    stop(&mut managed.cluster, 0);
+    let mut command = managed.command(0);
+    command.env("_RINGD_REJOIN", "orphaned");
+    managed.cluster.launch_as(0, command);
+    managed.wait_for_voters(&[0]);
+    assert_eq!(ctl(&managed.cluster, 0, "get kept").expect("read"), "kept\nvalue\n");
+}
+
 #[test]
 fn only_member_records_its_newest_log_file_too() {
     let cluster = Cluster::start_direct(1, &[]);
