@@ -44,6 +44,8 @@ pub struct LogDisk {
     flips: Vec<(SegmentId, Flip)>,
     /// Whether reads of whole segments fail with an I/O error.
     is_unreadable: bool,
+    /// The files that a person has moved away, and whether that lasts.
+    moved: (BTreeMap<SegmentId, Vec<u8>>, bool),
 }
 
 impl LogDisk {
@@ -102,21 +104,34 @@ impl LogDisk {
         is_noticed
     }
 
+    /// Takes the files from `first` on away from a stopped member. Returns false if it has done nothing.
+    pub fn move_away(&mut self, first: SegmentId, is_lasting: bool) -> bool {
+        let is_possible = !self.is_damaged() && self.files.contains_key(&first);
+        if is_possible {
+            self.moved = (self.files.split_off(&first), is_lasting);
+        }
+        is_possible
+    }
+
     pub fn is_damaged(&self) -> bool {
-        self.is_unreadable || !self.flips.is_empty()
+        self.is_unreadable || !self.flips.is_empty() || !self.moved.0.is_empty()
     }
 
     pub fn end_passing_errors(&mut self) {
-        self.undo(|flip| !flip.is_lasting);
+        self.undo(|is_lasting| !is_lasting);
     }
 
     pub fn undo_rot(&mut self) {
         self.undo(|_| true);
     }
 
-    fn undo(&mut self, is_meant: impl Fn(&Flip) -> bool) {
+    /// Undoes each damage for which `is_meant` is true. Its argument says whether the damage is lasting.
+    fn undo(&mut self, is_meant: impl Fn(bool) -> bool) {
         self.is_unreadable = false;
-        for (segment, flip) in self.flips.extract_if(.., |(_, flip)| is_meant(flip)) {
+        if is_meant(self.moved.1) {
+            self.files.append(&mut self.moved.0);
+        }
+        for (segment, flip) in self.flips.extract_if(.., |(_, flip)| is_meant(flip.is_lasting)) {
             self.files.get_mut(&segment).expect("no member has run since")[flip.offset] ^=
                 flip.mask;
         }

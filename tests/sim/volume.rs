@@ -71,6 +71,14 @@ impl Member {
         self.has_data = true;
     }
 
+    /// Replaces only what `--wal-dir` holds.
+    pub fn load_log(&mut self, Image { log, mut files, facts, .. }: Image) {
+        self.log_disk = log;
+        self.files.remove(&File::Starts);
+        self.files.extend(files.remove_entry(&File::Starts));
+        self.facts = Facts { applied: self.facts.applied, is_wrong: self.facts.is_wrong, ..facts };
+    }
+
     /// Replaces the data of a stopped member with empty disks.
     pub fn wipe(&mut self) {
         self.store_disk = empty_store(&mut self.random);

@@ -1,6 +1,7 @@
 //! Faults of disks, directories, clocks and flags.
 
-use ringd::internals::{self, volume::File};
+use ringd::internals;
+use ringd::internals::volume::{File, KnownPeers, read_json};
 use ringd::proto::etcdserverpb::PutRequest;
 
 use super::{LifeEvent, TICK_US};
@@ -12,6 +13,7 @@ use crate::world::{Event, World};
 pub enum LifeFault {
     /// Bits flip in the store file, also under a running process that has verified them.
     RotStore,
+    /// A bit flips in the log, or its newest files are deleted.
     RotLog,
     /// The store or the log gives wrong data or errors for a moment, on up to two hosts.
     PassingError,
@@ -20,6 +22,7 @@ pub enum LifeFault {
     LoseVolume,
     /// A snapshot of the volume is taken, for the next two faults.
     SaveImage,
+    /// The volume is put back to its snapshot. With `--wal-dir`, that may be only the log's volume.
     RollBack,
     /// A snapshot of the volume is booted on another machine.
     BootCopy,
@@ -248,10 +251,20 @@ impl World {
             return false;
         }
         self.crash(id);
-        let member = self.members.get_mut(&id).expect("a member");
-        let is_damaged = member.log_disk.rot(&mut self.disasters, true);
-        self.life.injected.lost.extend(is_damaged.then_some(member.facts.id));
+        let is_damaged = self.damage_log(id, true);
+        self.life.injected.lost.extend(is_damaged.then_some(self.members[&id].facts.id));
         is_damaged
+    }
+
+    /// Flips a bit in the log, or takes its newest files away. If the directory has not recorded one of them, their loss
+    /// is a rollback, which [`LifeFault::RollBack`] covers.
+    fn damage_log(&mut self, id: u64, is_lasting: bool) -> bool {
+        let known: KnownPeers = read_json(&self.mounted(id), File::Peers).unwrap_or_default();
+        let disk = &mut self.members.get_mut(&id).expect("a member").log_disk;
+        match self.disasters.one_in(3) {
+            true => disk.move_away(wal::SegmentId(known.segment), is_lasting),
+            false => disk.rot(&mut self.disasters, is_lasting),
+        }
     }
 
     fn passing_error(&mut self, id: u64, in_log: bool) -> bool {
@@ -269,9 +282,8 @@ impl World {
         self.crash(id);
         self.lose_witness(id);
         self.plan(self.now_us + 50_000, id, Event::Start);
-        let member = self.members.get_mut(&id).expect("a member");
-        self.life.injected.doubtful.insert(member.facts.id);
-        member.log_disk.rot(&mut self.disasters, false)
+        self.life.injected.doubtful.insert(self.members[&id].facts.id);
+        self.damage_log(id, false)
     }
 
     pub(super) fn known_voters(&self) -> impl Iterator<Item = u64> {
@@ -364,7 +376,10 @@ impl World {
         self.life.injected.may_have_forked |= !image.facts.is_known_copy;
         self.crash(id);
         self.stop(id);
-        self.member(id).load(image);
+        match self.disasters.one_in(3) {
+            true => self.member(id).load_log(image),
+            false => self.member(id).load(image),
+        }
         self.hide_leader_from(id);
         self.forget_unkept_writes();
         true
