@@ -266,28 +266,33 @@ impl Plan {
 
 /// Returns why a process must not ask for the removal of the member that it was.
 fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String> {
-    let Space { free, store, log_free } = volume.space();
-    // The old data is kept. A new store grows in steps beyond its content, and a new log needs two segments.
-    let (store, log) = (store + store / 4, 2 * life.settings.wal.segment_bytes);
-    let (disk, free, needed) = match log_free {
-        Some(log_free) if log_free < log => ("the disk of its log", log_free, log),
-        Some(_) => ("its disk", free, store),
-        None => ("its disk", free, store + log),
-    };
     if !matches!(reason, Reason::Suspended { .. } | Reason::Retired(_)) {
         None
     } else if life.settings.repair < Repair::Members && !life.has_asked_to_join(volume) {
         let remedy =
             "replace it with `etcdctl member`, or start all members with --ringd-repair=true";
         Some(format!("this member is suspended; if that lasts, {remedy}"))
-    } else if free < needed && !mutants::follows(OldRule::RoomNotChecked) {
-        Some(format!(
+    } else if mutants::follows(OldRule::RoomNotChecked) {
+        None
+    } else {
+        lack_of_room(volume.space(), life.settings.wal.segment_bytes)
+    }
+}
+
+fn lack_of_room(Space { free, store, log_free }: Space, segment_bytes: u64) -> Option<String> {
+    // The old data is kept. A new store grows in steps beyond its content, and a new log needs two segments.
+    let (store, log) = (store + store / 4, 2 * segment_bytes);
+    let (disk, free, needed) = match log_free {
+        Some(log_free) if log_free < log => ("the disk of its log", log_free, log),
+        Some(_) => ("its disk", free, store),
+        None => ("its disk", free, store + log),
+    };
+    (free < needed).then(|| {
+        format!(
             "this member is not replaced, because {disk} has {free} free bytes and needs {needed}; make room, \
              and start it again"
-        ))
-    } else {
-        None
-    }
+        )
+    })
 }
 
 fn begin_joining(name: &str, reason: &Reason, volume: &mut dyn Volume) -> Result<Joining, Failure> {
@@ -347,4 +352,22 @@ fn create(
         let applier = Applier::open(store, cluster.clone(), id, options, 0);
         Ok(applier.map_err(|error| error.to_string())?.store)
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successor_needs_room_for_its_store_and_its_log() {
+        let lack = |free, log_free| lack_of_room(Space { free, store: 400, log_free }, 50);
+        assert_eq!((lack(600, None), lack(500, Some(100))), (None, None));
+        for (found, text) in [
+            (lack(599, None), "its disk has 599 free bytes and needs 600"),
+            (lack(499, Some(100)), "its disk has 499 free bytes and needs 500"),
+            (lack(9_000, Some(99)), "the disk of its log has 99 free bytes and needs 100"),
+        ] {
+            assert!(found.as_ref().is_some_and(|it| it.contains(text)), "{found:?}");
+        }
+    }
 }
