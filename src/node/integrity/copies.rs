@@ -50,7 +50,7 @@ pub(super) struct Copies {
     refusing: BTreeSet<u64>,
     /// For each member: the last process whose fork was logged.
     logged: BTreeMap<u64, u64>,
-    /// Whether the alarm is due for a fork that `refusing` and the status do not show.
+    /// Whether the alarm is due for a fork. This outlasts `refusing` and the status, which another process can reset.
     has_met_fork: bool,
     /// The member that has found this process to be a copy.
     refused_by: Option<NodeId>,
@@ -136,7 +136,8 @@ impl Node {
         }
         let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
         let is_refusing = self.is_called_forked(status);
-        let Copies { own, refusing, logged, .. } = &mut self.integrity.copies;
+        let Copies { own, refusing, logged, has_met_fork, .. } = &mut self.integrity.copies;
+        *has_met_fork |= differs || is_refusing;
         _ = if differs {
             own.forks.insert(from.0, status.process)
         } else {

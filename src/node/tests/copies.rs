@@ -1,9 +1,10 @@
 //! Tests of start tokens.
 
-use super::cluster::{Net, member};
+use super::cluster::{Net, member, newcomer};
 use super::{Cluster, Fixture};
 use crate::apply::starts::Chain;
 use crate::autopilot::SPLIT_ALARM;
+use crate::membership::Change;
 use crate::raft::NodeId;
 
 #[test]
@@ -33,4 +34,51 @@ fn copy_without_tokens_from_before_the_cluster_grew_is_refused_with_an_alarm() {
     assert!(!net.node(leader).admits_process(NodeId(follower), &status, None));
     net.run(500);
     assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), 1);
+}
+
+#[test]
+fn fork_raises_the_alarm_although_another_process_of_that_member_agrees() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let (process, agreeing) =
+        (net.node(leader).status().process, net.node(follower).status().clone());
+    let mut forked = serde_json::to_value(&*agreeing).unwrap();
+    forked["start"]["forks"] = serde_json::json!({ leader.to_string(): process });
+    let forked = serde_json::from_value(forked).unwrap();
+    assert!(!net.node(leader).admits_process(NodeId(follower), &forked, None));
+    assert!(net.node(leader).admits_process(NodeId(follower), &agreeing, None));
+    net.run(500);
+    assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), 1);
+}
+
+#[test]
+fn copy_of_a_member_that_is_no_longer_alone_raises_no_alarm() {
+    let mut net = Net::of(1);
+    let first = Chain::default().extended(1, None);
+    net.node(1).set_start(first.clone(), Vec::new());
+    net.leader();
+    net.change(1, Change::Add(newcomer(2, false))).unwrap();
+    net.join(2);
+    net.until("a stored start", |net| net.node(2).applier.starts().of(1) == first.last());
+    net.run(500);
+    // A message of this process may still be on its way after a restart.
+    let (delayed, second) = (net.node(1).status().clone(), first.extended(2, None));
+    net.node(1).set_start(second.clone(), Vec::new());
+    net.until("the next start", |net| net.node(2).applier.starts().of(1) == second.last());
+    assert!(!net.node(2).admits_process(NodeId(1), &delayed, None));
+    net.fixture(2).turn();
+    net.node(2).check_copies();
+    net.run(500);
+    assert_eq!(net.node(1).applier.alarms.all(), []);
+}
+
+#[test]
+fn fork_of_a_copy_does_not_refuse_the_original() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let process = net.node(follower).status().process;
+    let mut status = serde_json::to_value(&**net.node(leader).status()).unwrap();
+    for (forked, is_admitted) in [(process ^ 1, true), (process, false)] {
+        status["start"]["forks"] = serde_json::json!({ follower.to_string(): forked });
+        let status = serde_json::from_value(status.clone()).unwrap();
+        assert_eq!(net.node(follower).admits_process(NodeId(leader), &status, None), is_admitted);
+    }
 }
