@@ -28,6 +28,11 @@ pub fn request_store_replacement(node: &mut Node, source: NodeId) -> bool {
     node.request_store_replacement(source).is_ok()
 }
 
+/// Whether the member needs a store, and waits for a person because a difference is not settled.
+pub fn waits_for_chosen_store(node: &Node) -> bool {
+    node.needs_store() && node.applier.alarms.unsettled_difference().is_some()
+}
+
 /// The token of the latest start of the member `id` in the node's applied state.
 pub fn stored_token(node: &Node, id: u64) -> Option<u64> {
     node.applier.starts().of(id).map(|start| start.token)

@@ -4,12 +4,15 @@ use crate::mvcc::MvccError;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmRequest, AlarmResponse, AlarmType};
 use crate::store::{Corruption, Store};
 
+use super::envelope::{self, Kind, SETTLED_FIELD};
 use super::state::META;
 
 pub(super) const PREFIX: &[u8] = b"alarm/";
 pub(super) const DIFFERED: &[u8] = b"differed";
 /// The value of the record of a CORRUPT alarm that only a failed checksum has raised. All others are empty.
 const BY_CHECKSUM: &[u8] = &[1];
+/// Follows the index in the record [`DIFFERED`] once all members have had equal hashes.
+const SETTLED: &[u8] = &[1];
 
 #[derive(Default)]
 pub struct Alarms {
@@ -19,6 +22,8 @@ pub struct Alarms {
     by_checksum: Vec<AlarmMember>,
     /// See [`Alarms::differed_until`].
     differed_until: Option<u64>,
+    /// Whether all members have had equal hashes since `differed_until`.
+    is_settled: bool,
 }
 
 fn record_key(member_id: u64, alarm: i32) -> Vec<u8> {
@@ -36,6 +41,14 @@ pub(super) fn decode(key: &[u8]) -> Result<AlarmMember, MvccError> {
     })
 }
 
+/// Builds the entry that settles the difference that ended at the index `until`. etcd and earlier releases read it as a
+/// request to list the alarms.
+pub(crate) fn settling_entry(until: u64) -> Vec<u8> {
+    let mut entry = envelope::wrap(0, Kind::Alarm, &[]);
+    prost::encoding::bytes::encode(SETTLED_FIELD, &until.to_be_bytes().to_vec(), &mut entry);
+    entry
+}
+
 impl Alarms {
     pub fn load(store: &Store) -> Result<Alarms, MvccError> {
         let (mut raised, mut by_checksum) = (Vec::new(), Vec::new());
@@ -48,8 +61,10 @@ impl Alarms {
             more = cursor.next()?;
         }
         let record = store.view().get(META, DIFFERED)?;
-        let differed_until = record.and_then(|it| it.try_into().ok()).map(u64::from_be_bytes);
-        Ok(Alarms { raised, by_checksum, differed_until })
+        let record = record.and_then(|it| it.split_first_chunk());
+        let differed_until = record.map(|(index, _)| u64::from_be_bytes(*index));
+        let is_settled = record.is_some_and(|(_, rest)| rest == SETTLED);
+        Ok(Alarms { raised, by_checksum, differed_until, is_settled })
     }
 
     pub fn all(&self) -> &[AlarmMember] {
@@ -83,6 +98,21 @@ impl Alarms {
     /// The last index at which a CORRUPT alarm without a failed checksum was active, if one has ended.
     pub(crate) fn differed_until(&self) -> Option<u64> {
         self.differed_until
+    }
+
+    /// [`Alarms::differed_until`], until all members have had equal hashes. Any member may be the wrong one meanwhile.
+    pub(crate) fn unsettled_difference(&self) -> Option<u64> {
+        self.differed_until.filter(|_| !self.is_settled)
+    }
+
+    /// Applies an entry of [`settling_entry`]. Any other entry has no effect, and neither has one for an older difference.
+    pub(super) fn settle(&mut self, store: &mut Store, entry: &[u8]) -> Result<(), Corruption> {
+        let Some(until) = self.unsettled_difference().map(u64::to_be_bytes) else { return Ok(()) };
+        if envelope::field_of(entry, SETTLED_FIELD) == Some(&until) {
+            store.put(META, DIFFERED, &[&until, SETTLED].concat(), false)?;
+            self.is_settled = true;
+        }
+        Ok(())
     }
 
     /// The alarms of one type, or all alarms for `NONE`.
@@ -143,7 +173,7 @@ impl Alarms {
     ) -> Result<AlarmResponse, Corruption> {
         if alarm == AlarmType::Corrupt as i32 && self.is_raised_without_checksum(member_id) {
             store.put(META, DIFFERED, &applied.to_be_bytes(), false)?;
-            self.differed_until = Some(applied);
+            (self.differed_until, self.is_settled) = (Some(applied), false);
         }
         self.deactivate(store, member_id, alarm)
     }

@@ -73,6 +73,8 @@ pub(super) const SPEC_FIELD: u32 = 2005;
 
 /// The field of an entry that stores start tokens (`apply::starts`).
 pub(super) const START_FIELD: u32 = 2010;
+/// The field of an entry that says that all members are equal after a difference (`apply::alarm`).
+pub(super) const SETTLED_FIELD: u32 = 2011;
 /// Number of the protobuf field that tells why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;

@@ -31,6 +31,7 @@ use prost::Message;
 /// The response to an applied request, for the client that proposed it.
 pub use crate::mvcc::Reply;
 pub use alarm::Alarms;
+pub(crate) use alarm::settling_entry;
 pub use state::{adopt, identity, touch};
 
 use std::cell::Cell;
@@ -461,10 +462,11 @@ impl Applier {
             Request::LeaseGrant(request) => self.lease_grant(request, now_ms),
             Request::LeaseRevoke(request) => self.lease_revoke(request),
             Request::Alarm(request) => {
-                // A revision bump, a spec or start tokens travel in an extra field of a request to list the alarms.
+                // ringd's own records travel in an extra field of a request to list the alarms.
                 self.apply_bump(entry)?;
                 self.apply_spec(entry).map_err(MvccError::from)?;
                 self.apply_starts(entry).map_err(MvccError::from)?;
+                self.alarms.settle(&mut self.store, entry).map_err(MvccError::from)?;
                 let had_no_space = self.alarms.active(AlarmType::Nospace);
                 let reply = self.alarm(request, entry)?;
                 if self.alarms.active(AlarmType::Nospace) != had_no_space {

@@ -23,7 +23,8 @@
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "starts"                 the latest start of each member, JSON (starts.rs)
 //!             "terms"                  where the latest terms begin, JSON (terms.rs)
-//!             "differed"               the last index with a CORRUPT alarm that no checksum has raised, u64 BE
+//!             "differed"               the last index with a CORRUPT alarm that no checksum has raised, u64 BE,
+//!                                      ++ 1 once all members have had equal hashes
 //!             "alarm/" ++ member BE ++ alarm BE    1 if only a failed checksum has raised it, else empty
 //!             "auth/enabled"           1 or 0, one byte; absent until auth is first enabled
 //!             "auth/revision"          u64 BE; absent before the first change (default 1)

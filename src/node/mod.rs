@@ -466,7 +466,7 @@ impl Node {
         }
         self.ask_whether_removed();
         self.check_copies();
-        self.check_returning_members();
+        self.settle_difference();
         self.recheck_damage();
         self.continue_replacement();
         self.transfer_if_damaged();

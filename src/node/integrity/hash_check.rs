@@ -12,12 +12,12 @@
 //! With `InitialCorruptCheck`, a member compares its hash with its peers once before it serves clients, and exits on a
 //! mismatch. If no peer responds in time, it starts serving, because the peers may be waiting for it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost::Message;
 
-use crate::apply::UsersValue;
 use crate::apply::envelope::Kind;
+use crate::apply::{UsersValue, settling_entry};
 use crate::mvcc::{HashKv, HashKvValue, MvccError};
 use crate::node::limits::{
     HASH_EXTRA_CHECK_DELAY_MS, HASH_RECHECK_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
@@ -25,7 +25,7 @@ use crate::node::limits::{
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
-use crate::raft::{NodeId, Term};
+use crate::raft::NodeId;
 use crate::store::Corruption;
 
 struct Work {
@@ -58,6 +58,27 @@ struct Round {
     ends_ms: u64,
 }
 
+impl Round {
+    fn equal_members(&self) -> impl Iterator<Item = u64> {
+        let has_same_users = |id| self.users.get(id).is_none_or(|it| *it == self.own_users.hash);
+        let equal =
+            self.hashes.iter().filter(move |it| *it.1 == self.own.hash && has_same_users(it.0));
+        equal.map(|(id, _)| *id)
+    }
+}
+
+/// The leader's comparison of all members after the end of a difference.
+#[derive(Default)]
+struct Settling {
+    /// The leader's term, and the index at which the difference has ended.
+    since: (u64, u64),
+    /// The peers whose hashes have been equal to the leader's.
+    equal: BTreeSet<u64>,
+    /// The other peers that could answer at the last heartbeat.
+    present: BTreeSet<u64>,
+    is_proposed: bool,
+}
+
 pub(in crate::node) struct HashCheck {
     interval_ms: Option<u64>,
     next_ms: u64,
@@ -67,10 +88,7 @@ pub(in crate::node) struct HashCheck {
     /// The earliest time for the next KV hash comparison outside the periodic schedule. This rate-limits such
     /// comparisons.
     next_early_ms: u64,
-    /// On the leader, after members have differed: those whose hash it has yet to see, each with whether it is away.
-    uncompared: BTreeMap<NodeId, bool>,
-    /// The term in which this member has begun that list.
-    uncompared_term: Term,
+    settling: Settling,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -86,8 +104,7 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
-            uncompared: BTreeMap::new(),
-            uncompared_term: Term(0),
+            settling: Settling::default(),
             // IDs differ between process starts, so late responses from before a restart match no round.
             last_context: first_id,
             work: VecDeque::new(),
@@ -122,41 +139,40 @@ impl Node {
         self.integrity.hash_check.initial.is_none()
     }
 
-    /// On the leader: compares the hashes soon after a member has returned that may have missed the end of a difference.
-    pub(in crate::node) fn check_returning_members(&mut self) {
-        let Some(until) = self.applier.alarms.differed_until() else { return };
-        if !self.raft.is_leader() {
-            return;
+    /// On the leader, after the end of a difference: compares each member once it can answer, and records when all have
+    /// been equal. Runs once per heartbeat.
+    pub(in crate::node) fn settle_difference(&mut self) {
+        let until = self.applier.alarms.unsettled_difference();
+        let Some(until) = until.filter(|_| self.raft.is_leader()) else { return };
+        let (since, settling) =
+            ((self.raft.term().0, until), &mut self.integrity.hash_check.settling);
+        if settling.since != since {
+            *settling = Settling { since, ..Settling::default() };
         }
-        let is_following = |id| self.is_heard(id) && self.raft.is_following(id);
-        let peers: BTreeMap<NodeId, bool> =
-            self.peers().map(|(id, _)| (id, is_following(id))).collect();
+        let settling = &self.integrity.hash_check.settling;
+        let uncompared =
+            || self.peers().map(|(id, _)| id).filter(|id| !settling.equal.contains(&id.0));
+        // A learner computes no hash until it is promoted.
+        let can_answer = |id: &NodeId| {
+            self.is_heard(*id)
+                && self.raft.is_following(*id)
+                && !self.raft.configuration().is_learner(*id)
+                && self.raft.matched(*id).is_some_and(|matched| matched.0 > until)
+        };
+        let present: BTreeSet<u64> = uncompared().filter(can_answer).map(|id| id.0).collect();
+        // A member of an earlier release would not apply the entry.
+        let is_due =
+            uncompared().next().is_none() && !settling.is_proposed && !self.has_older_members();
         let check = &mut self.integrity.hash_check;
-        // A member may have returned together with the election.
-        if std::mem::replace(&mut check.uncompared_term, self.raft.term()) != self.raft.term() {
-            check.uncompared = peers.keys().map(|id| (*id, true)).collect();
+        if is_due {
+            check.settling.is_proposed = self.raft.propose(settling_entry(until).into()).is_ok();
+        } else if !present.is_subset(&check.settling.present) {
+            // The first attempt after a return does not wait for the rate limit.
+            check.early_ms = Some(self.now_ms + HASH_EXTRA_CHECK_DELAY_MS);
+        } else if !present.is_empty() && check.round.is_none() && check.work.is_empty() {
+            check.expedite(self.now_ms);
         }
-        check.uncompared.retain(|id, _| peers.contains_key(id));
-        let is_comparing = check.round.is_some() || !check.work.is_empty();
-        for (id, is_following) in peers {
-            // A learner computes no hash until it is promoted.
-            let is_learner = self.raft.configuration().is_learner(id);
-            if is_learner || self.raft.matched(id).is_none_or(|matched| matched.0 <= until) {
-                check.uncompared.insert(id, true);
-            } else if let Some(is_away) = check.uncompared.get_mut(&id) {
-                if std::mem::replace(is_away, !is_following) && is_following {
-                    // The first attempt after a return does not wait for the rate limit.
-                    check.early_ms = Some(self.now_ms + HASH_EXTRA_CHECK_DELAY_MS);
-                } else if is_following && !is_comparing {
-                    check.expedite(self.now_ms);
-                }
-            }
-        }
-    }
-
-    pub(super) fn uncompared_members(&self) -> Vec<u64> {
-        let ids = self.integrity.hash_check.uncompared.keys().filter(|_| self.raft.is_leader());
-        ids.map(|id| id.0).collect()
+        check.settling.present = present;
     }
 
     /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
@@ -209,10 +225,7 @@ impl Node {
                 self.integrity.hash_check.initial = None;
                 self.evaluate_initial_check(&round);
             } else {
-                self.integrity
-                    .hash_check
-                    .uncompared
-                    .retain(|id, _| !round.hashes.contains_key(&id.0));
+                self.integrity.hash_check.settling.equal.extend(round.equal_members());
                 self.evaluate_hashes(&round);
             }
         }

@@ -37,9 +37,6 @@ pub(crate) struct StoreStatus {
     /// A person has asked to replace the store, so its data may be wrong under valid checksums.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_distrusted: bool,
-    /// On the leader, after members have differed: those whose hash it has yet to see.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub uncompared: Vec<u64>,
 }
 
 impl StoreStatus {
@@ -65,7 +62,9 @@ pub(crate) enum ReplacementRefused {
     NoSource,
     #[error("the disk has no room for a second store; free some space")]
     NoRoom,
-    #[error("members differ, so a person must choose the right data with `ringd repair`")]
+    #[error(
+        "members differ, or were not all compared since; choose the right data with `ringd repair`"
+    )]
     MembersDiffer,
     #[error("a new store is being installed")]
     Installing,
@@ -122,7 +121,6 @@ impl Node {
             sees_difference: self.sees_difference(),
             request: self.store_request(),
             is_distrusted: self.chosen_source().is_some(),
-            uncompared: self.uncompared_members(),
         }
     }
 
@@ -449,19 +447,11 @@ impl Node {
         } else if self.has_older_members() {
             // No checksums show whether such members agree with the source.
             Err(ReplacementRefused::NoSource)
-        } else if self.may_differ(id) || self.is_uncompared(id) {
+        } else if self.may_differ(id) {
             Err(ReplacementRefused::MembersDiffer)
         } else {
             Ok(())
         }
-    }
-
-    /// Whether the member `id` may be the wrong one of an earlier difference, as far as the leader knows.
-    fn is_uncompared(&self, id: NodeId) -> bool {
-        let Some(leader) = self.raft.leader() else { return false };
-        let status =
-            if leader == self.raft.id() { Some(&**self.status()) } else { self.status_of(leader) };
-        status.is_some_and(|status| status.store.uncompared.contains(&id.0))
     }
 
     /// The new store needs room to grow, and the log needs a further segment.
@@ -476,6 +466,7 @@ impl Node {
 
     fn sees_difference(&self) -> bool {
         self.applier.alarms.is_corrupt_without_checksum()
+            || self.applier.alarms.unsettled_difference().is_some()
             || self.has_checksum_mismatch()
             || self.now_ms < self.integrity.repairs.suspect_until_ms
     }

@@ -178,6 +178,29 @@ fn passing_read_error_replaces_nothing() {
 }
 
 #[test]
+fn passing_read_error_of_either_meta_page_replaces_nothing() {
+    let (mut net, leader, ..) = cluster();
+    for _ in 0..2 {
+        let flip_both = |net: &mut Net| {
+            let disk = &net.fixture(leader).disks.store;
+            for offset in [40, PAGE_SIZE + 40] {
+                let data = vec![disk.image()[offset] ^ 1];
+                disk.apply(&store::Op::Write { offset: offset as u64, data });
+            }
+        };
+        flip_both(&mut net);
+        let found = net.node(leader).applier.store.scrub_step(PageId(0), 0);
+        net.node(leader).report_damage(found.expect_err("the newest is damaged"));
+        flip_both(&mut net);
+        net.run(200);
+        assert!(!net.node(leader).needs_store());
+        // The other page becomes the newest.
+        net.put_now(leader, "k", "v");
+        checkpoint(&mut net, leader);
+    }
+}
+
+#[test]
 fn read_error_that_keeps_returning_replaces_the_store() {
     let (mut net, leader, ..) = cluster();
     for _ in 0..3 {
@@ -634,18 +657,34 @@ fn wrong_member_that_was_down_during_the_decision_is_found_when_it_returns() {
 }
 
 #[test]
-fn member_that_has_not_been_compared_since_a_difference_is_no_source() {
+fn damaged_store_is_kept_until_all_members_were_compared_after_a_difference() {
     let (mut net, leader, follower, other) = cluster();
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
     net.isolate(follower);
     alarm(&mut net, leader, AlarmAction::Activate, follower);
     alarm(&mut net, leader, AlarmAction::Deactivate, follower);
     net.run(12_000);
+    // The wrong member returns to the last right store, which is damaged, and becomes the leader.
+    net.stop(other);
+    damage(&mut net, leader);
     net.heal();
-    net.run(500);
+    net.run(15_000);
+    assert_eq!(net.node(leader).snapshot_counts(), SnapshotCounts::default());
+    assert_eq!(corrupt_members(&mut net, follower), [leader]);
+}
+
+#[test]
+fn repairs_resume_once_all_members_were_equal_after_a_difference() {
+    let (mut net, leader, follower, other) = cluster();
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    net.run(5_000);
+    checkpoint(&mut net, other);
+    restart(&mut net, other);
+    net.stop(follower);
     damage(&mut net, other);
-    net.until("a request", |net| source_of(net, other).is_some());
-    assert_eq!(source_of(&mut net, other), Some(leader));
+    net.until("a new store", |net| net.node(other).has_replaced_store());
+    assert!(!net.node(other).keeps_replaced_store());
 }
 
 #[test]

@@ -155,6 +155,14 @@ impl World {
             .filter_map(Member::node)
             .find(|it| it.is_ready());
         let source = source.map(|node| node.raft().id());
+        if let Some(source) = source.filter(|_| may_repair && self.life.injected.has_diverged) {
+            for member in self.members.values_mut().filter(|it| !it.is_asked_to_replace) {
+                let node = member.process.as_mut().map(|process| process.server.node_mut());
+                let waiting = node.filter(|node| internals::waits_for_chosen_store(node));
+                member.is_asked_to_replace =
+                    waiting.is_some_and(|node| internals::request_store_replacement(node, source));
+            }
+        }
         // The alarm holds up the replacement of a member that cannot run again.
         let lost = &self.life.injected.lost;
         let can_run = |it: &Member| it.process.is_some() || !lost.contains(&it.facts.id);
