@@ -12,12 +12,12 @@
 //! With `InitialCorruptCheck`, a member compares its hash with its peers once before it serves clients, and exits on a
 //! mismatch. If no peer responds in time, it starts serving, because the peers may be waiting for it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 use prost::Message;
 
+use crate::apply::UsersValue;
 use crate::apply::envelope::Kind;
-use crate::apply::{UsersValue, settling_entry};
 use crate::mvcc::{HashKv, HashKvValue, MvccError};
 use crate::node::limits::{
     HASH_EXTRA_CHECK_DELAY_MS, HASH_RECHECK_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
@@ -67,18 +67,6 @@ impl Round {
     }
 }
 
-/// The leader's comparison of all members after the end of a difference.
-#[derive(Default)]
-struct Settling {
-    /// The leader's term, and the index at which the difference has ended.
-    since: (u64, u64),
-    /// The peers whose hashes have been equal to the leader's.
-    equal: BTreeSet<u64>,
-    /// The other peers that could answer at the last heartbeat.
-    present: BTreeSet<u64>,
-    is_proposed: bool,
-}
-
 pub(in crate::node) struct HashCheck {
     interval_ms: Option<u64>,
     next_ms: u64,
@@ -88,7 +76,6 @@ pub(in crate::node) struct HashCheck {
     /// The earliest time for the next KV hash comparison outside the periodic schedule. This rate-limits such
     /// comparisons.
     next_early_ms: u64,
-    settling: Settling,
     last_context: u64,
     work: VecDeque<Work>,
     round: Option<Round>,
@@ -104,7 +91,6 @@ impl HashCheck {
             next_ms: now_ms.saturating_add(interval_ms.unwrap_or(u64::MAX)),
             early_ms: None,
             next_early_ms: 0,
-            settling: Settling::default(),
             // IDs differ between process starts, so late responses from before a restart match no round.
             last_context: first_id,
             work: VecDeque::new(),
@@ -117,6 +103,16 @@ impl HashCheck {
     /// member is the leader.
     pub(in crate::node) fn expedite(&mut self, now_ms: u64) {
         self.early_ms.get_or_insert(self.next_early_ms.max(now_ms + HASH_EXTRA_CHECK_DELAY_MS));
+    }
+
+    /// Like [`HashCheck::expedite`], but without the rate limit.
+    pub(super) fn force(&mut self, now_ms: u64) {
+        self.early_ms = Some(now_ms + HASH_EXTRA_CHECK_DELAY_MS);
+    }
+
+    /// Whether no comparison is under way.
+    pub(super) fn is_idle(&self) -> bool {
+        self.round.is_none() && self.work.is_empty()
     }
 
     pub(in crate::node) fn is_busy(&self) -> bool {
@@ -137,42 +133,6 @@ impl Node {
     /// Whether the corruption check at startup is finished or disabled, so that this member may serve clients.
     pub(in crate::node) fn permits_serving(&self) -> bool {
         self.integrity.hash_check.initial.is_none()
-    }
-
-    /// On the leader, after the end of a difference: compares each member once it can answer, and records when all have
-    /// been equal. Runs once per heartbeat.
-    pub(in crate::node) fn settle_difference(&mut self) {
-        let until = self.applier.alarms.unsettled_difference();
-        let Some(until) = until.filter(|_| self.raft.is_leader()) else { return };
-        let (since, settling) =
-            ((self.raft.term().0, until), &mut self.integrity.hash_check.settling);
-        if settling.since != since {
-            *settling = Settling { since, ..Settling::default() };
-        }
-        let settling = &self.integrity.hash_check.settling;
-        let uncompared =
-            || self.peers().map(|(id, _)| id).filter(|id| !settling.equal.contains(&id.0));
-        // A learner computes no hash until it is promoted.
-        let can_answer = |id: &NodeId| {
-            self.is_heard(*id)
-                && self.raft.is_following(*id)
-                && !self.raft.configuration().is_learner(*id)
-                && self.raft.matched(*id).is_some_and(|matched| matched.0 > until)
-        };
-        let present: BTreeSet<u64> = uncompared().filter(can_answer).map(|id| id.0).collect();
-        // A member of an earlier release would not apply the entry.
-        let is_due =
-            uncompared().next().is_none() && !settling.is_proposed && !self.has_older_members();
-        let check = &mut self.integrity.hash_check;
-        if is_due {
-            check.settling.is_proposed = self.raft.propose(settling_entry(until).into()).is_ok();
-        } else if !present.is_subset(&check.settling.present) {
-            // The first attempt after a return does not wait for the rate limit.
-            check.early_ms = Some(self.now_ms + HASH_EXTRA_CHECK_DELAY_MS);
-        } else if !present.is_empty() && check.round.is_none() && check.work.is_empty() {
-            check.expedite(self.now_ms);
-        }
-        check.settling.present = present;
     }
 
     /// Advances a pending KV hash computation by one short step. Also starts or finishes a comparison of hashes with
@@ -225,7 +185,7 @@ impl Node {
                 self.integrity.hash_check.initial = None;
                 self.evaluate_initial_check(&round);
             } else {
-                self.integrity.hash_check.settling.equal.extend(round.equal_members());
+                self.integrity.settling.note_equal(round.equal_members());
                 self.evaluate_hashes(&round);
             }
         }

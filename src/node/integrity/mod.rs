@@ -8,6 +8,7 @@ pub(super) mod outline;
 pub(super) mod repair;
 pub(super) mod replacement;
 pub(super) mod scrub;
+mod settling;
 pub(super) mod status;
 
 use super::Options;
@@ -19,6 +20,7 @@ use hash_check::HashCheck;
 use outline::Outlines;
 use repair::Repairs;
 use replacement::Replacement;
+use settling::Settling;
 use status::Statuses;
 
 /// The state of these checks, and of the repairs that follow from them.
@@ -31,6 +33,7 @@ pub(super) struct Integrity {
     pub outlines: Outlines,
     statuses: Statuses,
     copies: Copies,
+    settling: Settling,
 }
 
 impl Integrity {
@@ -44,6 +47,7 @@ impl Integrity {
             outlines: Outlines::default(),
             statuses: Statuses::default(),
             copies: Copies::default(),
+            settling: Settling::default(),
         }
     }
 }
