@@ -41,7 +41,7 @@ pub(super) fn decode(key: &[u8]) -> Result<AlarmMember, MvccError> {
     })
 }
 
-/// Builds the entry that settles the difference that ended at the index `until`. etcd and earlier releases read it as a
+/// Builds the entry that settles each difference that ended by the index `until`. etcd and earlier releases read it as a
 /// request to list the alarms.
 pub(crate) fn settling_entry(until: u64) -> Vec<u8> {
     let mut entry = envelope::wrap(0, Kind::Alarm, &[]);
@@ -107,9 +107,10 @@ impl Alarms {
 
     /// Applies an entry of [`settling_entry`]. Any other entry has no effect, and neither has one for an older difference.
     pub(super) fn settle(&mut self, store: &mut Store, entry: &[u8]) -> Result<(), Corruption> {
-        let Some(until) = self.unsettled_difference().map(u64::to_be_bytes) else { return Ok(()) };
-        if envelope::field_of(entry, SETTLED_FIELD) == Some(&until) {
-            store.put(META, DIFFERED, &[&until, SETTLED].concat(), false)?;
+        let Some(until) = self.unsettled_difference() else { return Ok(()) };
+        let settled = envelope::field_of(entry, SETTLED_FIELD).and_then(|it| it.try_into().ok());
+        if settled.map(u64::from_be_bytes) >= Some(until) {
+            store.put(META, DIFFERED, &[&until.to_be_bytes(), SETTLED].concat(), false)?;
             self.is_settled = true;
         }
         Ok(())

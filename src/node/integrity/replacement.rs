@@ -33,6 +33,9 @@ pub(crate) struct StoreStatus {
     pub size_bytes: u64,
     /// The member knows or suspects that members differ, so that nobody knows whose store is right.
     pub sees_difference: bool,
+    /// The index at which a difference has ended that is not settled.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub unsettled: Option<u64>,
     pub request: Option<StoreRequest>,
     /// A person has asked to replace the store, so its data may be wrong under valid checksums.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -119,6 +122,7 @@ impl Node {
             is_damaged: self.own_condition() == Condition::Damaged,
             size_bytes: size_bytes.next_multiple_of((size_bytes.next_power_of_two() / 16).max(1)),
             sees_difference: self.sees_difference(),
+            unsettled: self.applier.alarms.unsettled_difference(),
             request: self.store_request(),
             is_distrusted: self.chosen_source().is_some(),
         }

@@ -30,7 +30,9 @@ impl Node {
     /// On the leader, after the end of a difference: compares each member once it can answer, and records when all have
     /// been equal. Runs once per heartbeat.
     pub(in crate::node) fn settle_difference(&mut self) {
-        let until = self.applier.alarms.unsettled_difference();
+        // A member has no record of a difference that ended while it ran an earlier release.
+        let of_peers = self.peer_statuses().filter_map(|status| status.store.unsettled);
+        let until = of_peers.chain(self.applier.alarms.unsettled_difference()).max();
         let Some(until) = until.filter(|_| self.raft.is_leader()) else { return };
         let since = (self.raft.term().0, until);
         if self.integrity.settling.since != since {

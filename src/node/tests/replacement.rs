@@ -688,6 +688,39 @@ fn repairs_resume_once_all_members_were_equal_after_a_difference() {
 }
 
 #[test]
+fn difference_that_only_a_follower_has_recorded_is_settled_too() {
+    let (mut net, _, follower, _) = cluster();
+    // The others ran release 0.3.0 when the alarm was disarmed.
+    net.stop(follower);
+    let disk = &net.fixture(follower).disks.store;
+    let mut store = disk.open().unwrap();
+    let index = store.committed_mark();
+    store.put(store::Tree(2), b"differed", &(index - 1).to_be_bytes(), false).unwrap();
+    store.commit(index);
+    disk.checkpoint(&mut store);
+    drop(store);
+    restart(&mut net, follower);
+    assert!(net.node(follower).applier.alarms.unsettled_difference().is_some());
+    net.run(8_000);
+    assert_eq!(net.node(follower).applier.alarms.unsettled_difference(), None);
+}
+
+#[test]
+fn second_difference_needs_its_own_comparison() {
+    let (mut net, leader, follower, _) = cluster();
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    let first = net.node(leader).applier.alarms.unsettled_difference().unwrap();
+    net.run(5_000);
+    net.stop(follower);
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    net.node(leader).raft.propose(crate::apply::settling_entry(first).into()).unwrap();
+    net.run(8_000);
+    assert!(net.node(leader).applier.alarms.unsettled_difference() > Some(first));
+}
+
+#[test]
 fn member_that_an_earlier_release_outvotes_stays_and_raises_corrupt() {
     let (mut net, leader, follower, _) = cluster();
     let now_ms = net.fixture(follower).now_ms;
