@@ -27,6 +27,8 @@ use crate::raft::{LogPosition, NodeId};
 pub(crate) struct StoreStatus {
     /// False while the member joins, or runs on an outline.
     pub has_store: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_outline: bool,
     /// A checksum has failed, or a person has asked to replace the store.
     pub is_damaged: bool,
     /// The bytes in use, rounded up so that the status rarely changes.
@@ -119,6 +121,7 @@ impl Node {
         let size_bytes = self.applier.store.in_use_bytes();
         StoreStatus {
             has_store: self.has_store() && self.applier.applied_index() > 0,
+            is_outline: !self.has_store(),
             is_damaged: self.own_condition() == Condition::Damaged,
             size_bytes: size_bytes.next_multiple_of((size_bytes.next_power_of_two() / 16).max(1)),
             sees_difference: self.sees_difference(),

@@ -4,8 +4,14 @@
 
 use std::collections::BTreeSet;
 
+use prost::Message;
+
+use super::replacement::Condition;
+use crate::apply::envelope::Kind;
 use crate::apply::settling_entry;
 use crate::node::Node;
+use crate::node::limits::REPAIR_ELECTIONS;
+use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use crate::raft::NodeId;
 
 /// The leader's comparison of all members after the end of a difference.
@@ -18,6 +24,8 @@ pub(super) struct Settling {
     /// The other peers that could answer at the last heartbeat.
     present: BTreeSet<u64>,
     is_proposed: bool,
+    /// Since when the leader has had no store to compare its own with.
+    alone_since_ms: Option<u64>,
 }
 
 impl Settling {
@@ -44,6 +52,7 @@ impl Node {
         // A learner computes no hash until it is promoted.
         let can_answer = |id: &NodeId| {
             self.is_heard(*id)
+                && self.store_condition(*id) != Condition::Missing
                 && self.raft.is_following(*id)
                 && !self.raft.configuration().is_learner(*id)
                 && self.raft.matched(*id).is_some_and(|matched| matched.0 > until)
@@ -62,5 +71,29 @@ impl Node {
             check.expedite(self.now_ms);
         }
         settling.present = present;
+        self.raise_corrupt_if_alone();
+    }
+
+    /// Stops the writes if the leader's store is the only one that runs, and has been compared with none. A member on an
+    /// outline gives it a majority, but may have the last right store in its damaged file.
+    fn raise_corrupt_if_alone(&mut self) {
+        let Settling { equal, present, .. } = &self.integrity.settling;
+        let is_alone = equal.is_empty()
+            && present.is_empty()
+            && self.has_store()
+            && self.peer_statuses().any(|status| status.store.is_outline)
+            && !self.may_have_wrong_member();
+        let since_ms = &mut self.integrity.settling.alone_since_ms;
+        *since_ms = is_alone.then(|| since_ms.unwrap_or(self.now_ms));
+        let wait_ms = REPAIR_ELECTIONS * self.options.election_ms;
+        if since_ms.take_if(|since_ms| *since_ms + wait_ms <= self.now_ms).is_some() {
+            tracing::error!(
+                remedy = "start the other members, or choose the right data with `ringd repair`",
+                "members have differed, and no other store can confirm this one; raising the alarm CORRUPT"
+            );
+            let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
+            let request = AlarmRequest { action, member_id: self.raft.id().0, alarm };
+            self.propose_as_leader(None, Kind::Alarm, &request.encode_to_vec());
+        }
     }
 }

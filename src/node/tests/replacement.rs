@@ -688,6 +688,25 @@ fn repairs_resume_once_all_members_were_equal_after_a_difference() {
 }
 
 #[test]
+fn uncompared_leader_raises_corrupt_if_the_only_other_member_has_no_store() {
+    for is_compared in [false, true] {
+        let (mut net, leader, follower, other) = cluster();
+        net.isolate(follower);
+        alarm(&mut net, leader, AlarmAction::Activate, follower);
+        alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+        net.run(8_000);
+        if !is_compared {
+            net.stop(other);
+        }
+        start_without_store(&mut net, leader).unwrap();
+        net.heal();
+        net.run(15_000);
+        assert!(!net.node(leader).has_replaced_store());
+        assert_eq!(corrupt_members(&mut net, follower).is_empty(), is_compared);
+    }
+}
+
+#[test]
 fn difference_that_only_a_follower_has_recorded_is_settled_too() {
     let (mut net, _, follower, _) = cluster();
     // The others ran release 0.3.0 when the alarm was disarmed.
