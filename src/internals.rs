@@ -28,6 +28,11 @@ pub fn request_store_replacement(node: &mut Node, source: NodeId) -> bool {
     node.request_store_replacement(source).is_ok()
 }
 
+/// Does what `ringd repair` asks of the source, if `member` serves no clients. Returns whether it has agreed.
+pub fn offer_store(source: &mut Node, member: NodeId) -> bool {
+    source.offer_store(member).is_ok()
+}
+
 /// Whether the member needs a store, and waits for a person because a difference is not settled.
 pub fn waits_for_chosen_store(node: &Node) -> bool {
     node.needs_store() && node.applier.alarms.unsettled_difference().is_some()

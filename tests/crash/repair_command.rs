@@ -234,6 +234,22 @@ fn repair_gives_the_majority_the_data_of_one_member_and_then_ends_the_alarm() {
     assert!(memchr::memmem::find(&store, b"forged77").is_some(), "the replaced data can be read");
 }
 
+#[test]
+fn repair_reaches_a_member_without_a_store_through_the_source() {
+    let mut cluster = filled();
+    let [a, _, c] = names(&cluster);
+    raise_corrupt(&cluster, 2);
+    let files = cluster.data_dir(2).join("member/ringd");
+    eventually("an outline", || files.join("outline").exists().then_some(()));
+    cluster.kill(2);
+    std::fs::write(files.join("store"), [0xff; 1 << 16]).unwrap();
+    cluster.launch(2);
+    block_on(cluster.leader());
+    let said = [&format!("{c} was not compared"), "Disarmed the alarm CORRUPT"];
+    expect(&cluster, &format!("repair {c} --from {a} --yes --wait 60s"), 0, &said);
+    assert!(cluster.data_dir(2).join("member/aside-store-1").exists());
+}
+
 /// Restores the latest state of a backup, and returns whether its store contains `text`.
 fn backup_has(cluster: &Cluster, url: &str, text: &str) -> bool {
     let dir = tempfile::TempDir::new().expect("a temporary directory");

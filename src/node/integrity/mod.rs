@@ -4,6 +4,7 @@ pub(super) mod checksum;
 pub(super) mod cluster_identity;
 mod copies;
 pub(super) mod hash_check;
+mod offer;
 pub(super) mod outline;
 pub(super) mod repair;
 pub(super) mod replacement;
@@ -17,6 +18,7 @@ use checksum::Checksums;
 use cluster_identity::Histories;
 use copies::Copies;
 use hash_check::HashCheck;
+use offer::Offer;
 use outline::Outlines;
 use repair::Repairs;
 use replacement::Replacement;
@@ -30,6 +32,7 @@ pub(super) struct Integrity {
     pub checksums: Checksums,
     pub repairs: Repairs,
     replacement: Replacement,
+    offer: Option<Offer>,
     pub outlines: Outlines,
     statuses: Statuses,
     copies: Copies,
@@ -44,6 +47,7 @@ impl Integrity {
             checksums: Checksums::new(applier),
             repairs: Repairs::default(),
             replacement: Replacement::default(),
+            offer: None,
             outlines: Outlines::default(),
             statuses: Statuses::default(),
             copies: Copies::default(),

@@ -42,6 +42,9 @@ pub(crate) struct StoreStatus {
     /// A person has asked to replace the store, so its data may be wrong under valid checksums.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_distrusted: bool,
+    /// The member for which a person has chosen this store.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offered_to: Option<u64>,
 }
 
 impl StoreStatus {
@@ -73,6 +76,12 @@ pub(crate) enum ReplacementRefused {
     MembersDiffer,
     #[error("a new store is being installed")]
     Installing,
+    #[error(
+        "the two members have committed different entries; remove the wrong one, and add it again, empty"
+    )]
+    Forked,
+    #[error("the member is not known to run without a store")]
+    NotOnOutline,
 }
 
 /// What a store is good for, best first.
@@ -128,6 +137,7 @@ impl Node {
             unsettled: self.applier.alarms.unsettled_difference(),
             request: self.store_request(),
             is_distrusted: self.chosen_source().is_some(),
+            offered_to: self.integrity.offer.map(|offer| offer.member.0),
         }
     }
 
@@ -184,6 +194,9 @@ impl Node {
         }
         if self.chosen_source() == Some(source) {
             return Ok(());
+        }
+        if self.forked_members().any(|id| id == source) {
+            return Err(ReplacementRefused::Forked);
         }
         self.check_source(source, true)?;
         self.check_room(source)?;
@@ -259,7 +272,7 @@ impl Node {
         need.is_some_and(|it| it.progress_ms + elections * self.options.election_ms <= self.now_ms)
     }
 
-    fn chosen_source(&self) -> Option<NodeId> {
+    pub(super) fn chosen_source(&self) -> Option<NodeId> {
         self.integrity.replacement.need.as_ref()?.chosen
     }
 
@@ -278,6 +291,7 @@ impl Node {
         if self.integrity.replacement.has_unreported_aside {
             self.report_store_aside();
         }
+        self.continue_offers();
         if self.is_replacing_file() {
             return self.note_progress();
         }
@@ -433,10 +447,7 @@ impl Node {
         // The first request spares the leader, and prefers a member that is known to run.
         let source = sources.min_by_key(|id| match need.last_source {
             Some(last) => (*id <= last, false, *id),
-            None => {
-                let is_up = self.is_heard(*id) || self.is_connected_since(*id, self.now_ms);
-                (!is_up, self.raft.leader() == Some(*id), *id)
-            }
+            None => (!self.is_running(*id), self.raft.leader() == Some(*id), *id),
         });
         let source = source.ok_or(ReplacementRefused::NoSource)?;
         if self.now_ms < need.full_until_ms {

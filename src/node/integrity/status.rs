@@ -59,9 +59,12 @@ impl Node {
     /// The statuses of the members that are running.
     pub(in crate::node) fn peer_statuses(&self) -> impl Iterator<Item = &Status> {
         let peers = self.integrity.statuses.peers.iter();
-        peers
-            .filter(|(id, _)| self.is_heard(**id) || self.is_connected_since(**id, self.now_ms))
-            .map(|(_, status)| &**status)
+        peers.filter(|(id, _)| self.is_running(**id)).map(|(_, status)| &**status)
+    }
+
+    /// Followers do not hear each other, but they are connected.
+    pub(super) fn is_running(&self, id: NodeId) -> bool {
+        self.is_heard(id) || self.is_connected_since(id, self.now_ms)
     }
 
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.

@@ -725,6 +725,26 @@ fn difference_that_only_a_follower_has_recorded_is_settled_too() {
 }
 
 #[test]
+fn member_without_a_store_takes_the_one_that_a_person_has_chosen() {
+    let (mut net, leader, follower, other) = cluster();
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    let refused = net.node(other).offer_store(NodeId(follower));
+    assert_eq!(refused, Err(ReplacementRefused::NotOnOutline));
+    start_without_store(&mut net, follower).unwrap();
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    net.run(10_000);
+    assert_eq!(source_of(&mut net, follower), None);
+    net.node(leader).offer_store(NodeId(follower)).unwrap();
+    until_receiving(&mut net, follower);
+    assert!(net.node(follower).keeps_replaced_store());
+    finish_replacement(&mut net, follower);
+    net.run(5_000);
+    assert_sound(&mut net);
+    assert_eq!(net.node(leader).status().store.offered_to, None);
+    assert_eq!(net.node(follower).applier.alarms.unsettled_difference(), None);
+}
+
+#[test]
 fn second_difference_needs_its_own_comparison() {
     let (mut net, leader, follower, _) = cluster();
     alarm(&mut net, leader, AlarmAction::Activate, follower);

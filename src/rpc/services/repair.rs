@@ -1,4 +1,4 @@
-//! `ringdpb.Repair`: replaces this member's store, because a person has decided so.
+//! `ringdpb.Repair`: replaces a member's store, because a person has decided so.
 
 use bytes::Bytes;
 
@@ -19,16 +19,21 @@ impl Core {
     pub(crate) fn replace_store(&mut self, message: Bytes) -> UnaryResult {
         let ReplaceStoreRequest { member_id, source_id } = attempt!(decode(message));
         let applier = &self.node.applier;
-        if member_id != applier.member_id() {
+        let own = applier.member_id();
+        if member_id != own && source_id != own {
             return OTHER_MEMBER.into();
         }
         if source_id == member_id {
             return OWN_SOURCE.into();
         }
-        if !applier.cluster.members().any(|member| member.id == source_id) {
+        if [member_id, source_id].iter().any(|id| applier.cluster.member(*id).is_none()) {
             return error::MEMBER_NOT_FOUND.into();
         }
-        match self.node.request_store_replacement(NodeId(source_id)) {
+        let result = match member_id == own {
+            true => self.node.request_store_replacement(NodeId(source_id)),
+            false => self.node.offer_store(NodeId(member_id)),
+        };
+        match result {
             Ok(()) => UnaryResult::Now(Ok(Message::new(&self.current_header(), b""))),
             Err(refusal) => RpcError::with(Code::FailedPrecondition, refusal.to_string()).into(),
         }

@@ -5,6 +5,7 @@ use ringd::apply::envelope::Kind;
 use ringd::autopilot::{Report, Resize};
 use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{self, Change, Cluster};
+use ringd::node::Node;
 use ringd::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use ringd::raft::NodeId;
 
@@ -152,38 +153,42 @@ impl World {
             .members
             .values()
             .filter(is_right)
-            .filter_map(Member::node)
-            .find(|it| it.is_ready());
-        let source = source.map(|node| node.raft().id());
+            .find(|it| it.node().is_some_and(Node::is_ready))
+            .map(|it| it.id);
         if let Some(source) = source.filter(|_| may_repair && self.life.injected.has_diverged) {
-            for member in self.members.values_mut().filter(|it| !it.is_asked_to_replace) {
-                let node = member.process.as_mut().map(|process| process.server.node_mut());
-                let waiting = node.filter(|node| internals::waits_for_chosen_store(node));
-                member.is_asked_to_replace =
-                    waiting.is_some_and(|node| internals::request_store_replacement(node, source));
-            }
+            let waits = |it: &&Member| it.node().is_some_and(internals::waits_for_chosen_store);
+            let waiting: Vec<u64> = self.members.values().filter(waits).map(|it| it.id).collect();
+            waiting.into_iter().for_each(|id| self.run_repair(id, source));
         }
         // The alarm holds up the replacement of a member that cannot run again.
         let lost = &self.life.injected.lost;
         let can_run = |it: &Member| it.process.is_some() || !lost.contains(&it.facts.id);
         let wrong =
-            self.members.values_mut().find(|it| !it.is_stray && it.facts.is_wrong && can_run(it));
-        match (wrong, source) {
+            self.members.values().find(|it| !it.is_stray && it.facts.is_wrong && can_run(it));
+        match (wrong.map(|it| (it.id, it.facts.id)), source) {
             // A member has set a store aside while the members differed.
             (None, _) if !is_alarmed && !self.life.injected.may_have_forked => {
                 self.disarm(SPLIT_ALARM)
             }
             _ if !is_alarmed => {}
             (None, _) => self.disarm(AlarmType::Corrupt as i32),
-            (Some(wrong), Some(source)) if may_repair => {
-                if let Some(process) = wrong.process.as_mut().filter(|_| !wrong.is_asked_to_replace)
-                {
-                    wrong.is_asked_to_replace =
-                        internals::request_store_replacement(process.server.node_mut(), source);
-                }
-            }
-            (Some(wrong), Some(NodeId(_))) => _ = self.life.injected.lost.insert(wrong.facts.id),
+            (Some((host, _)), Some(source)) if may_repair => self.run_repair(host, source),
+            (Some((_, id)), Some(_)) => _ = self.life.injected.lost.insert(id),
             (Some(_), None) => {}
+        }
+    }
+
+    /// Does what `ringd repair` does for the hosts `target` and `source`. It reaches only a member that has a store.
+    fn run_repair(&mut self, target: u64, source: u64) {
+        let member = &self.members[&target];
+        let Some(node) = member.node().filter(|_| !member.is_asked_to_replace) else { return };
+        let (target_id, source_id) = (node.raft().id(), NodeId(self.members[&source].facts.id));
+        if internals::has_store(node) {
+            let node = self.process(target).server.node_mut();
+            self.member(target).is_asked_to_replace =
+                internals::request_store_replacement(node, source_id);
+        } else {
+            internals::offer_store(self.process(source).server.node_mut(), target_id);
         }
     }
 

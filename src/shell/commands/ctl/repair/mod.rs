@@ -57,7 +57,13 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
         Some(target) => {
             let source = choose_source(&members, &comparison, target, source)?;
             confirm(&asked, &members[target], &members[source])?;
-            request_replacement(&context, &mut members, target, source)?;
+            // A member without a store serves no client, so the source passes the request on.
+            let is_silent = !comparison.compared.contains(&target);
+            if !is_silent
+                || request_replacement(&context, &mut members, source, target, source).is_err()
+            {
+                request_replacement(&context, &mut members, target, target, source)?;
+            }
             comparison = wait(&mut members, target, source, asked.wait)?;
             out::print(comparison.text(&members));
             end_alarm(&mut context, &comparison)?;
@@ -148,9 +154,11 @@ fn confirm(asked: &Repair, target: &Member, source: &Member) -> Result<(), Failu
     }
 }
 
+/// Asks the member `asked` for the replacement.
 fn request_replacement(
     context: &Context,
     members: &mut [Member],
+    asked: usize,
     target: usize,
     source: usize,
 ) -> Result<(), Failure> {
@@ -158,8 +166,7 @@ fn request_replacement(
     let (request, name) =
         (ReplaceStoreRequest { member_id, source_id }, members[target].name.clone());
     let refused = |why: String| format!("{name} has not begun to replace its data: {why}");
-    let client =
-        members[target].client().map_err(|why| Failure::error(refused(why.to_string())))?;
+    let client = members[asked].client().map_err(|why| Failure::error(refused(why.to_string())))?;
     // Connect first, so that a later failure is one of the call itself.
     let connected = client.token(context.until());
     let error = match connected
@@ -168,7 +175,7 @@ fn request_replacement(
         Ok(Ok(_)) => return Ok(()),
         // The member may have begun, or even restarted, before it could answer. The comparison will tell.
         Ok(Err(error @ (Error::Lost(_) | Error::Deadline(_)))) => {
-            eprintln!("warning: {name} has not answered: {error}");
+            eprintln!("warning: {} has not answered: {error}", members[asked].name);
             return Ok(());
         }
         Ok(Err(error)) | Err(error) => error,
