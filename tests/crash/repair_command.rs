@@ -153,6 +153,8 @@ fn repair_shows_differences_and_changes_nothing_without_a_confirmation() {
     let unreachable = format!("{b} was not compared: it cannot be reached");
     expect(&cluster, "repair", 1, &["key77", &unreachable]);
     expect(&cluster, &format!("repair {c} --from {b} --yes"), 1, &["cannot be the source"]);
+    let warning = format!("no other member is known to have the data of {c}");
+    expect(&cluster, &format!("repair {b} --from {c}"), 1, &[&warning, "nothing was changed"]);
     expect(&cluster, "ctl alarm list", 0, &["CORRUPT"]);
 }
 

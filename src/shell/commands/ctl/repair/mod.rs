@@ -56,6 +56,7 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
     match target {
         Some(target) => {
             let source = choose_source(&members, &comparison, target, source)?;
+            warn_of_unknown_data(&members, &comparison, target, source);
             confirm(&asked, &members[target], &members[source])?;
             // A member without a store serves no client, so the source passes the request on.
             let is_silent = !comparison.compared.contains(&target);
@@ -134,6 +135,19 @@ fn choose_source(
             .with_hint("name the member with the right data in --from"));
     }
     Ok(source)
+}
+
+/// Warns if nothing shows that the source is right.
+fn warn_of_unknown_data(members: &[Member], comparison: &Comparison, target: usize, source: usize) {
+    let is_confirmed =
+        (0..members.len()).any(|at| at != source && comparison.are_equal(at, source));
+    if !is_confirmed && !comparison.compared.contains(&target) {
+        let (target, source) = (&members[target].name, &members[source].name);
+        out::print(format!(
+            "\nWarning: no other member is known to have the data of {source}, and {target} could not be read.\n\
+             If members have differed, {target} may be the right one. Start the other members, or check the keys of {source}.\n"
+        ));
+    }
 }
 
 fn confirm(asked: &Repair, target: &Member, source: &Member) -> Result<(), Failure> {
