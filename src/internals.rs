@@ -7,6 +7,7 @@ pub use crate::mutants::old_rules::set as set_old_rules;
 
 pub use crate::member::{bootstrap, failure, life, open, serving, settings, volume, waiting};
 
+use crate::autopilot::Report;
 use crate::node::Node;
 use crate::raft::NodeId;
 
@@ -36,6 +37,12 @@ pub fn offer_store(source: &mut Node, member: NodeId) -> bool {
 /// Whether the member needs a store, and waits for a person because a difference is not settled.
 pub fn waits_for_chosen_store(node: &Node) -> bool {
     node.needs_store() && node.applier.alarms.unsettled_difference().is_some()
+}
+
+/// Handles the request of `round` as the transport does.
+pub fn respond(node: &mut Node, round: serving::Round, now_ms: u64) -> Report {
+    node.compare_kept_terms(round.kept.as_ref());
+    node.respond_to_report(round.report, now_ms)
 }
 
 /// The token of the latest start of the member `id` in the node's applied state.

@@ -13,7 +13,7 @@ use crate::store::{Corruption, Store};
 pub(super) const RECORD: &[u8] = b"terms";
 const TERMS_MAX: usize = 64;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 struct TermStart {
     term: u64,
     index: u64,
@@ -37,7 +37,7 @@ impl TermStart {
 }
 
 /// The latest terms without a gap, oldest first.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Terms(Vec<TermStart>);
 
 impl Terms {
@@ -91,6 +91,15 @@ impl Terms {
                 || own.lacks_proposal_of(theirs)
         })
     }
+}
+
+/// The committed entries in the data directory of a process that cannot run as a member.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeptTerms {
+    /// The IDs of its cluster, and of that cluster's history.
+    pub cluster: u64,
+    pub history: u64,
+    pub terms: Terms,
 }
 
 impl Applier {

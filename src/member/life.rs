@@ -6,6 +6,7 @@ use super::failure::{Failure, Kind};
 use super::settings::{Repair, Settings};
 use super::volume::{File, Joining, KnownPeers, Volume, read_json, to_json};
 use super::waiting::Reason;
+use crate::apply::terms::Terms;
 use crate::mutants::{self, OldRule};
 
 /// Why a process has started itself again. Any other start has no cause, and reads all its data afresh.
@@ -58,6 +59,9 @@ pub struct Retirement {
     pub evidence: String,
     /// False for a member that was emptied under etcd's flags. It has never known its cluster.
     pub may_be_replaced: bool,
+    /// The terms that the member has applied. The outline may lack the last one.
+    #[serde(default)]
+    pub(super) terms: Terms,
 }
 
 impl Retirement {
@@ -148,7 +152,7 @@ impl Life {
         })
     }
 
-    fn retirement(&self, volume: &dyn Volume) -> Result<Option<Retirement>, End> {
+    pub(super) fn retirement(&self, volume: &dyn Volume) -> Result<Option<Retirement>, End> {
         if let Some(Cause::Retired(retirement)) = &self.cause {
             return Ok(Some(retirement.clone()));
         }
@@ -161,6 +165,7 @@ impl Life {
             serde_json::from_slice(&bytes).unwrap_or_else(|_| Retirement {
                 evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
                 may_be_replaced: true,
+                terms: Terms::default(),
             })
         }))
     }

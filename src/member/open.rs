@@ -9,6 +9,7 @@ use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
 use crate::apply::starts::Chain;
+use crate::apply::terms::Terms;
 use crate::apply::{self, Applier};
 use crate::node::{self, ClockId, Metadata, Node, Recovered};
 
@@ -72,6 +73,12 @@ impl Life {
 fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
     let Settings { lease_ttl_min_s, level_max, .. } = *settings;
     apply::Options { lease_ttl_min_s, joins, level_max }
+}
+
+pub(super) fn terms_of_outline(settings: &Settings, volume: &dyn Volume) -> Option<Terms> {
+    let outline = read_checked(volume, File::Outline).ok()??;
+    let applier = node::open_outline(&outline, applier_options(settings, false), 0).ok()?;
+    Some(applier.terms().clone())
 }
 
 /// Returns `None` if no outline fits the log. That is no further damage.

@@ -4,6 +4,7 @@ use super::dropped;
 use super::life::{Cause, End, Life, Retirement};
 use super::settings::Repair;
 use super::volume::{File, KnownPeers, Volume, read_json, to_json, with_checksum};
+use crate::apply::terms::KeptTerms;
 use crate::autopilot::{self, Report, Response};
 use crate::config::Url;
 use crate::node::{History, Metadata, Node, StopReason};
@@ -27,6 +28,13 @@ pub enum Stop {
 pub struct Round {
     pub report: Report,
     pub urls: Vec<String>,
+    pub(crate) kept: Option<KeptTerms>,
+}
+
+impl Round {
+    pub fn new(report: Report, urls: Vec<String>) -> Round {
+        Round { report, urls, kept: None }
+    }
 }
 
 /// A file that has to be written.
@@ -84,9 +92,13 @@ impl Serving {
     /// Returns why the member must stop. Call it after each turn.
     pub fn must_stop(&self, node: &Node, was_ready: bool) -> Option<Stop> {
         let restart = |cause| Some(Stop::End(End::Restart(cause)));
+        let retire = |evidence, may_be_replaced| {
+            let terms = node.applier.terms().clone();
+            Some(Stop::Retire(Retirement { evidence, may_be_replaced, terms }))
+        };
         let is_managed = self.life.settings.is_self_managed();
         if let Some(evidence) = node.evidence_of_copy() {
-            return Some(Stop::Retire(Retirement { evidence, may_be_replaced: true }));
+            return retire(evidence, true);
         }
         let Some(reason) = node.stop_reason() else {
             return if node.has_replaced_store() {
@@ -104,7 +116,7 @@ impl Serving {
             StopReason::Removed => Some(Stop::End(End::Removed { was_ready })),
             StopReason::Contradiction(StepError::DataLost { .. }) => {
                 let may_be_replaced = is_managed || matches!(node.history(), History::Bound { .. });
-                Some(Stop::Retire(Retirement { evidence: reason.to_string(), may_be_replaced }))
+                retire(reason.to_string(), may_be_replaced)
             }
             // None of these shows whose data is right.
             StopReason::Contradiction(_) | StopReason::TooOld(_) | StopReason::Inconsistent => {
@@ -184,7 +196,7 @@ impl Serving {
         }
         self.last_round = Some((now_ms, leader));
         urls.extend_from_slice(node.leader_urls());
-        Some(Round { report: node.report(), urls })
+        Some(Round::new(node.report(), urls))
     }
 
     pub fn end_round(
@@ -210,7 +222,7 @@ impl Serving {
 pub fn round_before_force(life: &Life, volume: &dyn Volume) -> Option<Round> {
     let KnownPeers { urls, .. } = read_json(volume, File::Peers).unwrap_or_default();
     let is_needed = life.settings.force_new_cluster && life.settings.is_self_managed();
-    is_needed.then(|| Round { report: Report::of_command(0, None), urls })
+    is_needed.then(|| Round::new(Report::of_command(0, None), urls))
 }
 
 /// Fails if the cluster still has a majority. `--force-new-cluster` would drop its latest writes.

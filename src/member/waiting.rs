@@ -6,8 +6,11 @@
 use super::failure::Failure;
 use super::founding::{self, Founded};
 use super::life::{Cause, End, Life};
+use super::open;
+use super::serving::Round;
 use super::settings::{Repair, Settings};
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_json, to_json};
+use crate::apply::terms::KeptTerms;
 use crate::apply::{self, Applier};
 use crate::autopilot::{self, Decision, Former, Joiner, Report, Response, State};
 use crate::membership::Cluster;
@@ -79,6 +82,7 @@ pub struct Waiting {
     joiner: Joiner,
     joining: Joining,
     has_data: bool,
+    kept: Option<KeptTerms>,
     /// Why the process does not ask for its own replacement, if it does not.
     obstacle: Option<String>,
     began_ms: u64,
@@ -107,6 +111,7 @@ impl Waiting {
         let own = Report { name, peer_urls, size: *size, ..Report::of_command(0, None) };
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
+            kept: kept_terms(life, &reason, volume),
             reason,
             own,
             joining,
@@ -123,10 +128,11 @@ impl Waiting {
         &self.status
     }
 
-    /// The report for the next round, and the URLs to ask besides those of `--ringd-peers`.
-    pub fn request(&self) -> (Report, Vec<String>) {
+    /// The next round.
+    pub fn request(&self) -> Round {
         let former_peers = self.joining.urls.iter().filter(|_| self.own.size == 0);
-        (self.report(), self.joiner.leader_urls().iter().chain(former_peers).cloned().collect())
+        let urls = self.joiner.leader_urls().iter().chain(former_peers).cloned().collect();
+        Round { report: self.report(), urls, kept: self.kept.clone() }
     }
 
     /// A waiting report is the request for a replacement. Any other says only that the process is not empty.
@@ -262,6 +268,17 @@ impl Plan {
         );
         Ok(Done::Created)
     }
+}
+
+/// What a retired or suspended member has committed, as far as its files tell.
+fn kept_terms(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<KeptTerms> {
+    let terms = match reason {
+        Reason::Retired(_) => life.retirement(volume).ok()??.terms,
+        Reason::Suspended { .. } => open::terms_of_outline(&life.settings, volume)?,
+        Reason::Empty | Reason::Removed | Reason::Orphaned => return None,
+    };
+    let KnownPeers { cluster, history, .. } = read_json(volume, File::Peers)?;
+    Some(KeptTerms { cluster, history, terms })
 }
 
 /// Returns why a process must not ask for the removal of the member that it was.

@@ -32,6 +32,7 @@ mod tests;
 use std::ops::Range;
 
 pub(crate) use crate::apply::omitted::Omitted;
+pub(crate) use crate::apply::terms::KeptTerms;
 pub use background::compactor::Retention;
 pub use background::defrag::DefragCounts;
 pub use backup::BackupStatus;

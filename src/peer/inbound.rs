@@ -14,6 +14,7 @@ use super::queue::Queue;
 use super::{PeerError, codec, reports};
 use crate::autopilot::Report;
 use crate::membership::Cluster;
+use crate::node::KeptTerms;
 use crate::node::{Class, PeerMessage};
 use crate::raft::{NodeId, SnapshotMeta};
 use crate::version;
@@ -31,7 +32,7 @@ pub struct Inbound {
     queue: Queue,
     pub(super) claims: Claims,
     /// A report that has arrived, and that the transport has to respond to.
-    pub(super) report: Option<Box<Report>>,
+    pub(super) report: Option<Box<(Report, Option<KeptTerms>)>>,
     has_sent: bool,
     heard_us: u64,
 }
@@ -204,7 +205,8 @@ impl Inbound {
                 Err(refusal) => self.refuse(hello::VERSION, refusal),
             },
             reports::REPORT => {
-                self.report = Some(Box::new(reports::decode(&frame)?));
+                self.report =
+                    Some(Box::new((reports::decode(&frame)?, reports::kept_terms(&frame))));
                 self.stage = Stage::Over;
             }
             kind => return Err(PeerError::OutOfPlace { kind }),

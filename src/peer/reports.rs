@@ -6,16 +6,37 @@
 //! ```
 
 use bytes::Bytes;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 
 use super::PeerError;
 use super::frame::{self, Frame, Frames};
 use super::hello::HELLO;
 use crate::autopilot::Report;
+use crate::node::KeptTerms;
 
 pub(super) const REPORT: u8 = 8;
 
-pub(crate) fn request(report: &Report) -> Vec<u8> {
-    [&frame::MAGIC[..], &response(report)].concat()
+/// The JSON of a request. `R` is the report, or a map that skips it.
+#[derive(Serialize, Deserialize)]
+struct Request<R> {
+    #[serde(flatten)]
+    report: R,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    kept: Option<KeptTerms>,
+}
+
+pub(crate) fn request(report: &Report, kept: Option<KeptTerms>) -> Vec<u8> {
+    // This cannot fail: there are only strings, numbers and lists.
+    let json = serde_json::to_vec(&Request { report, kept }).unwrap_or_default();
+    let mut out = frame::MAGIC.to_vec();
+    frame::put(&mut out, REPORT, |out| out.extend(json));
+    out
+}
+
+/// The terms that accompany a request's report.
+pub(super) fn kept_terms(frame: &Frame) -> Option<KeptTerms> {
+    serde_json::from_slice::<Request<IgnoredAny>>(&frame.body).ok()?.kept
 }
 
 pub(crate) fn response(report: &Report) -> Vec<u8> {
@@ -56,6 +77,23 @@ impl Reader {
             REPORT => Ok(Some(First::Report(Box::new(decode(&frame)?)))),
             HELLO => Ok(Some(First::Hello)),
             kind => Err(PeerError::OutOfPlace { kind }),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn request_with_terms_is_still_a_report() {
+        let report = Report::of_command(u64::MAX, None);
+        let terms = KeptTerms { cluster: u64::MAX, history: 2, terms: Default::default() };
+        for kept in [None, Some(terms)] {
+            let mut frames = Frames::of_dialler();
+            frames.feed(request(&report, kept.clone()).into());
+            let frame = frames.next().unwrap().unwrap();
+            assert_eq!((decode(&frame).unwrap(), kept_terms(&frame)), (report.clone(), kept));
         }
     }
 }

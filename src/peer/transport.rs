@@ -423,7 +423,9 @@ impl Transport {
         let (length, mut arrived) = (data.len(), Vec::new());
         let received = inbound.receive(data, roster(node, number, wall_ms), now_us, &mut arrived);
         if let Some(request) = inbound.report.take() {
-            inbound.respond(&node.respond_to_report(*request, now_us / 1000));
+            let (report, kept) = *request;
+            node.compare_kept_terms(kept.as_ref());
+            inbound.respond(&node.respond_to_report(report, now_us / 1000));
         }
         let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
         let ringd = inbound.ringd_handshake();

@@ -197,7 +197,7 @@ fn serve(
     restart::set_repairable(life.may_be_repaired(&directory));
     let client = ReportClient::new(config, extensions, &tls);
     if let Some(round) = serving::round_before_force(&life, &directory) {
-        serving::allow_force(&directory, &client.round(&round.report, &round.urls))?;
+        serving::allow_force(&directory, &client.round(&round))?;
     }
     let (mut server, peers, serving) = open::server(
         (config, extensions),

@@ -16,7 +16,7 @@ pub enum RoundEvent {
     /// A waiting process begins its next round.
     Begin,
     /// The request arrives at the host with this number, whose response has this place.
-    Request(u64, usize, Box<Report>),
+    Request(u64, usize, Box<Round>),
     End(Box<Round>),
 }
 
@@ -71,8 +71,8 @@ impl World {
             match self.host_at(url).filter(is_linked) {
                 Some(to) => {
                     let delay_us = self.network.between(least_us, most_us);
-                    let report = Box::new(round.report.clone());
-                    self.plan_round(id, delay_us, RoundEvent::Request(to, place, report));
+                    let request = Box::new(round.clone());
+                    self.plan_round(id, delay_us, RoundEvent::Request(to, place, request));
                 }
                 None => took_us = ROUND_TIMEOUT_MS * 1_000,
             }
@@ -94,8 +94,8 @@ impl World {
                 if let Some(end) = waiting.must_end(&volume) {
                     return self.end(id, end);
                 }
-                let (report, urls) = waiting.request();
-                self.begin_round(id, Round { report, urls });
+                let round = waiting.request();
+                self.begin_round(id, round);
             }
             RoundEvent::Request(to, place, request) => {
                 let is_lost = !self.is_healed && self.network.permille(self.params.loss);
@@ -108,14 +108,14 @@ impl World {
     }
 
     /// Gives a request to the process on a host, and returns its response.
-    pub fn ask(&mut self, id: u64, request: Report) -> Option<Report> {
+    pub fn ask(&mut self, id: u64, request: Round) -> Option<Report> {
         let member = self.members.get_mut(&id)?;
         let now_ms = member.clock.ms(self.now_us);
         if let Some(waiting) = &mut member.waiting {
-            return Some(waiting.1.respond(&request, now_ms));
+            return Some(waiting.1.respond(&request.report, now_ms));
         }
         let process = member.process.as_mut().filter(|it| it.paused_until_us <= self.now_us)?;
-        Some(process.server.node_mut().respond_to_report(request, now_ms))
+        Some(ringd::internals::respond(process.server.node_mut(), request, now_ms))
     }
 
     fn end_round(&mut self, id: u64, round: Round) {

@@ -136,10 +136,10 @@ fn writes_continue_while_many_log_segments_are_removed() {
 
 /// Regression test. With the first seed, a member without a state gave up its ID while its peers were only suspended.
 /// With the second, two copies of a cluster's only member met without an alarm. With the third, a member without a
-/// state believed the namesake of a running peer.
+/// state believed the namesake of a running peer. With the fourth, a retired member had a write that no alarm mentioned.
 #[test]
 fn seeds_that_have_found_faults_in_a_members_life_pass() {
-    [500_031, 500_079, 500_205].into_iter().for_each(|seed| drop(run(seed)));
+    [500_031, 500_079, 500_205, 500_255].into_iter().for_each(|seed| drop(run(seed)));
 }
 
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is

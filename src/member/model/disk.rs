@@ -190,7 +190,9 @@ impl Volume for Mounted<'_> {
             File::Joining => self.disk.joining_file.as_deref().cloned(),
             File::Retired => data.and_then(|data| data.retired_file.as_deref().cloned()),
             File::Peers => data.filter(|data| data.has_run).map(|it| to_json(&it.known_peers())),
-            File::Outline | File::NextOutline | File::Starts | File::Dropped => {
+            // A suspended member looks for its terms there. The abstract log has none.
+            File::Outline => None,
+            File::NextOutline | File::Starts | File::Dropped => {
                 unreachable!("no {file:?} is modelled")
             }
         })

@@ -193,7 +193,11 @@ impl<'a> Run<'a> {
                 keep_waiting(waiting)
             }
             (Event::Retire, _) => {
-                let retirement = Retirement { evidence: "lost".to_owned(), may_be_replaced: true };
+                let retirement = Retirement {
+                    evidence: "lost".to_owned(),
+                    may_be_replaced: true,
+                    terms: Default::default(),
+                };
                 let end = life.retire(retirement, &mut self.volume);
                 self.volume.disk.data.as_mut().expect("a member").has_retired = true;
                 self.end(end)
@@ -301,6 +305,6 @@ impl<'a> Run<'a> {
 fn keep_waiting(mut waiting: Waiting) -> Process {
     waiting.greeted(0);
     assert!(matches!(waiting.decide(&[], 0), Step::Wait), "a process acts without any response");
-    let report = Shared::new(waiting.request().0);
+    let report = Shared::new(waiting.request().report);
     Process::Waiting(Shared::new(waiting), report)
 }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::status::Status;
 use crate::apply::starts::{self, Chain, Start, Starts};
+use crate::apply::terms::KeptTerms;
 use crate::autopilot::SPLIT_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
@@ -111,6 +112,23 @@ impl Node {
             return false;
         }
         self.heed_verdict(from, status)
+    }
+
+    /// Raises the alarm for a fork if a retired or suspended process has committed other entries. Its replacement would
+    /// set them aside unnoticed.
+    pub(crate) fn compare_kept_terms(&mut self, kept: Option<&KeptTerms>) {
+        let own = (self.applier.cluster.id, self.history_id());
+        let Some(kept) = kept.filter(|it| (it.cluster, it.history) == own) else { return };
+        let is_news = !self.integrity.copies.has_met_fork
+            && self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+            && !mutants::follows(OldRule::ForksMix);
+        if is_news && self.applier.terms().contradicts(self.applier.applied_index(), &kept.terms) {
+            tracing::error!(
+                remedy = "save what you need from its data directory or from member/aside there, and disarm the alarm",
+                "a retired or suspended member has committed other entries; a data directory was copied or rolled back"
+            );
+            self.integrity.copies.has_met_fork = true;
+        }
     }
 
     /// Takes what `from` says about this process. Returns false if this is a copy.

@@ -3,6 +3,7 @@
 use super::cluster::{Net, member, newcomer};
 use super::{Cluster, Fixture};
 use crate::apply::starts::Chain;
+use crate::apply::terms::KeptTerms;
 use crate::autopilot::SPLIT_ALARM;
 use crate::membership::Change;
 use crate::raft::NodeId;
@@ -80,5 +81,23 @@ fn fork_of_a_copy_does_not_refuse_the_original() {
         status["start"]["forks"] = serde_json::json!({ follower.to_string(): forked });
         let status = serde_json::from_value(status.clone()).unwrap();
         assert_eq!(net.node(follower).admits_process(NodeId(leader), &status, None), is_admitted);
+    }
+}
+
+#[test]
+fn retired_member_with_other_entries_raises_the_alarm() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    let node = net.node(leader);
+    let (cluster, history, terms) =
+        (node.applier.cluster.id, node.history_id(), node.applier.terms().clone());
+    let same = KeptTerms { cluster, history, terms };
+    let mut other = serde_json::to_value(&same).unwrap();
+    other["terms"][0]["term"] = 99.into();
+    let other: KeptTerms = serde_json::from_value(other).unwrap();
+    let foreign = KeptTerms { history: history ^ 1, ..other.clone() };
+    for (kept, alarms) in [(same, 0), (foreign, 0), (other, 1)] {
+        net.node(leader).compare_kept_terms(Some(&kept));
+        net.run(500);
+        assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
     }
 }

@@ -48,7 +48,7 @@ pub async fn exchange_reports(reactor: Rc<Reactor>, client: ReportClient) {
         if let Some(round) = reactor.with_life(|serving, node| serving.next_round(node, now_ms)) {
             let (client, request) = (client.clone(), round.clone());
             let ask = move || {
-                let responses = client.round(&request.report, &request.urls).into_iter();
+                let responses = client.round(&request).into_iter();
                 let reports = responses.filter_map(|it| Some((it.address, it.report.ok()?)));
                 serde_json::to_string(&reports.collect::<Vec<_>>()).unwrap_or_default()
             };

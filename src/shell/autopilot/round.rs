@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use socket2::Socket;
 
-use crate::autopilot::{ROUND_TIMEOUT_MS, Report, Response};
+use crate::autopilot::{ROUND_TIMEOUT_MS, Response};
 use crate::config::{Address, Config, Extensions, Peer, Url};
+use crate::member::serving::Round;
 use crate::peer::reports::{self, First, Reader};
 use crate::shell::client::socket::{ByteStream, connect};
 use crate::shell::limits::ROUND_PEERS_MAX;
@@ -35,14 +36,15 @@ impl ReportClient {
         Ok(ReportClient::new(config, extensions, &Tls::open(config, extensions)?))
     }
 
-    /// Sends `report` to the peers of the flags and to `more`. Returns within [`ROUND_TIMEOUT_MS`].
-    pub fn round(&self, report: &Report, more: &[String]) -> Vec<Response> {
+    /// Sends the report to the peers of the flags and to the round's URLs. Returns within [`ROUND_TIMEOUT_MS`].
+    pub fn round(&self, Round { report, urls, kept }: &Round) -> Vec<Response> {
         let deadline = Instant::now() + Duration::from_millis(ROUND_TIMEOUT_MS);
-        let more = more.iter().filter_map(|url| Url::parse(url).ok()).map(Peer::Url);
+        let more = urls.iter().filter_map(|url| Url::parse(url).ok()).map(Peer::Url);
         let more = more.filter(|peer| !self.peers.contains(peer));
         let peers: Vec<Peer> =
             self.peers.iter().cloned().chain(more).take(ROUND_PEERS_MAX).collect();
-        let (client, request) = (self.clone(), Arc::<[u8]>::from(reports::request(report)));
+        let (client, request) =
+            (self.clone(), Arc::<[u8]>::from(reports::request(report, kept.clone())));
         let ask = move |peer: Peer| match peer {
             Peer::Url(url) => vec![client.ask(&url, &url, &request, deadline)],
             Peer::Name(name) => client.ask_addresses(&name, &request, deadline),

@@ -35,8 +35,8 @@ pub fn run(
         if let Some(end) = lock(&shared.waiting).must_end(directory) {
             return Err(end);
         }
-        let (report, urls) = lock(&shared.waiting).request();
-        let responses = client.round(&report, &urls);
+        let round = lock(&shared.waiting).request();
+        let responses = client.round(&round);
         let mut step = lock(&shared.waiting).decide(&responses, clock.now_ms());
         if let Step::CarryOut(plan) = step {
             let outcome = plan.carry_out(&life.settings, directory);

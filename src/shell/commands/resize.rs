@@ -9,6 +9,7 @@ use clap::Parser;
 use super::command;
 use crate::autopilot::{Report, Resize, WAITING_INTERVAL_MS};
 use crate::config::{self, Command, Config};
+use crate::member::serving::Round;
 use crate::shell::autopilot::round::ReportClient;
 use crate::shell::startup::config_file::read_config;
 
@@ -48,7 +49,8 @@ fn resize(arguments: &Arguments) -> Result<String, String> {
     let deadline = Instant::now() + Duration::from_nanos(arguments.timeout.max(0) as u64);
     let (mut leader_urls, mut shown) = (Vec::new(), String::new());
     loop {
-        let responses = client.round(&Report::of_command(0, Some(wanted.clone())), &leader_urls);
+        let report = Report::of_command(0, Some(wanted.clone()));
+        let responses = client.round(&Round::new(report, leader_urls.clone()));
         let reports = || responses.iter().filter_map(|response| response.report.as_ref().ok());
         let leader = reports().find_map(|it| it.view().filter(|view| view.leader == Some(it.id)));
         let views = || reports().filter_map(Report::view);

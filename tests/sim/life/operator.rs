@@ -3,6 +3,7 @@
 use prost::Message;
 use ringd::apply::envelope::Kind;
 use ringd::autopilot::{Report, Resize};
+use ringd::internals::serving::Round;
 use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{self, Change, Cluster};
 use ringd::node::Node;
@@ -313,7 +314,7 @@ impl World {
             self.members[&leader].node().is_some_and(|node| node.applier.spec().is_pinned);
         let request =
             Report::of_command(0, Some(resize.clone()).filter(|_| is_command || is_pinned));
-        let Some(response) = self.ask(leader, request) else { return };
+        let Some(response) = self.ask(leader, Round::new(request, Vec::new())) else { return };
         let Some(view) = response.view().filter(|view| resize.progress(view).is_ok()) else {
             return;
         };
