@@ -40,7 +40,8 @@ impl Node {
     pub(in crate::node) fn settle_difference(&mut self) {
         // A member has no record of a difference that ended while it ran an earlier release.
         let of_peers = self.peer_statuses().filter_map(|status| status.store.unsettled);
-        let until = of_peers.chain(self.applier.alarms.unsettled_difference()).max();
+        let unknown = of_peers.filter(|until| Some(*until) > self.applier.alarms.differed_until());
+        let until = unknown.chain(self.applier.alarms.unsettled_difference()).max();
         let Some(until) = until.filter(|_| self.raft.is_leader()) else { return };
         let since = (self.raft.term().0, until);
         if self.integrity.settling.since != since {
