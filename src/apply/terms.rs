@@ -93,7 +93,7 @@ impl Terms {
     }
 }
 
-/// The committed entries in the data directory of a process that cannot run as a member.
+/// The terms that a retired or suspended member has applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptTerms {
     /// The IDs of its cluster, and of that cluster's history.

@@ -128,7 +128,7 @@ impl Waiting {
         &self.status
     }
 
-    /// The next round.
+    /// Returns the request for the next round.
     pub fn request(&self) -> Round {
         let former_peers = self.joining.urls.iter().filter(|_| self.own.size == 0);
         let urls = self.joiner.leader_urls().iter().chain(former_peers).cloned().collect();
@@ -270,7 +270,7 @@ impl Plan {
     }
 }
 
-/// What a retired or suspended member has committed, as far as its files tell.
+/// Reads the terms that a retired or suspended member has applied, from its retirement record or its outline.
 fn kept_terms(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<KeptTerms> {
     let terms = match reason {
         Reason::Retired(_) => life.retirement(volume).ok()??.terms,

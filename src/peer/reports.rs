@@ -17,7 +17,7 @@ use crate::node::KeptTerms;
 
 pub(super) const REPORT: u8 = 8;
 
-/// The JSON of a request. `R` is the report, or a map that skips it.
+/// The JSON of a request. `R` is the report, or `IgnoredAny` to read only `kept`.
 #[derive(Serialize, Deserialize)]
 struct Request<R> {
     #[serde(flatten)]

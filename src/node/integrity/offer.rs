@@ -47,7 +47,7 @@ impl Node {
         let source = peers.find(|id| offers(id) && self.is_running(*id));
         drop(peers);
         if let Some(source) = source {
-            // A member that waits for a store logs what keeps it from getting one.
+            // After a refusal, the next heartbeat tries again while the offer lasts.
             let _ = self.request_store_replacement(source);
         }
     }

@@ -1,5 +1,5 @@
-//! What follows when CORRUPT is disarmed after a difference. A member that was down may still be wrong, so no store is
-//! replaced automatically until the leader has found all members equal. It then appends an entry that *settles* the
+//! The leader compares all members after CORRUPT was disarmed, because a member that was down may still have wrong data.
+//! Automatic store repair stays off until all hashes are equal. The leader then appends an entry that *settles* the
 //! difference.
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ pub(super) struct Settling {
     /// The other peers that could answer at the last heartbeat.
     present: BTreeSet<u64>,
     is_proposed: bool,
-    /// Since when the leader has had no store to compare its own with.
+    /// The time since which no peer has had a store to compare with the leader's.
     alone_since_ms: Option<u64>,
 }
 

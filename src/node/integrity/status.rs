@@ -62,7 +62,7 @@ impl Node {
         peers.filter(|(id, _)| self.is_running(**id)).map(|(_, status)| &**status)
     }
 
-    /// Followers do not hear each other, but they are connected.
+    /// Whether the member `id` is running. Followers exchange no messages, so an open connection counts too.
     pub(super) fn is_running(&self, id: NodeId) -> bool {
         self.is_heard(id) || self.is_connected_since(id, self.now_ms)
     }
