@@ -100,6 +100,17 @@ pub(crate) struct KeptTerms {
     pub cluster: u64,
     pub history: u64,
     pub terms: Terms,
+    /// The index up to which `terms` is complete.
+    #[serde(default)]
+    pub applied: u64,
+}
+
+impl KeptTerms {
+    /// Whether `applier` has applied other entries. Each list may show a term that the other one has skipped.
+    pub fn contradicts(&self, applier: &Applier) -> bool {
+        applier.terms.contradicts(applier.applied_index, &self.terms)
+            || self.terms.contradicts(self.applied, &applier.terms)
+    }
 }
 
 impl Applier {

@@ -62,6 +62,9 @@ pub struct Retirement {
     /// The terms that the member has applied. The outline may lack the last one.
     #[serde(default)]
     pub(super) terms: Terms,
+    /// The index of the last entry that the member has applied.
+    #[serde(default)]
+    pub(super) applied: u64,
 }
 
 impl Retirement {
@@ -115,12 +118,11 @@ impl Life {
     pub fn begin(&self, volume: &dyn Volume) -> Result<Begin, End> {
         let contents = volume.contents();
         if let Some(retirement) = self.retirement(volume)? {
-            let is_replaced = retirement.may_be_replaced
-                && self.settings.repair == Repair::Members
-                && self.has_peers(volume);
+            // Even a member that is not replaced waits a moment, so that its peers can compare its entries.
+            let waits = retirement.may_be_replaced && self.has_peers(volume);
             let line = retirement.explain(&self.settings);
             // A repair that release 0.3.0 or another flag has begun must be finished.
-            return match is_replaced || self.has_asked_to_join(volume) {
+            return match waits || self.has_asked_to_join(volume) {
                 true => Ok(Begin::Wait(Reason::Retired(line))),
                 false => Err(End::Failed(line)),
             };
@@ -166,6 +168,7 @@ impl Life {
                 evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
                 may_be_replaced: true,
                 terms: Terms::default(),
+                applied: 0,
             })
         }))
     }
@@ -179,7 +182,7 @@ impl Life {
         if let Err(error) = recorded {
             tracing::error!(%error, "could not record that this member must never vote again");
         }
-        match self.settings.repair == Repair::Members && retirement.may_be_replaced {
+        match retirement.may_be_replaced {
             true => End::Restart(Cause::Retired(retirement)),
             false => End::Failed(retirement.explain(&self.settings)),
         }
@@ -211,6 +214,11 @@ impl Life {
         self.settings.repair > Repair::Nothing
             && !self.settings.force_new_cluster
             && self.has_peers(volume)
+    }
+
+    /// Whether the process may ask its peers to replace the member whose data is on `volume`.
+    pub(super) fn may_ask_for_successor(&self, volume: &dyn Volume) -> bool {
+        self.settings.repair == Repair::Members || self.has_asked_to_join(volume)
     }
 
     fn has_peers(&self, volume: &dyn Volume) -> bool {

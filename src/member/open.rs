@@ -75,10 +75,11 @@ fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
     apply::Options { lease_ttl_min_s, joins, level_max }
 }
 
-pub(super) fn terms_of_outline(settings: &Settings, volume: &dyn Volume) -> Option<Terms> {
+/// Returns the terms in the outline, and its applied index.
+pub(super) fn terms_of_outline(settings: &Settings, volume: &dyn Volume) -> Option<(Terms, u64)> {
     let outline = read_checked(volume, File::Outline).ok()??;
     let applier = node::open_outline(&outline, applier_options(settings, false), 0).ok()?;
-    Some(applier.terms().clone())
+    Some((applier.terms().clone(), applier.applied_index()))
 }
 
 /// Returns `None` if no outline fits the log. That is no further damage.

@@ -93,8 +93,8 @@ impl Serving {
     pub fn must_stop(&self, node: &Node, was_ready: bool) -> Option<Stop> {
         let restart = |cause| Some(Stop::End(End::Restart(cause)));
         let retire = |evidence, may_be_replaced| {
-            let terms = node.applier.terms().clone();
-            Some(Stop::Retire(Retirement { evidence, may_be_replaced, terms }))
+            let (terms, applied) = (node.applier.terms().clone(), node.applier.applied_index());
+            Some(Stop::Retire(Retirement { evidence, may_be_replaced, terms, applied }))
         };
         let is_managed = self.life.settings.is_self_managed();
         if let Some(evidence) = node.evidence_of_copy() {

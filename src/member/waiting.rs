@@ -8,7 +8,7 @@ use super::founding::{self, Founded};
 use super::life::{Cause, End, Life};
 use super::open;
 use super::serving::Round;
-use super::settings::{Repair, Settings};
+use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_json, to_json};
 use crate::apply::terms::KeptTerms;
 use crate::apply::{self, Applier};
@@ -19,6 +19,8 @@ use crate::node::StopReason;
 
 /// With etcd's flags, a process exits after this time unless its repair has begun, as it would without repairs.
 const REPAIR_TIMEOUT_MS: u64 = 30_000;
+/// A retired member that is not replaced exits after this time, unless a leader has compared its terms earlier.
+const COMPARISON_TIMEOUT_MS: u64 = 5_000;
 /// The least and the greatest pause before a suspended member reads its data again. In between, the pauses double.
 const READ_AGAIN_MS: (u64, u64) = (2_000, 60_000);
 /// A founder that refuses to found the cluster waits this long, so that the others hear its reason.
@@ -85,6 +87,7 @@ pub struct Waiting {
     kept: Option<KeptTerms>,
     /// Why the process does not ask for its own replacement, if it does not.
     obstacle: Option<String>,
+    may_ask_for_successor: bool,
     began_ms: u64,
     /// When and with which error a founder exits that has refused to found the cluster.
     refusal: Option<(u64, String)>,
@@ -103,7 +106,10 @@ impl Waiting {
         let obstacle = obstacle(life, &reason, volume);
         let joining = match obstacle {
             None => begin_joining(&node.name, &reason, volume)?,
-            Some(_) => Joining::default(),
+            Some(_) => {
+                let KnownPeers { urls, .. } = read_json(volume, File::Peers).unwrap_or_default();
+                Joining { urls, ..Joining::default() }
+            }
         };
         let contents = volume.contents();
         let has_data = contents.has_data || contents.last_aside > 0;
@@ -117,6 +123,7 @@ impl Waiting {
             joining,
             has_data,
             obstacle,
+            may_ask_for_successor: life.may_ask_for_successor(volume),
             began_ms: now_ms,
             refusal: None,
             status: "asking the peers".to_owned(),
@@ -162,6 +169,12 @@ impl Waiting {
         if let Some((at_ms, line)) = &self.refusal {
             return if now_ms < *at_ms { Step::Wait } else { Step::End(End::Failed(line.clone())) };
         }
+        if let (Reason::Retired(line), false) = (&self.reason, self.may_ask_for_successor)
+            && (self.has_reached_leader(responses)
+                || now_ms - self.began_ms >= COMPARISON_TIMEOUT_MS)
+        {
+            return Step::End(End::Failed(line.clone()));
+        }
         let decision = match &self.obstacle {
             Some(obstacle) => Decision::Wait(obstacle.clone()),
             None => self.joiner.decide(responses, now_ms),
@@ -178,6 +191,15 @@ impl Waiting {
             Decision::Refused(reason) => return Step::End(End::Failed(reason)),
         };
         Step::CarryOut(Plan { action, joining: self.joining.clone() })
+    }
+
+    fn has_reached_leader(&self, responses: &[Response]) -> bool {
+        let cluster = self.kept.as_ref().map(|kept| kept.cluster);
+        responses.iter().filter_map(|it| it.report.as_ref().ok()).any(|report| {
+            report
+                .view()
+                .is_some_and(|it| (Some(it.cluster), it.leader) == (cluster, Some(report.id)))
+        })
     }
 
     fn wait(&mut self, status: String, now_ms: u64) -> Step {
@@ -272,23 +294,28 @@ impl Plan {
 
 /// Reads the terms that a retired or suspended member has applied, from its retirement record or its outline.
 fn kept_terms(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<KeptTerms> {
-    let terms = match reason {
-        Reason::Retired(_) => life.retirement(volume).ok()??.terms,
+    let (terms, applied) = match reason {
+        Reason::Retired(_) => life.retirement(volume).ok()?.map(|it| (it.terms, it.applied))?,
         Reason::Suspended { .. } => open::terms_of_outline(&life.settings, volume)?,
         Reason::Empty | Reason::Removed | Reason::Orphaned => return None,
     };
     let KnownPeers { cluster, history, .. } = read_json(volume, File::Peers)?;
-    Some(KeptTerms { cluster, history, terms })
+    Some(KeptTerms { cluster, history, terms, applied })
 }
 
 /// Returns why a process must not ask for the removal of the member that it was.
 fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String> {
     if !matches!(reason, Reason::Suspended { .. } | Reason::Retired(_)) {
         None
-    } else if life.settings.repair < Repair::Members && !life.has_asked_to_join(volume) {
+    } else if !life.may_ask_for_successor(volume) {
         let remedy =
             "replace it with `etcdctl member`, or start all members with --ringd-repair=true";
-        Some(format!("this member is suspended; if that lasts, {remedy}"))
+        Some(match reason {
+            Reason::Retired(_) => {
+                "this member exits once the leader has compared its entries".to_owned()
+            }
+            _ => format!("this member is suspended; if that lasts, {remedy}"),
+        })
     } else if mutants::follows(OldRule::RoomNotChecked) {
         None
     } else {

@@ -197,6 +197,7 @@ impl<'a> Run<'a> {
                     evidence: "lost".to_owned(),
                     may_be_replaced: true,
                     terms: Default::default(),
+                    applied: 0,
                 };
                 let end = life.retire(retirement, &mut self.volume);
                 self.volume.disk.data.as_mut().expect("a member").has_retired = true;

@@ -19,6 +19,8 @@ use crate::raft::NodeId;
 /// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
 /// lost acknowledged entries.
 const CONFIRMING_HEARTBEATS: u64 = 3;
+/// The greatest number of retired or suspended processes whose terms wait for their comparison.
+const KEPT_MAX: usize = 8;
 
 /// The part of a member's status that concerns its process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -53,6 +55,8 @@ pub(super) struct Copies {
     logged: BTreeMap<u64, u64>,
     /// Whether the alarm is due for a fork. This outlasts `refusing` and the status, which another process can reset.
     has_met_fork: bool,
+    /// The terms of retired or suspended processes that have applied more than this member, newest first.
+    kept: Vec<KeptTerms>,
     /// The member that has found this process to be a copy.
     refused_by: Option<NodeId>,
     /// The log index of this leader's last entry with starts.
@@ -114,20 +118,30 @@ impl Node {
         self.heed_verdict(from, status)
     }
 
-    /// Raises the alarm for a fork if a retired or suspended process has committed other entries. Its replacement would
-    /// set them aside unnoticed.
+    /// Takes the terms of a retired or suspended process. Its replacement would set a fork's entries aside unnoticed.
     pub(crate) fn compare_kept_terms(&mut self, kept: Option<&KeptTerms>) {
         let own = (self.applier.cluster.id, self.history_id());
         let Some(kept) = kept.filter(|it| (it.cluster, it.history) == own) else { return };
-        let is_news = !self.integrity.copies.has_met_fork
-            && self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
-            && !mutants::follows(OldRule::ForksMix);
-        if is_news && self.applier.terms().contradicts(self.applier.applied_index(), &kept.terms) {
+        let pending = &mut self.integrity.copies.kept;
+        pending.retain(|it| it != kept);
+        pending.truncate(KEPT_MAX - 1);
+        pending.insert(0, kept.clone());
+        self.check_kept_terms();
+    }
+
+    /// Makes the alarm for a fork due if a retired or suspended process has committed other entries.
+    fn check_kept_terms(&mut self) {
+        let (Copies { kept, has_met_fork, .. }, applier) =
+            (&mut self.integrity.copies, &self.applier);
+        let differs = kept.iter().any(|it| it.contradicts(applier));
+        kept.retain(|it| it.applied > applier.applied_index() && !it.contradicts(applier));
+        let is_known = *has_met_fork || !applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        if differs && !is_known && !mutants::follows(OldRule::ForksMix) {
             tracing::error!(
                 remedy = "save what you need from its data directory or from member/aside there, and disarm the alarm",
                 "a retired or suspended member has committed other entries; a data directory was copied or rolled back"
             );
-            self.integrity.copies.has_met_fork = true;
+            *has_met_fork = true;
         }
     }
 
@@ -231,6 +245,7 @@ impl Node {
     /// Confirms this member's start, raises the alarm for a fork, and as the leader stores new starts. Runs once per
     /// heartbeat.
     pub(in crate::node) fn check_copies(&mut self) {
+        self.check_kept_terms();
         let confirmed_ms =
             self.leadership().since_ms + CONFIRMING_HEARTBEATS * self.options.heartbeat_ms;
         let is_confirmed =

@@ -84,20 +84,39 @@ fn fork_of_a_copy_does_not_refuse_the_original() {
     }
 }
 
+/// The terms of the member `id`, as it would send them after its retirement.
+fn kept_terms(net: &mut Net, id: u64) -> KeptTerms {
+    let node = net.node(id);
+    let (terms, applied) = (node.applier.terms().clone(), node.applier.applied_index());
+    KeptTerms { cluster: node.applier.cluster.id, history: node.history_id(), terms, applied }
+}
+
 #[test]
 fn retired_member_with_other_entries_raises_the_alarm() {
     let (mut net, leader, _) = Net::with_value("k", "v");
-    let node = net.node(leader);
-    let (cluster, history, terms) =
-        (node.applier.cluster.id, node.history_id(), node.applier.terms().clone());
-    let same = KeptTerms { cluster, history, terms };
+    let same = kept_terms(&mut net, leader);
     let mut other = serde_json::to_value(&same).unwrap();
     other["terms"][0]["term"] = 99.into();
     let other: KeptTerms = serde_json::from_value(other).unwrap();
-    let foreign = KeptTerms { history: history ^ 1, ..other.clone() };
+    let foreign = KeptTerms { history: same.history ^ 1, ..other.clone() };
     for (kept, alarms) in [(same, 0), (foreign, 0), (other, 1)] {
         net.node(leader).compare_kept_terms(Some(&kept));
         net.run(500);
         assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
     }
+}
+
+/// The retired member has committed entries of the old term, at indexes that the cluster uses for its next term.
+#[test]
+fn retired_member_raises_the_alarm_once_the_cluster_has_overwritten_its_entries() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let mut kept = kept_terms(&mut net, leader);
+    kept.applied += 10;
+    net.node(follower).compare_kept_terms(Some(&kept));
+    net.run(500);
+    assert!(net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.is_empty());
+    net.stop(leader);
+    net.until("the alarm", |net| {
+        !net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+    });
 }

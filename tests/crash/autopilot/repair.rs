@@ -305,6 +305,22 @@ fn rolled_back_member_never_votes_again() {
     }
 }
 
+#[test]
+fn retired_member_with_other_entries_raises_the_alarm_before_it_exits() {
+    let mut cluster = start(&[]);
+    stop(&mut cluster, 2);
+    let terms = serde_json::json!([{ "term": 99, "index": 5, "proposal": null }]);
+    let retired =
+        serde_json::json!({ "evidence": "a copy", "may_be_replaced": true, "terms": terms });
+    std::fs::write(cluster.data_dir(2).join("member/ringd/retired"), retired.to_string())
+        .expect("written");
+    cluster.launch(2);
+    assert_eq!(cluster.wait_end(2).code(), Some(1));
+    eventually("the alarm", || {
+        ctl(&cluster, 0, "alarm list").ok().filter(|it| it.contains("alarm:4"))
+    });
+}
+
 /// Waits until the store of the first member has the latest start of the member whose log is in `log`.
 fn wait_for_stored_start(cluster: &mut Cluster, log: &Path) {
     let starts = std::fs::read(log.join("starts")).expect("the starts are beside the log");
