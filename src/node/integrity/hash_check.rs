@@ -107,7 +107,8 @@ impl HashCheck {
 
     /// Like [`HashCheck::expedite`], but without the rate limit.
     pub(super) fn force(&mut self, now_ms: u64) {
-        self.early_ms = Some(now_ms + HASH_EXTRA_CHECK_DELAY_MS);
+        let at_ms = now_ms + HASH_EXTRA_CHECK_DELAY_MS;
+        self.early_ms = Some(self.early_ms.map_or(at_ms, |due_ms| due_ms.min(at_ms)));
     }
 
     /// Whether no comparison is under way.
@@ -146,7 +147,11 @@ impl Node {
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
         }
         let check = &mut self.integrity.hash_check;
+        // A new comparison would replace one that still waits for a silent member, and lose its responses.
+        let is_comparing =
+            check.round.is_some() || check.work.iter().any(|work| work.from == self.raft.id());
         if self.raft.is_leader()
+            && !is_comparing
             && check.early_ms.take_if(|at_ms| *at_ms <= now_ms).is_some()
             && self.applier.cluster.members().len() > 1
         {
@@ -154,8 +159,8 @@ impl Node {
             let context = check.last_context;
             check.next_early_ms = now_ms + HASH_RECHECK_MS;
             self.take_hash_request(self.raft.id(), context, self.applier.mvcc.current_revision());
-        }
-        if let Some(interval_ms) = self.integrity.hash_check.interval_ms
+        } else if let Some(interval_ms) = self.integrity.hash_check.interval_ms
+            && !is_comparing
             && now_ms >= self.integrity.hash_check.next_ms
         {
             self.integrity.hash_check.next_ms = now_ms + interval_ms;

@@ -657,6 +657,23 @@ fn wrong_member_that_was_down_during_the_decision_is_found_when_it_returns() {
 }
 
 #[test]
+fn wrong_member_is_found_although_another_one_keeps_coming_and_going() {
+    let (mut net, leader, follower, other) = cluster();
+    plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    net.isolate(follower);
+    alarm(&mut net, leader, AlarmAction::Activate, follower);
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    net.heal();
+    for _ in 0..8 {
+        net.isolate(other);
+        net.run(2_000);
+        net.heal();
+        net.run(500);
+    }
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+}
+
+#[test]
 fn damaged_store_is_kept_until_all_members_were_compared_after_a_difference() {
     let (mut net, leader, follower, other) = cluster();
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
