@@ -57,6 +57,17 @@ impl Terms {
         Ok(Terms((index > FOUNDING_INDEX).then_some(first).into_iter().collect()))
     }
 
+    fn begin(&mut self, term: u64, index: u64) {
+        self.0.drain(..self.0.len().saturating_sub(TERMS_MAX - 1));
+        self.0.push(TermStart {
+            term,
+            index,
+            proposal: None,
+            empty_to: index - 1,
+            is_partial: false,
+        });
+    }
+
     /// The term of the applied entry `index`, unless it is older than this list.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         self.0.iter().rfind(|start| start.index <= index).map(|start| start.term)
@@ -93,29 +104,56 @@ impl Terms {
     }
 }
 
-/// The terms that a retired or suspended member has applied.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct KeptTerms {
-    /// The IDs of its cluster, and of that cluster's history.
-    pub cluster: u64,
-    pub history: u64,
-    pub terms: Terms,
+/// The entries that a member knows to be committed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Committed {
+    terms: Terms,
     /// The index up to which `terms` is complete.
-    #[serde(default)]
-    pub applied: u64,
+    pub(crate) index: u64,
 }
 
-impl KeptTerms {
-    /// Whether `applier` has applied other entries. Each list may show a term that the other one has skipped.
-    pub fn contradicts(&self, applier: &Applier) -> bool {
-        applier.terms.contradicts(applier.applied_index, &self.terms)
-            || self.terms.contradicts(self.applied, &applier.terms)
+impl Committed {
+    /// Returns `None` if the records cannot be read.
+    pub(crate) fn in_store(store: &Store) -> Option<Committed> {
+        let applied = super::state::applied(store).ok()?;
+        Some(Committed { terms: Terms::load(store, applied).ok()?, index: applied.0 })
     }
+
+    /// Adds the next entry, which has not been applied.
+    pub(crate) fn push(&mut self, term: u64) {
+        self.index += 1;
+        if self.terms.0.last().is_some_and(|last| last.term != term) {
+            self.terms.begin(term, self.index);
+        }
+    }
+
+    /// Whether `applier` has applied other entries. Each list may show a term that the other one has skipped.
+    pub(crate) fn contradicts(&self, applier: &Applier) -> bool {
+        applier.terms.contradicts(applier.applied_index, &self.terms)
+            || self.terms.contradicts(self.index, &applier.terms)
+    }
+}
+
+/// What the data directory of a retired, suspended or removed member has committed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KeptTerms {
+    /// The IDs of its cluster, of that cluster's history, and of the member.
+    pub cluster: u64,
+    pub history: u64,
+    #[serde(default)]
+    pub member: u64,
+    #[serde(flatten)]
+    pub committed: Committed,
 }
 
 impl Applier {
     pub(crate) fn terms(&self) -> &Terms {
         &self.terms
+    }
+
+    pub(crate) fn committed(&self) -> Committed {
+        Committed { terms: self.terms.clone(), index: self.applied_index }
     }
 
     /// Records the entry that was just applied. `term_before` is that of its predecessor, and `proposal` its ID or 0.
@@ -126,20 +164,13 @@ impl Applier {
         term_before: u64,
         proposal: u64,
     ) -> Result<bool, Corruption> {
-        let (term, index, list) = (self.applied_term, self.applied_index, &mut self.terms.0);
+        let (term, index) = (self.applied_term, self.applied_index);
         let proposal = (proposal != 0).then_some((index, proposal));
         let is_new = term != term_before;
         if is_new {
-            list.drain(..list.len().saturating_sub(TERMS_MAX - 1));
-            list.push(TermStart {
-                term,
-                index,
-                proposal: None,
-                empty_to: index - 1,
-                is_partial: false,
-            });
+            self.terms.begin(term, index);
         }
-        let Some(last) = list.last_mut().filter(|it| it.proposal.is_none()) else {
+        let Some(last) = self.terms.0.last_mut().filter(|it| it.proposal.is_none()) else {
             return Ok(false);
         };
         last.proposal = proposal;

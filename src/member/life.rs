@@ -6,7 +6,7 @@ use super::failure::{Failure, Kind};
 use super::settings::{Repair, Settings};
 use super::volume::{File, Joining, KnownPeers, Volume, read_json, to_json};
 use super::waiting::Reason;
-use crate::apply::terms::Terms;
+use crate::apply::terms::Committed;
 use crate::mutants::{self, OldRule};
 
 /// Why a process has started itself again. Any other start has no cause, and reads all its data afresh.
@@ -20,10 +20,12 @@ pub enum Cause {
         damage: String,
         waited_ms: u64,
     },
-    /// The member cannot run with its data.
+    /// The member cannot run with its data. `committed` is from its store, if only the log is damaged.
     Suspended {
         damage: String,
         waited_ms: u64,
+        #[serde(default)]
+        committed: Committed,
     },
     /// The damage may have been a passing read error.
     ReadAgain {
@@ -31,12 +33,16 @@ pub enum Cause {
     },
     StoreReplaced,
     Retired(Retirement),
-    Removed,
+    Removed(Committed),
     /// The member waited for a first snapshot that no member has any more.
     Orphaned,
 }
 
 impl Cause {
+    fn suspended(damage: String, waited_ms: u64) -> Cause {
+        Cause::Suspended { damage, waited_ms, committed: Committed::default() }
+    }
+
     pub fn encode(&self) -> String {
         String::from_utf8_lossy(&to_json(self)).into_owned()
     }
@@ -44,9 +50,9 @@ impl Cause {
     /// Also reads the causes of release 0.3.0, whose process may execute a newer program.
     pub fn decode(text: &str) -> Option<Cause> {
         match (text, text.strip_prefix("damaged: ")) {
-            ("removed", _) => Some(Cause::Removed),
+            ("removed", _) => Some(Cause::Removed(Committed::default())),
             ("orphaned", _) => Some(Cause::Orphaned),
-            (_, Some(damage)) => Some(Cause::Suspended { damage: damage.to_owned(), waited_ms: 0 }),
+            (_, Some(damage)) => Some(Cause::suspended(damage.to_owned(), 0)),
             _ => serde_json::from_str(text).ok(),
         }
     }
@@ -59,12 +65,8 @@ pub struct Retirement {
     pub evidence: String,
     /// False for a member that was emptied under etcd's flags. It has never known its cluster.
     pub may_be_replaced: bool,
-    /// The terms that the member has applied. The outline may lack the last one.
-    #[serde(default)]
-    pub(super) terms: Terms,
-    /// The index of the last entry that the member has applied.
-    #[serde(default)]
-    pub(super) applied: u64,
+    #[serde(flatten)]
+    pub(super) committed: Committed,
 }
 
 impl Retirement {
@@ -143,10 +145,10 @@ impl Life {
                     "this member has restarted for a repair, but {dir} has no data; if you have emptied it or changed the configuration, check the flags and start the member again"
                 )));
             }
-            Some(Cause::Suspended { damage, waited_ms }) => {
+            Some(Cause::Suspended { damage, waited_ms, .. }) => {
                 Begin::Wait(Reason::Suspended { damage, waited_ms })
             }
-            Some(Cause::Removed) => Begin::Wait(Reason::Removed),
+            Some(Cause::Removed(_)) => Begin::Wait(Reason::Removed),
             // The real volume may have been mounted since, or the configuration may name another directory.
             Some(Cause::Orphaned) if volume.has_stateless_store() => Begin::Wait(Reason::Orphaned),
             _ if !contents.has_data && is_joining => Begin::Wait(Reason::Empty),
@@ -167,8 +169,7 @@ impl Life {
             serde_json::from_slice(&bytes).unwrap_or_else(|_| Retirement {
                 evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
                 may_be_replaced: true,
-                terms: Terms::default(),
-                applied: 0,
+                committed: Committed::default(),
             })
         }))
     }
@@ -196,7 +197,12 @@ impl Life {
             Kind::Refused | Kind::Environment => End::Failed(line),
             Kind::Store | Kind::Log if !self.may_be_repaired(volume) => End::Failed(line),
             Kind::Store if !has_tried_outline => End::Restart(self.store_damaged(line)),
-            Kind::Store | Kind::Log => End::Restart(Cause::Suspended { damage: line, waited_ms }),
+            Kind::Log if !has_tried_outline => {
+                let committed =
+                    volume.store().as_ref().and_then(Committed::in_store).unwrap_or_default();
+                End::Restart(Cause::Suspended { damage: line, waited_ms, committed })
+            }
+            Kind::Store | Kind::Log => End::Restart(Cause::suspended(line, waited_ms)),
         }
     }
 
@@ -204,7 +210,7 @@ impl Life {
     pub fn store_damaged(&self, damage: String) -> Cause {
         let waited_ms = self.waited_ms();
         match mutants::follows(OldRule::DamagedStoreReplacesMember) {
-            true => Cause::Suspended { damage, waited_ms },
+            true => Cause::suspended(damage, waited_ms),
             false => Cause::StoreDamaged { damage, waited_ms },
         }
     }
@@ -255,12 +261,12 @@ mod tests {
     #[test]
     fn causes_round_trip_and_those_of_release_0_3_are_understood() {
         let damaged = Cause::StoreDamaged { damage: "a\0\"b".to_owned(), waited_ms: 7 };
-        for cause in [damaged, Cause::Removed, Cause::StoreReplaced] {
+        for cause in [damaged, Cause::Removed(Committed::default()), Cause::StoreReplaced] {
             assert!(!cause.encode().contains('\0'), "it must fit into a variable");
             assert_eq!(Cause::decode(&cause.encode()), Some(cause));
         }
         assert_eq!(Cause::decode("orphaned"), Some(Cause::Orphaned));
-        let suspended = Cause::Suspended { damage: "page 3".to_owned(), waited_ms: 0 };
+        let suspended = Cause::suspended("page 3".to_owned(), 0);
         assert_eq!(Cause::decode("damaged: page 3"), Some(suspended));
         assert_eq!(Cause::decode("other"), None);
     }

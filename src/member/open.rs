@@ -9,7 +9,7 @@ use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
 use crate::apply::starts::Chain;
-use crate::apply::terms::Terms;
+use crate::apply::terms::Committed;
 use crate::apply::{self, Applier};
 use crate::node::{self, ClockId, Metadata, Node, Recovered};
 
@@ -75,11 +75,10 @@ fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
     apply::Options { lease_ttl_min_s, joins, level_max }
 }
 
-/// Returns the terms in the outline, and its applied index.
-pub(super) fn terms_of_outline(settings: &Settings, volume: &dyn Volume) -> Option<(Terms, u64)> {
+pub(super) fn committed_in_outline(settings: &Settings, volume: &dyn Volume) -> Option<Committed> {
     let outline = read_checked(volume, File::Outline).ok()??;
     let applier = node::open_outline(&outline, applier_options(settings, false), 0).ok()?;
-    Some((applier.terms().clone(), applier.applied_index()))
+    Some(applier.committed())
 }
 
 /// Returns `None` if no outline fits the log. That is no further damage.

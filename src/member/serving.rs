@@ -93,8 +93,11 @@ impl Serving {
     pub fn must_stop(&self, node: &Node, was_ready: bool) -> Option<Stop> {
         let restart = |cause| Some(Stop::End(End::Restart(cause)));
         let retire = |evidence, may_be_replaced| {
-            let (terms, applied) = (node.applier.terms().clone(), node.applier.applied_index());
-            Some(Stop::Retire(Retirement { evidence, may_be_replaced, terms, applied }))
+            Some(Stop::Retire(Retirement {
+                evidence,
+                may_be_replaced,
+                committed: node.committed(),
+            }))
         };
         let is_managed = self.life.settings.is_self_managed();
         if let Some(evidence) = node.evidence_of_copy() {
@@ -111,7 +114,7 @@ impl Serving {
         };
         match reason {
             StopReason::Removed if is_managed || self.is_being_repaired(node) => {
-                restart(Cause::Removed)
+                restart(Cause::Removed(node.committed()))
             }
             StopReason::Removed => Some(Stop::End(End::Removed { was_ready })),
             StopReason::Contradiction(StepError::DataLost { .. }) => {

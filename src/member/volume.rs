@@ -54,8 +54,14 @@ pub struct Space {
 pub trait Volume {
     fn contents(&self) -> Contents;
     fn space(&self) -> Space;
-    /// Whether the store opens, and [`is_stateless`] holds for it.
-    fn has_stateless_store(&self) -> bool;
+    /// Opens the store for reading. Returns `None` if that fails.
+    fn store(&self) -> Option<Store>;
+    /// Whether the store belongs to a member that was created to join a cluster, and has never received the state.
+    fn has_stateless_store(&self) -> bool {
+        self.store().is_some_and(|store| {
+            store.committed_mark() == 0 && apply::identity(&store).is_ok_and(|it| it.is_some())
+        })
+    }
     /// Returns `None` if the file does not exist.
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure>;
     /// [`File::Retired`] is created even on a full disk, but may then be empty.
@@ -118,11 +124,6 @@ pub struct Joining {
     pub is_discarding: bool,
     /// The URLs of the former member's peers.
     pub urls: Vec<String>,
-}
-
-/// Whether `store` belongs to a member that was created to join a cluster, and has never received the state.
-pub fn is_stateless(store: &Store) -> bool {
-    store.committed_mark() == 0 && apply::identity(store).is_ok_and(|it| it.is_some())
 }
 
 /// Reads a file of JSON. One that is missing or cannot be read gives `None`.

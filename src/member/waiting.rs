@@ -117,7 +117,7 @@ impl Waiting {
         let own = Report { name, peer_urls, size: *size, ..Report::of_command(0, None) };
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
-            kept: kept_terms(life, &reason, volume),
+            kept: kept_terms(life, volume),
             reason,
             own,
             joining,
@@ -292,15 +292,19 @@ impl Plan {
     }
 }
 
-/// Reads the terms that a retired or suspended member has applied, from its retirement record or its outline.
-fn kept_terms(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<KeptTerms> {
-    let (terms, applied) = match reason {
-        Reason::Retired(_) => life.retirement(volume).ok()?.map(|it| (it.terms, it.applied))?,
-        Reason::Suspended { .. } => open::terms_of_outline(&life.settings, volume)?,
-        Reason::Empty | Reason::Removed | Reason::Orphaned => return None,
+/// Returns what the data of a retired, suspended or removed member has committed, as far as it can be read.
+fn kept_terms(life: &Life, volume: &dyn Volume) -> Option<KeptTerms> {
+    let known = match (life.retirement(volume).ok()?, &life.cause) {
+        (Some(retirement), _) => retirement.committed,
+        (_, Some(Cause::Suspended { committed, .. } | Cause::Removed(committed))) => {
+            committed.clone()
+        }
+        _ => return None,
     };
-    let KnownPeers { cluster, history, .. } = read_json(volume, File::Peers)?;
-    Some(KeptTerms { cluster, history, terms, applied })
+    let outlined = open::committed_in_outline(&life.settings, volume);
+    let committed = outlined.filter(|it| it.index > known.index).unwrap_or(known);
+    let KnownPeers { cluster, history, id, .. } = read_json(volume, File::Peers)?;
+    Some(KeptTerms { cluster, history, member: id, committed })
 }
 
 /// Returns why a process must not ask for the removal of the member that it was.

@@ -88,8 +88,12 @@ mod tests {
     #[test]
     fn request_with_terms_is_still_a_report() {
         let report = Report::of_command(u64::MAX, None);
-        let terms =
-            KeptTerms { cluster: u64::MAX, history: 2, terms: Default::default(), applied: 3 };
+        let terms = KeptTerms {
+            cluster: u64::MAX,
+            history: 2,
+            member: u64::MAX,
+            committed: Default::default(),
+        };
         for kept in [None, Some(terms)] {
             let mut frames = Frames::of_dialler();
             frames.feed(request(&report, kept.clone()).into());

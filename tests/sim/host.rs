@@ -169,7 +169,7 @@ impl World {
                     Cause::ReadAgain { .. } => "reads of damaged data again",
                     Cause::StoreReplaced => "stores replaced in place",
                     Cause::Retired(_) => "retired members that asked for a successor",
-                    Cause::Removed => "removed members that asked to join again",
+                    Cause::Removed(_) => "removed members that asked to join again",
                     Cause::Orphaned => "members without a state that started over",
                 };
                 member.cause = Some(cause);

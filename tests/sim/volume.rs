@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ringd::archive::Catalog;
 use ringd::internals::bootstrap::InitialMembership;
 use ringd::internals::failure::Failure;
-use ringd::internals::volume::{Contents, Data, File, Space, Volume, is_stateless};
+use ringd::internals::volume::{Contents, Data, File, Space, Volume};
 use ringd::membership::Cluster;
 use ringd::store::{self, Store};
 
@@ -129,10 +129,9 @@ impl Volume for Mounted<'_> {
         }
     }
 
-    fn has_stateless_store(&self) -> bool {
+    fn store(&self) -> Option<Store> {
         let (map, len) = self.member.store_disk.clone().map();
-        let store = Store::open(map, len, store::Options::default());
-        self.member.has_data && store.is_ok_and(|it| is_stateless(&it))
+        Store::open(map, len, store::Options::default()).ok().filter(|_| self.member.has_data)
     }
 
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure> {

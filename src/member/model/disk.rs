@@ -180,6 +180,10 @@ impl Volume for Mounted<'_> {
         Space { free, store: 100 << 20, log_free: None }
     }
 
+    fn store(&self) -> Option<Store> {
+        None
+    }
+
     fn has_stateless_store(&self) -> bool {
         self.disk.data.as_ref().is_some_and(|data| !data.has_state)
     }

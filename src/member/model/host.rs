@@ -196,8 +196,7 @@ impl<'a> Run<'a> {
                 let retirement = Retirement {
                     evidence: "lost".to_owned(),
                     may_be_replaced: true,
-                    terms: Default::default(),
-                    applied: 0,
+                    committed: Default::default(),
                 };
                 let end = life.retire(retirement, &mut self.volume);
                 self.volume.disk.data.as_mut().expect("a member").has_retired = true;
@@ -210,7 +209,7 @@ impl<'a> Run<'a> {
                     && (life.has_asked_to_join(&self.volume)
                         || data.applied.spec.repair_of(data.id).is_some());
                 self.end(match self.settings.is_self_managed() || is_repaired {
-                    true => End::Restart(Cause::Removed),
+                    true => End::Restart(Cause::Removed(Default::default())),
                     false => End::Removed { was_ready: true },
                 })
             }

@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 
 use super::status::Status;
 use crate::apply::starts::{self, Chain, Start, Starts};
-use crate::apply::terms::KeptTerms;
+use crate::apply::terms::{Committed, KeptTerms};
 use crate::autopilot::SPLIT_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
-use crate::raft::NodeId;
+use crate::raft::{LogIndex, NodeId};
 
 /// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
 /// lost acknowledged entries.
 const CONFIRMING_HEARTBEATS: u64 = 3;
-/// The greatest number of retired or suspended processes whose terms wait for their comparison.
+/// The greatest number of former members whose terms wait for their comparison.
 const KEPT_MAX: usize = 8;
 
 /// The part of a member's status that concerns its process.
@@ -55,7 +55,7 @@ pub(super) struct Copies {
     logged: BTreeMap<u64, u64>,
     /// Whether the alarm is due for a fork. This outlasts `refusing` and the status, which another process can reset.
     has_met_fork: bool,
-    /// The terms of retired or suspended processes that have applied more than this member, newest first.
+    /// The terms of former members that have committed more than this member has applied, newest first.
     kept: Vec<KeptTerms>,
     /// The member that has found this process to be a copy.
     refused_by: Option<NodeId>,
@@ -118,7 +118,16 @@ impl Node {
         self.heed_verdict(from, status)
     }
 
-    /// Takes the terms of a retired or suspended process. Its replacement would set a fork's entries aside unnoticed.
+    /// The applied entries, and the committed ones that follow. A member may stop before it has replayed its log.
+    pub(crate) fn committed(&self) -> Committed {
+        let mut committed = self.applier.committed();
+        let unapplied = committed.index + 1..=self.raft.commit_index().0;
+        let terms = unapplied.map_while(|index| self.raft.term_at(LogIndex(index)));
+        terms.for_each(|term| committed.push(term.0));
+        committed
+    }
+
+    /// Takes the terms of a retired, suspended or removed member. Its replacement would set a fork's entries aside unnoticed.
     pub(crate) fn compare_kept_terms(&mut self, kept: Option<&KeptTerms>) {
         let own = (self.applier.cluster.id, self.history_id());
         let Some(kept) = kept.filter(|it| (it.cluster, it.history) == own) else { return };
@@ -129,17 +138,18 @@ impl Node {
         self.check_kept_terms();
     }
 
-    /// Makes the alarm for a fork due if a retired or suspended process has committed other entries.
+    /// Makes the alarm for a fork due if a former member has committed other entries.
     fn check_kept_terms(&mut self) {
         let (Copies { kept, has_met_fork, .. }, applier) =
             (&mut self.integrity.copies, &self.applier);
-        let differs = kept.iter().any(|it| it.contradicts(applier));
-        kept.retain(|it| it.applied > applier.applied_index() && !it.contradicts(applier));
+        let forked = kept.iter().find(|it| it.committed.contradicts(applier)).map(|it| it.member);
+        kept.retain(|it| it.committed.index > applier.applied_index() && Some(it.member) != forked);
         let is_known = *has_met_fork || !applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
-        if differs && !is_known && !mutants::follows(OldRule::ForksMix) {
+        if let Some(member) = forked.filter(|_| !is_known && !mutants::follows(OldRule::ForksMix)) {
             tracing::error!(
+                remote_peer_id = %format_args!("{member:x}"),
                 remedy = "save what you need from its data directory or from member/aside there, and disarm the alarm",
-                "a retired or suspended member has committed other entries; a data directory was copied or rolled back"
+                "a retired, suspended or removed member has committed other entries; a data directory was copied or rolled back"
             );
             *has_met_fork = true;
         }

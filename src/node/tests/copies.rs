@@ -87,8 +87,8 @@ fn fork_of_a_copy_does_not_refuse_the_original() {
 /// The terms of the member `id`, as it would send them after its retirement.
 fn kept_terms(net: &mut Net, id: u64) -> KeptTerms {
     let node = net.node(id);
-    let (terms, applied) = (node.applier.terms().clone(), node.applier.applied_index());
-    KeptTerms { cluster: node.applier.cluster.id, history: node.history_id(), terms, applied }
+    let (cluster, history) = (node.applier.cluster.id, node.history_id());
+    KeptTerms { cluster, history, member: id, committed: node.committed() }
 }
 
 #[test]
@@ -111,7 +111,7 @@ fn retired_member_with_other_entries_raises_the_alarm() {
 fn retired_member_raises_the_alarm_once_the_cluster_has_overwritten_its_entries() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let mut kept = kept_terms(&mut net, leader);
-    kept.applied += 10;
+    kept.committed.index += 10;
     net.node(follower).compare_kept_terms(Some(&kept));
     net.run(500);
     assert!(net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.is_empty());

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::archive::Catalog;
 use crate::config::{Config, Extensions};
 use crate::member::failure::Failure;
-use crate::member::volume::{Contents, File, Joining, Space, Volume, is_stateless, read_json};
+use crate::member::volume::{Contents, File, Joining, Space, Volume, read_json};
 use crate::membership::Cluster;
 use crate::shell::archive::{Location, ObjectBucket};
 use crate::shell::disk::data_dir::{DataDir, DataDirError};
@@ -49,8 +49,8 @@ impl Volume for Directory<'_> {
         self.files.space()
     }
 
-    fn has_stateless_store(&self) -> bool {
-        store_file::open_store(&self.files.store_path(), false).is_ok_and(|it| is_stateless(&it))
+    fn store(&self) -> Option<Store> {
+        store_file::open_store(&self.files.store_path(), false).ok()
     }
 
     fn read(&self, file: File) -> Result<Option<Vec<u8>>, Failure> {

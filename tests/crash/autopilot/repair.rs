@@ -321,6 +321,51 @@ fn retired_member_with_other_entries_raises_the_alarm_before_it_exits() {
     });
 }
 
+/// The first member is down with the only copy of a write, which the second one has lost in a rollback. Also
+/// returns the first member's ID.
+fn forked_cluster() -> (Managed, u64) {
+    let mut managed = Managed::start(3, 3);
+    let cluster = &mut managed.cluster;
+    let id = block_on(cluster.id(0));
+    let (dir, saved) = (cluster.data_dir(1).join("member"), cluster.data_dir(1).join("saved"));
+    cluster.kill(2);
+    eventually("a write of two", || ctl(cluster, 1, "put shared 1").ok());
+    cluster.signal(1, libc::SIGSTOP);
+    output(Command::new("cp").arg("-a").arg(&dir).arg(&saved)).unwrap();
+    cluster.signal(1, libc::SIGCONT);
+    eventually("the write", || ctl(cluster, 0, "put only 1").ok());
+    cluster.kill(1);
+    stop(cluster, 0);
+    std::fs::remove_dir_all(&dir)
+        .and_then(|()| std::fs::rename(&saved, &dir))
+        .expect("rolled back");
+    (1..3).for_each(|at| managed.launch(at));
+    eventually("a write of the others", || ctl(&managed.cluster, 1, "put new 1").ok());
+    (managed, id)
+}
+
+fn expect_fork_alarm(cluster: &Cluster) {
+    eventually("the alarm", || {
+        ctl(cluster, 1, "alarm list").ok().filter(|it| it.contains("alarm:4"))
+    });
+}
+
+#[test]
+fn suspended_member_with_the_only_copy_of_a_write_raises_the_alarm() {
+    let (mut managed, _) = forked_cluster();
+    rot_log(&managed.cluster.data_dir(0).join("member/ringd/wal"));
+    managed.launch(0);
+    expect_fork_alarm(&managed.cluster);
+}
+
+#[test]
+fn removed_member_with_the_only_copy_of_a_write_raises_the_alarm() {
+    let (mut managed, id) = forked_cluster();
+    eventually("the removal", || ctl(&managed.cluster, 1, &format!("member remove {id:x}")).ok());
+    managed.launch(0);
+    expect_fork_alarm(&managed.cluster);
+}
+
 /// Waits until the store of the first member has the latest start of the member whose log is in `log`.
 fn wait_for_stored_start(cluster: &mut Cluster, log: &Path) {
     let starts = std::fs::read(log.join("starts")).expect("the starts are beside the log");

@@ -47,7 +47,7 @@ impl World {
             }
         };
         let is_explained = match end {
-            End::Removed { .. } | End::Restart(Cause::Removed) => is_removed || has_bad_data,
+            End::Removed { .. } | End::Restart(Cause::Removed(_)) => is_removed || has_bad_data,
             End::Restart(Cause::Orphaned) => injected.may_be_stopped || injected.may_have_forked,
             End::Restart(Cause::StoreReplaced) => has_bad_data || member.is_asked_to_replace,
             End::Restart(_) => has_bad_data,
