@@ -148,6 +148,7 @@ fn serve(
     // Adopt first: `DataDir::open` rejects a directory that holds etcd's data.
     adopt::at_start(config)?;
     let mut life = Life::new(Settings::of(config, extensions), restart::cause());
+    life.settings.wal.segment_bytes = disk::segments::usual_bytes();
     let mut directory = Directory::new(config, extensions, founding::restore);
     let begin = life.begin(&directory)?;
     let has_waited = begin != Begin::Open;

@@ -25,6 +25,8 @@ pub const CLIENT: &str = "{client}";
 /// Environment variable that selects ringd's I/O backend, io_uring or epoll.
 pub const IO: &str = "ETCD_RINGD_IO";
 pub const THREADS: &str = "ETCD_RINGD_THREADS";
+/// Only a server with the feature `internals` reads this variable.
+const SEGMENT_BYTES: &str = "RINGD_TEST_SEGMENT_BYTES";
 const READY: &str = "ready to serve client requests";
 /// Maximum number of start attempts. An unrelated program may take a port between its allocation and its use.
 const STARTS_MAX: usize = 5;
@@ -107,7 +109,7 @@ enum Home {
     Given(PathBuf),
 }
 
-/// Selects io_uring or epoll, and one or three threads, from the test name and `number`.
+/// Selects io_uring or epoll, one or three threads, and the size of log segments, from the test name and `number`.
 ///
 /// So the whole suite covers all four combinations, and each test always gets the same one. Environment variables set
 /// for the test run take precedence. Benchmarks, which run on the main thread, get the default number of threads.
@@ -121,6 +123,16 @@ pub fn choose_io(command: &mut Command, number: usize) {
     if std::env::var_os(THREADS).is_none() && name != "main" {
         command.env(THREADS, ["1", "3"][choice / 2 % 2]);
     }
+    if std::env::var_os(SEGMENT_BYTES).is_none() && name != "main" && !has_full_segments(name) {
+        command.env(SEGMENT_BYTES, (4 << 20).to_string());
+    }
+}
+
+/// Whether the servers of a test have log segments of production's size. Small ones save most of the suite's disk writes.
+fn has_full_segments(test: &str) -> bool {
+    ["space::", "disk::", "file_systems::", "kill::", "faults::", "upgrade::", "releases::"]
+        .iter()
+        .any(|module| test.starts_with(module))
 }
 
 /// A hook that modifies the server's command before each start.

@@ -24,7 +24,7 @@ use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use wal::{SEGMENT_BYTES_DEFAULT, SegmentId};
+use wal::SegmentId;
 
 /// How writes into the log become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -107,8 +107,9 @@ fn with_block(work: impl FnOnce(&mut [u8]) -> io::Result<()>) -> io::Result<()> 
 /// Lists the spares in `dir` (obsolete WAL segment files kept for reuse) that have the default segment size. Deletes
 /// spares of other sizes: they could never be reused, but would count towards the maximum number of spares.
 fn usable_spares(dir: &Path) -> io::Result<Vec<Spare>> {
-    let (usable, other): (Vec<_>, Vec<_>) =
-        segments::spares(dir)?.into_iter().partition(|spare| spare.bytes == SEGMENT_BYTES_DEFAULT);
+    let (usable, other): (Vec<_>, Vec<_>) = segments::spares(dir)?
+        .into_iter()
+        .partition(|spare| spare.bytes == segments::usual_bytes());
     other.iter().try_for_each(|spare| std::fs::remove_file(&spare.path))?;
     Ok(usable)
 }
@@ -215,7 +216,7 @@ impl LogDisk {
         let spare = self.take_spare(len);
         // The log asks for a segment when half a segment is left. Once half of that is used too, the log would soon wait.
         let written = self.written_bytes.clone();
-        let urgent_from = written.load(Ordering::Relaxed) + SEGMENT_BYTES_DEFAULT / 4;
+        let urgent_from = written.load(Ordering::Relaxed) + segments::usual_bytes() / 4;
         let is_urgent = move || written.load(Ordering::Relaxed) >= urgent_from;
         let made = blocking(move || match spare {
             Some(spare) => segments::reuse(&dir, &spare.path, segment),
@@ -311,7 +312,7 @@ impl LogDisk {
         let removed = blocking(move || {
             let bytes = std::fs::metadata(dir.join(segment.file_name()))?.len();
             // A file of another size would hardly ever be reused, and would take the slot of a useful spare.
-            if keep && bytes == SEGMENT_BYTES_DEFAULT {
+            if keep && bytes == segments::usual_bytes() {
                 return segments::retire(&dir, segment).map(Some);
             }
             segments::remove(&dir, segment).map(|()| None)
@@ -383,6 +384,7 @@ impl LogDisk {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use wal::SEGMENT_BYTES_DEFAULT;
 
     #[test]
     fn wal_segments_kept_for_reuse_are_deleted_if_their_size_is_wrong() {

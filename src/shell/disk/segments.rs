@@ -38,6 +38,18 @@ const TEMP_SUFFIX: &str = ".log.tmp";
 /// Suffix of an obsolete segment that is kept for reuse.
 const SPARE_SUFFIX: &str = ".log.spare";
 
+/// The size of a new segment. Test builds read it from a variable, because their hundreds of servers would otherwise
+/// spend most of their time writing zeros.
+pub(crate) fn usual_bytes() -> u64 {
+    #[cfg(feature = "internals")]
+    if let Some(bytes) =
+        std::env::var("RINGD_TEST_SEGMENT_BYTES").ok().and_then(|it| it.parse().ok())
+    {
+        return bytes;
+    }
+    wal::SEGMENT_BYTES_DEFAULT
+}
+
 /// Parses a segment's file name. Returns `None` for any other file.
 pub fn parse(name: &OsStr) -> Option<SegmentId> {
     let digits = name.to_str()?.strip_suffix(SUFFIX)?;
