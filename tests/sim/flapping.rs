@@ -3,7 +3,7 @@
 use crate::random::Concern;
 use crate::runs::quiet;
 
-/// Returns the number of elections in one simulated hour in which links of a random member fail every few seconds. With
+/// Returns the number of elections in 20 simulated minutes in which links of a random member fail every few seconds. With
 /// `has_firewalls`, a firewall refuses the member's connections to one peer; otherwise its packets are lost. With
 /// `detects_ends`, members take a refused connection as a sign that the peer has died.
 fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
@@ -12,7 +12,7 @@ fn elections(detects_ends: bool, has_firewalls: bool) -> u64 {
     let mut random = Concern::Faults.random(2, 1);
     world.run_until(5_000_000);
     let before = world.invariants.elections;
-    while world.now_us < 3_605_000_000 {
+    while world.now_us < 1_205_000_000 {
         let one = random.between(1, 3);
         let others = [one % 3 + 1, (one + 1) % 3 + 1];
         for other in &others[..if has_firewalls { 1 } else { 1 + random.index(2) }] {

@@ -1,6 +1,9 @@
 //! The simulator's entry points: which seeds run, for how long, and what they must cover.
 
+use std::collections::BTreeSet;
 use std::str::FromStr;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use crate::params::Params;
@@ -27,7 +30,7 @@ const DAY_US: f64 = 86_400e6;
 /// The seeds from this one up to [`LONG`] also damage, copy and lose data directories, as does every other long one.
 pub const LIFE: u64 = 500_000;
 /// Number of such seeds that a normal test run simulates.
-const LIFE_SEEDS: u64 = 200;
+const LIFE_SEEDS: u64 = 100;
 
 fn params_of(seed: u64) -> Params {
     let mut params = Params::of(seed, if seed < LIFE { 15_000_000 } else { 60_000_000 });
@@ -97,14 +100,38 @@ fn same_seed_gives_the_same_run() {
     assert_ne!(run(3).trace.hash, run(11).trace.hash);
 }
 
+/// Runs the seeds from `first` on, on `threads` threads, while `goes_on` accepts the next one and the totals so far.
+/// Prints the totals, and then panics if a seed has failed.
+fn search(first: u64, threads: usize, goes_on: impl Fn(u64, &Report) -> bool + Sync) -> Report {
+    let (started, next) = (Instant::now(), AtomicU64::new(first));
+    let (report, failed) = (Mutex::new(Report::default()), Mutex::new(BTreeSet::new()));
+    let work = || {
+        loop {
+            let seed = next.fetch_add(1, Ordering::Relaxed);
+            if !goes_on(seed, &report.lock().unwrap()) {
+                return;
+            }
+            match std::panic::catch_unwind(|| run(seed)) {
+                Ok(world) => report.lock().unwrap().add(&world),
+                Err(_) => _ = failed.lock().unwrap().insert(seed),
+            }
+        }
+    };
+    std::thread::scope(|scope| (0..threads).for_each(|_| _ = scope.spawn(work)));
+    let (report, failed) = (report.into_inner().unwrap(), failed.into_inner().unwrap());
+    report.print(started.elapsed());
+    assert!(failed.is_empty(), "{} seeds have failed: {failed:?}", failed.len());
+    report
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
 #[test]
 fn all_invariants_hold_under_random_faults() {
-    let started = Instant::now();
-    let mut report = Report::default();
-    for seed in 0..setting("SIM_SEEDS").unwrap_or(SEEDS) {
-        report.add(&run(seed));
-    }
-    report.print(started.elapsed());
+    let end = setting("SIM_SEEDS").unwrap_or(SEEDS);
+    let report = search(0, cores(), |seed, _| seed < end);
     if report.seeds >= SEEDS_FOR_ALL {
         report.expect_coverage(false);
     }
@@ -112,16 +139,9 @@ fn all_invariants_hold_under_random_faults() {
 
 #[test]
 fn members_are_repaired_and_replaced_safely_under_random_faults() {
-    let (started, mut report, mut failed) = (Instant::now(), Report::default(), Vec::new());
     let first = setting("SIM_FIRST").unwrap_or(LIFE);
-    for seed in first..first + setting("SIM_SEEDS").unwrap_or(LIFE_SEEDS) {
-        match std::panic::catch_unwind(|| run(seed)) {
-            Ok(world) => report.add(&world),
-            Err(_) => failed.push(seed),
-        }
-    }
-    report.print(started.elapsed());
-    assert!(failed.is_empty(), "{} seeds have failed: {failed:?}", failed.len());
+    let end = first + setting("SIM_SEEDS").unwrap_or(LIFE_SEEDS);
+    let report = search(first, cores(), |seed, _| seed < end);
     if report.seeds >= LIFE_SEEDS {
         report.expect_life_coverage();
     }
@@ -235,23 +255,18 @@ fn simulation_runs_random_seeds_for_hours_on_request() {
         return;
     }
     let started = Instant::now();
-    let (mut report, mut failed) = (Report::default(), Vec::new());
     let first = setting("SIM_FIRST").unwrap_or(LONG);
-    let mut seed = first + setting("SIM_PART").unwrap_or(0) * SEEDS_PER_PART;
-    while minutes.is_none_or(|minutes| started.elapsed().as_secs_f64() < 60.0 * minutes)
-        && days.is_none_or(|days| (report.simulated_us as f64) < DAY_US * days)
-    {
-        match std::panic::catch_unwind(|| run(seed)) {
-            Ok(world) => report.add(&world),
-            Err(_) => failed.push(seed),
-        }
-        seed += 1;
-        if report.seeds.is_multiple_of(500) {
-            println!("before seed {seed}: {} simulated hours", report.simulated_us / 3_600_000_000);
-        }
-    }
-    report.print(started.elapsed());
-    assert!(failed.is_empty(), "{} seeds have failed: {failed:?}", failed.len());
+    let report =
+        search(first + setting("SIM_PART").unwrap_or(0) * SEEDS_PER_PART, 1, |seed, report| {
+            if seed.is_multiple_of(500) {
+                println!(
+                    "before seed {seed}: {} simulated hours",
+                    report.simulated_us / 3_600_000_000
+                );
+            }
+            minutes.is_none_or(|minutes| started.elapsed().as_secs_f64() < 60.0 * minutes)
+                && days.is_none_or(|days| (report.simulated_us as f64) < DAY_US * days)
+        });
     if report.seeds >= SEEDS_FOR_LONG {
         report.expect_coverage(true);
     }

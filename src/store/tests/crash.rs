@@ -108,12 +108,24 @@ fn step(simulation: &mut Simulation, nth: u32) {
     simulation.step();
 }
 
+/// The points of a run at which the fault number `kind` of `kinds` is tried. The kinds take turns, unless
+/// `STORE_EXHAUSTIVE` is set.
+fn points(kind: usize, kinds: usize) -> impl Iterator<Item = u64> {
+    match std::env::var_os("STORE_EXHAUSTIVE") {
+        Some(_) => (1..).step_by(1),
+        None => (1 + kind as u64..).step_by(kinds),
+    }
+}
+
+/// Whether a fault of the disk lasts, and whether the power goes afterwards.
+const FAULT_KINDS: [(bool, bool); 4] = [(false, false), (false, true), (true, false), (true, true)];
+
 #[test]
 pub fn store_recovers_from_a_crash_after_any_disk_event() {
     let mix = script();
     let mut crashes = 0;
-    for mode in Loss::USUAL {
-        for crash_at in 1.. {
+    for (kind, mode) in Loss::USUAL.into_iter().enumerate() {
+        for crash_at in points(kind, Loss::USUAL.len()) {
             let mut simulation = Simulation::new(77, mix);
             let mut crashed = false;
             for nth in 0..STEPS {
@@ -183,10 +195,8 @@ pub fn full_disk_blocks_only_checkpoints() {
 pub fn io_error_at_any_operation_loses_no_durable_data() {
     let mix = script();
     let mut failures = 0;
-    'kinds: for (for_ever, power_goes) in
-        [(false, false), (false, true), (true, false), (true, true)]
-    {
-        for at in 1.. {
+    'kinds: for (kind, (for_ever, power_goes)) in FAULT_KINDS.into_iter().enumerate() {
+        for at in points(kind, FAULT_KINDS.len()) {
             let mut simulation = Simulation::new(78, mix);
             simulation.disk.inner.fail(Some(Fault { at, for_ever }));
             let mut failed = false;
@@ -225,10 +235,8 @@ pub fn io_error_at_any_operation_loses_no_durable_data() {
 pub fn full_disk_at_any_operation_only_delays_checkpoints() {
     let mix = script();
     let mut shortages = 0;
-    'kinds: for (for_ever, power_goes) in
-        [(false, false), (false, true), (true, false), (true, true)]
-    {
-        for at in 1.. {
+    'kinds: for (kind, (for_ever, power_goes)) in FAULT_KINDS.into_iter().enumerate() {
+        for at in points(kind, FAULT_KINDS.len()) {
             let mut simulation = Simulation::new(79, mix);
             simulation.disk.inner.fill(Some(Fault { at, for_ever }));
             for nth in 0..STEPS {

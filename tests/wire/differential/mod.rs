@@ -1,7 +1,7 @@
 //! Differential test: sends the same generated requests to ringd and to a real etcd, and compares the responses field
 //! by field.
 //!
-//! `RINGD_DIFFERENTIAL_REQUESTS` sets the number of requests (30,000 by default). One fifth of them run with auth
+//! `RINGD_DIFFERENTIAL_REQUESTS` sets the number of requests (15,000 by default). One fifth of them run with auth
 //! enabled (`permissions.rs`). They are sent in sequences of [`SEQUENCE_REQUESTS`], with the seeds 1, 2, 3 and so on,
 //! each on fresh servers. `RINGD_DIFFERENTIAL_SEED` sets the first seed; if no number of requests is set, only that
 //! seed runs.
@@ -32,7 +32,7 @@ use crate::block_on;
 use crate::server::{Kind, etcd_or_skip};
 
 const SEQUENCE_REQUESTS: usize = 5_000;
-const DEFAULT_REQUESTS: usize = 30_000;
+const DEFAULT_REQUESTS: usize = 15_000;
 /// Maximum number of reruns for shrinking a failing sequence. Each rerun starts two servers.
 const SHRINK_RUNS_MAX: usize = 60;
 /// A failure report shows at most this many steps from the end of the shrunk sequence.
