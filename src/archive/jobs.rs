@@ -47,7 +47,7 @@ pub(crate) enum Task {
     /// Takes the next step of a snapshot.
     Snapshot(Box<SnapshotWriter>, Box<GuardedReader>),
     /// Prunes a timeline, and checks that the point `end` can be restored.
-    Survey {
+    Inventory {
         timeline: u64,
         end: Point,
         now_ms: u64,
@@ -59,10 +59,10 @@ pub struct Outcome {
     pub(crate) lane: Lane,
     /// What was attempted, for the log.
     pub(crate) action: &'static str,
-    pub(crate) result: io::Result<Report>,
+    pub(crate) result: io::Result<TaskResult>,
 }
 
-pub(crate) enum Report {
+pub(crate) enum TaskResult {
     Probed,
     Tail(Tail),
     /// The segment, and the size of its object.
@@ -72,7 +72,7 @@ pub(crate) enum Report {
     SnapshotDone(SnapshotName),
     /// The member's own store is damaged.
     SnapshotUnreadable(Corruption),
-    Survey(Survey),
+    Inventory(Inventory),
 }
 
 pub(crate) struct Tail {
@@ -83,7 +83,7 @@ pub(crate) struct Tail {
     pub is_empty: bool,
 }
 
-pub(crate) struct Survey {
+pub(crate) struct Inventory {
     /// The point that was checked.
     pub end: Point,
     /// The snapshot from which that point is restored, and the size of the segments in between.
@@ -106,25 +106,26 @@ impl Job {
         let (action, result) = match self.task {
             Task::Probe { member } => {
                 let written = bucket.put(&names::probe(member), Bytes::from_static(b"ringd\n"));
-                ("write a test object", written.map(|()| Report::Probed))
+                ("write a test object", written.map(|()| TaskResult::Probed))
             }
             Task::Tail { timeline, from } => ("list objects", tail(bucket, timeline, from)),
             Task::Upload(segment) => {
                 let bytes = upload(bucket, settings, &segment);
-                ("upload entries", bytes.map(|bytes| Report::Uploaded(segment, bytes)))
+                ("upload entries", bytes.map(|bytes| TaskResult::Uploaded(segment, bytes)))
             }
-            Task::Merge(segment) => {
-                ("upload merged entries", upload(bucket, settings, &segment).map(Report::Merged))
-            }
+            Task::Merge(segment) => (
+                "upload merged entries",
+                upload(bucket, settings, &segment).map(TaskResult::Merged),
+            ),
             Task::Snapshot(writer, reader) => {
                 match snapshot_step(bucket, settings, writer, *reader) {
                     // Only a complete snapshot shows that snapshots work again.
-                    step @ Ok(Report::SnapshotContinues(_)) => ("continue a snapshot", step),
+                    step @ Ok(TaskResult::SnapshotContinues(_)) => ("continue a snapshot", step),
                     end => ("upload a snapshot", end),
                 }
             }
-            Task::Survey { timeline, end, now_ms } => {
-                ("list objects", survey(bucket, settings, timeline, end, now_ms))
+            Task::Inventory { timeline, end, now_ms } => {
+                ("list objects", inventory(bucket, settings, timeline, end, now_ms))
             }
         };
         Outcome { lane, action, result }
@@ -142,17 +143,21 @@ fn snapshot_step(
     settings: &Settings,
     mut writer: Box<SnapshotWriter>,
     guarded: GuardedReader,
-) -> io::Result<Report> {
+) -> io::Result<TaskResult> {
     if let Err(error) = writer.read(&guarded.reader()) {
-        return Ok(Report::SnapshotUnreadable(error.into_corruption()));
+        return Ok(TaskResult::SnapshotUnreadable(error.into_corruption()));
     }
     // The guard holds the member's memory, and must not wait for the network.
     drop(guarded);
     let is_done = writer.send(bucket, settings)?;
-    Ok(if is_done { Report::SnapshotDone(writer.name) } else { Report::SnapshotContinues(writer) })
+    Ok(if is_done {
+        TaskResult::SnapshotDone(writer.name)
+    } else {
+        TaskResult::SnapshotContinues(writer)
+    })
 }
 
-fn tail(bucket: &mut dyn Bucket, timeline: u64, from: u64) -> io::Result<Report> {
+fn tail(bucket: &mut dyn Bucket, timeline: u64, from: u64) -> io::Result<TaskResult> {
     let timeline = Timeline::list(bucket, timeline, from)?;
     let mut ends = timeline.ends();
     ends.retain(|end| end.at.index >= from);
@@ -160,16 +165,16 @@ fn tail(bucket: &mut dyn Bucket, timeline: u64, from: u64) -> io::Result<Report>
     // A snapshot that no entries lead to comes last: continuing the entries avoids a gap.
     ends.sort_by_key(|end| (end.has_segment, end.at));
     let ends = ends.iter().skip(ends.len().saturating_sub(ENDS_MAX)).map(|end| end.at).collect();
-    Ok(Report::Tail(Tail { ends, newest, is_empty: timeline.objects() == 0 }))
+    Ok(TaskResult::Tail(Tail { ends, newest, is_empty: timeline.objects() == 0 }))
 }
 
-fn survey(
+fn inventory(
     bucket: &mut dyn Bucket,
     settings: &Settings,
     timeline: u64,
     end: Point,
     now_ms: u64,
-) -> io::Result<Report> {
+) -> io::Result<TaskResult> {
     let timeline = Timeline::list(bucket, timeline, 0)?;
     let own = timeline.chain_to(end);
     let cutoff_ms = prune::cutoff_ms(&timeline, settings.retention_ms, now_ms);
@@ -180,7 +185,7 @@ fn survey(
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
     });
-    Ok(Report::Survey(Survey {
+    Ok(TaskResult::Inventory(Inventory {
         end,
         base,
         oldest_ms: own.map(|chain| chain.snapshot_for(cutoff_ms).ms),

@@ -44,8 +44,8 @@ use bytes::Bytes;
 pub use catalog::{Catalog, Chain, Stranded, Timeline};
 pub use choice::{Choice, choose};
 pub use codec::{Identities, Recipients};
+pub(crate) use jobs::{Inventory, Tail, Task, TaskResult};
 pub use jobs::{Job, Lane, Outcome};
-pub(crate) use jobs::{Report, Survey, Tail, Task};
 pub(crate) use names::ROOT;
 pub use names::{Point, SegmentName, SnapshotName};
 pub use plan::{Plan, Target};
@@ -126,7 +126,7 @@ impl Settings {
     }
 
     /// Time between two prunings of an archive that grows.
-    pub(crate) fn survey_interval_ms(&self) -> u64 {
+    pub(crate) fn inventory_interval_ms(&self) -> u64 {
         (self.retention_ms / 7).clamp(1_000, 600_000)
     }
 }

@@ -14,7 +14,7 @@ mod upload;
 use std::sync::Arc;
 
 use crate::apply::{checksum, history};
-use crate::archive::{Job, Lane, Outcome, Point, Report, Settings, Tail, Task};
+use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult};
 use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
@@ -56,7 +56,7 @@ enum Stage {
     Matching(Vec<Point>),
     /// Its log continues nothing in the archive, so it must begin with a snapshot. While the store refuses writes, it
     /// prunes at this time, because the store may be full.
-    Rootless {
+    NeedsSnapshot {
         prune_ms: u64,
     },
     Uploading(Box<Upload>),
@@ -81,7 +81,7 @@ pub(super) struct Backup {
     /// A snapshot up to this index may have the data of a wrong member, so a later one must follow.
     distrusted_to: Option<u64>,
     entries: Retry,
-    upkeep: Retry,
+    maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
     needs_probe: bool,
     is_stopping: bool,
@@ -92,7 +92,7 @@ impl Backup {
     fn lane(&mut self, lane: Lane) -> &mut Retry {
         match lane {
             Lane::Entries => &mut self.entries,
-            Lane::Upkeep => &mut self.upkeep,
+            Lane::Upkeep => &mut self.maintenance,
         }
     }
 
@@ -189,7 +189,8 @@ impl Backup {
     fn lose_track(&mut self, node: &mut Node) {
         self.broken_since_ms.get_or_insert(self.marks.oldest_ms().unwrap_or(node.unix_ms()));
         self.stop_reading(node);
-        self.stage = Stage::Rootless { prune_ms: node.now_ms + self.settings.survey_interval_ms() };
+        self.stage =
+            Stage::NeedsSnapshot { prune_ms: node.now_ms + self.settings.inventory_interval_ms() };
     }
 
     fn next_task(&mut self, node: &mut Node, lane: Lane) -> Option<Task> {
@@ -216,15 +217,15 @@ impl Backup {
             }
             Stage::Listing => Some(tail),
             Stage::Uploading(upload) => upload.next_segment().map(Task::Upload),
-            Stage::Matching(_) | Stage::Rootless { .. } => None,
+            Stage::Matching(_) | Stage::NeedsSnapshot { .. } => None,
         }
     }
 
     fn handle(&mut self, node: &mut Node, Outcome { lane, action, result }: Outcome) {
         self.lane(lane).end(action, result.as_ref().err(), node.now_ms);
         match result {
-            Ok(Report::Probed) => self.needs_probe = false,
-            Ok(Report::Tail(tail)) => self.listed(node, tail),
+            Ok(TaskResult::Probed) => self.needs_probe = false,
+            Ok(TaskResult::Tail(tail)) => self.listed(node, tail),
             Ok(report) => self.handle_upload(node, report),
             Err(_) => {
                 self.status.failures += 1;
@@ -276,7 +277,7 @@ impl Node {
             snapshot: None,
             distrusted_to: None,
             entries: Retry::of_entries(),
-            upkeep: Retry::of_maintenance(),
+            maintenance: Retry::of_maintenance(),
             needs_probe: true,
             is_stopping: false,
             status: BackupStatus::default(),

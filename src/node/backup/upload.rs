@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::{Backup, KEPT_BEFORE_END, Stage};
 use crate::archive::{
-    Body, Mark, Point, Report, Segment, SegmentName, SnapshotName, SnapshotWriter, Survey, Task,
+    Body, Inventory, Mark, Point, Segment, SegmentName, SnapshotName, SnapshotWriter, Task,
+    TaskResult,
 };
 use crate::mutants::{self, Mutant};
 use crate::node::Node;
@@ -21,9 +22,9 @@ const SMALL_SHARE: usize = 16;
 /// `REPLAY_BYTES_MIN` bytes. This limits the time of a restore.
 const REPLAY_FACTOR: u64 = 4;
 const REPLAY_BYTES_MIN: u64 = 1 << 30;
-/// Each object in the archive delays the next survey by this time, so that listing costs little.
+/// Each object in the archive delays the next inventory by this time, so that listing costs little.
 const LISTING_MS_PER_OBJECT: u64 = 50;
-/// An archive that does not grow is surveyed this many times less often.
+/// An archive that does not grow gets an inventory this many times less often.
 const IDLE_LISTING_FACTOR: u64 = 6;
 
 /// One gapless run of uploads.
@@ -44,13 +45,13 @@ pub(super) struct Upload {
     /// The point of the last snapshot that was begun. A merged segment must not pass over it.
     cut: Point,
     base: Base,
-    /// When the last survey ended, the pause after it, and the point that it checked.
-    survey: Option<(u64, u64, Point)>,
+    /// When the last inventory ended, the pause after it, and the point that it checked.
+    inventory: Option<(u64, u64, Point)>,
 }
 
 /// The snapshot from which the uploaded entries are restored.
 enum Base {
-    /// No survey has ended yet.
+    /// No inventory has ended yet.
     Unknown,
     Missing,
     /// The snapshot, and the size of the segments after it.
@@ -88,7 +89,7 @@ impl Upload {
             merged: None,
             cut: end,
             base,
-            survey: None,
+            inventory: None,
         }))
     }
 
@@ -196,7 +197,7 @@ impl Backup {
         upload.next_seal_ms = node.now_ms + self.settings.upload_interval_ms;
     }
 
-    /// Chooses the next merged segment, survey, test write or snapshot step.
+    /// Chooses the next merged segment, inventory, test write or snapshot step.
     pub(super) fn next_maintenance(&mut self, node: &mut Node) -> Option<Task> {
         if let Stage::Uploading(upload) = &mut self.stage {
             if upload.merging.as_ref().is_some_and(|(_, due_ms)| node.now_ms >= *due_ms) {
@@ -208,7 +209,11 @@ impl Backup {
         }
         if self.snapshot.is_none() {
             if let Some(end) = self.due_listing(node) {
-                return Some(Task::Survey { timeline: self.timeline, end, now_ms: node.unix_ms() });
+                return Some(Task::Inventory {
+                    timeline: self.timeline,
+                    end,
+                    now_ms: node.unix_ms(),
+                });
             }
             if self.needs_probe {
                 return Some(Task::Probe { member: node.options.metadata.member_id });
@@ -221,17 +226,17 @@ impl Backup {
         Some(Task::Snapshot(writer, Box::new(reader)))
     }
 
-    /// The point to check, if a survey is due.
+    /// The point to check, if an inventory is due.
     fn due_listing(&mut self, node: &Node) -> Option<Point> {
         let upload = match &mut self.stage {
             Stage::Uploading(upload) => upload,
-            Stage::Rootless { prune_ms } if self.needs_probe && node.now_ms >= *prune_ms => {
-                *prune_ms = node.now_ms + self.settings.survey_interval_ms();
+            Stage::NeedsSnapshot { prune_ms } if self.needs_probe && node.now_ms >= *prune_ms => {
+                *prune_ms = node.now_ms + self.settings.inventory_interval_ms();
                 return Some(Point::root(0, 0));
             }
             _ => return None,
         };
-        let is_due = upload.survey.is_none_or(|(ended_ms, pause_ms, checked)| {
+        let is_due = upload.inventory.is_none_or(|(ended_ms, pause_ms, checked)| {
             let factor = if checked == upload.uploaded { IDLE_LISTING_FACTOR } else { 1 };
             node.now_ms >= ended_ms + pause_ms * factor
         });
@@ -264,7 +269,7 @@ impl Backup {
             return;
         }
         match &self.stage {
-            Stage::Rootless { .. } => {
+            Stage::NeedsSnapshot { .. } => {
                 self.marks.drop_to(index);
                 self.start_at(node, Point::root(index, term), Base::Missing);
             }
@@ -300,24 +305,24 @@ impl Backup {
         }
     }
 
-    pub(super) fn handle_upload(&mut self, node: &mut Node, report: Report) {
+    pub(super) fn handle_upload(&mut self, node: &mut Node, report: TaskResult) {
         match report {
-            Report::Uploaded(segment, bytes) => self.uploaded(node, segment, bytes),
-            Report::Merged(bytes) => self.status.uploaded_bytes += bytes,
+            TaskResult::Uploaded(segment, bytes) => self.uploaded(node, segment, bytes),
+            TaskResult::Merged(bytes) => self.status.uploaded_bytes += bytes,
             // The snapshot is gone if its store was replaced.
-            Report::SnapshotContinues(writer) => {
+            TaskResult::SnapshotContinues(writer) => {
                 if let Some(snapshot) =
                     self.snapshot.as_mut().filter(|it| it.name.at == writer.name.at)
                 {
                     snapshot.writer = Some(writer);
                 }
             }
-            Report::SnapshotDone(name) => self.snapshot_done(name),
-            Report::SnapshotUnreadable(corruption) => {
+            TaskResult::SnapshotDone(name) => self.snapshot_done(name),
+            TaskResult::SnapshotUnreadable(corruption) => {
                 self.snapshot.take().inspect(|_| node.report_damage(corruption));
             }
-            Report::Survey(survey) => self.surveyed(node, survey),
-            Report::Probed | Report::Tail(_) => {}
+            TaskResult::Inventory(inventory) => self.inventory_taken(node, inventory),
+            TaskResult::Probed | TaskResult::Tail(_) => {}
         }
         if let Stage::Uploading(upload) = &self.stage
             && let Base::Found(base, _) = &upload.base
@@ -361,13 +366,17 @@ impl Backup {
         self.status.uploaded_bytes += name.bytes;
         tracing::info!(object = %name, bytes = name.bytes, "uploaded a snapshot to the backup");
         if let Stage::Uploading(upload) = &mut self.stage {
-            // A snapshot from an earlier run may be a base too. The survey finds that out.
+            // A snapshot from an earlier run may be a base too. The inventory finds that out.
             upload.base = if upload.cut == name.at { Base::Found(name, 0) } else { Base::Unknown };
-            upload.survey = None;
+            upload.inventory = None;
         }
     }
 
-    fn surveyed(&mut self, node: &Node, Survey { end, base, oldest_ms, objects, pruned }: Survey) {
+    fn inventory_taken(
+        &mut self,
+        node: &Node,
+        Inventory { end, base, oldest_ms, objects, pruned }: Inventory,
+    ) {
         match pruned {
             Ok(0) => {}
             Ok(objects) => tracing::debug!(objects, "pruned the backup"),
@@ -378,13 +387,13 @@ impl Backup {
         }
         let timeline = self.timeline_name();
         let Stage::Uploading(upload) = &mut self.stage else { return };
-        // The survey may be from before a gap or a leader change.
+        // The inventory may be from before a gap or a leader change.
         if end.index < upload.cut.index {
             return;
         }
         let pause_ms =
-            self.settings.survey_interval_ms().max(objects as u64 * LISTING_MS_PER_OBJECT);
-        upload.survey = Some((node.now_ms, pause_ms, end));
+            self.settings.inventory_interval_ms().max(objects as u64 * LISTING_MS_PER_OBJECT);
+        upload.inventory = Some((node.now_ms, pause_ms, end));
         self.status.oldest_ms = oldest_ms;
         if base.is_none() && matches!(upload.base, Base::Found(..)) {
             self.status.gaps += 1;

@@ -15,7 +15,7 @@ const FAILED_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct ArchiveThreads {
     entries: SyncSender<Box<Job>>,
-    upkeep: SyncSender<Box<Job>>,
+    maintenance: SyncSender<Box<Job>>,
     outcomes: Receiver<Outcome>,
 }
 
@@ -42,13 +42,13 @@ impl ArchiveThreads {
         };
         Ok(ArchiveThreads {
             entries: spawn("ringd-backup", ENTRIES_NICENESS)?,
-            upkeep: spawn("ringd-upkeep", MAINTENANCE_NICENESS)?,
+            maintenance: spawn("ringd-snapshots", MAINTENANCE_NICENESS)?,
             outcomes,
         })
     }
 
     pub fn run(&self, job: Box<Job>) {
-        let lane = if job.lane() == Lane::Entries { &self.entries } else { &self.upkeep };
+        let lane = if job.lane() == Lane::Entries { &self.entries } else { &self.maintenance };
         lane.send(job).expect("the thread lives as long as its sender");
     }
 
