@@ -1,0 +1,107 @@
+#!/usr/bin/env python3
+"""Compares the throughput of two ringd binaries.
+
+Both run at the same time on one core, and their loads on another, so that noise hits both.
+"""
+
+import argparse
+import json
+import os
+import socket
+import statistics
+import subprocess
+import tempfile
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+KUBERNETES = "kubernetes --nodes 1000 --keys 10000 --value-size 1024 -w 1s"
+# For each load: the arguments of `ringd bench` that prepare it, and those that are measured.
+LOADS = {
+    "writes": ("put -n 10000", "put"),
+    "reads": ("put --prefill 10000 -n 1", "range --keys 10000"),
+    "lists": ("put --prefill 10000 --value-size 1024 -n 1", "range --keys 10000 --limit 500 -s 1"),
+    "kubernetes": ("put -n 1", KUBERNETES),
+}
+TIMEOUT_S = 120
+
+
+@dataclass
+class Cluster:
+    directory: Path
+    endpoints: str
+
+
+def free_ports(count: int) -> list[int]:
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
+        for each in sockets:
+            each.bind(("127.0.0.1", 0))
+        return [each.getsockname()[1] for each in sockets]
+
+
+def spawn(stack: ExitStack, core: int, command: list[str]) -> subprocess.Popen[bytes]:
+    pinned = ["taskset", "-c", str(core), *command]
+    process = subprocess.Popen(pinned, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+    stack.callback(process.wait)
+    stack.callback(process.kill)
+    return process
+
+
+def start(stack: ExitStack, core: int, binary: str, members: int) -> Cluster:
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    urls = [f"http://127.0.0.1:{port}" for port in free_ports(2 * members)]
+    clients, peers = urls[:members], urls[members:]
+    initial = ",".join(f"m{at}={url}" for at, url in enumerate(peers))
+    for at, (client, peer) in enumerate(zip(clients, peers, strict=True)):
+        flags = [f"--name=m{at}", f"--data-dir={directory}/m{at}", f"--initial-cluster={initial}"]
+        flags += [f"--listen-client-urls={client}", f"--advertise-client-urls={client}"]
+        flags += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
+        spawn(stack, core, [binary, *flags])
+    endpoints = ",".join(url.removeprefix("http://") for url in clients)
+    health = [binary, "ctl", f"--endpoints={endpoints}", "--dial-timeout=60s"]
+    health += ["--command-timeout=60s", "endpoint", "health"]
+    subprocess.run(health, check=True, capture_output=True, timeout=TIMEOUT_S)
+    return Cluster(directory, endpoints)
+
+
+def throughputs(binaries: list[str], load: str, members: int, seconds: int) -> list[float]:
+    """Returns the requests per second of each binary. The first one generates all loads."""
+    server_core, load_core = sorted(os.sched_getaffinity(0))[:2]
+    prepare, measure = LOADS[load]
+    with ExitStack() as stack:
+        clusters = [start(stack, server_core, binary, members) for binary in binaries]
+        for arguments in [prepare, f"{measure} -d {seconds}s"]:
+            runs = []
+            for cluster in clusters:
+                command = [binaries[0], "bench", *arguments.split(), "--quiet"]
+                command += [f"--endpoints={cluster.endpoints}", f"--json={cluster.directory}/json"]
+                runs.append(spawn(stack, load_core, command))
+            if any(run.wait(TIMEOUT_S + seconds) != 0 for run in runs):
+                raise SystemExit(f"`ringd bench {arguments}` has failed")
+        return [json.loads((it.directory / "json").read_text())["throughput"] for it in clusters]
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("old")
+    parser.add_argument("new")
+    parser.add_argument("--members", type=int, default=1)
+    parser.add_argument("--pairs", type=int, default=7)
+    parser.add_argument("--seconds", type=int, default=3)
+    parser.add_argument("--only", nargs="+", choices=list(LOADS), default=list(LOADS))
+    options = parser.parse_args()
+    for load in options.only:
+        ratios = []
+        for pair in range(options.pairs):
+            # The binaries take turns at starting first.
+            order = 1 if pair % 2 == 0 else -1
+            binaries = [options.old, options.new][::order]
+            old, new = throughputs(binaries, load, options.members, options.seconds)[::order]
+            ratios.append(new / old)
+        median, low, high = statistics.median(ratios), min(ratios), max(ratios)
+        print(f"{load}: new / old = {median:.3f} ({low:.2f} to {high:.2f})", flush=True)
+
+
+if __name__ == "__main__":
+    main()
