@@ -310,8 +310,7 @@ fn retired_member_with_other_entries_raises_the_alarm_before_it_exits() {
     let mut cluster = start(&[]);
     stop(&mut cluster, 2);
     let terms = serde_json::json!([{ "term": 99, "index": 5, "proposal": null }]);
-    let retired =
-        serde_json::json!({ "evidence": "a copy", "may_be_replaced": true, "terms": terms });
+    let retired = serde_json::json!({ "evidence": "a copy", "may_be_replaced": true, "terms": terms, "index": 1000 });
     std::fs::write(cluster.data_dir(2).join("member/ringd/retired"), retired.to_string())
         .expect("written");
     cluster.launch(2);
