@@ -135,10 +135,10 @@ impl Committed {
     }
 }
 
-/// What the data directory of a retired, suspended or removed member has committed.
+/// A retired, suspended or removed member sends this summary of its committed entries to its peers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptTerms {
-    /// The IDs of its cluster, of that cluster's history, and of the member.
+    /// The cluster ID, the history ID and the member ID of the sender.
     pub cluster: u64,
     pub history: u64,
     #[serde(default)]

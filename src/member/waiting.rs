@@ -292,7 +292,7 @@ impl Plan {
     }
 }
 
-/// Returns what the data of a retired, suspended or removed member has committed, as far as it can be read.
+/// Returns the committed terms of a retired, suspended or removed member. Damaged data may hide the latest ones.
 fn kept_terms(life: &Life, volume: &dyn Volume) -> Option<KeptTerms> {
     let known = match (life.retirement(volume).ok()?, &life.cause) {
         (Some(retirement), _) => retirement.committed,

@@ -118,7 +118,7 @@ impl Node {
         self.heed_verdict(from, status)
     }
 
-    /// The applied entries, and the committed ones that follow. A member may stop before it has replayed its log.
+    /// Returns the terms of all committed entries. A member may stop before it has applied them all.
     pub(crate) fn committed(&self) -> Committed {
         let mut committed = self.applier.committed();
         let unapplied = committed.index + 1..=self.raft.commit_index().0;
