@@ -18,7 +18,7 @@ impl Node {
         if self.forked_members().any(|id| id == member) {
             return Err(ReplacementRefused::Forked);
         }
-        if !self.runs_on_outline(member) {
+        if !self.runs_on_outline(member) || !self.is_running(member) {
             return Err(ReplacementRefused::NotOnOutline);
         }
         if self.store_condition(self.raft.id()) != Condition::Sound {

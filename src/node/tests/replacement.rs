@@ -751,6 +751,11 @@ fn member_without_a_store_takes_the_one_that_a_person_has_chosen() {
     alarm(&mut net, leader, AlarmAction::Deactivate, follower);
     net.run(10_000);
     assert_eq!(source_of(&mut net, follower), None);
+    net.isolate(follower);
+    net.run(5_000);
+    assert_eq!(net.node(leader).offer_store(NodeId(follower)), refused, "nobody would take it");
+    net.heal();
+    net.run(2_000);
     net.node(leader).offer_store(NodeId(follower)).unwrap();
     until_receiving(&mut net, follower);
     assert!(net.node(follower).keeps_replaced_store());
