@@ -41,8 +41,7 @@ pub fn waits_for_chosen_store(node: &Node) -> bool {
 
 /// Handles the request of `round` as the transport does.
 pub fn respond(node: &mut Node, round: serving::Round, now_ms: u64) -> Report {
-    node.compare_kept_terms(round.kept.as_ref());
-    node.respond_to_report(round.report, now_ms)
+    node.respond_to_round(round.report, round.kept.as_ref(), now_ms)
 }
 
 /// The token of the latest start of the member `id` in the node's applied state.

@@ -424,8 +424,7 @@ impl Transport {
         let received = inbound.receive(data, roster(node, number, wall_ms), now_us, &mut arrived);
         if let Some(request) = inbound.report.take() {
             let (report, kept) = *request;
-            node.compare_kept_terms(kept.as_ref());
-            inbound.respond(&node.respond_to_report(report, now_us / 1000));
+            inbound.respond(&node.respond_to_round(report, kept.as_ref(), now_us / 1000));
         }
         let (from, mut claim) = (inbound.sender(), inbound.claims.theirs);
         let ringd = inbound.ringd_handshake();

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use prost::Message;
 
 use crate::apply::envelope::Kind;
+use crate::apply::terms::KeptTerms;
 use crate::apply::{Notice, spec};
 use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX, SPLIT_ALARM};
 use crate::autopilot::{Cause, Health, Report, Resize, Situation, State, Step, View, Waiting};
@@ -136,6 +137,17 @@ impl Node {
 
     fn has_state(&self) -> bool {
         self.applier.applied_index() > 0 || self.snapshots.incoming.is_some()
+    }
+
+    /// Like [`Node::respond_to_report`], for a request that may have the terms of a former member.
+    pub(crate) fn respond_to_round(
+        &mut self,
+        request: Report,
+        kept: Option<&KeptTerms>,
+        now_ms: u64,
+    ) -> Report {
+        self.compare_kept_terms(kept);
+        self.respond_to_report(request, now_ms)
     }
 
     /// Handles a peer's request, and returns the response.
