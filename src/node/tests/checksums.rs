@@ -3,6 +3,7 @@
 use super::cluster::Net;
 use super::*;
 use crate::apply::envelope::Kind;
+use crate::node::integrity::hash_check::HashCheck;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::etcdserverpb::compare::{CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RequestOp, TxnRequest, request_op};
@@ -159,4 +160,17 @@ fn differing_member_gets_the_corrupt_alarm_if_it_cannot_be_repaired() {
         assert_eq!(corrupt_members(&mut net, leader), [follower]);
         assert_eq!(net.node(leader).applier.cluster.members().len(), 3);
     }
+}
+
+#[test]
+fn periodic_hashes_find_a_wrong_member_while_another_one_is_down() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    net.run(10_000);
+    plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    net.stop(6 - leader - follower);
+    // The interval is shorter than the wait for the silent member.
+    let now_ms = net.fixture(leader).now_ms;
+    net.node(leader).integrity.hash_check = HashCheck::new(Some(2_000), now_ms, 1);
+    net.run(12_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
 }
