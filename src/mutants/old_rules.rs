@@ -35,6 +35,8 @@ pub enum OldRule {
     NameIsEnough,
     /// The entries that a leader replaces are gone, although a rollback may have hidden their commit.
     DroppedEntriesForgotten,
+    /// Nobody compares the entries of a member that is replaced, so a fork's writes go aside without an alarm.
+    ReplacedMemberNotCompared,
 }
 
 #[cfg(not(any(test, feature = "mutants")))]

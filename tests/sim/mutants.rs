@@ -58,6 +58,7 @@ const OLD_RULES: &[&[OldRule]] = {
         &[RepairOutlivesChange],
         &[NameIsEnough],
         &[DroppedEntriesForgotten],
+        &[ReplacedMemberNotCompared],
     ]
 };
 

@@ -129,6 +129,9 @@ impl Node {
 
     /// Takes the terms of a retired, suspended or removed member. Its replacement would set a fork's entries aside unnoticed.
     pub(crate) fn compare_kept_terms(&mut self, kept: Option<&KeptTerms>) {
+        if mutants::follows(OldRule::ReplacedMemberNotCompared) {
+            return;
+        }
         let own = (self.applier.cluster.id, self.history_id());
         let Some(kept) = kept.filter(|it| (it.cluster, it.history) == own) else { return };
         let pending = &mut self.integrity.copies.kept;
