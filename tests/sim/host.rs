@@ -73,6 +73,8 @@ impl World {
         member.run(node, serving, now_us);
         let (incarnation, is_retired) = (member.incarnation, member.facts.is_retired);
         let applied = self.process(id).server.node().applier.applied_index();
+        let committed = self.process(id).server.node().raft().commit_index().0;
+        self.forget_commits(id, committed);
         self.trace.note(now_us, id, What::Start { incarnation, applied });
         self.require_that(!is_retired, format_args!("member {id} has retired, and runs again"));
         if let Some((member, committed_history, _)) = self.history_of(id) {

@@ -137,6 +137,7 @@ impl Report {
         let mut missing: Vec<String> =
             faults.filter(|it| !self.life_faults.contains_key(it)).collect();
         let events = [
+            "crash loops",
             "crashes at a durable step",
             "members replaced by hand",
             "members that retired",

@@ -73,7 +73,11 @@ impl Drop for Running {
 }
 
 fn run(seed: u64) -> World {
-    let mut running = Running(World::new(seed, params_of(seed)));
+    run_with(seed, params_of(seed))
+}
+
+fn run_with(seed: u64, params: Params) -> World {
+    let mut running = Running(World::new(seed, params));
     running.0.run();
     let Running(world) = &mut running;
     std::mem::replace(world, World::new(seed, Params::of(seed, 0)))
@@ -159,7 +163,12 @@ fn writes_continue_while_many_log_segments_are_removed() {
 /// state believed the namesake of a running peer. With the fourth, a retired member had a write that no alarm mentioned.
 #[test]
 fn seeds_that_have_found_faults_in_a_members_life_pass() {
-    [500_031, 500_079, 500_205, 500_255].into_iter().for_each(|seed| drop(run(seed)));
+    for seed in [500_031, 500_079, 500_205, 500_255] {
+        let mut params = params_of(seed);
+        // This fault would change the runs before they reach their cases.
+        params.life.as_mut().expect("a life seed").hidden_leader_fault = None;
+        run_with(seed, params);
+    }
 }
 
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is

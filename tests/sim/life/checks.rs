@@ -2,7 +2,8 @@
 //!
 //! - An acknowledged write survives, and there is one cluster. If a copy, a rollback or a second founding may have gone
 //!   unnoticed, every write is in some data directory instead, and the members that meet raise an alarm. A member that
-//!   cannot know of a write's commit saves the write when it is replaced, and logs that.
+//!   cannot know of a write's commit saves the write when it is replaced, and logs that. If only a damaged log records
+//!   the commit, that log is kept.
 //! - No wrong value is served without an alarm, except within a second of the damage.
 //! - The cluster removes no member that can go on, and none whose disk has no room for a successor.
 //! - The cluster heals, or says what a person must do.
@@ -95,7 +96,7 @@ impl World {
     /// `remaining` is the number of members after the removal.
     fn check_removal(&self, id: u64, remaining: usize) -> Check {
         let injected = &self.life.injected;
-        if injected.unwanted.contains(&id) || injected.may_have_forked {
+        if injected.unwanted.contains(&id) {
             return Ok(());
         }
         let host = self.members.values().find(|member| member.facts.id == id && !member.is_stray);
@@ -233,6 +234,12 @@ impl World {
         })
     }
 
+    /// The writes whose commit no readable record shows, so that no member can raise an alarm for them.
+    fn unprovable_writes(&self) -> BTreeSet<u64> {
+        let injected = &self.life.injected;
+        &(&injected.forgotten_commits & &self.dropped_writes()) | &injected.only_in_damaged_log
+    }
+
     /// The last checks of a reckless run.
     pub fn expect_ledger(&mut self, has_recovered: bool) {
         let before = self.life.ledger.acknowledged.len();
@@ -257,14 +264,14 @@ impl World {
         let may_have_forked = self.life.injected.may_have_forked;
         self.require_that(clusters.len() < 2 || may_have_forked, "there are two clusters");
         let is_lost_for_good = self.life.injected.may_be_stopped && may_have_forked;
-        let dropped = if may_have_forked { self.dropped_writes() } else { BTreeSet::new() };
+        let unprovable = if may_have_forked { self.unprovable_writes() } else { BTreeSet::new() };
         for (id, node) in self.nodes().filter(|(_, it)| it.is_ready() && internals::has_store(it)) {
             let Some(keys) = keys_of(&node.applier) else { continue };
             let acknowledged = self.life.ledger.acknowledged.iter();
             // After the loss of a whole cluster, nobody is left to meet its successor.
-            let due =
-                acknowledged.filter(|(_, by)| !is_lost_for_good || **by == node.applier.cluster.id);
-            let is_missing = |it: &u64| !keys.writes.contains(it) && !dropped.contains(it);
+            let due = acknowledged
+                .filter(|(_, by)| !is_lost_for_good || by.cluster == node.applier.cluster.id);
+            let is_missing = |it: &u64| !keys.writes.contains(it) && !unprovable.contains(it);
             let missing: Vec<u64> = due.map(|(number, _)| *number).filter(is_missing).collect();
             // After a recovery, all members must be current. Otherwise only those count that would answer a linearizable
             // read: they have applied what their leader has committed.

@@ -1,7 +1,7 @@
 //! Faults of disks, directories, clocks and flags.
 
 use ringd::internals;
-use ringd::internals::volume::{File, KnownPeers, read_json};
+use ringd::internals::volume::{File, KnownPeers, Volume, read_json};
 use ringd::proto::etcdserverpb::PutRequest;
 
 use super::{LifeEvent, TICK_US};
@@ -70,6 +70,7 @@ impl LifeFault {
 
 /// Clients may read a damaged page for this long after it was verified.
 const TRUSTED_US: u64 = 1_000_000;
+const CRASH_LOOP_US: u64 = 40_000_000;
 
 impl World {
     pub(super) fn next_life_fault(&mut self) {
@@ -167,7 +168,28 @@ impl World {
         if done {
             self.note(id, format_args!("{fault:?}"));
             *self.life_faults.entry(format!("{fault:?}")).or_default() += 1;
+            self.begin_crash_loop_beside(id);
         }
+    }
+
+    fn begin_crash_loop_beside(&mut self, id: u64) {
+        let period_us = self.life_params().crash_loop_us;
+        let other = self.wanted_hosts().into_iter().rfind(|it| *it != id);
+        let Some((other, period_us)) = other.zip(period_us) else { return };
+        if !std::mem::replace(&mut self.life.injected.has_crash_loop, true) {
+            self.count("crash loops");
+            self.continue_crash_loop(other, period_us, self.now_us + CRASH_LOOP_US);
+        }
+    }
+
+    pub(super) fn continue_crash_loop(&mut self, id: u64, period_us: u64, until_us: u64) {
+        if self.is_healed || until_us <= self.now_us {
+            return;
+        }
+        self.stop(id);
+        self.plan(self.now_us + period_us / 2, id, Event::Start);
+        let again = LifeEvent::CrashLoop { period_us, until_us };
+        self.plan(self.now_us + period_us, id, Event::Life(again));
     }
 
     /// Whether the member `id` has a volume with which it can go on.
@@ -260,6 +282,10 @@ impl World {
     /// is a rollback, which [`LifeFault::RollBack`] covers.
     fn damage_log(&mut self, id: u64, is_lasting: bool) -> bool {
         let known: KnownPeers = read_json(&self.mounted(id), File::Peers).unwrap_or_default();
+        let checkpoint = self.mounted(id).store().map_or(0, |store| store.committed_mark());
+        let applied = self.members[&id].facts.applied;
+        let writes = self.life.ledger.acknowledged_between(checkpoint, applied);
+        self.life.injected.only_in_damaged_log.extend(writes);
         let disk = &mut self.members.get_mut(&id).expect("a member").log_disk;
         match self.disasters.one_in(3) {
             true => disk.move_away(wal::SegmentId(known.segment), is_lasting),
@@ -295,6 +321,7 @@ impl World {
     fn lose_volume(&mut self, id: u64) -> bool {
         self.crash(id);
         self.stop(id);
+        self.forget_commits(id, 0);
         let member = self.members.get_mut(&id).expect("a member");
         self.life.injected.lost.insert(member.facts.id);
         // An empty process of the size 1 cannot be told from a first installation.
@@ -390,6 +417,11 @@ impl World {
         let leader = self.leading_host().filter(|id| *id != host && self.disasters.one_in(2));
         if let Some(leader) = leader.filter(|id| self.crash(*id)) {
             self.keep_down(leader, 8_000_000);
+            if let Some(fault) = self.life_params().hidden_leader_fault {
+                for after_us in [1_000_000, 4_000_000, 7_000_000] {
+                    self.plan(self.now_us + after_us, leader, Event::Life(LifeEvent::Again(fault)));
+                }
+            }
         }
     }
 

@@ -24,8 +24,16 @@ pub struct Ledger {
     last: u64,
     /// The numbers of the writes without a response, each with its host and process.
     pending: Vec<(u64, u64, u64)>,
-    /// The number of each acknowledged write, and the ID of the cluster that has acknowledged it.
-    pub(super) acknowledged: BTreeMap<u64, u64>,
+    /// The acknowledged writes, by their numbers.
+    pub(super) acknowledged: BTreeMap<u64, Acknowledged>,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Acknowledged {
+    pub cluster: u64,
+    host: u64,
+    /// The member's applied index at the end of that turn.
+    index: u64,
 }
 
 /// What a store has.
@@ -80,6 +88,12 @@ impl Ledger {
         !self.acknowledged.is_empty()
     }
 
+    /// The acknowledged writes after the index `after`, up to the index `last`.
+    pub(super) fn acknowledged_between(&self, after: u64, last: u64) -> impl Iterator<Item = u64> {
+        let is_between = move |it: &Acknowledged| after < it.index && it.index <= last;
+        self.acknowledged.iter().filter(move |(_, it)| is_between(it)).map(|(number, _)| *number)
+    }
+
     pub(super) fn keep_only_those_of(&mut self, restored: &Applier) {
         let kept = keys_of(restored).expect("a sound restore").writes;
         self.acknowledged.retain(|number, _| kept.contains(number));
@@ -111,16 +125,26 @@ impl World {
     pub fn note_acknowledged(&mut self, id: u64) {
         let (member, ledger) = (&self.members[&id], &mut self.life.ledger);
         let applier = &member.node().expect("it has a turn").applier;
+        let (cluster, index) = (applier.cluster.id, applier.applied_index());
+        let by = Acknowledged { cluster, host: id, index };
         ledger.pending.retain(|&(number, host, incarnation)| {
             let is_applied = (host, incarnation) == (id, member.incarnation)
                 && read(applier, &key_of(number), "").is_some_and(|keys| !keys.writes.is_empty());
-            ledger.acknowledged.extend(is_applied.then_some((number, applier.cluster.id)));
+            ledger.acknowledged.extend(is_applied.then_some((number, by)));
             !is_applied
         });
     }
 
+    /// Records that `host` knows of no commit after the index `known` any more.
+    pub fn forget_commits(&mut self, host: u64, known: u64) {
+        let writes = self.life.ledger.acknowledged.iter();
+        let forgotten = writes.filter(|(_, by)| by.host == host && by.index > known);
+        self.life.injected.forgotten_commits.extend(forgotten.map(|(number, _)| *number));
+    }
+
     /// Keeps the data of a host that leaves the simulation or is emptied, as a careful person would.
     pub fn shelve(&mut self, id: u64) {
+        self.forget_commits(id, 0);
         if let Some(member) = self.members.get(&id).filter(|_| !self.params.has_model()) {
             self.life.shelved.extend(member.asides.values().cloned());
             self.life.shelved.extend(member.has_data.then(|| member.image(&mut Random::new(0))));

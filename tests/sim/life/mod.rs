@@ -42,6 +42,10 @@ pub struct LifeParams {
     pub grows_from_one: bool,
     fault_every_us: u64,
     weights: Vec<u64>,
+    /// The damage that the leader gets while it is down after a rollback or a copy. It may have a fork's only entries.
+    pub hidden_leader_fault: Option<LifeFault>,
+    /// If set, the first fault also sends another host into a crash loop with this period.
+    crash_loop_us: Option<u64>,
 }
 
 impl Params {
@@ -50,7 +54,7 @@ impl Params {
         let (is_managed, is_reckless) = (random.one_in(2), random.one_in(2));
         let grows_from_one = is_managed && is_reckless && random.one_in(6);
         let weight = |_| if random.one_in(2) { 0 } else { 1 + random.below(8) };
-        self.life = Some(LifeParams {
+        let mut life = LifeParams {
             weights: LifeFault::ALL.iter().map(weight).collect(),
             is_managed,
             repair: random.pick(&[None, None, Some(true), Some(true), Some(true), Some(false)]),
@@ -58,9 +62,15 @@ impl Params {
             has_stale_dns: random.one_in(2),
             grows_from_one,
             fault_every_us: random.pick(&[1_500_000, 4_000_000, 10_000_000]),
-        });
+            hidden_leader_fault: None,
+            crash_loop_us: None,
+        };
         self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
         (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
+        let damage = [None, Some(LifeFault::RotLog), Some(LifeFault::RotStore)];
+        life.hidden_leader_fault = random.pick(&damage).filter(|_| is_reckless);
+        life.crash_loop_us = random.one_in(4).then(|| random.between(300_000, 4_000_000));
+        self.life = Some(life);
         self.older = if is_managed { 0 } else { self.older };
         // The runs are long, so the load is light.
         (self.clients, self.think_us) = (self.clients.min(2), self.think_us.max(200_000));
@@ -93,6 +103,11 @@ pub enum LifeEvent {
     /// A second fault, on the host that has just begun to recover from one.
     Again(LifeFault),
     Tick,
+    /// The process crashes and is started again, until `until_us`.
+    CrashLoop {
+        period_us: u64,
+        until_us: u64,
+    },
     /// A passing read error ends.
     DiskRecovers,
     /// A person stops a process that should never have been started.
@@ -115,6 +130,11 @@ pub struct Injected {
     /// Whether a fault, the operator or a lag behind the leader's log has hit the last right store after that.
     has_lost_witnesses: bool,
     has_lost_everything: bool,
+    has_crash_loop: bool,
+    /// The writes that a member had applied, but not yet checkpointed, when its log was damaged.
+    only_in_damaged_log: BTreeSet<u64>,
+    /// The writes whose commit the acknowledging host has forgotten, because of a crash, a rollback or a lost volume.
+    forgotten_commits: BTreeSet<u64>,
     /// The members that the operator has removed.
     unwanted: BTreeSet<u64>,
 }
@@ -158,6 +178,9 @@ impl World {
                 self.operate();
                 self.check_life();
                 self.plan(self.now_us + TICK_US, 0, Event::Life(LifeEvent::Tick));
+            }
+            LifeEvent::CrashLoop { period_us, until_us } => {
+                self.continue_crash_loop(id, period_us, until_us)
             }
             LifeEvent::DiskRecovers => {
                 if let Some(member) = self.members.get_mut(&id) {
