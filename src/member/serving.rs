@@ -158,7 +158,8 @@ impl Serving {
             0 => self.saved_peers.as_ref().map_or(0, |saved| saved.history),
             history => history,
         };
-        let peers = KnownPeers { cluster, id, history, urls, segment: node.durable_segment() };
+        let peers = KnownPeers { cluster, id, history, urls, ..KnownPeers::default() }
+            .with_segment(node.durable_segment());
         if self
             .saved_peers
             .as_ref()

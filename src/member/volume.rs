@@ -103,14 +103,25 @@ pub struct KnownPeers {
     /// A segment of the log that has been written. The log itself cannot show that its newest files are gone.
     #[serde(default)]
     pub segment: u64,
+    /// The CRC-32C of `segment`. A flipped bit must not make a whole log look short.
+    #[serde(default)]
+    pub segment_crc: u32,
 }
 
 impl KnownPeers {
+    pub(super) fn with_segment(self, segment: u64) -> KnownPeers {
+        KnownPeers { segment, segment_crc: crc_of(segment), ..self }
+    }
+
     /// Describes the loss, if the log has had a later segment than `newest`.
     pub fn lost_segment(&self, newest: u64) -> Option<String> {
-        (newest < self.segment)
+        (self.segment_crc == crc_of(self.segment) && newest < self.segment)
             .then(|| format!("{} is missing or empty", wal::SegmentId(self.segment)))
     }
+}
+
+fn crc_of(segment: u64) -> u32 {
+    crc32c::crc32c(&segment.to_le_bytes())
 }
 
 /// The content of [`File::Joining`].
@@ -148,4 +159,22 @@ pub(super) fn read_checked(volume: &dyn Volume, file: File) -> Result<Option<Vec
     let parts = bytes.split_last_chunk::<4>();
     let sound = parts.filter(|(content, sum)| crc32c::crc32c(content).to_le_bytes() == **sum);
     Ok(sound.map(|(content, _)| content.to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_flipped_bit_makes_a_whole_log_look_short() {
+        let known = KnownPeers::default().with_segment(12);
+        assert!(known.lost_segment(11).is_some());
+        let file = to_json(&known);
+        for bit in 0..file.len() * 8 {
+            let mut file = file.clone();
+            file[bit / 8] ^= 1 << (bit % 8);
+            let known: KnownPeers = serde_json::from_slice(&file).unwrap_or_default();
+            assert_eq!(known.lost_segment(12), None, "bit {bit}");
+        }
+    }
 }

@@ -80,7 +80,13 @@ impl Data {
         let cluster = &self.applied.cluster;
         let others = cluster.members().filter(|member| member.id != self.id);
         let urls = others.flat_map(|member| member.peer_urls.clone()).collect();
-        KnownPeers { cluster: cluster.id, id: self.id, history: self.history(), urls, segment: 0 }
+        KnownPeers {
+            cluster: cluster.id,
+            id: self.id,
+            history: self.history(),
+            urls,
+            ..KnownPeers::default()
+        }
     }
 }
 
