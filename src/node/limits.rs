@@ -139,6 +139,9 @@ pub const HASH_SLICE: usize = 512;
 /// own corruption checks.
 pub const HASH_REQUESTS_MAX: usize = 4;
 
+/// A member waits for the KV hashes of its peers this many times as long as its own has taken, plus the request timeout.
+pub const HASH_PEER_SLOWNESS: u64 = 4;
+
 /// Retry interval for hash requests in the corruption check at startup.
 pub const HASH_RETRY_MS: u64 = 1_000;
 

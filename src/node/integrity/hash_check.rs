@@ -20,7 +20,8 @@ use crate::apply::UsersValue;
 use crate::apply::envelope::Kind;
 use crate::mvcc::{HashKv, HashKvValue, MvccError};
 use crate::node::limits::{
-    HASH_EXTRA_CHECK_DELAY_MS, HASH_RECHECK_MS, HASH_REQUESTS_MAX, HASH_RETRY_MS, HASH_SLICE,
+    HASH_EXTRA_CHECK_DELAY_MS, HASH_PEER_SLOWNESS, HASH_RECHECK_MS, HASH_REQUESTS_MAX,
+    HASH_RETRY_MS, HASH_SLICE,
 };
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason};
@@ -36,7 +37,7 @@ struct Work {
     revision: i64,
     /// The hash computation in progress. `None` until this member has applied `revision`.
     hash: Option<HashKv>,
-    until_ms: u64,
+    asked_ms: u64,
 }
 
 /// One round of comparing this member's hashes with those of its peers.
@@ -233,14 +234,13 @@ impl Node {
         let (own, work) = (self.raft.id(), &self.integrity.hash_check.work);
         let waiting = work.iter().filter(|work| (work.from == own) == (from == own)).count();
         if !is_known && waiting < HASH_REQUESTS_MAX && self.has_store() {
-            let until_ms = self.now_ms + self.options.patience_ms;
-            let hash = None;
+            let (hash, asked_ms) = (None, self.now_ms);
             self.integrity.hash_check.work.push_back(Work {
                 from,
                 context,
                 revision,
                 hash,
-                until_ms,
+                asked_ms,
             });
         }
     }
@@ -252,7 +252,7 @@ impl Node {
             Some(hash) => hash.step(&reader, HASH_SLICE),
             None if reader.revisions().current < work.revision => {
                 // This member lags. Wait for the revision, but no longer than the requester waits.
-                if self.now_ms < work.until_ms {
+                if self.now_ms < work.asked_ms + self.options.patience_ms {
                     self.integrity.hash_check.work.push_back(work);
                 }
                 return Ok(());
@@ -300,7 +300,9 @@ impl Node {
             self.messages.push((work.from, response));
             return Ok(());
         }
-        let ends_ms = self.now_ms + self.options.patience_ms;
+        // The peers begin only now, and a large store takes them minutes.
+        let took_ms = self.now_ms.saturating_sub(work.asked_ms);
+        let ends_ms = self.now_ms + self.options.patience_ms + HASH_PEER_SLOWNESS * took_ms;
         let revision = value.hash_revision;
         let is_initial = self.integrity.hash_check.initial == Some(Some(context));
         self.integrity.hash_check.round = Some(Round {

@@ -174,3 +174,20 @@ fn periodic_hashes_find_a_wrong_member_while_another_one_is_down() {
     net.run(12_000);
     assert_eq!(corrupt_members(&mut net, leader), [follower]);
 }
+
+#[test]
+fn hashes_are_compared_although_they_take_longer_than_the_request_timeout() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    for _ in 0..20 {
+        net.fixture(leader).puts(500);
+        net.put_now(leader, "k", "v");
+    }
+    net.run(10_000);
+    plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+    // Each step of 10 ms hashes 512 versions.
+    net.node(leader).options.patience_ms = 100;
+    let now_ms = net.fixture(leader).now_ms;
+    net.node(leader).integrity.hash_check = HashCheck::new(Some(2_000), now_ms, 1);
+    net.run(5_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+}
