@@ -203,6 +203,10 @@ fn at(path: &Path) -> impl Fn(io::Error) -> String + use<'_> {
 /// Links the store file at `store` into a data directory of its own, so that it outlives its replacement and the offline
 /// commands can read it. That directory has an empty log, and counts as retired.
 pub fn keep_store(store: &Path) -> io::Result<()> {
+    // An empty file stands in for a missing one; see `MemberFiles::ensure_store_file`.
+    if !store.try_exists()? || store.metadata()?.len() == 0 {
+        return Ok(());
+    }
     let member = store.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
     let mut names = (1..).map(|number| member.join(format!("{ASIDE}-store-{number}")));
     let path = names.find(|path| !path.exists()).expect("there are always more names");
