@@ -49,6 +49,9 @@ impl Life {
             expect_whole_log(&node, volume, data)?;
         }
         configure(&mut node, settings);
+        if self.cause == Some(Cause::StoreReplaced) {
+            node.note_received_store();
+        }
         let id = node.metadata().member_id;
         if read_json::<Joining>(volume, File::Joining).is_none_or(|joining| joining.id == id) {
             // Even if the file is gone: an earlier process may have removed it without a sync.

@@ -468,6 +468,7 @@ impl Node {
         self.ask_whether_removed();
         self.check_copies();
         self.settle_difference();
+        self.compare_received_stores();
         self.recheck_damage();
         self.continue_replacement();
         self.transfer_if_damaged();

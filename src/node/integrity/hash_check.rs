@@ -192,6 +192,7 @@ impl Node {
                 self.evaluate_initial_check(&round);
             } else {
                 self.integrity.settling.note_equal(round.equal_members());
+                self.integrity.received.equal.extend(round.equal_members());
                 self.evaluate_hashes(&round);
             }
         }

@@ -6,6 +6,7 @@ mod copies;
 pub(super) mod hash_check;
 mod offer;
 pub(super) mod outline;
+mod received;
 pub(super) mod repair;
 pub(super) mod replacement;
 pub(super) mod scrub;
@@ -20,6 +21,7 @@ use copies::Copies;
 use hash_check::HashCheck;
 use offer::Offer;
 use outline::Outlines;
+use received::Received;
 use repair::Repairs;
 use replacement::Replacement;
 use settling::Settling;
@@ -37,6 +39,7 @@ pub(super) struct Integrity {
     statuses: Statuses,
     copies: Copies,
     settling: Settling,
+    received: Received,
 }
 
 impl Integrity {
@@ -52,6 +55,7 @@ impl Integrity {
             statuses: Statuses::default(),
             copies: Copies::default(),
             settling: Settling::default(),
+            received: Received::default(),
         }
     }
 }

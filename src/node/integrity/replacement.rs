@@ -9,6 +9,8 @@
 //! A crash leaves either file, and the log continues from both. A snapshot that Raft sends has priority: it replaces the
 //! store too, and the member's log may be too short for step 3.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
@@ -45,10 +47,16 @@ pub(crate) struct StoreStatus {
     /// The member for which a person has chosen this store.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offered_to: Option<u64>,
+    /// A number for this store, if it is a copy of another member's that no leader has compared yet.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub uncompared: Option<u64>,
+    /// The numbers of the stores that the sender has compared last.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub compared: BTreeSet<u64>,
 }
 
 impl StoreStatus {
-    fn is_sound(&self) -> bool {
+    pub(super) fn is_sound(&self) -> bool {
         self.has_store && !self.is_damaged
     }
 }
@@ -138,6 +146,8 @@ impl Node {
             request: self.store_request(),
             is_distrusted: self.chosen_source().is_some(),
             offered_to: self.integrity.offer.map(|offer| offer.member.0),
+            uncompared: self.integrity.received.own,
+            compared: self.integrity.received.compared.clone(),
         }
     }
 
@@ -215,9 +225,10 @@ impl Node {
         !self.has_store() && !self.has_replaced_store() && self.is_stalled(STORELESS_ELECTIONS)
     }
 
-    /// Whether the old store must be kept when the new one is installed, because no checksum has shown it to be wrong.
+    /// Whether the old store must be kept when the new one is installed, because it may have the last right data.
     pub(crate) fn keeps_replaced_store(&self) -> bool {
         self.chosen_source().is_some()
+            || (self.needs_store() && !self.has_independent_stores())
             || self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.keeps_old_store)
     }
 
@@ -518,6 +529,7 @@ impl Node {
 
     /// Records that a store from `source` is in place. `must_restart` says that this process cannot go on with it.
     pub(in crate::node) fn note_new_store(&mut self, source: NodeId, must_restart: bool) {
+        self.note_received_store();
         let is_done = must_restart || self.chosen_source() == Some(source);
         if is_done {
             tracing::warn!(source = format!("{:x}", source.0), "replaced the store");

@@ -50,12 +50,8 @@ impl Node {
         let settling = &self.integrity.settling;
         let uncompared =
             || self.peers().map(|(id, _)| id).filter(|id| !settling.equal.contains(&id.0));
-        // A learner computes no hash until it is promoted.
         let can_answer = |id: &NodeId| {
-            self.is_heard(*id)
-                && self.store_condition(*id) != Condition::Missing
-                && self.raft.is_following(*id)
-                && !self.raft.configuration().is_learner(*id)
+            self.can_send_hash(*id)
                 && self.raft.matched(*id).is_some_and(|matched| matched.0 > until)
         };
         let present: BTreeSet<u64> = uncompared().filter(can_answer).map(|id| id.0).collect();
@@ -73,6 +69,14 @@ impl Node {
         }
         settling.present = present;
         self.raise_corrupt_if_alone();
+    }
+
+    /// On the leader: whether the member `id` would respond to a request for its hash. A learner does not.
+    pub(super) fn can_send_hash(&self, id: NodeId) -> bool {
+        self.is_heard(id)
+            && self.store_condition(id) != Condition::Missing
+            && self.raft.is_following(id)
+            && !self.raft.configuration().is_learner(id)
     }
 
     /// Stops the writes if the leader's store is the only one that runs, and has been compared with none. A member on an

@@ -79,6 +79,11 @@ fn damage_unnoticed(net: &mut Net, id: u64) {
     net.fixture(id).replaces_store = false;
 }
 
+/// Tells the member `id` that its connections are open. Followers exchange no messages.
+fn link(net: &mut Net, id: u64) {
+    (1..=3).filter(|it| *it != id).for_each(|it| net.node(id).set_linked(NodeId(it), true));
+}
+
 fn restart(net: &mut Net, id: u64) {
     net.stop(id);
     net.fixture(id).disks.log.in_flight = None;
@@ -137,6 +142,7 @@ fn damaged_store_is_replaced_without_an_alarm_or_a_change_of_members() {
     for leads in [false, true] {
         let (mut net, leader, follower, other) = cluster();
         let id = if leads { leader } else { follower };
+        link(&mut net, id);
         damage(&mut net, id);
         net.until("a new store", |net| net.node(id).has_replaced_store());
         assert!(!net.node(id).raft().is_leader() && !net.node(id).keeps_replaced_store());
@@ -701,7 +707,39 @@ fn repairs_resume_once_all_members_were_equal_after_a_difference() {
     net.stop(follower);
     damage(&mut net, other);
     net.until("a new store", |net| net.node(other).has_replaced_store());
-    assert!(!net.node(other).keeps_replaced_store());
+    assert!(net.node(other).keeps_replaced_store(), "only the source runs");
+}
+
+/// Replaces the damaged store of the member `id`, and starts it again as `Life::open` does. Returns whether it has kept
+/// the old store.
+fn repair(net: &mut Net, id: u64) -> bool {
+    link(net, id);
+    damage(net, id);
+    net.until("a new store", |net| net.node(id).has_replaced_store());
+    let is_kept = net.node(id).keeps_replaced_store();
+    restart(net, id);
+    net.node(id).note_received_store();
+    net.run(500);
+    is_kept
+}
+
+#[test]
+fn copy_of_a_wrong_store_raises_corrupt() {
+    let (mut net, leader, follower, other) = cluster();
+    net.run(10_000);
+    plant(&mut net, other, ("k", "right"), ("k", "wrong"));
+    repair(&mut net, follower);
+    net.until("the alarm", |net| !corrupt_members(net, leader).is_empty());
+}
+
+#[test]
+fn damaged_store_is_kept_while_the_other_two_are_uncompared_copies_of_each_other() {
+    for (waited_ms, is_kept) in [(0, true), (70_000, false)] {
+        let (mut net, _, follower, other) = cluster();
+        assert!(!repair(&mut net, follower));
+        net.run(waited_ms);
+        assert_eq!(repair(&mut net, other), is_kept);
+    }
 }
 
 #[test]

@@ -103,6 +103,8 @@ fn two_damaged_stores_are_replaced_from_the_third() {
         cluster.launch(at);
     }
     (1..3).for_each(|at| wait_for_new_store(&cluster, at, "a member without a store"));
+    let is_kept = |at| cluster.data_dir(at).join("member/aside-store-1").exists();
+    assert_eq!([1, 2].map(is_kept), [true, false], "nothing confirms the source");
     assert_eq!(ctl(&cluster, 2, "get a").unwrap(), "a\n1\n");
     assert_eq!(member_list(&cluster, 0), members);
 }

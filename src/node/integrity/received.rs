@@ -1,0 +1,89 @@
+//! The leader compares all voters after a member has received a store, because the source may have had wrong data under
+//! valid checksums. Until then, the received store does not count as a second opinion, and a member that replaces its own
+//! damaged store keeps it unless two other stores are independent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::node::Node;
+use crate::node::limits::HASH_RECHECK_MS;
+
+/// The interval between comparisons grows to about an hour.
+const DOUBLINGS_MAX: u32 = 6;
+
+#[derive(Default)]
+pub(super) struct Received {
+    /// A number for this member's store, from its arrival until a leader has compared it.
+    pub own: Option<u64>,
+    /// The numbers of the stores that this leader is comparing, by member.
+    pending: BTreeMap<u64, u64>,
+    /// The peers whose hashes have been equal to this leader's since the last of those stores arrived.
+    pub equal: BTreeSet<u64>,
+    /// The number of comparisons since then. Their interval doubles, because each reads the whole store.
+    attempts: u32,
+    next_ms: u64,
+    /// The numbers of the stores that this leader has compared last.
+    pub compared: BTreeSet<u64>,
+}
+
+impl Node {
+    /// Records that this member's store is a copy of another member's.
+    pub(crate) fn note_received_store(&mut self) {
+        self.integrity.received.own = Some(self.options.seed ^ self.fresh_id());
+    }
+
+    /// Whether two running peers have sound stores, of which neither is an uncompared copy.
+    pub(super) fn has_independent_stores(&self) -> bool {
+        let stores = self.peer_statuses().map(|status| &status.store);
+        stores.filter(|store| store.is_sound() && store.uncompared.is_none()).count() >= 2
+    }
+
+    /// Runs once per heartbeat.
+    pub(in crate::node) fn compare_received_stores(&mut self) {
+        let is_compared = |own: &u64| {
+            self.integrity.received.compared.contains(own)
+                || self.peer_statuses().any(|status| status.store.compared.contains(own))
+        };
+        self.integrity.received.own = self.integrity.received.own.filter(|own| !is_compared(own));
+        // Stores are not replaced automatically beside earlier releases or etcd, or while members differ.
+        if !self.raft.is_leader() || self.has_older_members() || self.may_have_wrong_member() {
+            self.integrity.received.pending.clear();
+            return;
+        }
+        self.note_uncompared_stores();
+        let Received { pending, equal, .. } = &self.integrity.received;
+        if pending.is_empty() {
+            return;
+        }
+        let peers = self.peers().map(|(id, _)| id);
+        let voters = peers.filter(|id| !self.raft.configuration().is_learner(*id));
+        let uncompared: Vec<_> = voters.filter(|id| !equal.contains(&id.0)).collect();
+        if uncompared.is_empty() {
+            let Received { pending, compared, .. } = &mut self.integrity.received;
+            *compared = std::mem::take(pending).into_values().collect();
+        } else if uncompared.iter().any(|id| self.can_send_hash(*id))
+            && self.integrity.hash_check.is_idle()
+            && self.integrity.received.next_ms <= self.now_ms
+        {
+            let Received { attempts, next_ms, .. } = &mut self.integrity.received;
+            *next_ms = self.now_ms + (HASH_RECHECK_MS << (*attempts).min(DOUBLINGS_MAX));
+            *attempts += 1;
+            self.integrity.hash_check.expedite(self.now_ms);
+        }
+    }
+
+    /// Begins the comparison again if a member has received a store.
+    fn note_uncompared_stores(&mut self) {
+        let of_peers =
+            self.peers().filter_map(|(id, _)| Some((id.0, self.status_of(id)?.store.uncompared?)));
+        let own = self.integrity.received.own.map(|number| (self.raft.id().0, number));
+        let stores: Vec<(u64, u64)> = of_peers.chain(own).collect();
+        let Received { pending, equal, attempts, next_ms, compared, .. } =
+            &mut self.integrity.received;
+        pending.retain(|id, _| self.applier.cluster.member(*id).is_some());
+        for (id, number) in stores.into_iter().filter(|(_, number)| !compared.contains(number)) {
+            if pending.insert(id, number) != Some(number) {
+                (*equal, *attempts, *next_ms) = Default::default();
+            }
+        }
+    }
+}
