@@ -486,6 +486,14 @@ impl Node {
             Step::Repair { spec: new, id, is_repeated } => {
                 let member = format!("{id:x}");
                 tracing::warn!(member, "replacing a damaged member");
+                if self.is_uncompared_since_difference(id) {
+                    tracing::error!(
+                        member,
+                        remedy = "compare member/aside in its data directory with the cluster, and disarm the alarm",
+                        "members have differed, and this one was not compared since; raising the alarm of type 4"
+                    );
+                    self.propose_alarm(AlarmAction::Activate, id, SPLIT_ALARM);
+                }
                 let _ = self.raft.propose(spec::entry(&new).into());
                 if is_repeated {
                     tracing::error!(

@@ -71,6 +71,13 @@ impl Node {
         self.raise_corrupt_if_alone();
     }
 
+    /// On the leader: whether members have differed, and the member `id` has not had this leader's hash since.
+    pub(in crate::node) fn is_uncompared_since_difference(&self, id: u64) -> bool {
+        let Settling { since, equal, .. } = &self.integrity.settling;
+        let until = self.applier.alarms.unsettled_difference();
+        until.is_some_and(|until| *since != (self.raft.term().0, until) || !equal.contains(&id))
+    }
+
     /// On the leader: whether the member `id` would respond to a request for its hash. A learner does not.
     pub(super) fn can_send_hash(&self, id: NodeId) -> bool {
         self.is_heard(id)

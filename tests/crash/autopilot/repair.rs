@@ -243,6 +243,8 @@ fn no_member_is_replaced_and_the_alarm_stays_while_members_differ() {
     assert_eq!(member_list(&managed.cluster, 0), members);
     assert!(ctl(&managed.cluster, 0, "alarm disarm").unwrap().contains("CORRUPT"));
     wait_for_successor(&managed.cluster, 2, old, "the member");
+    // Nobody has compared the data that went aside.
+    expect_fork_alarm(&managed.cluster);
 }
 
 #[test]
