@@ -133,6 +133,12 @@ impl Committed {
         applier.terms.contradicts(applier.applied_index, &self.terms)
             || self.terms.contradicts(self.index, &applier.terms)
     }
+
+    /// Whether `applier` has forgotten the terms that would show other entries.
+    pub(crate) fn is_forgotten_by(&self, applier: &Applier) -> bool {
+        let terms = &applier.terms;
+        terms.0.len() == TERMS_MAX && self.terms.is_forgotten_by(self.index, terms)
+    }
 }
 
 /// A retired, suspended or removed member sends this summary of its committed entries to its peers.

@@ -141,18 +141,19 @@ impl Node {
         self.check_kept_terms();
     }
 
-    /// Makes the alarm for a fork due if a former member has committed other entries.
+    /// Makes the alarm for a fork due if a former member has committed other entries, or is too old to show that it has not.
     fn check_kept_terms(&mut self) {
         let (Copies { kept, has_met_fork, .. }, applier) =
             (&mut self.integrity.copies, &self.applier);
-        let forked = kept.iter().find(|it| it.committed.contradicts(applier)).map(|it| it.member);
+        let may_differ = |it: &Committed| it.contradicts(applier) || it.is_forgotten_by(applier);
+        let forked = kept.iter().find(|it| may_differ(&it.committed)).map(|it| it.member);
         kept.retain(|it| it.committed.index > applier.applied_index() && Some(it.member) != forked);
         let is_known = *has_met_fork || !applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
         if let Some(member) = forked.filter(|_| !is_known && !mutants::follows(OldRule::ForksMix)) {
             tracing::error!(
                 remote_peer_id = %format_args!("{member:x}"),
                 remedy = "save what you need from its data directory or from member/aside there, and disarm the alarm",
-                "a retired, suspended or removed member has committed other entries; a data directory was copied or rolled back"
+                "a retired, suspended or removed member has committed other entries, or is too old for a comparison; a data directory may have been copied or rolled back"
             );
             *has_met_fork = true;
         }

@@ -1,7 +1,7 @@
 //! Tests of start tokens.
 
 use super::cluster::{Net, member, newcomer};
-use super::{Cluster, Fixture};
+use super::{Cluster, Fixture, between_two_writes};
 use crate::apply::starts::Chain;
 use crate::apply::terms::KeptTerms;
 use crate::autopilot::SPLIT_ALARM;
@@ -119,4 +119,44 @@ fn retired_member_raises_the_alarm_once_the_cluster_has_overwritten_its_entries(
     net.until("the alarm", |net| {
         !net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
     });
+}
+
+#[test]
+fn repeated_requests_of_other_members_do_not_displace_waiting_terms() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let same = kept_terms(&mut net, leader);
+    let mut ahead = same.clone();
+    ahead.committed.index += 10;
+    net.node(follower).compare_kept_terms(Some(&ahead));
+    for member in 100..200 {
+        net.node(follower).compare_kept_terms(Some(&KeptTerms { member, ..same.clone() }));
+    }
+    net.stop(leader);
+    net.until("the alarm", |net| {
+        !net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+    });
+}
+
+#[test]
+fn kept_terms_include_committed_entries_that_are_not_applied() {
+    let (mut fixture, _) = between_two_writes(80);
+    let node = fixture.node();
+    assert_eq!(node.committed().index, node.applier.applied_index() + 200);
+}
+
+#[test]
+fn former_member_that_is_too_old_for_a_comparison_raises_the_alarm() {
+    for (elections, alarms) in [(4, 0), (70, 1)] {
+        let (mut net, leader, follower) = Net::with_value("k", "v");
+        let old = kept_terms(&mut net, leader);
+        let turns = [(leader, follower), (follower, leader)].into_iter().cycle();
+        for (from, to) in turns.take(elections) {
+            net.node(from).raft.transfer_leadership(NodeId(to)).unwrap();
+            net.until("a new leader", |net| net.find_leader() == Some(to));
+            net.put_now(to, "k", "v");
+        }
+        net.node(leader).compare_kept_terms(Some(&old));
+        net.run(500);
+        assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
+    }
 }
