@@ -227,7 +227,7 @@ impl Life {
         self.settings.repair == Repair::Members || self.has_asked_to_join(volume)
     }
 
-    fn has_peers(&self, volume: &dyn Volume) -> bool {
+    pub(super) fn has_peers(&self, volume: &dyn Volume) -> bool {
         let known: Option<KnownPeers> = read_json(volume, File::Peers);
         known.map_or(self.settings.size > 1, |known| !known.urls.is_empty())
     }

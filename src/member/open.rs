@@ -3,7 +3,7 @@
 
 use super::bootstrap::InitialMembership;
 use super::failure::{Failure, Kind};
-use super::life::{Cause, Life};
+use super::life::{Cause, Life, Retirement};
 use super::serving::Serving;
 use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
@@ -58,9 +58,9 @@ impl Life {
             volume.remove(File::Joining)?;
         }
         if settings.force_new_cluster {
+            self.retire_until_forced(&mut node, volume)?;
             // The store may know of a later start, which must not count against the new cluster's only member.
             volume.remove(File::Starts)?;
-            volume.remove(File::Retired)?;
         }
         let chain = record_start(&node, volume, moment.random, settings.force_new_cluster)?;
         if let Some(outline) = node.first_outline() {
@@ -70,6 +70,23 @@ impl Life {
         node.set_start(chain, settings.peer_urls.clone());
         let serving = Serving::new(self.clone(), volume);
         Ok(Opened { node, serving, wait_ms })
+    }
+
+    /// A forced start discards the evidence of a copy or a loss. So the member must not vote in its old cluster again,
+    /// even if it stops before its log has the new cluster.
+    fn retire_until_forced(&self, node: &mut Node, volume: &mut dyn Volume) -> Result<(), Failure> {
+        if volume.read(File::Retired)?.is_none() {
+            if !self.has_peers(volume) {
+                return Ok(());
+            }
+            let evidence =
+                "a start with --force-new-cluster was interrupted, and can be repeated".to_owned();
+            let retirement =
+                Retirement { evidence, may_be_replaced: true, committed: Committed::default() };
+            volume.write(File::Retired, &to_json(&retirement))?;
+        }
+        node.set_retired(true);
+        Ok(())
     }
 }
 

@@ -37,7 +37,7 @@ impl Round {
     }
 }
 
-/// A file that has to be written.
+/// A file that has to be written or removed.
 pub struct Save {
     pub file: File,
     content: Content,
@@ -46,17 +46,22 @@ pub struct Save {
 enum Content {
     Whole(Vec<u8>),
     Dropped(Vec<Entry>),
+    Removed,
 }
 
 impl Save {
-    /// Returns the new content of the file. `read` is called if that depends on the old content. This may take long.
+    /// Returns the new content of the file, or `None` to remove it. `read` is called if the old content matters. This may
+    /// take long.
     pub fn content<E>(
         self,
         read: impl FnOnce() -> Result<Option<Vec<u8>>, E>,
-    ) -> Result<Vec<u8>, E> {
+    ) -> Result<Option<Vec<u8>>, E> {
         Ok(match self.content {
-            Content::Whole(content) => content,
-            Content::Dropped(entries) => dropped::append(&read()?.unwrap_or_default(), &entries),
+            Content::Whole(content) => Some(content),
+            Content::Dropped(entries) => {
+                Some(dropped::append(&read()?.unwrap_or_default(), &entries))
+            }
+            Content::Removed => None,
         })
     }
 }
@@ -146,7 +151,10 @@ impl Serving {
     }
 
     fn due_write(&mut self, node: &mut Node) -> Option<Save> {
-        // This comes first, because a snapshot waits for it, and other writes may fail again and again.
+        if node.can_end_retirement() {
+            return Some(Save { file: File::Retired, content: Content::Removed });
+        }
+        // This comes early, because a snapshot waits for it, and other writes may fail again and again.
         if let Some(outline) = node.poll_next_outline() {
             let content = Content::Whole(with_checksum(outline));
             return Some(Save { file: File::NextOutline, content });
@@ -179,6 +187,10 @@ impl Serving {
     pub fn written(&mut self, node: &mut Node, is_durable: bool) {
         match self.saving.take() {
             Some(File::Peers) if is_durable => self.saved_peers = self.saving_peers.take(),
+            Some(File::Retired) if is_durable => node.set_retired(false),
+            Some(File::Retired) => {
+                tracing::error!("cannot remove the file `retired`; trying again")
+            }
             Some(File::Dropped) => node.dropped_saved(is_durable),
             Some(File::Outline) => node.outline_saved(is_durable),
             Some(File::NextOutline) => node.next_outline_saved(),

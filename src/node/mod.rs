@@ -318,11 +318,13 @@ impl Node {
     /// - The member list has this member's name and client URLs.
     /// - The corruption check at startup is finished or disabled.
     /// - Authentication is on, if a root password was given.
+    /// - After a forced start, the data directory is no longer marked as retired.
     pub fn is_ready(&self) -> bool {
         self.is_caught_up()
             && self.is_published()
             && self.permits_serving()
             && self.requests.root_user.is_none()
+            && !self.cluster.is_retired
     }
 
     fn is_caught_up(&self) -> bool {

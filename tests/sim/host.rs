@@ -132,7 +132,11 @@ impl World {
         }
         let (mut volume, file) = (self.mounted(id), save.file);
         let content = save.content(|| volume.read(file));
-        let is_durable = content.and_then(|content| volume.write(file, &content)).is_ok();
+        let saved = content.and_then(|content| match content {
+            Some(content) => volume.write(file, &content),
+            None => volume.remove(file),
+        });
+        let is_durable = saved.is_ok();
         if self.members[&id].has_crashed() {
             return self.end(id, End::Failed(String::new()));
         }

@@ -375,6 +375,19 @@ impl Node {
         Ok(())
     }
 
+    /// Records whether the data directory of this forced member is marked as retired. A marked member serves no client,
+    /// because it would refuse its next start.
+    pub(crate) fn set_retired(&mut self, is_retired: bool) {
+        self.cluster.is_retired = is_retired;
+    }
+
+    /// Whether the data directory is marked as retired, although the log durably has the forced cluster.
+    pub(crate) fn can_end_retirement(&self) -> bool {
+        self.cluster.is_retired
+            && self.cluster.forced_to <= self.raft.persisted_index()
+            && self.settled_removal().is_some()
+    }
+
     /// Applies all committed entries and discards their outcomes. Only for startup, when no client is waiting.
     fn apply_all(&mut self) -> Result<(), Corruption> {
         let mut output = Output::default();

@@ -46,6 +46,8 @@ pub(super) struct ClusterState {
     /// until this entry is durable in the WAL. Otherwise, after a crash, the store would contain an entry that no log
     /// ever had.
     pub forced_to: LogIndex,
+    /// See `Node::set_retired`.
+    pub is_retired: bool,
     /// Another member has reported that this member was removed from the cluster.
     pub is_removal_confirmed: bool,
     /// The earliest time at which to propose this member's name and client URLs again.
@@ -70,6 +72,7 @@ impl ClusterState {
             autopilot: Autopilot::default(),
             last_removal: LogIndex(0),
             forced_to: LogIndex(0),
+            is_retired: false,
             is_removal_confirmed: false,
             publish_retry_ms: 0,
             logged_undecodable_entries: false,

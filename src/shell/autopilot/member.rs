@@ -31,7 +31,11 @@ pub async fn save_files(reactor: Rc<Reactor>, files: Arc<MemberFiles>) {
             let (files, file) = (files.clone(), save.file);
             let write = move || {
                 let content = save.content(|| files.read(file));
-                content.and_then(|content| files.write(file, &content)).err().unwrap_or_default()
+                let saved = content.and_then(|content| match content {
+                    Some(content) => files.write(file, &content),
+                    None => files.remove(file),
+                });
+                saved.err().unwrap_or_default()
             };
             let is_durable = on_own_thread(write).await.is_ok_and(|error| error.is_empty());
             reactor.with_life(|serving, node| serving.written(node, is_durable));

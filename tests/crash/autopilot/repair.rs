@@ -310,6 +310,27 @@ fn rolled_back_member_never_votes_again() {
 }
 
 #[test]
+fn member_whose_forced_start_was_interrupted_never_votes_in_its_old_cluster() {
+    let mut cluster = start(&[]);
+    (0..3).for_each(|at| stop(&mut cluster, at));
+    let starts = cluster.data_dir(2).join("member/ringd/wal/starts");
+    let (before, begun) = (std::fs::read(&starts).ok(), Instant::now());
+    cluster.members[2].own_args = vec!["--force-new-cluster".to_owned()];
+    cluster.launch(2);
+    while std::fs::read(&starts).ok() == before {
+        assert!(begun.elapsed() < Duration::from_secs(120), "the start is not recorded");
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    cluster.kill(2);
+    cluster.members[2].own_args.clear();
+    cluster.launch(2);
+    eventually("it is retired, or alone", || {
+        let is_retired = cluster.log(2).iter().any(|it| it.contains("must never vote again"));
+        (is_retired || ctl(&cluster, 2, "put a 1").is_ok()).then_some(())
+    });
+}
+
+#[test]
 fn retired_member_with_other_entries_raises_the_alarm_before_it_exits() {
     let mut cluster = start(&[]);
     stop(&mut cluster, 2);
