@@ -165,8 +165,9 @@ fn writes_continue_while_many_log_segments_are_removed() {
 fn seeds_that_have_found_faults_in_a_members_life_pass() {
     for seed in [500_031, 500_079, 500_205, 500_255] {
         let mut params = params_of(seed);
-        // This fault would change the runs before they reach their cases.
-        params.life.as_mut().expect("a life seed").hidden_leader_fault = None;
+        let life = params.life.as_mut().expect("a life seed");
+        // These faults would change the runs before they reach their cases.
+        (life.hidden_leader_fault, life.forks_often) = (None, false);
         run_with(seed, params);
     }
 }

@@ -83,6 +83,7 @@ impl World {
         let weights: Vec<u64> = life.weights.iter().map(|weight| 8 * weight + 1).collect();
         let fault = match LifeFault::ALL[self.disasters.weighted(&weights)] {
             _ if life.grows_from_one && self.life.size == 1 => LifeFault::Resize,
+            _ if life.forks_often && !self.disasters.one_in(4) => LifeFault::SaveImage,
             _ if life.grows_from_one && self.disasters.one_in(3) => LifeFault::FirstBootsEmpty,
             _ if life.is_managed
                 && life.is_reckless

@@ -46,6 +46,8 @@ pub struct LifeParams {
     pub hidden_leader_fault: Option<LifeFault>,
     /// If set, the first fault also sends another host into a crash loop with this period.
     crash_loop_us: Option<u64>,
+    /// Whether most faults are rollbacks and copies. Among all other faults, they rarely lead to a fork.
+    pub forks_often: bool,
 }
 
 impl Params {
@@ -64,12 +66,14 @@ impl Params {
             fault_every_us: random.pick(&[1_500_000, 4_000_000, 10_000_000]),
             hidden_leader_fault: None,
             crash_loop_us: None,
+            forks_often: false,
         };
         self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
         (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
         let damage = [None, Some(LifeFault::RotLog), Some(LifeFault::RotStore)];
         life.hidden_leader_fault = random.pick(&damage).filter(|_| is_reckless);
         life.crash_loop_us = random.one_in(4).then(|| random.between(300_000, 4_000_000));
+        life.forks_often = is_reckless && random.one_in(4);
         self.life = Some(life);
         self.older = if is_managed { 0 } else { self.older };
         // The runs are long, so the load is light.
