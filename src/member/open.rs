@@ -49,7 +49,9 @@ impl Life {
             expect_whole_log(&node, volume, data)?;
         }
         configure(&mut node, settings);
-        if self.cause == Some(Cause::StoreReplaced) {
+        let known = read_json::<KnownPeers>(volume, File::Peers).and_then(|it| it.store);
+        let is_other = known.zip(node.independent_store_id()).is_some_and(|(old, new)| old != new);
+        if is_other || self.cause == Some(Cause::StoreReplaced) {
             node.note_received_store();
         }
         let id = node.metadata().member_id;

@@ -166,7 +166,9 @@ impl Serving {
             0 => self.saved_peers.as_ref().map_or(0, |saved| saved.history),
             history => history,
         };
-        let peers = KnownPeers { cluster, id, history, urls, ..KnownPeers::default() }
+        let saved_store = self.saved_peers.as_ref().and_then(|saved| saved.store);
+        let store = Some(node.independent_store_id().or(saved_store).unwrap_or(0));
+        let peers = KnownPeers { cluster, id, history, urls, store, ..KnownPeers::default() }
             .with_segment(node.durable_segment());
         if self
             .saved_peers

@@ -106,6 +106,9 @@ pub struct KnownPeers {
     /// The CRC-32C of `segment`. A flipped bit must not make a whole log look short.
     #[serde(default)]
     pub segment_crc: u32,
+    /// The ID of the last store that was no uncompared copy, or 0. Earlier releases do not write it.
+    #[serde(default)]
+    pub store: Option<u64>,
 }
 
 impl KnownPeers {

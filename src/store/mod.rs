@@ -222,6 +222,11 @@ impl Store {
         u64::from(self.pages.file_pages()) * PAGE_SIZE as u64
     }
 
+    /// The random ID of the file. A copy that was received from another member has its own.
+    pub(crate) fn id(&self) -> u64 {
+        self.store_id
+    }
+
     /// Bytes of the pages that the newest version uses. The backend quota applies to this number.
     pub fn in_use_bytes(&self) -> u64 {
         u64::from(self.space.live_pages()) * PAGE_SIZE as u64

@@ -31,6 +31,11 @@ impl Node {
         self.integrity.received.own = Some(self.options.seed ^ self.fresh_id());
     }
 
+    /// The ID of this member's store, unless that is missing or an uncompared copy.
+    pub(crate) fn independent_store_id(&self) -> Option<u64> {
+        (self.has_store() && self.integrity.received.own.is_none()).then(|| self.applier.store.id())
+    }
+
     /// Whether two running peers have sound stores, of which neither is an uncompared copy.
     pub(super) fn has_independent_stores(&self) -> bool {
         let stores = self.peer_statuses().map(|status| &status.store);

@@ -110,6 +110,24 @@ fn two_damaged_stores_are_replaced_from_the_third() {
 }
 
 #[test]
+fn store_that_was_never_compared_is_kept_after_restarts_of_the_others() {
+    let mut cluster = start(&[]);
+    for at in [1, 2] {
+        stop(&mut cluster, at);
+        std::fs::write(store_of(&cluster, at), [0; 8192]).expect("the store is overwritten");
+    }
+    cluster.launch(2);
+    cluster.wait_for_line(2, "StoreReplaced");
+    eventually("a write", || ctl(&cluster, 2, "put a 1").ok());
+    [0, 2].into_iter().for_each(|at| stop(&mut cluster, at));
+    [0, 2].into_iter().for_each(|at| cluster.launch(at));
+    eventually("a write", || ctl(&cluster, 2, "put a 2").ok());
+    cluster.launch(1);
+    wait_for_new_store(&cluster, 1, "the last member");
+    assert!(cluster.data_dir(1).join("member/aside-store-1").exists());
+}
+
+#[test]
 fn member_with_a_damaged_log_is_replaced_on_request_while_clients_of_the_others_see_no_error() {
     let mut cluster = start(&["--ringd-repair=true"]);
     let traffic = traffic(&cluster, &[0, 1]);
