@@ -149,6 +149,9 @@ pub(crate) struct KeptTerms {
     pub history: u64,
     #[serde(default)]
     pub member: u64,
+    /// Whether a leader has had these terms already. A spare may wait for longer than the members remember terms.
+    #[serde(default)]
+    pub was_compared: bool,
     #[serde(flatten)]
     pub committed: Committed,
 }

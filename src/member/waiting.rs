@@ -169,9 +169,10 @@ impl Waiting {
         if let Some((at_ms, line)) = &self.refusal {
             return if now_ms < *at_ms { Step::Wait } else { Step::End(End::Failed(line.clone())) };
         }
+        let has_reached_leader = self.has_reached_leader(responses);
+        self.kept.iter_mut().for_each(|kept| kept.was_compared |= has_reached_leader);
         if let (Reason::Retired(line), false) = (&self.reason, self.may_ask_for_successor)
-            && (self.has_reached_leader(responses)
-                || now_ms - self.began_ms >= COMPARISON_TIMEOUT_MS)
+            && (has_reached_leader || now_ms - self.began_ms >= COMPARISON_TIMEOUT_MS)
         {
             return Step::End(End::Failed(line.clone()));
         }
@@ -304,7 +305,7 @@ fn kept_terms(life: &Life, volume: &dyn Volume) -> Option<KeptTerms> {
     let outlined = open::committed_in_outline(&life.settings, volume);
     let committed = outlined.filter(|it| it.index > known.index).unwrap_or(known);
     let KnownPeers { cluster, history, id, .. } = read_json(volume, File::Peers)?;
-    Some(KeptTerms { cluster, history, member: id, committed })
+    Some(KeptTerms { cluster, history, member: id, was_compared: false, committed })
 }
 
 /// Returns why a process must not ask for the removal of the member that it was.

@@ -92,6 +92,7 @@ mod tests {
             cluster: u64::MAX,
             history: 2,
             member: u64::MAX,
+            was_compared: true,
             committed: Default::default(),
         };
         for kept in [None, Some(terms)] {

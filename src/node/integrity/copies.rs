@@ -145,8 +145,9 @@ impl Node {
     fn check_kept_terms(&mut self) {
         let (Copies { kept, has_met_fork, .. }, applier) =
             (&mut self.integrity.copies, &self.applier);
-        let may_differ = |it: &Committed| it.contradicts(applier) || it.is_forgotten_by(applier);
-        let forked = kept.iter().find(|it| may_differ(&it.committed)).map(|it| it.member);
+        let is_too_old = |it: &KeptTerms| !it.was_compared && it.committed.is_forgotten_by(applier);
+        let forked = kept.iter().find(|it| it.committed.contradicts(applier) || is_too_old(it));
+        let forked = forked.map(|it| it.member);
         kept.retain(|it| it.committed.index > applier.applied_index() && Some(it.member) != forked);
         let is_known = *has_met_fork || !applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
         if let Some(member) = forked.filter(|_| !is_known && !mutants::follows(OldRule::ForksMix)) {

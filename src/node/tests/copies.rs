@@ -88,7 +88,7 @@ fn fork_of_a_copy_does_not_refuse_the_original() {
 fn kept_terms(net: &mut Net, id: u64) -> KeptTerms {
     let node = net.node(id);
     let (cluster, history) = (node.applier.cluster.id, node.history_id());
-    KeptTerms { cluster, history, member: id, committed: node.committed() }
+    KeptTerms { cluster, history, member: id, was_compared: false, committed: node.committed() }
 }
 
 #[test]
@@ -146,9 +146,9 @@ fn kept_terms_include_committed_entries_that_are_not_applied() {
 
 #[test]
 fn former_member_that_is_too_old_for_a_comparison_raises_the_alarm() {
-    for (elections, alarms) in [(4, 0), (70, 1)] {
+    for (elections, was_compared, alarms) in [(4, false, 0), (70, false, 1), (70, true, 0)] {
         let (mut net, leader, follower) = Net::with_value("k", "v");
-        let old = kept_terms(&mut net, leader);
+        let old = KeptTerms { was_compared, ..kept_terms(&mut net, leader) };
         let turns = [(leader, follower), (follower, leader)].into_iter().cycle();
         for (from, to) in turns.take(elections) {
             net.node(from).raft.transfer_leadership(NodeId(to)).unwrap();
