@@ -1,6 +1,6 @@
 //! The leader compares all voters after a member has received a store, because the source may have had wrong data under
-//! valid checksums. Until then, the received store does not count as a second opinion, and a member that replaces its own
-//! damaged store keeps it unless two other stores are independent.
+//! valid checksums. Until then, the received store does not count as a second opinion, and a member whose own store is
+//! replaced keeps it unless two other stores are independent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,10 +36,15 @@ impl Node {
         (self.has_store() && self.integrity.received.own.is_none()).then(|| self.applier.store.id())
     }
 
-    /// Whether two running peers have sound stores, of which neither is an uncompared copy.
-    pub(super) fn has_independent_stores(&self) -> bool {
+    /// Whether this member's store may be the last one that could show the data of the others to be wrong.
+    pub(super) fn may_be_last_second_opinion(&self) -> bool {
         let stores = self.peer_statuses().map(|status| &status.store);
-        stores.filter(|store| store.is_sound() && store.uncompared.is_none()).count() >= 2
+        let independent = stores.filter(|it| it.is_sound() && it.uncompared.is_none()).count();
+        let is_copy = |id| self.status_of(id).is_some_and(|it| it.store.uncompared.is_some());
+        let knows_copy = self.peers().any(|(id, _)| is_copy(id));
+        independent < 2
+            && self.integrity.received.own.is_none()
+            && (self.needs_store() || (knows_copy && self.applier.applied_index() > 0))
     }
 
     /// Runs once per heartbeat.

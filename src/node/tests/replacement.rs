@@ -98,6 +98,19 @@ fn start_without_store(net: &mut Net, id: u64) -> Result<(), OpenError> {
     fixture.start_with(open_outline(&outline, fixture.apply_options(), fixture.now_ms)?)
 }
 
+/// Runs until the member `id` has a new store. Returns whether it has kept the old one.
+fn receive_store(net: &mut Net, id: u64) -> bool {
+    let mut is_kept = false;
+    net.until("a new store", |net| {
+        let node = net.node(id);
+        if !node.has_replaced_store() {
+            is_kept = node.keeps_replaced_store();
+        }
+        node.has_replaced_store()
+    });
+    is_kept
+}
+
 fn finish_replacement(net: &mut Net, id: u64) {
     net.until("a new store", |net| net.node(id).has_replaced_store());
     restart(net, id);
@@ -144,8 +157,7 @@ fn damaged_store_is_replaced_without_an_alarm_or_a_change_of_members() {
         let id = if leads { leader } else { follower };
         link(&mut net, id);
         damage(&mut net, id);
-        net.until("a new store", |net| net.node(id).has_replaced_store());
-        assert!(!net.node(id).raft().is_leader() && !net.node(id).keeps_replaced_store());
+        assert!(!receive_store(&mut net, id) && !net.node(id).raft().is_leader());
         restart(&mut net, id);
         assert_sound(&mut net);
         assert!(!has_seen_alarm(&mut net, other));
@@ -706,8 +718,7 @@ fn repairs_resume_once_all_members_were_equal_after_a_difference() {
     restart(&mut net, other);
     net.stop(follower);
     damage(&mut net, other);
-    net.until("a new store", |net| net.node(other).has_replaced_store());
-    assert!(net.node(other).keeps_replaced_store(), "only the source runs");
+    assert!(receive_store(&mut net, other), "only the source runs");
 }
 
 /// Replaces the damaged store of the member `id`, and starts it again as `Life::open` does. Returns whether it has kept
@@ -715,12 +726,33 @@ fn repairs_resume_once_all_members_were_equal_after_a_difference() {
 fn repair(net: &mut Net, id: u64) -> bool {
     link(net, id);
     damage(net, id);
-    net.until("a new store", |net| net.node(id).has_replaced_store());
-    let is_kept = net.node(id).keeps_replaced_store();
+    let is_kept = receive_store(net, id);
     restart(net, id);
     net.node(id).note_received_store();
     net.run(500);
     is_kept
+}
+
+#[test]
+fn lagging_member_keeps_its_store_if_another_one_is_an_uncompared_copy() {
+    let (mut net, leader, follower, other) = cluster();
+    link(&mut net, follower);
+    net.isolate(follower);
+    net.node(other).note_received_store();
+    net.run(11_000);
+    fill(&mut net, leader, 60);
+    checkpoint(&mut net, leader);
+    net.heal();
+    until_receiving(&mut net, follower);
+    assert!(net.node(follower).keeps_replaced_store());
+}
+
+#[test]
+fn uncompared_copy_is_not_kept_when_it_is_damaged_in_turn() {
+    let (mut net, _, follower, other) = cluster();
+    net.stop(other);
+    net.node(follower).note_received_store();
+    assert!(!repair(&mut net, follower));
 }
 
 #[test]
