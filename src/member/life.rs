@@ -65,15 +65,21 @@ pub struct Retirement {
     pub evidence: String,
     /// False for a member that was emptied under etcd's flags. It has never known its cluster.
     pub may_be_replaced: bool,
+    /// Whether a start with `--force-new-cluster` has written this. Its data may be the cluster's last.
+    #[serde(default)]
+    pub is_forced: bool,
     #[serde(flatten)]
     pub(super) committed: Committed,
 }
 
 impl Retirement {
     fn explain(&self, settings: &Settings) -> String {
+        let remedy = match self.is_forced {
+            true => " in its old cluster: start the member with that flag again",
+            false => ": remove the member, and add it again with an empty data directory",
+        };
         format!(
-            "{}; the data in {} is kept, but must never vote again: remove the member, and add it again with an \
-             empty data directory",
+            "{}; the data in {} is kept, but must never vote again{remedy}",
             self.evidence, settings.data_dir
         )
     }
@@ -169,6 +175,7 @@ impl Life {
             serde_json::from_slice(&bytes).unwrap_or_else(|_| Retirement {
                 evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
                 may_be_replaced: true,
+                is_forced: false,
                 committed: Committed::default(),
             })
         }))

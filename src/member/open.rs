@@ -81,10 +81,13 @@ impl Life {
             if !self.has_peers(volume) {
                 return Ok(());
             }
-            let evidence =
-                "a start with --force-new-cluster was interrupted, and can be repeated".to_owned();
-            let retirement =
-                Retirement { evidence, may_be_replaced: true, committed: Committed::default() };
+            let evidence = "a start with --force-new-cluster was interrupted".to_owned();
+            let retirement = Retirement {
+                evidence,
+                may_be_replaced: true,
+                is_forced: true,
+                committed: Committed::default(),
+            };
             volume.write(File::Retired, &to_json(&retirement))?;
         }
         node.set_retired(true);

@@ -101,6 +101,7 @@ impl Serving {
             Some(Stop::Retire(Retirement {
                 evidence,
                 may_be_replaced,
+                is_forced: false,
                 committed: node.committed(),
             }))
         };

@@ -196,6 +196,7 @@ impl<'a> Run<'a> {
                 let retirement = Retirement {
                     evidence: "lost".to_owned(),
                     may_be_replaced: true,
+                    is_forced: false,
                     committed: Default::default(),
                 };
                 let end = life.retire(retirement, &mut self.volume);
