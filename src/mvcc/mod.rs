@@ -6,7 +6,7 @@
 //! - [`keys`], [`record`], [`revision`]: the byte layout of the trees. [`chunks`], [`compression`], [`lz4`]: how large
 //!   values are stored. [`stored`] hides that from readers.
 //! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`range_stream`], [`count`], [`pagination`], [`compare`],
-//!   [`changes`], [`versions`], [`hash`], [`export`]: reads.
+//!   [`changes`], [`versions`], [`hash`], [`overlap`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
 //! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!
@@ -41,6 +41,7 @@ mod large_range;
 mod leased;
 mod lz4;
 mod merge_sort;
+mod overlap;
 mod pagination;
 mod range;
 mod range_stream;
@@ -67,6 +68,7 @@ pub use hash::{HashBucket, HashKv, HashKvValue};
 pub use import::{Import, ImportError};
 pub use keys::{End, Interval};
 pub use large_range::{LargeRange, Measured};
+pub(crate) use overlap::Comparison;
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
 pub use range_stream::{Chunk, RangeStream};
 pub use reader::{GuardedReader, LeaseKeys, Reader, Revisions};

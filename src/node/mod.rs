@@ -434,6 +434,7 @@ impl Node {
         // No I/O completion will announce this work, so the driver must not sleep.
         if self.can_apply()
             || self.integrity.hash_check.is_busy()
+            || self.compares_old_store()
             || self.is_sending()
             || self.has_read()
         {

@@ -7,4 +7,5 @@ mod cost;
 mod directed;
 pub mod fixture;
 mod model;
+mod overlap;
 mod random;

@@ -267,7 +267,7 @@ impl Node {
         true
     }
 
-    fn raise_own_alarm(&mut self, alarm: i32) {
+    pub(in crate::node) fn raise_own_alarm(&mut self, alarm: i32) {
         let (action, member_id) = (AlarmAction::Activate as i32, self.raft.id().0);
         let _ =
             self.propose(Kind::Alarm, &AlarmRequest { action, member_id, alarm }.encode_to_vec());

@@ -5,6 +5,7 @@ pub(super) mod cluster_identity;
 mod copies;
 pub(super) mod hash_check;
 mod offer;
+mod old_store;
 pub(super) mod outline;
 mod received;
 pub(super) mod repair;
@@ -20,6 +21,7 @@ use cluster_identity::Histories;
 use copies::Copies;
 use hash_check::HashCheck;
 use offer::Offer;
+use old_store::OldStore;
 use outline::Outlines;
 use received::Received;
 use repair::Repairs;
@@ -35,6 +37,7 @@ pub(super) struct Integrity {
     pub repairs: Repairs,
     replacement: Replacement,
     offer: Option<Offer>,
+    old_store: OldStore,
     pub outlines: Outlines,
     statuses: Statuses,
     copies: Copies,
@@ -51,6 +54,7 @@ impl Integrity {
             repairs: Repairs::default(),
             replacement: Replacement::default(),
             offer: None,
+            old_store: OldStore::default(),
             outlines: Outlines::default(),
             statuses: Statuses::default(),
             copies: Copies::default(),

@@ -302,6 +302,7 @@ impl Node {
         if self.integrity.replacement.has_unreported_aside {
             self.report_store_aside();
         }
+        self.report_old_store();
         self.continue_offers();
         if self.is_replacing_file() {
             return self.note_progress();
@@ -338,10 +339,10 @@ impl Node {
 
     fn note_progress(&mut self) {
         let (progress, now_ms) = (self.transfer_progress(), self.now_ms);
-        let is_writing = self.snapshots.incoming.as_ref().is_some_and(Incoming::waits_for_disk);
+        let is_busy = self.snapshots.incoming.as_ref().is_some_and(Incoming::waits_for_disk)
+            || self.compares_old_store();
         let Some(need) = &mut self.integrity.replacement.need else { return };
-        if (std::mem::replace(&mut need.progress, progress) != progress && progress > 0)
-            || is_writing
+        if (std::mem::replace(&mut need.progress, progress) != progress && progress > 0) || is_busy
         {
             need.active_ms = now_ms;
             // Transfers that fail again and again must not postpone the alarm for ever.
@@ -497,6 +498,7 @@ impl Node {
         self.applier.alarms.is_corrupt_without_checksum()
             || self.applier.alarms.unsettled_difference().is_some()
             || self.has_checksum_mismatch()
+            || self.integrity.old_store.differs
             || self.now_ms < self.integrity.repairs.suspect_until_ms
     }
 
@@ -530,6 +532,7 @@ impl Node {
     /// Records that a store from `source` is in place. `must_restart` says that this process cannot go on with it.
     pub(in crate::node) fn note_new_store(&mut self, source: NodeId, must_restart: bool) {
         self.note_received_store();
+        self.integrity.old_store.differs = false;
         let is_done = must_restart || self.chosen_source() == Some(source);
         if is_done {
             tracing::warn!(source = format!("{:x}", source.0), "replaced the store");

@@ -9,6 +9,7 @@ use super::{Arriving, SnapshotOp, Transferred};
 use crate::apply::{self, Applier, Notice};
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
+use crate::mvcc::Comparison;
 use crate::node::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
 use crate::node::message::{PeerMessage, SnapshotMessage};
 use crate::node::{Node, OpenError, StopReason, cluster::members};
@@ -61,6 +62,7 @@ pub struct Incoming {
     is_requested: bool,
     /// Whether the old store is set aside, because it may have data that the snapshot lacks.
     pub keeps_old_store: bool,
+    pub(in crate::node) comparison: Comparison,
     writer: Writer,
     /// The parameters for importing the snapshot, if it comes from an etcd member. Such a snapshot has already been
     /// saved completely in a file, so no chunks follow.
@@ -83,7 +85,7 @@ pub struct Incoming {
 }
 
 impl Incoming {
-    pub(super) fn from(&self) -> NodeId {
+    pub(in crate::node) fn from(&self) -> NodeId {
         self.from
     }
 
@@ -215,6 +217,7 @@ impl Node {
             meta,
             is_requested,
             keeps_old_store: false,
+            comparison: Comparison::default(),
             // A new member never downgrades to an earlier release, so it may store large values in chunks.
             writer: Writer::new(
                 length,
@@ -378,10 +381,26 @@ impl Node {
             }
             _ => {}
         }
+        if self.compares_old_store() {
+            return self.compare_received();
+        }
         match self.snapshots.incoming.as_ref().filter(|incoming| incoming.is_durable()) {
             Some(incoming) if incoming.is_requested => self.install_requested(),
             Some(_) => self.pass_snapshot_to_raft(),
             None => {}
+        }
+    }
+
+    fn compare_received(&mut self) {
+        if let Err(error) = self.compare_old_store() {
+            tracing::error!(%error, "discarded a received store that cannot be read back");
+            return self.reject_snapshot();
+        }
+        let Some(incoming) = &mut self.snapshots.incoming else { return };
+        // The comparison may take longer than the leader's idle timeout.
+        if !incoming.is_requested && incoming.next_ack_ms <= self.now_ms {
+            incoming.next_ack_ms = self.now_ms + self.options.heartbeat_ms;
+            self.send_acknowledgement();
         }
     }
 

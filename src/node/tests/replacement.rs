@@ -748,6 +748,42 @@ fn lagging_member_keeps_its_store_if_another_one_is_an_uncompared_copy() {
 }
 
 #[test]
+fn lagging_member_raises_an_alarm_if_its_store_contradicts_uncompared_copies() {
+    for value in ["right", "wrong"] {
+        let (mut net, leader, follower, other) = cluster();
+        plant(&mut net, follower, ("k", value), ("k", "right"));
+        link(&mut net, follower);
+        net.isolate(follower);
+        net.node(other).note_received_store();
+        net.run(11_000);
+        fill(&mut net, leader, 60);
+        checkpoint(&mut net, leader);
+        net.heal();
+        net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
+        net.run(8_000);
+        let alarms = net.node(leader).applier.alarms.all();
+        let alarms: Vec<_> = alarms.iter().map(|it| (it.member_id, it.alarm)).collect();
+        let expected = (value == "wrong").then_some((follower, crate::autopilot::SPLIT_ALARM));
+        assert_eq!(alarms, Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn damaged_store_stays_and_raises_corrupt_if_it_contradicts_its_only_source() {
+    let (mut net, leader, follower, other) = cluster();
+    net.run(10_000);
+    plant(&mut net, follower, ("k", "wrong"), ("k", "right"));
+    net.stop(other);
+    damage(&mut net, follower);
+    net.until("the alarm", |net| net.node(leader).applier.alarms.is_corrupt_without_checksum());
+    net.run(8_000);
+    assert!(!net.node(follower).has_replaced_store());
+    assert_eq!(net.fixture(follower).get("k", 0).as_deref(), Some("right"));
+    net.node(follower).request_store_replacement(NodeId(leader)).unwrap();
+    assert!(receive_store(&mut net, follower));
+}
+
+#[test]
 fn uncompared_copy_is_not_kept_when_it_is_damaged_in_turn() {
     let (mut net, _, follower, other) = cluster();
     net.stop(other);

@@ -1,0 +1,69 @@
+//! Compares a received store with the old one before it replaces that, if the old one may be the last second opinion. No
+//! hash can do this: the old store is damaged, or the others have compacted its revision.
+//!
+//! If they differ, a damaged store stays and raises CORRUPT. A lagging member needs the snapshot, so it sets its store
+//! aside and raises the alarm of type 4.
+
+use crate::mvcc::{Comparison, MvccError};
+use crate::node::Node;
+use crate::node::limits::HASH_SLICE;
+use crate::proto::etcdserverpb::AlarmType;
+use crate::store::Corruption;
+
+#[derive(Default)]
+pub(super) struct OldStore {
+    /// Whether this member's store has differed from a received one, and no alarm says so yet.
+    pub differs: bool,
+    next_alarm_ms: u64,
+}
+
+impl Node {
+    /// Whether the received store has yet to be compared with the old one.
+    pub(in crate::node) fn compares_old_store(&self) -> bool {
+        let incoming = self.snapshots.incoming.as_ref();
+        incoming.is_some_and(|it| it.is_durable() && matches!(it.comparison, Comparison::At(_)))
+            && self.has_store()
+            && self.chosen_source().is_none()
+            && self.may_be_last_second_opinion()
+    }
+
+    /// Advances the comparison by one short step. An error concerns the received store.
+    pub(in crate::node) fn compare_old_store(&mut self) -> Result<(), Corruption> {
+        let Some(incoming) = &mut self.snapshots.incoming else { return Ok(()) };
+        let (old, new) = (&self.applier, incoming.applier.as_ref().expect("the store is durable"));
+        let readers = (old.mvcc.reader(old.store.view()), new.mvcc.reader(new.store.view()));
+        let step = incoming.comparison.step(&readers.0, &readers.1, HASH_SLICE);
+        let mut comparison = step.map_err(MvccError::into_corruption)?;
+        if comparison == Comparison::Equal {
+            let users = new.users()?;
+            if old.users().is_ok_and(|it| it.revision == users.revision && it.hash != users.hash) {
+                comparison = Comparison::Differs(0);
+            }
+        }
+        incoming.comparison = comparison;
+        if let Comparison::Differs(revision) = comparison {
+            tracing::error!(
+                source = format!("{:x}", incoming.from().0),
+                at =
+                    if revision == 0 { "users".to_owned() } else { format!("revision {revision}") },
+                "members differ: a received store contradicts this member's, which may be the last right one"
+            );
+            self.integrity.old_store.differs = true;
+        }
+        Ok(())
+    }
+
+    /// Raises CORRUPT for a damaged store that has differed from its successor. Runs once per heartbeat.
+    pub(super) fn report_old_store(&mut self) {
+        let is_lagging = self.snapshots.incoming.as_ref().is_some_and(|it| !it.is_requested());
+        if !self.integrity.old_store.differs || is_lagging {
+            return;
+        }
+        if self.applier.alarms.is_raised_without_checksum(self.raft.id().0) {
+            self.integrity.old_store.differs = false;
+        } else if self.integrity.old_store.next_alarm_ms <= self.now_ms {
+            self.integrity.old_store.next_alarm_ms = self.now_ms + self.options.election_ms;
+            self.raise_own_alarm(AlarmType::Corrupt as i32);
+        }
+    }
+}
