@@ -132,8 +132,10 @@ impl Node {
         if mutants::follows(OldRule::ReplacedMemberNotCompared) {
             return;
         }
-        let own = (self.applier.cluster.id, self.history_id());
-        let Some(kept) = kept.filter(|it| (it.cluster, it.history) == own) else { return };
+        // A member records the history's ID a moment after its first entries.
+        let (cluster, histories) = (self.applier.cluster.id, [self.history_id(), 0]);
+        let is_own = |it: &&KeptTerms| it.cluster == cluster && histories.contains(&it.history);
+        let Some(kept) = kept.filter(is_own) else { return };
         let pending = &mut self.integrity.copies.kept;
         pending.retain(|it| it != kept);
         pending.truncate(KEPT_MAX - 1);

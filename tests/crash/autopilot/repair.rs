@@ -356,6 +356,12 @@ fn retired_member_with_other_entries_raises_the_alarm_before_it_exits() {
     let retired = serde_json::json!({ "evidence": "a copy", "may_be_replaced": true, "terms": terms, "index": 1000 });
     std::fs::write(cluster.data_dir(2).join("member/ringd/retired"), retired.to_string())
         .expect("written");
+    // The member has stopped before it could record the ID of its history.
+    let path = cluster.data_dir(2).join("member/ringd/peers");
+    let peers = std::fs::read(&path).expect("read");
+    let mut peers: serde_json::Value = serde_json::from_slice(&peers).expect("JSON");
+    peers["history"] = 0.into();
+    std::fs::write(path, peers.to_string()).expect("written");
     cluster.launch(2);
     assert_eq!(cluster.wait_end(2).code(), Some(1));
     eventually("the alarm", || {
