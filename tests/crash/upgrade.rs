@@ -64,6 +64,25 @@ pub fn binary_or_skip(test: &str, commit: &str) -> Option<PathBuf> {
     found
 }
 
+/// Defines one test for each listed index into [`RELEASES`], in a module that has the name of the function `$scenario`.
+macro_rules! for_releases {
+    ($scenario:ident: $($test:ident = $index:literal),+) => {
+        mod $scenario {
+            $(#[test]
+            fn $test() {
+                let test = concat!(stringify!($scenario), "::", stringify!($test));
+                if let Some(release) = super::binary_or_skip(test, super::RELEASES[$index]) {
+                    crate::block_on(super::$scenario(&release));
+                }
+            })+
+        }
+    };
+    ($scenario:ident) => {
+        const _: () = assert!(RELEASES.len() == 3, "add the new release to this macro");
+        for_releases!($scenario: from_0_1 = 0, from_0_2 = 1, from_0_3 = 2);
+    };
+}
+
 /// A cluster during a rolling upgrade, with the client load and the lease that must survive it.
 struct Upgrade {
     cluster: Cluster,
@@ -167,12 +186,11 @@ enum End {
     Killed,
 }
 
-#[test]
-fn cluster_is_upgraded_member_by_member_without_data_loss() {
-    let test = "cluster_is_upgraded_member_by_member_without_data_loss";
-    let Some(releases) = releases_or_skip(test) else { return };
+for_releases!(cluster_is_upgraded_member_by_member_without_data_loss);
+
+async fn cluster_is_upgraded_member_by_member_without_data_loss(release: &Path) {
     for (number, order) in ORDERS.iter().take(rounds("RINGD_UPGRADE_ORDERS", 1)).enumerate() {
-        releases.iter().for_each(|release| block_on(upgrade_in_order(release, number, order)));
+        upgrade_in_order(release, number, order).await;
     }
 }
 
@@ -190,11 +208,10 @@ async fn upgrade_in_order(release: &Path, number: usize, order: &[usize]) {
     upgrade.finish().await;
 }
 
-#[test]
-fn partial_upgrade_can_be_rolled_back() {
-    let test = "partial_upgrade_can_be_rolled_back";
-    let Some(releases) = releases_or_skip(test) else { return };
-    releases.iter().for_each(|release| block_on(upgrade_and_go_back(release, MEMBERS - 1)));
+for_releases!(partial_upgrade_can_be_rolled_back);
+
+async fn partial_upgrade_can_be_rolled_back(release: &Path) {
+    upgrade_and_go_back(release, MEMBERS - 1).await;
 }
 
 #[test]
@@ -231,25 +248,20 @@ async fn upgrade_and_go_back(release: &Path, count: usize) {
     upgrade.finish().await;
 }
 
+// 0.3.0 chooses its proposal IDs like the current build.
+for_releases!(member_serves_writes_after_rollback_to_older_release: from_0_1 = 0, from_0_2 = 1);
+
 /// A leader of 0.1.0 drops a proposal whose ID is lower than the IDs that it remembers from the same member.
-#[test]
-fn member_serves_writes_after_rollback_to_older_release() {
-    let test = "member_serves_writes_after_rollback_to_older_release";
-    let Some(releases) = releases_or_skip(test) else { return };
-    // 0.3.0 chooses its proposal IDs like the current build.
-    for release in &releases[..2] {
-        block_on(async {
-            let mut upgrade = Upgrade::start(release, LONG_LOG, 30).await;
-            let follower = (upgrade.cluster.leader().await + 1) % MEMBERS;
-            upgrade.replace(follower, None, End::Stopped).await;
-            upgrade.write_through(follower, MANY_WRITES).await;
-            upgrade.replace(follower, Some(release), End::Stopped).await;
-            // Upgrade and roll back a second time.
-            upgrade.replace(follower, None, End::Killed).await;
-            upgrade.replace(follower, Some(release), End::Killed).await;
-            upgrade.finish().await;
-        });
-    }
+async fn member_serves_writes_after_rollback_to_older_release(release: &Path) {
+    let mut upgrade = Upgrade::start(release, LONG_LOG, 30).await;
+    let follower = (upgrade.cluster.leader().await + 1) % MEMBERS;
+    upgrade.replace(follower, None, End::Stopped).await;
+    upgrade.write_through(follower, MANY_WRITES).await;
+    upgrade.replace(follower, Some(release), End::Stopped).await;
+    // Upgrade and roll back a second time.
+    upgrade.replace(follower, None, End::Killed).await;
+    upgrade.replace(follower, Some(release), End::Killed).await;
+    upgrade.finish().await;
 }
 
 /// The proposal IDs of 0.2.0 are far ahead of the clock. The current build must not use lower IDs. 0.1.0 does, so a
