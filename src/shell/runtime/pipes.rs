@@ -11,7 +11,11 @@ pub fn keep_inputs() -> io::Result<()> {
     let variables =
         std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"ETCD_"));
     let values = std::env::args_os().chain(variables.map(|(_, value)| value));
-    values.filter_map(|value| descriptor_in(value.to_str()?)).try_for_each(keep)
+    for value in values.filter_map(|value| value.into_string().ok()) {
+        // `--auth-token` has a list of options.
+        value.split(',').filter_map(descriptor_in).try_for_each(keep)?;
+    }
+    Ok(())
 }
 
 /// The descriptor that a path or an argument `--flag=PATH` names.
