@@ -15,9 +15,49 @@ pub struct InitialMembership {
     pub joins: bool,
 }
 
+/// What etcd's flags say about the members.
+pub enum Flags<'a> {
+    /// `--initial-cluster-state=new`, with the cluster that the flags would found.
+    New { cluster: Cluster, member_id: u64 },
+    /// `--initial-cluster-state=existing`, with the arguments of [`join`].
+    Existing { members: &'a [(String, Vec<String>)], own: &'a [String], tests: &'a [AreSame<'a>] },
+}
+
+/// Determines the membership of a member whose store has none. `ask` returns the member list of any peer that responds.
+/// `is_first_start` says that the directory has no data.
+pub fn membership(
+    flags: Flags<'_>,
+    is_first_start: bool,
+    ask: impl FnOnce() -> Option<Listing>,
+) -> Result<InitialMembership, String> {
+    let (initial, listing) = match flags {
+        // No response is no error: the other founding members may not have started yet.
+        Flags::New { cluster, member_id } => (
+            InitialMembership { cluster, member_id, joins: false },
+            is_first_start.then(ask).flatten(),
+        ),
+        Flags::Existing { members, own, tests } => {
+            let listing = ask().ok_or_else(|| {
+                let others = members.iter().flat_map(|(_, urls)| urls).filter(|url| !own.contains(url));
+                format!(
+                    "cannot fetch cluster info from peer urls: could not retrieve cluster information from the given \
+                     URLs ({})",
+                    others.cloned().collect::<Vec<_>>().join(",")
+                )
+            })?;
+            (join(&listing, members, own, tests)?, Some(listing))
+        }
+    };
+    // After an earlier start, the client URLs that the cluster knows may be this member's own, and no data was lost.
+    if let Some(listing) = listing.filter(|_| is_first_start) {
+        reject_if_bootstrapped(&listing, initial.member_id)?;
+    }
+    Ok(initial)
+}
+
 /// Fails if the cluster's member list has client URLs for the member `id`, which proves that the member has run before.
 /// It must not restart with an empty data directory, because it would forget its votes and acknowledged entries.
-pub fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
+fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
     let known = listing.members.iter().find(|member| member.id == id);
     match known {
         Some(member) if !member.client_urls.is_empty() => Err(format!(
@@ -33,7 +73,7 @@ pub fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> 
 /// Builds the initial membership of a member that joins an existing cluster. `listing` is that cluster's member list,
 /// in which this member finds its id by its peer URLs `own`. `members` comes from `--initial-cluster`; the call fails
 /// if their peer URLs differ from those in `listing`.
-pub fn join(
+fn join(
     listing: &Listing,
     members: &[(String, Vec<String>)],
     own: &[String],
@@ -116,6 +156,19 @@ mod tests {
         let members = given(&[1, 2, 4]);
         let unmatched = join(&listing(), &members, &members[2].1, TESTS).unwrap_err();
         assert!(unmatched.contains("m4=http://10.0.0.4:2380 is not one of them"), "{unmatched}");
+    }
+
+    #[test]
+    fn only_a_first_start_is_refused_for_a_member_that_has_run() {
+        let members = given(&[1, 2, 3]);
+        for is_first_start in [false, true] {
+            let cluster = Cluster::restore(9, listing().members);
+            let existing = Flags::Existing { members: &members, own: &members[1].1, tests: TESTS };
+            for flags in [Flags::New { cluster, member_id: 2 }, existing] {
+                let result = membership(flags, is_first_start, || Some(listing()));
+                assert_eq!(result.is_err(), is_first_start);
+            }
+        }
     }
 
     #[test]

@@ -162,6 +162,12 @@ impl Life {
         })
     }
 
+    /// Whether the driver must call `bootstrap::membership` for a first start, before it creates the directory. Otherwise a
+    /// refused start would make the next one look like a restart, which skips the check for lost data.
+    pub fn is_first_start(&self, volume: &dyn Volume) -> bool {
+        !volume.contents().has_data && !self.settings.is_self_managed()
+    }
+
     pub(super) fn retirement(&self, volume: &dyn Volume) -> Result<Option<Retirement>, End> {
         if let Some(Cause::Retired(retirement)) = &self.cause {
             return Ok(Some(retirement.clone()));

@@ -167,14 +167,8 @@ fn serve(
         end
     };
     let is_restart = DataDir::is_initialized(&config.data_dir);
-    // Determine the membership before the directory is created. Otherwise a rejected first start would make the next
-    // one look like a restart, which skips the check for a member that has lost its data.
-    let founding = match is_restart {
-        true => None,
-        // Opening the directory reports why the process has not waited.
-        false if extensions.self_managed.is_some() => None,
-        false => Some(join::initial_membership(config, &tls.peer_client_config(), true)?),
-    };
+    let first = || join::initial_membership(config, &tls.peer_client_config(), true);
+    let founding = life.is_first_start(&directory).then(first).transpose()?;
     if life.may_be_repaired(&directory) {
         directory.files.ensure_store_file();
     }

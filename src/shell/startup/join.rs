@@ -1,12 +1,8 @@
-//! Determines the cluster and the member id at a member's first start.
-//!
-//! With `--initial-cluster-state=new`, the command line determines both. But if a peer already knows this member as
-//! started, the member has lost its data and must not return under the same id, because it has forgotten what it
-//! acknowledged. With `existing`, the member list comes from a running member. All of this uses blocking sockets,
-//! before the event loop starts.
+//! Reads the members from etcd's flags or from discovery, and asks the peers for theirs. `member::bootstrap` decides. All of
+//! this uses blocking sockets, before the event loop starts.
 
 use crate::config::{ClusterState, Config, Url, UsageError};
-use crate::member::bootstrap::{InitialMembership, join, reject_if_bootstrapped};
+use crate::member::bootstrap::{AreSame, Flags, InitialMembership, membership};
 use crate::membership::Cluster;
 use crate::peer::{Listing, PeerError, Query};
 use crate::shell::client::socket::{ByteStream, connect};
@@ -61,38 +57,20 @@ pub fn initial_membership(
     let (own, others): (Vec<_>, Vec<_>) =
         members.iter().partition(|(name, _)| *name == config.name);
     let others: Vec<&str> = others.iter().flat_map(|(_, urls)| urls).map(String::as_str).collect();
-    let founding = match config.initial_cluster_state {
+    let own: Vec<String> = own.iter().flat_map(|(_, urls)| urls).cloned().collect();
+    let tests: [AreSame; 2] = [&are_identical, &|a, b| matcher.are_same(a, b)];
+    let (flags, timeout) = match config.initial_cluster_state {
         ClusterState::New => {
             let cluster = Cluster::bootstrap(&members, &config.initial_cluster_token)
                 .map_err(|error| error.to_string())?;
             let member_id = cluster.by_name(&config.name).map_or(0, |member| member.id);
-            let founding = InitialMembership { cluster, member_id, joins: false };
-            // No response is no error: the other founding members may not have started yet.
-            if is_first_start && let Some(listing) = ask(&others, &settings, ASK_NEW_TIMEOUT) {
-                reject_if_bootstrapped(&listing, founding.member_id)?;
-            }
-            founding
+            (Flags::New { cluster, member_id }, ASK_NEW_TIMEOUT)
         }
         ClusterState::Existing => {
-            let listing = ask(&others, &settings, ASK_EXISTING_TIMEOUT).ok_or_else(|| {
-                format!(
-                    "cannot fetch cluster info from peer urls: could not retrieve cluster \
-                     information from the given URLs ({})",
-                    others.join(",")
-                )
-            })?;
-            let own: Vec<String> = own.iter().flat_map(|(_, urls)| urls).cloned().collect();
-            let founding =
-                join(&listing, &members, &own, &[&are_identical, &|a, b| matcher.are_same(a, b)])?;
-            // After an earlier start, the client URLs that the cluster knows may be this member's own, and no data was
-            // lost.
-            if is_first_start {
-                reject_if_bootstrapped(&listing, founding.member_id)?;
-            }
-            founding
+            (Flags::Existing { members: &members, own: &own, tests: &tests }, ASK_EXISTING_TIMEOUT)
         }
     };
-    Ok(founding)
+    membership(flags, is_first_start, || ask(&others, &settings, timeout))
 }
 
 /// Parses `--initial-cluster` into `(name, peer URLs)` pairs. This member's URLs there must resolve to the same
