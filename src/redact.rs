@@ -32,16 +32,24 @@ const FILE_EXTENSIONS: [&str; 7] = ["json", "key", "password", "pem", "pub", "se
 const RANDOM_CHARS_MIN: usize = 32;
 /// Length of `{"alg":"HS256"}` in Base64.
 const JWT_HEADER_CHARS_MIN: usize = 20;
+/// A dump of a key has 15 bytes in each line, and a MAC address has 6.
+const DUMP_BYTES_MIN: usize = 10;
+/// After this many secrets of one form, the rest of a text is hidden. Each search may read all of it.
+const SECRETS_MAX: usize = 32;
+const PORT_CHARS_MAX: usize = 5;
 
 /// Finds the first secret of one form in a text.
 type Find = fn(&str) -> Option<Range<usize>>;
 
 /// Each form of secret, and the text that replaces it.
-const FORMS: [(Find, &str); 5] = [
+const FORMS: [(Find, &str); 8] = [
     (find_pem, "[hidden: the content of a PEM file]"),
     (find_age_key, "[hidden: a secret key]"),
     (find_jwt, "[hidden: a token]"),
+    (find_dump, "[hidden: it looks like a key]"),
+    (find_password_option, HIDDEN),
     (find_url_credentials, HIDDEN),
+    (find_split_credentials, HIDDEN),
     (find_random, "[hidden: it looks like a key]"),
 ];
 
@@ -49,11 +57,12 @@ const FORMS: [(Find, &str); 5] = [
 pub(crate) fn message(text: &str) -> String {
     FORMS.iter().fold(text.to_owned(), |text, (find, replacement)| {
         let (mut out, mut rest) = (String::new(), text.as_str());
-        while let Some(secret) = find(rest) {
+        for _ in 0..SECRETS_MAX {
+            let Some(secret) = find(rest) else { return out + rest };
             out.extend([&rest[..secret.start], replacement]);
             rest = &rest[secret.end..];
         }
-        out + rest
+        out + HIDDEN
     })
 }
 
@@ -65,10 +74,11 @@ fn find_pem(text: &str) -> Option<Range<usize>> {
 
 fn find_age_key(text: &str) -> Option<Range<usize>> {
     const PREFIX: &str = "AGE-SECRET-KEY-";
-    let upper = text.to_ascii_uppercase();
+    let windows = text.as_bytes().windows(PREFIX.len()).enumerate();
+    let starts = windows.filter(|(_, it)| it.eq_ignore_ascii_case(PREFIX.as_bytes()));
     // Messages name the expected form as `AGE-SECRET-KEY-...`.
-    let mut starts = upper.match_indices(PREFIX).map(|(at, _)| at);
-    let start = starts.find(|at| !text[at + PREFIX.len()..].starts_with("..."))?;
+    let start =
+        starts.map(|(at, _)| at).find(|at| !text[at + PREFIX.len()..].starts_with("..."))?;
     Some(start..end_of_value(text, start))
 }
 
@@ -83,8 +93,33 @@ fn find_jwt(text: &str) -> Option<Range<usize>> {
 
 /// Where the value around `from` ends: messages put a value in quotes, or a colon after it.
 fn end_of_value(text: &str, from: usize) -> usize {
-    let ends = ["\"", "'", ": "].iter().filter_map(|end| text[from..].find(end));
-    ends.min().map_or(text.len(), |at| from + at)
+    let is_end =
+        |at: &usize| matches!(text.as_bytes()[*at..], [b'"' | b'\'', ..] | [b':', b' ', ..]);
+    (from..text.len()).find(is_end).unwrap_or(text.len())
+}
+
+/// Finds a number as `openssl pkey -text` prints it: lines of bytes in hexadecimal, with colons between them.
+fn find_dump(text: &str) -> Option<Range<usize>> {
+    let is_byte = |it: &[u8]| it[..2].iter().all(u8::is_ascii_hexdigit) && it[2] == b':';
+    let start =
+        text.as_bytes().windows(3 * DUMP_BYTES_MIN).position(|it| it.chunks(3).all(is_byte))?;
+    let is_part = |it: char| it.is_ascii_hexdigit() || it.is_whitespace() || ":\\nr".contains(it);
+    Some(start..text[start..].find(|it| !is_part(it)).map_or(text.len(), |at| start + at))
+}
+
+/// Finds the value of a password option that was taken for something else, as after an option whose value is missing.
+fn find_password_option(text: &str) -> Option<Range<usize>> {
+    let is_value = |at: &usize| text[*at..].starts_with(|it: char| !" \n\"'[".contains(it));
+    let follows_name = |at: &usize| {
+        let (name, sign) = text[..*at].split_at(at - 1);
+        // A colon also follows these words in ordinary messages, but then a space follows it.
+        name.ends_with("password")
+            || (sign == "="
+                && name.strip_suffix("user").is_some_and(|it| it.ends_with(['-', '–', '—'])))
+    };
+    let mut starts = text.match_indices(['=', ':']).map(|(at, _)| at + 1);
+    let start = starts.find(|at| follows_name(at) && is_value(at))?;
+    Some(start..end_of_value(text, start))
 }
 
 /// Finds what precedes the `@` in `SCHEME://NAME:PASSWORD@HOST`, `SCHEME://TOKEN@HOST` or `NAME:PASSWORD@HOST:PORT`.
@@ -98,6 +133,29 @@ fn find_url_credentials(text: &str) -> Option<Range<usize>> {
         };
         let (end, is_path) = (word.start + before.len(), credentials.starts_with('/'));
         (!credentials.is_empty() && !is_path).then(|| end - credentials.len()..end)
+    })
+}
+
+/// Finds the credentials of a URL whose password has a comma, a quote or a space. A list is split at commas, so the
+/// message may have only `http://NAME:PASS`.
+fn find_split_credentials(text: &str) -> Option<Range<usize>> {
+    text.match_indices("://").find_map(|(at, mark)| {
+        let start = at + mark.len();
+        let value = text[start..].split(['"', '/']).next()?;
+        let (name, rest) = value.split_once(':')?;
+        let first = rest.split([' ', ',', '\'']).next()?;
+        let is_name = name.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it));
+        if !is_name || !["http", "https"].iter().any(|scheme| text[..at].ends_with(scheme)) {
+            return None;
+        }
+        let after_port = first.trim_start_matches(|it: char| it.is_ascii_digit());
+        let is_port = (1..=PORT_CHARS_MAX).contains(&(first.len() - after_port.len()))
+            && !after_port.starts_with(char::is_alphanumeric);
+        match value.rfind('@') {
+            Some(end) if !is_port || !value[..end].contains(' ') => Some(start..start + end),
+            _ if is_port || first.trim_end_matches(':').len() <= PORT_CHARS_MAX => None,
+            _ => Some(start + name.len() + 1..start + name.len() + 1 + first.len()),
+        }
     })
 }
 
@@ -173,6 +231,11 @@ pub(crate) fn usage_error(error: &str, args: &[impl AsRef<OsStr>]) -> String {
             let rest = rest.split('=').next().unwrap_or(rest);
             error = error.replace(&format!("-{name}{rest}"), &format!("-{name} {HIDDEN}"));
         }
+        // With a single dash, the name is taken for short options, and the value for a command.
+        if let Some(value) = args.get(at + 1).filter(|_| rest.is_empty() && !arg.starts_with("--"))
+        {
+            error = error.replace(&format!("{value:?}"), HIDDEN);
+        }
         let after_value = args.get(at + if rest.is_empty() { 2 } else { 1 });
         if let Some(word) = after_value.filter(|word| !word.starts_with("--")) {
             let hidden = format!("[hidden: the argument after the value of --{name}]");
@@ -224,6 +287,15 @@ mod tests {
             ("# a\nAGE-SECRET-KEY-1AB!CD: gone", "# a\n[hidden: a secret key]: gone"),
             ("a=http://a:1,b=http://me:p/w@d@b:1 x", "a=http://a:1,b=http://[hidden]@b:1 x"),
             ("endpoint \"me:pw@b:1\"", "endpoint \"[hidden]@b:1\""),
+            ("\"http://me:p, w'd@b:1\" x", "\"http://[hidden]@b:1\" x"),
+            ("\"http://me:12,wd@b:1\" x", "\"http://[hidden]@b:1\" x"),
+            ("\"http://me:hunter2\" x", "\"http://me:[hidden]\" x"),
+            ("open --user=me:pw: gone", "open --user=[hidden]: gone"),
+            ("\"info discovery-password:pw\" x", "\"info discovery-password:[hidden]\" x"),
+            (
+                "priv:\n 00:11:22:33:44:55:66:77:88:99:aa:\n bb\npub",
+                "priv:\n [hidden: it looks like a key]pub",
+            ),
             (
                 "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEH ab==: gone",
                 "[hidden: it looks like a key]: gone",
@@ -241,10 +313,20 @@ mod tests {
             "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256 is unknown",
             "unix:///run/etcd@1.sock, unix://@name, jo@example.com: ü",
             "expected AGE-SECRET-KEY-...",
+            "http://a:2379;http://b:2379: refused, says jo@example.com",
+            "http://a:1 or http://[::1]:2379, http://HOST:PORT, http://a:23x9",
+            "invalid user ID or password: give --user=",
             "age1n59p6vssczz56agze72y3h9c6w8qsuhnvy40jaqvf9xxj3xkjassqknzpy",
             "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855",
         ] {
             assert_eq!(message(text), text);
+        }
+    }
+
+    #[test]
+    fn text_with_very_many_secrets_is_cut() {
+        for unit in ["age-secret-key-'", "-----BEGIN'", "a://b:c@d:1 "] {
+            assert!(message(&unit.repeat(50_000)).len() < 2_000, "{unit}");
         }
     }
 
@@ -262,7 +344,7 @@ mod tests {
     proptest::proptest! {
         #[test]
         fn any_text_can_be_redacted(
-            text in "(-----BEGIN|-----END|AGE-SECRET-KEY-|://|--user|[@:\"' ,=ßİ]|[a-zA-Z0-9]{1,40}){0,12}"
+            text in "(-----BEGIN|-----END|AGE-SECRET-KEY-|://|http://|--user|password|[@:\"' ,=ßİ—]|[a-zA-Z0-9]{1,40}){0,12}"
         ) {
             usage_error(&text, &text.split(' ').collect::<Vec<_>>());
         }

@@ -283,6 +283,7 @@ fn secret_of_no_particular_form_is_not_shown_in_place_of_its_file() {
         "SERVER --ringd-root-password-file={} --bcrypt-cost=4",
         "SERVER --ringd-peers=https://STAND-IN --ringd-join-secret-file={} --listen-peer-urls=https://127.0.0.1:0 --initial-advertise-peer-urls=https://STAND-IN",
         "resize 3 --ringd-peers=https://STAND-IN --ringd-join-secret-file={}",
+        "backup verify file:///nowhere --identity={}",
         "SERVER --auth-token=jwt,sign-method=HS256,priv-key={}",
         "SERVER --auth-token={}",
     ];
@@ -322,6 +323,10 @@ fn wrongly_quoted_password_is_not_shown() {
             "ctl CTL --user root {} get a",
             "ctl CTL --user=root --password first {} get a",
             "ctl CTL --user:root:{} get a",
+            "ctl CTL -user root:{} get a",
+            "ctl CTL —user=root:{} get a",
+            "ctl CTL --cacert --user=root:{} get a",
+            "SERVER --snapshot-count --discovery-password={}",
             "ctl CTL user add alice --new-user-password first {}",
             "console CTL --user=root --password= {}",
             "bench put --endpoints=STAND-IN --user root: {}",
@@ -370,6 +375,17 @@ fn credentials_in_urls_are_not_shown() {
         ] {
             lab.check(line, password, password);
         }
+    }
+    lab.finish();
+}
+
+#[test]
+fn password_with_a_separator_in_a_url_is_not_shown() {
+    let mut lab = Lab::new();
+    for separator in [",", "'", " "] {
+        let password = format!("walnutgiraffe7{separator}copperlantern");
+        lab.check("SERVER --advertise-client-urls=http://root:{}@STAND-IN", &password, &password);
+        lab.check("ctl --endpoints=http://root:{}@STAND-IN get a", &password, &password);
     }
     lab.finish();
 }

@@ -117,6 +117,7 @@ const EDGES: Edges = &[
             "apply",
             "autopilot",
             "config",
+            "redact",
             "gateway",
             "membership",
             "mvcc",

@@ -16,6 +16,7 @@ use crate::autopilot::{self, Decision, Former, Joiner, Report, Response, State};
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
 use crate::node::StopReason;
+use crate::redact;
 
 /// With etcd's flags, a process exits after this time unless its repair has begun, as it would without repairs.
 const REPAIR_TIMEOUT_MS: u64 = 30_000;
@@ -25,6 +26,8 @@ const COMPARISON_TIMEOUT_MS: u64 = 5_000;
 const READ_AGAIN_MS: (u64, u64) = (2_000, 60_000);
 /// A founder that refuses to found the cluster waits this long, so that the others hear its reason.
 const REFUSAL_SHOWN_MS: u64 = 2_000;
+/// The status before the first round has ended.
+pub const FIRST_STATUS: &str = "asking the peers";
 
 /// Why a process waits.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -126,7 +129,7 @@ impl Waiting {
             may_ask_for_successor: life.may_ask_for_successor(volume),
             began_ms: now_ms,
             refusal: None,
-            status: "asking the peers".to_owned(),
+            status: FIRST_STATUS.to_owned(),
         })
     }
 
@@ -238,8 +241,10 @@ impl Waiting {
                 self.joining.id = id;
                 self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
             }
-            Ok(Done::Postponed(why)) => self.status = why,
+            // Peers and anonymous clients see these texts, and they may quote a flag.
+            Ok(Done::Postponed(why)) => self.status = redact::message(&why),
             Ok(Done::Refused(why)) => {
+                let why = redact::message(&why);
                 self.joiner.refuse(why.clone());
                 self.status.clone_from(&why);
                 self.refusal = Some((now_ms + REFUSAL_SHOWN_MS, why));

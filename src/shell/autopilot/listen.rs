@@ -152,7 +152,7 @@ fn to_client(wire: &mut dyn Read, shared: &Shared) -> io::Result<Vec<u8>> {
                 .to_owned();
         }
     };
-    let status = lock(&shared.waiting).status().to_owned();
+    let status = crate::redact::message(lock(&shared.waiting).status());
     let (code, body) = match path.as_str() {
         "/livez" => ("200 OK", "ok\n".to_owned()),
         "/metrics" => ("200 OK", METRICS.to_owned() + &shared.files.metrics()),

@@ -110,8 +110,9 @@ impl Archive {
             if path.to_string_lossy().contains("AGE-SECRET-KEY") {
                 return Err("--identity takes the name of a file, not the key itself".to_owned());
             }
-            let file = std::fs::read(path).map_err(|error| error.to_string());
-            let added = file.and_then(|file| archive.identities.add(&file));
+            let file = std::fs::read(path)
+                .map_err(|error| format!("{}: {error}", crate::redact::secret_path(path)))?;
+            let added = archive.identities.add(&file);
             added.map_err(|error| format!("{}: {error}", path.display()))?;
         }
         let catalog = Catalog::list(&mut archive.bucket);
