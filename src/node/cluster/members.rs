@@ -346,6 +346,8 @@ impl Node {
             self.apply_all()?;
         }
         let discarded = self.raft.discard_uncommitted();
+        // The lost members may have committed some of them.
+        self.log.dropped.add(self.raft.take_dropped());
         // The forced entries must not share an index and a term with entries that the lost members may have.
         self.raft.enter_next_term();
         if self.raft.configuration().is_joint() {

@@ -213,9 +213,13 @@ fn force_new_cluster_continues_with_a_single_survivor() {
         for other in (1..=3).filter(|id| *id != survivor) {
             net.isolate(other);
         }
-        net.put(survivor, "k", "never acknowledged");
+        let id = net.put(survivor, "k", "never acknowledged");
         net.run(300);
         force(&mut net, survivor);
+        let saved = net.node(survivor).poll_dropped().unwrap_or_default();
+        let saved: Vec<u64> =
+            saved.iter().map(|it| crate::apply::envelope::id_of(&it.data)).collect();
+        assert_eq!(saved, Vec::from_iter((survivor == leader).then_some(id)));
         assert_eq!(net.fixture(survivor).get("k", 0).as_deref(), Some("acknowledged"));
         let cluster = &net.node(survivor).applier.cluster;
         assert_eq!(cluster.members().map(|member| member.id).collect::<Vec<_>>(), [survivor]);
