@@ -40,11 +40,18 @@ impl Node {
     pub(super) fn may_be_last_second_opinion(&self) -> bool {
         let stores = self.peer_statuses().map(|status| &status.store);
         let independent = stores.filter(|it| it.is_sound() && it.uncompared.is_none()).count();
-        let is_copy = |id| self.status_of(id).is_some_and(|it| it.store.uncompared.is_some());
-        let knows_copy = self.peers().any(|(id, _)| is_copy(id));
         independent < 2
             && self.integrity.received.own.is_none()
-            && (self.needs_store() || (knows_copy && self.applier.applied_index() > 0))
+            && (self.needs_store()
+                || (self.applier.applied_index() > 0 && !self.has_older_members()))
+    }
+
+    /// Whether such a store is set aside even if it equals its successor. A member that is merely down is no reason to
+    /// keep the store of a lagging one.
+    pub(super) fn keeps_second_opinion(&self) -> bool {
+        let is_copy = |id| self.status_of(id).is_some_and(|it| it.store.uncompared.is_some());
+        self.may_be_last_second_opinion()
+            && (self.needs_store() || self.peers().any(|(id, _)| is_copy(id)))
     }
 
     /// Runs once per heartbeat.

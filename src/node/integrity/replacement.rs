@@ -228,7 +228,7 @@ impl Node {
     /// Whether the old store must be kept when the new one is installed, because it may have the last right data.
     pub(crate) fn keeps_replaced_store(&self) -> bool {
         self.chosen_source().is_some()
-            || self.may_be_last_second_opinion()
+            || self.keeps_second_opinion()
             || self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.keeps_old_store)
     }
 

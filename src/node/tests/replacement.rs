@@ -748,13 +748,16 @@ fn lagging_member_keeps_its_store_if_another_one_is_an_uncompared_copy() {
 }
 
 #[test]
-fn lagging_member_raises_an_alarm_if_its_store_contradicts_uncompared_copies() {
-    for value in ["right", "wrong"] {
+fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_only_independent_one() {
+    for (value, is_linked) in [("right", true), ("wrong", true), ("wrong", false)] {
         let (mut net, leader, follower, other) = cluster();
         plant(&mut net, follower, ("k", value), ("k", "right"));
-        link(&mut net, follower);
         net.isolate(follower);
-        net.node(other).note_received_store();
+        // Without a link, the other member does not count as running.
+        if is_linked {
+            link(&mut net, follower);
+            net.node(other).note_received_store();
+        }
         net.run(11_000);
         fill(&mut net, leader, 60);
         checkpoint(&mut net, leader);
