@@ -36,6 +36,14 @@ impl World {
         self.count("starts");
         self.net.silent.remove(&id);
         match life.begin(&self.mounted(id)) {
+            Ok(Begin::Open)
+                if self.params.life.is_some() && life.is_first_start(&self.mounted(id)) =>
+            {
+                match self.begin_first_start(id) {
+                    Ok(()) => self.open(id, &life),
+                    Err(line) => self.exit(id, line),
+                }
+            }
             Ok(Begin::Open) => self.open(id, &life),
             Ok(Begin::Wait(reason)) => {
                 self.note(id, format_args!("waits: {reason:?}"));
@@ -71,7 +79,8 @@ impl World {
         };
         let member = volume.member;
         member.run(node, serving, now_us);
-        let (incarnation, is_retired) = (member.incarnation, member.facts.is_retired);
+        let (incarnation, is_retired) =
+            (member.incarnation, member.facts.is_retired && !member.is_forced);
         let applied = self.process(id).server.node().applier.applied_index();
         let committed = self.process(id).server.node().raft().commit_index().0;
         self.forget_commits(id, committed);
@@ -186,12 +195,14 @@ impl World {
                 self.count("members that ended as they were removed");
                 self.retire(id);
             }
-            End::Failed(line) => {
-                member.last_error = line;
-                let down_us = 1 + self.crashes.around(SUPERVISOR_US);
-                self.plan(self.now_us + down_us, id, Event::Start);
-            }
+            End::Failed(line) => self.exit(id, line),
         }
+    }
+
+    fn exit(&mut self, id: u64, error: String) {
+        self.member(id).last_error = error;
+        let down_us = 1 + self.crashes.around(SUPERVISOR_US);
+        self.plan(self.now_us + down_us, id, Event::Start);
     }
 }
 

@@ -118,6 +118,11 @@ pub struct Member {
     pub restores_latest: bool,
     /// What etcd's flags say: the members, this one's ID, and whether it joins them.
     pub initial: (Cluster, u64, bool),
+    /// Whether the flags include `--force-new-cluster`.
+    pub is_forced: bool,
+    /// Whether the host has lost a volume, and whether it may then start although no peer can tell that.
+    pub is_emptied: bool,
+    pub starts_unnoticed: bool,
     /// Whether nobody wants this host: it runs a copy or a namesake of a member.
     pub is_stray: bool,
     pub has_data: bool,
@@ -206,6 +211,9 @@ impl Member {
                 && params.life.as_ref().is_some_and(|life| life.grows_from_one),
             restores_latest: false,
             initial: (Cluster::restore(CLUSTER, (1..=params.members).map(founder)), id, joins),
+            is_forced: false,
+            is_emptied: false,
+            starts_unnoticed: false,
             is_stray: false,
             has_data: false,
             files: BTreeMap::new(),
@@ -318,6 +326,7 @@ impl Member {
         let repair = self.params.life.as_ref().and_then(|life| life.repair);
         flags.extend(repair.map(|repair| format!("--ringd-repair={repair}")));
         flags.extend(self.params.backs_up.then(|| "--ringd-backup-url=file:///backup".to_owned()));
+        flags.extend(self.is_forced.then(|| "--force-new-cluster".to_owned()));
         if self.size > 0 {
             flags.push(format!("--ringd-cluster-size={}", self.size));
             flags.extend(

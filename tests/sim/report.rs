@@ -137,8 +137,11 @@ impl Report {
         let mut missing: Vec<String> =
             faults.filter(|it| !self.life_faults.contains_key(it)).collect();
         let events = [
+            "changes of members checked",
             "crash loops",
             "crashes at a durable step",
+            "emptied members that were refused",
+            "forced starts",
             "members replaced by hand",
             "members that retired",
             "reads of damaged data again",

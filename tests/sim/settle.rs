@@ -35,6 +35,7 @@ impl World {
             let has_recovered = self.expect_recovery();
             if !self.params.has_model() {
                 self.expect_ledger(has_recovered);
+                self.expect_forced_cluster(has_recovered);
                 return self.now_us;
             }
         }

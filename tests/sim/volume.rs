@@ -153,7 +153,10 @@ impl Volume for Mounted<'_> {
     }
 
     fn remove(&mut self, file: File) -> Result<(), Failure> {
-        self.perform(|member| drop(member.files.remove(&file)))
+        self.perform(|member| {
+            member.files.remove(&file);
+            member.facts.is_retired &= !(file == File::Retired && member.is_forced);
+        })
     }
 
     fn set_aside(&mut self, number: usize) -> Result<(), Failure> {

@@ -6,16 +6,21 @@
 //!   the commit, that log is kept.
 //! - No wrong value is served without an alarm, except within a second of the damage.
 //! - The cluster removes no member that can go on, and none whose disk has no room for a successor.
+//! - The leader proposes no change of members that leaves the running voters in a minority.
 //! - The cluster heals, or says what a person must do.
 
 use std::collections::BTreeSet;
 
 use ringd::internals::life::{Cause, End};
+use ringd::internals::waiting::FIRST_STATUS;
 use ringd::internals::{self, SPLIT_ALARM};
+use ringd::membership::{Change, ProposedChange};
 use ringd::node::Node;
 use ringd::proto::etcdserverpb::AlarmType;
+use ringd::raft::{ConfChange, EntryKind};
 
 use super::ledger::{has_wrong_key, keys_of};
+use super::operator::Task;
 use crate::committed::Check;
 use crate::member::Member;
 use crate::world::World;
@@ -24,6 +29,8 @@ use crate::world::World;
 const RECOVERY_S: u64 = 300;
 /// The cluster has recovered once it has been healthy for this long.
 const HEALTHY_S: u64 = 6;
+/// A leader must know that a member is down if that has had no turn for this long.
+const NOTICED_US: u64 = 5_000_000;
 
 fn is_alarmed(node: &Node) -> bool {
     let alarms = &node.applier.alarms;
@@ -86,11 +93,51 @@ impl World {
             }
         }
         let remaining = member.known_members.len();
+        life.served_us.insert(member.facts.id, self.now_us);
+        self.check_changes(id);
         self.require_that(!is_serving_copy, format_args!("a copy serves on host {id}"));
         for other in removed {
             self.note(id, format_args!("member {other} is removed"));
             self.require(self.check_removal(other, remaining));
         }
+    }
+
+    /// Checks each change of members that the leader on host `id` has appended, unless a person has proposed it.
+    fn check_changes(&mut self, id: u64) {
+        let node = self.members[&id].node().expect("it has a turn");
+        let (raft, life) = (node.raft(), &mut self.life);
+        if !raft.is_leader() {
+            return;
+        }
+        let last = (raft.term().0, raft.last_index().0);
+        let checked = life.checked_changes.insert(id, last).unwrap_or_default();
+        if checked == last {
+            return;
+        }
+        let own = || raft.unapplied().filter(|it| it.term == raft.term());
+        let entry =
+            own().find(|it| it.kind == EntryKind::ConfChange && checked < (it.term.0, it.index.0));
+        let Some(change) = entry
+            .and_then(|it| ProposedChange::decode(&ConfChange::decode(&it.data).ok()?.context))
+        else {
+            return;
+        };
+        let mut voters: BTreeSet<u64> = node.applier.cluster.voters().map(|it| it.id).collect();
+        let is_by_hand = matches!(life.task, Some(Task::Replace { .. }));
+        let changes_voters = match &change.change {
+            Change::Remove(id) => !life.injected.unwanted.contains(id) && voters.remove(id),
+            Change::Promote(id) => !is_by_hand && voters.insert(*id),
+            Change::Add(member) => !member.is_learner && voters.insert(member.id),
+            Change::UpdatePeerUrls { .. } => false,
+        };
+        let runs =
+            |id: &&u64| life.served_us.get(id).is_some_and(|us| self.now_us < us + NOTICED_US);
+        let keeps_majority = voters.iter().filter(runs).count() > voters.len() / 2;
+        self.require_that(
+            keeps_majority || !changes_voters,
+            format_args!("{:?} of host {id} leaves no majority of {voters:?}", change.change),
+        );
+        self.count("changes of members checked");
     }
 
     /// `remaining` is the number of members after the removal.
@@ -220,7 +267,8 @@ impl World {
     }
 
     fn is_need_said(&self) -> bool {
-        self.members.values().any(|member| match (member.node(), &member.waiting) {
+        let mut wanted = self.members.values().filter(|member| !member.is_stray);
+        wanted.any(|member| match (member.node(), &member.waiting) {
             (Some(node), _) => {
                 let refuses =
                     internals::knows_of_fork(node) || node.other_histories().next().is_some();
@@ -229,15 +277,19 @@ impl World {
                     || node.lost_majority().is_some()
                     || !internals::has_store(node)
             }
-            (None, Some(waiting)) => !waiting.1.status().is_empty(),
-            (None, None) => !member.last_error.is_empty() || member.is_kept_down,
+            (None, Some(waiting)) => !["", FIRST_STATUS].contains(&waiting.1.status()),
+            (None, None) => !member.last_error.is_empty(),
         })
     }
 
     /// The writes whose commit no readable record shows, so that no member can raise an alarm for them.
     fn unprovable_writes(&self) -> BTreeSet<u64> {
         let injected = &self.life.injected;
-        &(&injected.forgotten_commits & &self.dropped_writes()) | &injected.only_in_damaged_log
+        // After a passing error, a member that is still there can show what it has committed.
+        let is_gone = |id: &u64| injected.lost.contains(id) || self.life.removed.contains(id);
+        let in_logs = injected.only_in_damaged_log.iter().filter(|(id, _)| is_gone(id));
+        let dropped = &injected.forgotten_commits & &self.dropped_writes();
+        in_logs.flat_map(|(_, writes)| writes).copied().chain(dropped).collect()
     }
 
     /// The last checks of a reckless run.
@@ -251,11 +303,7 @@ impl World {
         }
         self.clients_stop = true;
         self.run_until(self.now_us + 3_000_000);
-        let lost = self.lost_writes();
-        self.require_that(
-            lost.is_empty(),
-            format_args!("no data directory has the writes {lost:?}"),
-        );
+        self.expect_writes_kept();
         let clusters: BTreeSet<u64> = self
             .nodes()
             .filter(|(_, it)| it.is_ready())

@@ -286,7 +286,8 @@ impl World {
         let checkpoint = self.mounted(id).store().map_or(0, |store| store.committed_mark());
         let applied = self.members[&id].facts.applied;
         let writes = self.life.ledger.acknowledged_between(checkpoint, applied);
-        self.life.injected.only_in_damaged_log.extend(writes);
+        let own = self.members[&id].facts.id;
+        self.life.injected.only_in_damaged_log.entry(own).or_default().extend(writes);
         let disk = &mut self.members.get_mut(&id).expect("a member").log_disk;
         match self.disasters.one_in(3) {
             true => disk.move_away(wal::SegmentId(known.segment), is_lasting),
@@ -322,7 +323,9 @@ impl World {
     fn lose_volume(&mut self, id: u64) -> bool {
         self.crash(id);
         self.stop(id);
+        self.expect_writes_kept();
         self.forget_commits(id, 0);
+        let starts_unnoticed = !self.params.has_model() && self.disasters.one_in(4);
         let member = self.members.get_mut(&id).expect("a member");
         self.life.injected.lost.insert(member.facts.id);
         // An empty process of the size 1 cannot be told from a first installation.
@@ -330,8 +333,7 @@ impl World {
         member.wipe();
         (member.has_data, member.files, member.asides) = Default::default();
         (member.known_members, member.cause) = Default::default();
-        // With etcd's flags, the empty machine is of no use until a person has replaced its member.
-        member.is_kept_down |= member.size == 0;
+        (member.is_emptied, member.starts_unnoticed) = (true, starts_unnoticed);
         self.forget_unkept_writes();
         true
     }
@@ -404,6 +406,7 @@ impl World {
         self.life.injected.may_have_forked |= !image.facts.is_known_copy;
         self.crash(id);
         self.stop(id);
+        self.expect_writes_kept();
         match self.disasters.one_in(3) {
             true => self.member(id).load_log(image),
             false => self.member(id).load(image),
@@ -546,6 +549,7 @@ impl World {
             return false;
         }
         let Ok(restored) = self.archive.latest() else { return false };
+        self.expect_writes_kept();
         for id in self.member_ids() {
             self.stop(id);
             self.plan(self.now_us + 1_000_000, id, Event::Start);

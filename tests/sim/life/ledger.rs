@@ -211,7 +211,8 @@ impl World {
         lines.filter_map(|line| number(line.expect("a line of JSON"))).collect()
     }
 
-    /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy.
+    /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy. Call
+    /// [`World::expect_writes_kept`] before the fault, so that this forgets no write that a member has deleted.
     pub(super) fn forget_unkept_writes(&mut self) {
         if self.life.injected.may_be_stopped || self.life.injected.may_have_forked {
             let kept = self.kept_writes();
@@ -219,8 +220,19 @@ impl World {
         }
     }
 
+    pub(super) fn expect_writes_kept(&mut self) {
+        let lost = self.lost_writes();
+        self.require_that(
+            lost.is_empty(),
+            format_args!("no data directory has the writes {lost:?}"),
+        );
+    }
+
     /// The acknowledged writes that no data directory has.
-    pub(super) fn lost_writes(&mut self) -> Vec<u64> {
+    fn lost_writes(&mut self) -> Vec<u64> {
+        if !self.life.ledger.has_writes() {
+            return Vec::new();
+        }
         let stores = self.nodes().filter(|(_, node)| internals::has_store(node));
         let mut kept: BTreeSet<u64> =
             stores.filter_map(|(_, it)| keys_of(&it.applier)).flat_map(|it| it.writes).collect();

@@ -1,10 +1,12 @@
 //! Runs in which data is damaged, lost, copied or rolled back, and in which members are repaired and replaced.
 //!
 //! ```text
-//! faults.rs    what happens to disks, directories and clocks
-//! operator.rs  a person who resizes the cluster, and repairs it by hand
-//! ledger.rs    writes that are followed into every data directory
-//! checks.rs    what must hold at all times, and at the end
+//! faults.rs       what happens to disks, directories and clocks
+//! first_start.rs  empty hosts with etcd's flags
+//! operator.rs     a person who resizes the cluster, and repairs it by hand
+//! forced.rs       a person who forces a new cluster
+//! ledger.rs       writes that are followed into every data directory
+//! checks.rs       what must hold at all times, and at the end
 //! ```
 //!
 //! The seed decides whether a run is *reckless*. A run that is not keeps a majority of sound volumes, and boots only
@@ -13,6 +15,8 @@
 
 mod checks;
 mod faults;
+mod first_start;
+mod forced;
 mod ledger;
 mod operator;
 
@@ -135,8 +139,8 @@ pub struct Injected {
     has_lost_witnesses: bool,
     has_lost_everything: bool,
     has_crash_loop: bool,
-    /// The writes that a member had applied, but not yet checkpointed, when its log was damaged.
-    only_in_damaged_log: BTreeSet<u64>,
+    /// For each member, the writes that it had applied, but not yet checkpointed, when its log was damaged.
+    only_in_damaged_log: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes whose commit the acknowledging host has forgotten, because of a crash, a rollback or a lost volume.
     forgotten_commits: BTreeSet<u64>,
     /// The members that the operator has removed.
@@ -148,6 +152,8 @@ pub struct LifeState {
     injected: Injected,
     pub ledger: Ledger,
     task: Option<Task>,
+    /// Whether a person has given up the cluster, and does nothing but force a new one.
+    is_given_up: bool,
     /// The number of members that the operator wants.
     size: usize,
     /// The latest snapshot of each host's volume.
@@ -156,6 +162,10 @@ pub struct LifeState {
     pub shelved: Vec<Image>,
     /// The removals that were checked.
     removed: BTreeSet<u64>,
+    /// The time of the last turn of each member.
+    served_us: BTreeMap<u64, u64>,
+    /// For each host, the term and the index up to which its own changes of members were checked.
+    checked_changes: BTreeMap<u64, (u64, u64)>,
     /// For each host and member: the stored token of that member, and the applied index at which it was first seen.
     tokens: BTreeMap<(u64, u64), (u64, u64)>,
 }

@@ -60,6 +60,9 @@ impl World {
     }
 
     pub(super) fn operate(&mut self) {
+        if self.life.is_given_up {
+            return;
+        }
         match self.life.task.clone() {
             Some(Task::Command(resize)) => self.continue_resize(resize, true),
             Some(Task::Flags(mut hosts)) => match hosts.pop() {
@@ -131,6 +134,7 @@ impl World {
             if let Some(leaving) =
                 voters.min_by_key(|id| *id == own).filter(|_| cluster.voters().count() > 1)
             {
+                self.life.injected.unwanted.insert(leaving);
                 let _ =
                     self.process(leader).server.node_mut().propose_change(Change::Remove(leaving));
                 return self.wake_member(leader);

@@ -1,0 +1,105 @@
+//! The end of some reckless runs: a person gives up the cluster, and starts one member with `--force-new-cluster`.
+
+use std::collections::BTreeSet;
+
+use ringd::autopilot::Response;
+use ringd::internals::life::Life;
+use ringd::internals::serving::{allow_force, round_before_force};
+use ringd::proto::etcdserverpb::AlarmType;
+
+use super::ledger::keys_of;
+use crate::member::Member;
+use crate::world::{Event, World};
+
+impl World {
+    /// The forced member must serve alone with all its writes, also if its first forced start is interrupted, and must keep
+    /// them when the old members come back.
+    pub fn expect_forced_cluster(&mut self, has_recovered: bool) {
+        let is_usable = |it: &&Member| {
+            let has_keys = |node: &ringd::node::Node| {
+                ringd::internals::has_store(node) && node.applier.applied_index() > 0
+            };
+            !it.is_stray && !it.has_had_damage() && it.node().is_some_and(has_keys)
+        };
+        let usable: Vec<u64> = self.members.values().filter(is_usable).map(|it| it.id).collect();
+        if usable.is_empty() || !self.disasters.one_in(3) {
+            return;
+        }
+        let id = self.disasters.pick(&usable);
+        let writes = self.writes_of(id).expect("it runs");
+        self.stop(id);
+        self.member(id).is_forced = true;
+        if has_recovered && self.life.size >= 3 && !self.life.injected.may_have_forked {
+            self.expect_force_refused(id);
+        }
+        let injected = &mut self.life.injected;
+        (injected.may_have_forked, injected.may_be_stopped) = (true, true);
+        let known = self.members.values().flat_map(|it| &it.known_members);
+        injected.unwanted.extend(known.map(|(id, _)| *id));
+        self.life.is_given_up = true;
+        let others: Vec<u64> = self.member_ids().into_iter().filter(|it| *it != id).collect();
+        for other in &others {
+            self.stop(*other);
+            self.member(*other).is_kept_down = true;
+        }
+
+        // `World::open` fails if the member then runs although its directory says that it has retired.
+        self.member(id).steps_until_crash = Some(1 + self.disasters.below(14));
+        let interrupted_us = self.disasters.pick(&[1, 5_000, 300_000]);
+        self.restart_for(id, interrupted_us);
+        (self.member(id).is_forced, self.member(id).steps_until_crash) = (false, None);
+        self.restart_for(id, 1_000_000);
+        self.member(id).is_forced = true;
+        self.restart_for(id, 1);
+        self.run_until_passed(20_000_000, |world| {
+            let node = world.members[&id].node().filter(|node| node.is_ready());
+            let is_alone = node.is_some_and(|node| node.applier.cluster.members().len() == 1);
+            is_alone.then_some(()).ok_or(format!("the forced member {id} does not serve alone"))
+        });
+        self.run_until(self.now_us + 1_000_000);
+        self.member(id).is_forced = false;
+        // A forced start saves the writes whose commit its log does not record.
+        let forced = self.writes_of(id).expect("it serves");
+        let lost = &(&writes - &forced) - &self.dropped_writes();
+        self.require_that(lost.is_empty(), format_args!("the forced start has lost {lost:?}"));
+
+        for other in others {
+            self.member(other).is_kept_down = false;
+            self.plan(self.now_us + 1, other, Event::Start);
+        }
+        self.run_until(self.now_us + 10_000_000);
+        let node = self.members.get(&id).and_then(Member::node);
+        let serves =
+            node.is_some_and(|it| it.is_ready() || it.applier.alarms.active(AlarmType::Corrupt));
+        let is_kept = serves && self.writes_of(id).is_some_and(|now| now.is_superset(&forced));
+        self.require_that(
+            is_kept,
+            format_args!("the old members have harmed the forced member {id}"),
+        );
+        self.count("forced starts");
+    }
+
+    fn writes_of(&self, id: u64) -> Option<BTreeSet<u64>> {
+        Some(keys_of(&self.members[&id].node()?.applier)?.writes)
+    }
+
+    fn restart_for(&mut self, id: u64, us: u64) {
+        self.stop(id);
+        self.member(id).cause = None;
+        self.note(id, "is started by hand");
+        self.start(id);
+        self.run_until(self.now_us + us);
+    }
+
+    /// A self-managed member must refuse the flag while the others are a majority.
+    fn expect_force_refused(&mut self, id: u64) {
+        let life = Life::new(self.member(id).begin_process(), None);
+        let Some(round) = round_before_force(&life, &self.mounted(id)) else { return };
+        let responses: Vec<Response> = (self.member_ids().into_iter())
+            .filter_map(|other| Some((other, self.ask(other, round.clone())?)))
+            .map(|(other, report)| Response { address: other.to_string(), report: Ok(report) })
+            .collect();
+        let is_refused = allow_force(&self.mounted(id), &responses).is_err();
+        self.require_that(is_refused, "--force-new-cluster is allowed beside a majority");
+    }
+}
