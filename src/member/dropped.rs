@@ -21,8 +21,8 @@ pub(super) fn append(old: &[u8], entries: &[Entry]) -> Vec<u8> {
         tracing::warn!(
             writes = lines.len() - old_count,
             file = "member/ringd/dropped",
-            "saving writes that a new leader has dropped; no client was told that they succeeded, unless a \
-             data directory was copied or rolled back"
+            "saving writes that a new leader has dropped; no client was told that they succeeded, unless the \
+             cluster was forced, or a data directory was copied or rolled back"
         );
     }
     let mut bytes: usize = lines.iter().map(|line| line.len() + 1).sum();
