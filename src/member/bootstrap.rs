@@ -63,7 +63,8 @@ fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
         Some(member) if !member.client_urls.is_empty() => Err(format!(
             "member {id:x} has already been bootstrapped: the cluster knows it as {:?}, and its data \
              directory is empty; remove it from the cluster, add it again, and start it with \
-             --initial-cluster-state=existing",
+             --initial-cluster-state=existing; if most members have lost their data, restore a backup, or \
+             start a remaining one with --force-new-cluster",
             member.name
         )),
         _ => Ok(()),

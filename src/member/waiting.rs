@@ -26,8 +26,6 @@ const COMPARISON_TIMEOUT_MS: u64 = 5_000;
 const READ_AGAIN_MS: (u64, u64) = (2_000, 60_000);
 /// A founder that refuses to found the cluster waits this long, so that the others hear its reason.
 const REFUSAL_SHOWN_MS: u64 = 2_000;
-/// The status before the first round has ended.
-pub const FIRST_STATUS: &str = "asking the peers";
 
 /// Why a process waits.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -129,7 +127,7 @@ impl Waiting {
             may_ask_for_successor: life.may_ask_for_successor(volume),
             began_ms: now_ms,
             refusal: None,
-            status: FIRST_STATUS.to_owned(),
+            status: "asking the peers".to_owned(),
         })
     }
 

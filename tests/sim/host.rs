@@ -79,6 +79,7 @@ impl World {
         };
         let member = volume.member;
         member.run(node, serving, now_us);
+        member.last_error.clear();
         let (incarnation, is_retired) =
             (member.incarnation, member.facts.is_retired && !member.is_forced);
         let applied = self.process(id).server.node().applier.applied_index();

@@ -12,7 +12,6 @@
 use std::collections::BTreeSet;
 
 use ringd::internals::life::{Cause, End};
-use ringd::internals::waiting::FIRST_STATUS;
 use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{Change, ProposedChange};
 use ringd::node::Node;
@@ -31,6 +30,21 @@ const RECOVERY_S: u64 = 300;
 const HEALTHY_S: u64 = 6;
 /// A leader must know that a member is down if that has had no turn for this long.
 const NOTICED_US: u64 = 5_000_000;
+
+/// A message with one of these tells a person what to do.
+const REMEDIES: [&str; 7] = [
+    "restore a backup",
+    "make room",
+    "replace it with",
+    "remove the member, and add it again",
+    "give --ringd-restore-backup",
+    "its own --name",
+    "waiting for exactly",
+];
+
+fn has_remedy(message: &str) -> bool {
+    REMEDIES.iter().any(|remedy| message.contains(remedy))
+}
 
 fn is_alarmed(node: &Node) -> bool {
     let alarms = &node.applier.alarms;
@@ -277,8 +291,8 @@ impl World {
                     || node.lost_majority().is_some()
                     || !internals::has_store(node)
             }
-            (None, Some(waiting)) => !["", FIRST_STATUS].contains(&waiting.1.status()),
-            (None, None) => !member.last_error.is_empty(),
+            (None, Some(waiting)) => has_remedy(waiting.1.status()),
+            (None, None) => has_remedy(&member.last_error),
         })
     }
 

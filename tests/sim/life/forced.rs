@@ -76,6 +76,7 @@ impl World {
             is_kept,
             format_args!("the old members have harmed the forced member {id}"),
         );
+        self.expect_writes_kept();
         self.count("forced starts");
     }
 
