@@ -6,11 +6,12 @@
 //! - Keys, tokens and credentials in URLs have a recognisable form. [`message`] removes them, and every log line and every
 //!   error of a command passes through it.
 //! - Passwords can look like anything, so their position identifies them: [`secret_path`], [`usage_error`] and
-//!   [`command_line`].
+//!   [`command_line`]. [`lacks_value`] and [`note_login`] cover those that a parser would tear apart.
 
 use std::ffi::OsStr;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::{Mutex, PoisonError};
 
 pub(crate) const HIDDEN: &str = "[hidden]";
 /// The options of the server and of all commands whose value contains a password or a token.
@@ -25,37 +26,50 @@ const PASSWORD_OPTIONS: [&str; 8] = [
     "user",
 ];
 /// The options that name a file with a secret of no particular form.
-const SECRET_FILE_OPTIONS: [&str; 3] =
-    ["auth-token", "ringd-join-secret-file", "ringd-root-password-file"];
-const FILE_EXTENSIONS: [&str; 7] = ["json", "key", "password", "pem", "pub", "secret", "txt"];
+const SECRET_FILE_OPTIONS: [&str; 5] = [
+    "auth-token",
+    "identity",
+    "ringd-backup-identity-file",
+    "ringd-join-secret-file",
+    "ringd-root-password-file",
+];
+const FILE_EXTENSIONS: [&str; 8] =
+    ["age", "json", "key", "password", "pem", "pub", "secret", "txt"];
 /// Length of 24 random bytes in Base64. Shorter text cannot be told from a name.
 const RANDOM_CHARS_MIN: usize = 32;
+/// No word of a path is this long.
+const RUN_CHARS_MIN: usize = 16;
 /// Length of `{"alg":"HS256"}` in Base64.
 const JWT_HEADER_CHARS_MIN: usize = 20;
 /// A dump of a key has 15 bytes in each line, and a MAC address has 6.
 const DUMP_BYTES_MIN: usize = 10;
 /// After this many secrets of one form, the rest of a text is hidden. Each search may read all of it.
 const SECRETS_MAX: usize = 32;
-const PORT_CHARS_MAX: usize = 5;
+/// The shortest private key has 96 hexadecimal digits, and a SHA-256 in a name has 64.
+const HEX_CHARS_MIN: usize = 96;
+const LOGIN_SEPARATORS: [char; 4] = [',', '\'', '"', ' '];
+/// A shorter piece of a password would match ordinary text.
+const PIECE_CHARS_MIN: usize = 4;
+
+static LOGIN_PIECES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// Finds the first secret of one form in a text.
 type Find = fn(&str) -> Option<Range<usize>>;
 
 /// Each form of secret, and the text that replaces it.
-const FORMS: [(Find, &str); 8] = [
+const FORMS: [(Find, &str); 7] = [
     (find_pem, "[hidden: the content of a PEM file]"),
     (find_age_key, "[hidden: a secret key]"),
     (find_jwt, "[hidden: a token]"),
     (find_dump, "[hidden: it looks like a key]"),
     (find_password_option, HIDDEN),
     (find_url_credentials, HIDDEN),
-    (find_split_credentials, HIDDEN),
     (find_random, "[hidden: it looks like a key]"),
 ];
 
 /// Replaces everything in `text` that has the form of a secret. Line breaks may be real, escaped, or turned into spaces.
 pub(crate) fn message(text: &str) -> String {
-    FORMS.iter().fold(text.to_owned(), |text, (find, replacement)| {
+    let text = FORMS.iter().fold(text.to_owned(), |text, (find, replacement)| {
         let (mut out, mut rest) = (String::new(), text.as_str());
         for _ in 0..SECRETS_MAX {
             let Some(secret) = find(rest) else { return out + rest };
@@ -63,7 +77,9 @@ pub(crate) fn message(text: &str) -> String {
             rest = &rest[secret.end..];
         }
         out + HIDDEN
-    })
+    });
+    let pieces = LOGIN_PIECES.lock().unwrap_or_else(PoisonError::into_inner);
+    pieces.iter().fold(text, |text, piece| text.replace(piece, HIDDEN))
 }
 
 fn find_pem(text: &str) -> Option<Range<usize>> {
@@ -109,17 +125,29 @@ fn find_dump(text: &str) -> Option<Range<usize>> {
 
 /// Finds the value of a password option that was taken for something else, as after an option whose value is missing.
 fn find_password_option(text: &str) -> Option<Range<usize>> {
-    let is_value = |at: &usize| text[*at..].starts_with(|it: char| !" \n\"'[".contains(it));
+    let is_value = |at: &usize| {
+        text[*at..].starts_with(|it: char| !it.is_whitespace()) && !text[*at..].starts_with(HIDDEN)
+    };
     let follows_name = |at: &usize| {
         let (name, sign) = text[..*at].split_at(at - 1);
-        // A colon also follows these words in ordinary messages, but then a space follows it.
-        name.ends_with("password")
-            || (sign == "="
-                && name.strip_suffix("user").is_some_and(|it| it.ends_with(['-', '–', '—'])))
+        let ends_with = |option: &&str| {
+            name.strip_suffix(option).is_some_and(|it| it.ends_with(['-', '–', '—', ' ']))
+        };
+        match sign {
+            "=" => PASSWORD_OPTIONS.iter().any(ends_with),
+            // A configuration file lacks a space.
+            _ => {
+                ["password", "discovery-user", "password-file", "secret-file"].iter().any(ends_with)
+            }
+        }
     };
     let mut starts = text.match_indices(['=', ':']).map(|(at, _)| at + 1);
     let start = starts.find(|at| follows_name(at) && is_value(at))?;
-    Some(start..end_of_value(text, start))
+    // The password itself may have any of the characters that end a value.
+    let rest = &text[start..];
+    let end =
+        rest.rfind(if text[..start].contains('"') { "\"" } else { ": " }).unwrap_or(rest.len());
+    Some(start..start + end)
 }
 
 /// Finds what precedes the `@` in `SCHEME://NAME:PASSWORD@HOST`, `SCHEME://TOKEN@HOST` or `NAME:PASSWORD@HOST:PORT`.
@@ -136,29 +164,6 @@ fn find_url_credentials(text: &str) -> Option<Range<usize>> {
     })
 }
 
-/// Finds the credentials of a URL whose password has a comma, a quote or a space. A list is split at commas, so the
-/// message may have only `http://NAME:PASS`.
-fn find_split_credentials(text: &str) -> Option<Range<usize>> {
-    text.match_indices("://").find_map(|(at, mark)| {
-        let start = at + mark.len();
-        let value = text[start..].split(['"', '/']).next()?;
-        let (name, rest) = value.split_once(':')?;
-        let first = rest.split([' ', ',', '\'']).next()?;
-        let is_name = name.chars().all(|it| it.is_alphanumeric() || "-_.".contains(it));
-        if !is_name || !["http", "https"].iter().any(|scheme| text[..at].ends_with(scheme)) {
-            return None;
-        }
-        let after_port = first.trim_start_matches(|it: char| it.is_ascii_digit());
-        let is_port = (1..=PORT_CHARS_MAX).contains(&(first.len() - after_port.len()))
-            && !after_port.starts_with(char::is_alphanumeric);
-        match value.rfind('@') {
-            Some(end) if !is_port || !value[..end].contains(' ') => Some(start..start + end),
-            _ if is_port || first.trim_end_matches(':').len() <= PORT_CHARS_MAX => None,
-            _ => Some(start + name.len() + 1..start + name.len() + 1 + first.len()),
-        }
-    })
-}
-
 /// Finds a key without its markers, or a token. The rest of the value goes with it, since its last line may be short.
 fn find_random(text: &str) -> Option<Range<usize>> {
     let is_random = |word: &Range<usize>| {
@@ -167,13 +172,20 @@ fn find_random(text: &str) -> Option<Range<usize>> {
         let [upper, lower, digits] =
             [u8::is_ascii_uppercase, u8::is_ascii_lowercase, u8::is_ascii_digit].map(count);
         // Two fifths of random Base64 are capitals, far more than in paths and names. Constants have no small letters.
-        let is_base64 = upper * 5 >= word.len() && lower * 10 >= word.len();
+        // In a path with many capitals, they begin its words or make them up.
+        let is_mixed = word
+            .windows(2)
+            .any(|it| it[0].is_ascii_lowercase() && it[1].is_ascii_uppercase())
+            || word.split(|byte| !byte.is_ascii_alphanumeric()).any(|it| it.len() >= RUN_CHARS_MIN);
+        let is_base64 = upper * 5 >= word.len() && lower * 10 >= word.len() && is_mixed;
+        let is_hex =
+            word.split(|byte| !byte.is_ascii_hexdigit()).any(|it| it.len() >= HEX_CHARS_MIN);
         let is_bech32 = lower == 0
             && count(u8::is_ascii_hexdigit) < upper + digits
             && word
                 .split(|byte| !byte.is_ascii_alphanumeric())
                 .any(|it| it.len() >= RANDOM_CHARS_MIN);
-        word.len() >= RANDOM_CHARS_MIN && digits > 0 && (is_base64 || is_bech32)
+        word.len() >= RANDOM_CHARS_MIN && digits > 0 && (is_base64 || is_bech32 || is_hex)
     };
     let word =
         words(text, |it| it.is_ascii_alphanumeric() || "+/-_".contains(it)).find(is_random)?;
@@ -223,7 +235,8 @@ pub(crate) fn usage_error(error: &str, args: &[impl AsRef<OsStr>]) -> String {
     let mut error = error.to_owned();
     for (at, arg) in args.iter().enumerate() {
         let Some((name, rest)) = option(arg) else { continue };
-        if !PASSWORD_OPTIONS.contains(&name) && !SECRET_FILE_OPTIONS.contains(&name) {
+        let name = if name == "i" { "identity" } else { name };
+        if !is_secret(name) {
             continue;
         }
         if !rest.is_empty() && !rest.starts_with('=') {
@@ -231,10 +244,17 @@ pub(crate) fn usage_error(error: &str, args: &[impl AsRef<OsStr>]) -> String {
             let rest = rest.split('=').next().unwrap_or(rest);
             error = error.replace(&format!("-{name}{rest}"), &format!("-{name} {HIDDEN}"));
         }
-        // With a single dash, the name is taken for short options, and the value for a command.
-        if let Some(value) = args.get(at + 1).filter(|_| rest.is_empty() && !arg.starts_with("--"))
-        {
-            error = error.replace(&format!("{value:?}"), HIDDEN);
+        // The value is taken for something else if the option has a single dash, or follows one that lacks its value.
+        let value = args.get(at + 1).filter(|it| rest.is_empty() && !it.starts_with("--"));
+        if let Some(value) = value {
+            let hidden = format!("[hidden: the value of --{name}]");
+            error = error
+                .replace(&format!("{value:?}"), &hidden)
+                .replace(&format!("'{value}'"), &hidden);
+        } else if rest.len() > 1 && rest.starts_with('=') {
+            let hidden = format!("--{name}={HIDDEN}");
+            error =
+                error.replace(&format!("{arg:?}"), &hidden).replace(&format!("'{arg}'"), &hidden);
         }
         let after_value = args.get(at + if rest.is_empty() { 2 } else { 1 });
         if let Some(word) = after_value.filter(|word| !word.starts_with("--")) {
@@ -246,19 +266,71 @@ pub(crate) fn usage_error(error: &str, args: &[impl AsRef<OsStr>]) -> String {
     message(&error)
 }
 
-/// A valid command line without its passwords.
+/// A valid command line without its passwords, and without secrets that stand in place of files that nobody has read yet.
 pub(crate) fn command_line(args: &[String]) -> Vec<String> {
-    let mut is_password = false;
-    let redact = |arg: &String| match option(arg) {
-        _ if std::mem::take(&mut is_password) => HIDDEN.to_owned(),
-        Some((name, "")) if PASSWORD_OPTIONS.contains(&name) => {
-            is_password = true;
+    let shown = |name: &str, value: &str| match name {
+        _ if PASSWORD_OPTIONS.contains(&name) => HIDDEN.to_owned(),
+        "auth-token" => message(value),
+        _ => message(&secret_path(Path::new(value))),
+    };
+    let mut before = None;
+    let redact = |arg: &String| match (before.take(), option(arg).filter(|it| is_secret(it.0))) {
+        (Some(name), _) => shown(name, arg),
+        (None, Some((name, ""))) => {
+            before = SECRET_FILE_OPTIONS.into_iter().chain(PASSWORD_OPTIONS).find(|it| *it == name);
             arg.clone()
         }
-        Some((name, _)) if PASSWORD_OPTIONS.contains(&name) => format!("--{name}={HIDDEN}"),
-        _ => message(arg),
+        (None, Some((name, rest))) => {
+            format!("--{name}={}", shown(name, rest.trim_start_matches('=')))
+        }
+        (None, None) => message(arg),
     };
     args.iter().map(redact).collect()
+}
+
+fn is_secret(name: &str) -> bool {
+    PASSWORD_OPTIONS.contains(&name) || SECRET_FILE_OPTIONS.contains(&name)
+}
+
+/// Whether the option `name` has taken a secret option for its `value`, as in `--name $EMPTY --password x`. A parser must
+/// refuse that, because later messages would quote the secret.
+pub(crate) fn lacks_value(name: &str, value: &str) -> bool {
+    let is_option = |(other, rest): (&str, &str)| {
+        is_secret(other) && (rest.is_empty() || rest.starts_with('='))
+    };
+    !PASSWORD_OPTIONS.contains(&name) && option(value).is_some_and(is_option)
+}
+
+/// Makes [`message`] hide the pieces of the password in `NAME:PASSWORD@HOST`, if it has a comma, a quote or a space. Parsers
+/// split it there, and the pieces have no recognisable form. Call it for each argument and setting.
+pub(crate) fn note_login(value: impl AsRef<OsStr>) {
+    let value = value.as_ref().to_string_lossy();
+    let mut known = LOGIN_PIECES.lock().unwrap_or_else(PoisonError::into_inner);
+    for password in
+        value.split("://").filter_map(password_in).filter(|it| it.contains(LOGIN_SEPARATORS))
+    {
+        let long = password.split(LOGIN_SEPARATORS);
+        let short = password.split(|it: char| !it.is_alphanumeric());
+        let pieces =
+            long.chain(short).filter(|it| it.len() >= PIECE_CHARS_MIN && !HIDDEN.contains(it));
+        let room = SECRETS_MAX.saturating_sub(known.len());
+        let new: Vec<String> =
+            pieces.map(str::to_owned).filter(|it| !known.contains(it)).take(room).collect();
+        known.extend(new);
+    }
+}
+
+/// The password in a text between two `://`.
+fn password_in(part: &str) -> Option<&str> {
+    // In `--initial-cluster`, a member's name may have an `@`.
+    let is_host =
+        |at: &usize| !part[*at..].split([',', '?', ';']).next().is_some_and(|it| it.contains('='));
+    let at = part.rmatch_indices('@').map(|(at, _)| at).find(is_host)?;
+    let (name, password) = part[..at].split_once(':')?;
+    let is_path = name.contains(['/', '?', ' ', '"'])
+        || part[..at].contains("unix:")
+        || part[..at].contains("unixs:");
+    (!is_path).then_some(password)
 }
 
 /// Splits `--NAME…` into the name and what follows it.
@@ -287,9 +359,6 @@ mod tests {
             ("# a\nAGE-SECRET-KEY-1AB!CD: gone", "# a\n[hidden: a secret key]: gone"),
             ("a=http://a:1,b=http://me:p/w@d@b:1 x", "a=http://a:1,b=http://[hidden]@b:1 x"),
             ("endpoint \"me:pw@b:1\"", "endpoint \"[hidden]@b:1\""),
-            ("\"http://me:p, w'd@b:1\" x", "\"http://[hidden]@b:1\" x"),
-            ("\"http://me:12,wd@b:1\" x", "\"http://[hidden]@b:1\" x"),
-            ("\"http://me:hunter2\" x", "\"http://me:[hidden]\" x"),
             ("open --user=me:pw: gone", "open --user=[hidden]: gone"),
             ("\"info discovery-password:pw\" x", "\"info discovery-password:[hidden]\" x"),
             (
@@ -316,6 +385,8 @@ mod tests {
             "http://a:2379;http://b:2379: refused, says jo@example.com",
             "http://a:1 or http://[::1]:2379, http://HOST:PORT, http://a:23x9",
             "invalid user ID or password: give --user=",
+            "/mnt/BACKUP-2026-12-29T03-00-00Z/etcd/db, /etc/ssl/ETCD-PROD-EU-WEST-1/Server-Key-2026.pem",
+            "http://127.0.0.1:${PORT}, /etc/etcd/password:x.yml",
             "age1n59p6vssczz56agze72y3h9c6w8qsuhnvy40jaqvf9xxj3xkjassqknzpy",
             "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855",
         ] {
@@ -327,6 +398,21 @@ mod tests {
     fn text_with_very_many_secrets_is_cut() {
         for unit in ["age-secret-key-'", "-----BEGIN'", "a://b:c@d:1 "] {
             assert!(message(&unit.repeat(50_000)).len() < 2_000, "{unit}");
+        }
+    }
+
+    #[test]
+    fn pieces_of_a_password_in_a_url_are_hidden_wherever_they_appear() {
+        note_login("http://a:1,https://me:walnut,gir$affe 7@b:1");
+        assert_eq!(message("\"me:walnut\", then gir$affe"), "\"me:[hidden]\", then [hidden]");
+        for urls in [
+            "m1@a=http://a:2380,second@a=http://b:1",
+            "a=unix:/run/a,second@b",
+            "file:///a:b second@c",
+            "http://me:second@b:1",
+        ] {
+            note_login(urls);
+            assert_eq!(message("2380, second"), "2380, second", "{urls}");
         }
     }
 
@@ -347,6 +433,7 @@ mod tests {
             text in "(-----BEGIN|-----END|AGE-SECRET-KEY-|://|http://|--user|password|[@:\"' ,=ßİ—]|[a-zA-Z0-9]{1,40}){0,12}"
         ) {
             usage_error(&text, &text.split(' ').collect::<Vec<_>>());
+            password_in(&text);
         }
     }
 }

@@ -326,7 +326,14 @@ fn wrongly_quoted_password_is_not_shown() {
             "ctl CTL -user root:{} get a",
             "ctl CTL —user=root:{} get a",
             "ctl CTL --cacert --user=root:{} get a",
+            "ctl --endpoints --user root:{} get a",
+            "ctl CTL lease revoke --key --password {}",
+            "SERVER --initial-cluster --discovery-password={}",
+            "ctl CTL --cacert --auth-jwt-token={} get a",
             "SERVER --snapshot-count --discovery-password={}",
+            "SERVER --snapshot-count --ringd-root-password-file={}",
+            "SERVER --name --discovery-password {}",
+            "backup verify file:///nowhere -i first {}",
             "ctl CTL user add alice --new-user-password first {}",
             "console CTL --user=root --password= {}",
             "bench put --endpoints=STAND-IN --user root: {}",
@@ -362,7 +369,9 @@ fn wrongly_quoted_password_is_not_shown() {
 #[test]
 fn credentials_in_urls_are_not_shown() {
     let mut lab = Lab::new();
-    for password in ["walnutgiraffe7", "q3Zr8vKx1/LmN0pTw7yBg=="] {
+    for password in
+        ["walnutgiraffe7", "q3Zr8vKx1/LmN0pTw7yBg==", "12,walnutgiraffe7 'x@copperlantern,y"]
+    {
         for line in [
             "SERVER --advertise-client-urls=http://root:{}@STAND-IN",
             "SERVER --initial-cluster=default=http://root:{}@STAND-IN",
@@ -370,22 +379,12 @@ fn credentials_in_urls_are_not_shown() {
             "SERVER --ringd-backup-url=s3://id:{}@bucket?endpoint=http://STAND-IN",
             "ctl --endpoints=http://root:{}@STAND-IN get a",
             "ETCDCTL_ENDPOINTS=root:{}@STAND-IN ctl endpoint health",
+            "ctl CTL make-mirror http://root:{}@STAND-IN",
             "bench put --endpoints=https://root:{}@STAND-IN",
             "backup list s3://bucket?endpoint=http://STAND-IN&secret_access_key={}",
         ] {
             lab.check(line, password, password);
         }
-    }
-    lab.finish();
-}
-
-#[test]
-fn password_with_a_separator_in_a_url_is_not_shown() {
-    let mut lab = Lab::new();
-    for separator in [",", "'", " "] {
-        let password = format!("walnutgiraffe7{separator}copperlantern");
-        lab.check("SERVER --advertise-client-urls=http://root:{}@STAND-IN", &password, &password);
-        lab.check("ctl --endpoints=http://root:{}@STAND-IN get a", &password, &password);
     }
     lab.finish();
 }
@@ -456,7 +455,9 @@ fn credentials_of_object_stores_are_not_shown() {
 #[test]
 fn debug_pages_do_not_show_passwords_of_the_command_line() {
     let mut lab = Lab::new();
-    let server = lab.start("SERVER --discovery-user=root:{} --discovery-password {}", PASSWORDS[0]);
+    let flags = "--discovery-user=root:{} --discovery-password {} --ringd-backup-identity-file {}";
+    let url = format!("--ringd-backup-url=file://{}/backup", lab.dir.path().display());
+    let server = lab.start(&format!("SERVER {url} {flags}"), PASSWORDS[0]);
     server.read_until(&LAST_LINES);
     for page in ["/debug/vars", "/debug/pprof/cmdline"] {
         let mut stream = UnixStream::connect(lab.dir.path().join("client.sock")).expect("a server");

@@ -37,7 +37,7 @@ impl Endpoint {
         let (host, port) = place.rsplit_once(':').ok_or_else(form)?;
         let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         // Without brackets, the last group of an IPv6 address would be taken for the port.
-        if bare.is_none() && host.contains(':') {
+        if (bare.is_none() && host.contains(':')) || host.contains('@') {
             return Err(form());
         }
         let host = match bare.unwrap_or(host) {

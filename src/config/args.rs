@@ -63,6 +63,7 @@ pub fn read(
             arg.into_string().map_err(|_| err(format!("argument {number} is not UTF-8")))
         })
         .collect::<Result<Vec<_>, _>>()?;
+    args.iter().for_each(redact::note_login);
     let read = settings.read_args(args.clone());
     if !read.map_err(|error| err(redact::usage_error(&error.0, &args)))? {
         return Ok(Action::Help);
@@ -141,7 +142,8 @@ impl Settings {
                 // As in Go, a boolean never takes the next argument: `--flag false` is an error.
                 None if spelling.kind(at) == Kind::Bool => "true".to_owned(),
                 None => {
-                    args.next().ok_or_else(|| err(format!("flag needs an argument: -{name}")))?
+                    let value = args.next().filter(|value| !redact::lacks_value(name, value));
+                    value.ok_or_else(|| err(format!("flag needs an argument: -{name}")))?
                 }
             };
             self.set(at, spelling, Source::Flag(name.to_owned()), text)?;
@@ -193,6 +195,7 @@ impl Settings {
         source: Source,
         text: String,
     ) -> Result<(), UsageError> {
+        redact::note_login(&text);
         let value = spelling.kind(at).read(&text).map_err(|rule| invalid(&source, &text, &rule))?;
         match spelling {
             Spelling::Current => {}

@@ -174,6 +174,21 @@ pub fn parse(
 /// What was parsed, or the help text that was asked for.
 type OrHelp<T> = Result<Result<T, String>, Failure>;
 
+/// Finds an option that has taken one of the secret options in `args` for its value.
+fn option_without_value(matches: &ArgMatches, args: &[OsString]) -> Option<String> {
+    let found = matches.ids().find_map(|id| {
+        let name = id.as_str().replace('_', "-");
+        let mut values = matches.try_get_raw(id.as_str()).ok()??;
+        let is_taken = |value: &std::ffi::OsStr| {
+            args.iter().any(|arg| arg == value)
+                && redact::lacks_value(&name, &value.to_string_lossy())
+        };
+        let lacks_value = values.any(is_taken);
+        lacks_value.then_some(name)
+    });
+    found.or_else(|| option_without_value(matches.subcommand()?.1, args))
+}
+
 /// Returns the matches, the arguments including those from variables, and warnings about the variables.
 fn read(
     name: &str,
@@ -181,19 +196,25 @@ fn read(
     args: Vec<OsString>,
     env: &[(OsString, OsString)],
 ) -> OrHelp<(ArgMatches, Vec<OsString>, Vec<String>)> {
+    args.iter().for_each(redact::note_login);
     let given = args.clone();
     let redacted =
         |failure: Failure| Failure { text: redact::usage_error(&failure.text, &given), ..failure };
-    let args = cobra::prepare(command, args)?;
+    let args = cobra::prepare(command, args).map_err(redacted)?;
     // Parse twice: the first pass shows which options the command line sets, to detect conflicts with variables.
     let first = match cobra::matches(name, command, &args).map_err(redacted)? {
         Read::Matches(matches) => matches,
         Read::Help(text) => return Ok(Err(text)),
     };
+    let options: Vec<_> = given.iter().take_while(|arg| *arg != "--").cloned().collect();
+    if let Some(name) = option_without_value(&first, &options) {
+        return Err(Failure::error(format!("flag needs an argument: --{name}")));
+    }
     // The environment comes first, as if it had been written in front of the command line.
     let (from_env, warnings) = global::from_environment(command, &first, env)?;
+    from_env.iter().for_each(redact::note_login);
     let all = [from_env, args].concat();
-    Ok(match cobra::matches(name, command, &all)? {
+    Ok(match cobra::matches(name, command, &all).map_err(redacted)? {
         Read::Matches(matches) => Ok((matches, all, warnings)),
         Read::Help(text) => Err(text),
     })

@@ -110,8 +110,9 @@ impl Archive {
             if path.to_string_lossy().contains("AGE-SECRET-KEY") {
                 return Err("--identity takes the name of a file, not the key itself".to_owned());
             }
-            let file = std::fs::read(path)
-                .map_err(|error| format!("{}: {error}", crate::redact::secret_path(path)))?;
+            let file = std::fs::read(path).map_err(|error| {
+                format!("identity file {}: {error}", crate::redact::secret_path(path))
+            })?;
             let added = archive.identities.add(&file);
             added.map_err(|error| format!("{}: {error}", path.display()))?;
         }
