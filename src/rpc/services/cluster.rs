@@ -170,12 +170,37 @@ pub(crate) fn peer_urls(urls: &[String]) -> Result<Vec<String>, RpcError> {
     Ok(urls)
 }
 
+/// This must refuse all that etcd's parser does, because an etcd member panics when it applies such a URL.
 fn is_peer_url(url: &str) -> bool {
+    let has_only = |text: &str, others: &str| {
+        let is_escape =
+            |it: &str| it.get(..2).is_some_and(|it| it.bytes().all(|it| it.is_ascii_hexdigit()));
+        text.chars().all(|it| {
+            it.is_ascii_alphanumeric() || "-._~!$&'()*+,;=".contains(it) || others.contains(it)
+        }) && text.split('%').skip(1).all(is_escape)
+    };
+    let is_name =
+        |name: &str, others: &str| has_only(&name.replace(|it: char| !it.is_ascii(), ""), others);
+    let is_host = |host: &str| match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+        Some(inner) => {
+            let (address, zone) = inner.split_once("%25").unwrap_or((inner, ""));
+            address.parse::<std::net::Ipv6Addr>().is_ok() && has_only(zone, "")
+        }
+        None => is_name(host, "<>\""),
+    };
     match url.split_once("://") {
-        Some(("http" | "https", address)) => address
-            .rsplit_once(':')
-            .is_some_and(|(host, port)| !host.contains('/') && port.parse::<u16>().is_ok()),
-        Some(("unix" | "unixs", path)) => !path.is_empty(),
+        Some(("http" | "https", authority)) => {
+            let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+            let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok();
+            has_only(login, ":%@")
+                && address
+                    .rsplit_once(':')
+                    .is_some_and(|(host, port)| is_host(host) && is_port(port))
+        }
+        Some(("unix" | "unixs", path)) => {
+            let first = path.split('/').next().unwrap_or(path);
+            !path.is_empty() && is_name(first, "<>\":@[]") && !path.contains(char::is_control)
+        }
         _ => false,
     }
 }
@@ -196,6 +221,21 @@ mod tests {
         );
         assert_eq!(of(&["https://[::1]:2380"]), Some(vec!["https://[::1]:2380".to_owned()]));
         assert!(of(&["unix://socket:1"]).is_some());
+        for good in
+            ["http://me:p%40@a:1", "http://[fe80::1%25eth0]:1", "http://bücher:1", "unix:///a b"]
+        {
+            assert!(of(&[good]).is_some(), "{good}");
+        }
+        for bad in [
+            "http://${HOST}:1",
+            "http://[x]@a:1",
+            "http://a b:1",
+            "http://::1:2",
+            "http://a:+1",
+            "unix://${S}:1",
+        ] {
+            assert_eq!(of(&[bad]), None, "{bad}");
+        }
         for bad in [&[][..], &["a:2380"], &["ftp://a:1"], &["http://a"], &["http://a:1/path"]] {
             assert_eq!(of(bad), None, "{bad:?}");
         }
