@@ -9,6 +9,9 @@ use super::waiting::Reason;
 use crate::apply::terms::Committed;
 use crate::mutants::{self, OldRule};
 
+/// What a person must do if a member exits because its data is damaged.
+pub const DAMAGE_REMEDY: &str = "Replace the member, or restore a backup";
+
 /// Why a process has started itself again. Any other start has no cause, and reads all its data afresh.
 ///
 /// `waited_ms` is for how long the member has been suspended so far.
@@ -208,7 +211,9 @@ impl Life {
         let has_tried_outline = matches!(self.cause, Some(Cause::StoreDamaged { .. }));
         match kind {
             Kind::Refused | Kind::Environment => End::Failed(line),
-            Kind::Store | Kind::Log if !self.may_be_repaired(volume) => End::Failed(line),
+            Kind::Store | Kind::Log if !self.may_be_repaired(volume) => {
+                End::Failed(format!("{line}. {DAMAGE_REMEDY}"))
+            }
             Kind::Store if !has_tried_outline => End::Restart(self.store_damaged(line)),
             Kind::Log if !has_tried_outline => {
                 let committed =

@@ -3,6 +3,7 @@
 //! After a failed write or sync, the page cache may hold data that is not on disk, and a second sync may succeed
 //! without writing anything. So nothing is retried and no more responses are sent: the process logs one line and exits.
 
+use crate::member::life::DAMAGE_REMEDY;
 use crate::shell::log::{EXIT, FATAL};
 use std::fmt::Display;
 use std::path::Path;
@@ -37,7 +38,7 @@ pub fn corruption(what: &dyn Display) -> ! {
     tracing::error!(
         target: FATAL,
         error = %what,
-        "the store is damaged; the member stops. Replace the member, or restore a backup"
+        "the store is damaged; the member stops. {DAMAGE_REMEDY}"
     );
     std::process::exit(EXIT_FATAL.into())
 }

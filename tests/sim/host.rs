@@ -1,6 +1,6 @@
 //! Starts and ends the process of a host, as the shell and a supervisor do. `ringd`'s `member` module decides.
 
-use ringd::internals::life::{Begin, Cause, End, Life};
+use ringd::internals::life::{Begin, Cause, DAMAGE_REMEDY, End, Life};
 use ringd::internals::open::{Moment, Opened};
 use ringd::internals::serving::{POLL_INTERVAL_MS, Save, Stop};
 use ringd::internals::volume::Volume;
@@ -161,7 +161,7 @@ impl World {
         let process = self.process(id);
         let end = match process.serving.restarts_after_damage(process.server.node()) {
             true => End::Restart(process.serving.life().store_damaged(damage)),
-            false => End::Failed(damage),
+            false => End::Failed(format!("{damage}. {DAMAGE_REMEDY}")),
         };
         self.end(id, end);
     }
