@@ -44,6 +44,14 @@ impl Core {
         members.collect()
     }
 
+    /// An etcd member panics when it applies a URL that it cannot parse. Without such members, the laxer rule of earlier
+    /// releases holds.
+    fn new_peer_urls(&self, urls: &[String]) -> Result<Vec<String>, RpcError> {
+        let urls = peer_urls(urls)?;
+        let is_safe = self.node.etcd_members() == 0 || urls.iter().all(|url| is_url_for_etcd(url));
+        is_safe.then_some(urls).ok_or(error::BAD_MEMBER_URLS)
+    }
+
     pub(crate) fn member_add(
         &mut self,
         credentials: &Credentials,
@@ -51,7 +59,7 @@ impl Core {
         message: Bytes,
     ) -> UnaryResult {
         let request: MemberAddRequest = attempt!(decode(message));
-        let peer_urls = attempt!(peer_urls(&request.peer_urls));
+        let peer_urls = attempt!(self.new_peer_urls(&request.peer_urls));
         let unix_s = self.unix_ms() / 1000;
         // etcd does not use the cluster token for this ID.
         let id = membership::member_id(&peer_urls, "", Some(unix_s));
@@ -88,7 +96,7 @@ impl Core {
         message: Bytes,
     ) -> UnaryResult {
         let request: MemberUpdateRequest = attempt!(decode(message));
-        let peer_urls = attempt!(peer_urls(&request.peer_urls));
+        let peer_urls = attempt!(self.new_peer_urls(&request.peer_urls));
         let change = Change::UpdatePeerUrls { id: request.id, peer_urls };
         self.propose_change(credentials, caller, change, AfterApply::Members)
     }
@@ -170,39 +178,37 @@ pub(crate) fn peer_urls(urls: &[String]) -> Result<Vec<String>, RpcError> {
     Ok(urls)
 }
 
-/// This must refuse all that etcd's parser does, because an etcd member panics when it applies such a URL.
 fn is_peer_url(url: &str) -> bool {
-    let has_only = |text: &str, others: &str| {
-        let is_escape =
-            |it: &str| it.get(..2).is_some_and(|it| it.bytes().all(|it| it.is_ascii_hexdigit()));
-        text.chars().all(|it| {
-            it.is_ascii_alphanumeric() || "-._~!$&'()*+,;=".contains(it) || others.contains(it)
-        }) && text.split('%').skip(1).all(is_escape)
-    };
-    let is_name =
-        |name: &str, others: &str| has_only(&name.replace(|it: char| !it.is_ascii(), ""), others);
-    let is_host = |host: &str| match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
-        Some(inner) => {
-            let (address, zone) = inner.split_once("%25").unwrap_or((inner, ""));
-            address.parse::<std::net::Ipv6Addr>().is_ok() && has_only(zone, "")
-        }
-        None => is_name(host, "<>\""),
-    };
     match url.split_once("://") {
-        Some(("http" | "https", authority)) => {
-            let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
-            let is_port = |port: &str| !port.starts_with('+') && port.parse::<u16>().is_ok();
-            has_only(login, ":%@")
-                && address
-                    .rsplit_once(':')
-                    .is_some_and(|(host, port)| is_host(host) && is_port(port))
-        }
-        Some(("unix" | "unixs", path)) => {
-            let first = path.split('/').next().unwrap_or(path);
-            !path.is_empty() && is_name(first, "<>\":@[]") && !path.contains(char::is_control)
-        }
+        Some(("http" | "https", address)) => address
+            .rsplit_once(':')
+            .is_some_and(|(host, port)| !host.contains('/') && port.parse::<u16>().is_ok()),
+        Some(("unix" | "unixs", path)) => !path.is_empty(),
         _ => false,
     }
+}
+
+/// Whether a peer URL has only the plain forms that every release of etcd parses.
+fn is_url_for_etcd(url: &str) -> bool {
+    let has_only = |text: &str, others: &str| {
+        text.chars()
+            .all(|it| it.is_ascii_alphanumeric() || "-._~".contains(it) || others.contains(it))
+    };
+    let rest = url.split_once("://").map_or("", |(_, rest)| rest);
+    let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+    let (login, address) = authority.rsplit_once('@').unwrap_or(("", authority));
+    let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+    let is_host = match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
+        Some(inner) => {
+            let (address, zone) = inner.split_once("%25").unwrap_or((inner, "none"));
+            address.parse::<std::net::Ipv6Addr>().is_ok() && !zone.is_empty() && has_only(zone, "")
+        }
+        None => has_only(host, ""),
+    };
+    is_host
+        && has_only(login, ":")
+        && port.bytes().all(|it| it.is_ascii_digit())
+        && has_only(path, "/@:+=")
 }
 
 #[cfg(test)]
@@ -221,10 +227,20 @@ mod tests {
         );
         assert_eq!(of(&["https://[::1]:2380"]), Some(vec!["https://[::1]:2380".to_owned()]));
         assert!(of(&["unix://socket:1"]).is_some());
-        for good in
-            ["http://me:p%40@a:1", "http://[fe80::1%25eth0]:1", "http://bücher:1", "unix:///a b"]
-        {
-            assert!(of(&[good]).is_some(), "{good}");
+        for bad in [&[][..], &["a:2380"], &["ftp://a:1"], &["http://a"], &["http://a:1/path"]] {
+            assert_eq!(of(bad), None, "{bad:?}");
+        }
+    }
+
+    #[test]
+    fn only_plain_urls_are_given_to_etcd_members() {
+        for good in [
+            "http://me:pw@a:1",
+            "https://[fe80::1%25eth0]:1",
+            "unix://a.sock:1",
+            "unix:///run/etcd@a/p",
+        ] {
+            assert!(is_url_for_etcd(good), "{good}");
         }
         for bad in [
             "http://${HOST}:1",
@@ -232,12 +248,12 @@ mod tests {
             "http://a b:1",
             "http://::1:2",
             "http://a:+1",
-            "unix://${S}:1",
+            "http://[fe80::1%25]:1",
+            "unix://localhost:$PORT",
+            "unix:///run/etcd-%i/p",
+            "unix://[x",
         ] {
-            assert_eq!(of(&[bad]), None, "{bad}");
-        }
-        for bad in [&[][..], &["a:2380"], &["ftp://a:1"], &["http://a"], &["http://a:1/path"]] {
-            assert_eq!(of(bad), None, "{bad:?}");
+            assert!(!is_url_for_etcd(bad), "{bad}");
         }
     }
 }
