@@ -47,7 +47,6 @@ const DUMP_BYTES_MIN: usize = 10;
 const SECRETS_MAX: usize = 32;
 /// The shortest private key has 96 hexadecimal digits, and a SHA-256 in a name has 64.
 const HEX_CHARS_MIN: usize = 96;
-const LOGIN_SEPARATORS: [char; 4] = [',', '\'', '"', ' '];
 /// A shorter piece of a password would match ordinary text.
 const PIECE_CHARS_MIN: usize = 4;
 
@@ -301,30 +300,48 @@ pub(crate) fn lacks_value(name: &str, value: &str) -> bool {
     !PASSWORD_OPTIONS.contains(&name) && option(value).is_some_and(is_option)
 }
 
-/// Makes [`message`] hide the pieces of the password in `NAME:PASSWORD@HOST`, if it has a comma, a quote or a space. Parsers
-/// split it there, and the pieces have no recognisable form. Call it for each argument and setting.
-pub(crate) fn note_login(value: impl AsRef<OsStr>) {
-    let value = value.as_ref().to_string_lossy();
+/// Calls [`note_login`] for each argument of a command line.
+pub(crate) fn note_logins(args: &[impl AsRef<OsStr>]) {
+    let mut before = String::new();
+    for arg in args.iter().map(|arg| arg.as_ref().to_string_lossy()) {
+        let (name, value) = option(&arg).unwrap_or((&before, &arg));
+        note_login(name, value);
+        before = option(&arg)
+            .filter(|(_, rest)| rest.is_empty())
+            .map_or("", |(name, _)| name)
+            .to_owned();
+    }
+}
+
+/// Makes [`message`] hide the password of `NAME:PASSWORD@HOST` in the `value` of the option `name`, if a message would not
+/// show its form: parsers split it at many characters, and an endpoint needs no scheme.
+pub(crate) fn note_login(name: &str, value: &str) {
+    let mut parts = value.split("://");
+    let first = parts.next().unwrap_or_default();
+    let bare =
+        password_in(first).filter(|_| name.ends_with("endpoints") || name.ends_with("peers"));
+    let is_odd = |password: &&str| !password.chars().all(char::is_alphanumeric);
+    // A URL in the middle of a text is a client's data.
+    let in_urls =
+        parts.filter(|_| !first.trim().contains(' ')).filter_map(password_in).filter(is_odd);
     let mut known = LOGIN_PIECES.lock().unwrap_or_else(PoisonError::into_inner);
-    for password in
-        value.split("://").filter_map(password_in).filter(|it| it.contains(LOGIN_SEPARATORS))
-    {
-        let long = password.split(LOGIN_SEPARATORS);
-        let short = password.split(|it: char| !it.is_alphanumeric());
-        let pieces =
-            long.chain(short).filter(|it| it.len() >= PIECE_CHARS_MIN && !HIDDEN.contains(it));
-        let room = SECRETS_MAX.saturating_sub(known.len());
-        let new: Vec<String> =
-            pieces.map(str::to_owned).filter(|it| !known.contains(it)).take(room).collect();
-        known.extend(new);
+    for password in bare.into_iter().chain(in_urls) {
+        let pieces = password.split(',').chain(password.split(|it: char| !it.is_alphanumeric()));
+        let pieces = pieces.filter(|it| it.len() >= PIECE_CHARS_MIN && !HIDDEN.contains(it));
+        known.extend(pieces.take(SECRETS_MAX).map(str::to_owned));
+        // The longest come first, because a piece may be a part of another.
+        known.sort_by(|a, b| b.len().cmp(&a.len()).then(a.cmp(b)));
+        known.dedup();
+        known.truncate(SECRETS_MAX);
     }
 }
 
 /// The password in a text between two `://`.
 fn password_in(part: &str) -> Option<&str> {
     // In `--initial-cluster`, a member's name may have an `@`.
-    let is_host =
-        |at: &usize| !part[*at..].split([',', '?', ';']).next().is_some_and(|it| it.contains('='));
+    let is_host = |at: &usize| {
+        !part[*at..].split([',', '?', ';', ':']).next().is_some_and(|it| it.contains('='))
+    };
     let at = part.rmatch_indices('@').map(|(at, _)| at).find(is_host)?;
     let (name, password) = part[..at].split_once(':')?;
     let is_path = name.contains(['/', '?', ' ', '"'])
@@ -403,15 +420,21 @@ mod tests {
 
     #[test]
     fn pieces_of_a_password_in_a_url_are_hidden_wherever_they_appear() {
-        note_login("http://a:1,https://me:walnut,gir$affe 7@b:1");
+        note_logins(&[
+            "http://a:1,https://me:walnut,gir$affe,7@b:1",
+            "--endpoints",
+            "me:walnuts@b",
+        ]);
+        assert_eq!(message("me:walnuts@b"), "me:[hidden]@b");
         assert_eq!(message("\"me:walnut\", then gir$affe"), "\"me:[hidden]\", then [hidden]");
         for urls in [
             "m1@a=http://a:2380,second@a=http://b:1",
             "a=unix:/run/a,second@b",
             "file:///a:b second@c",
             "http://me:second@b:1",
+            "error: second try, mail jo@example.com",
         ] {
-            note_login(urls);
+            note_login("initial-cluster", urls);
             assert_eq!(message("2380, second"), "2380, second", "{urls}");
         }
     }

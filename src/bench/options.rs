@@ -436,7 +436,7 @@ fn nanoseconds(text: &str) -> Result<u64, String> {
 /// Parses the arguments that follow `bench`. An error is a single line.
 pub fn parse(args: impl IntoIterator<Item = OsString>) -> Result<Invocation, String> {
     let args: Vec<OsString> = args.into_iter().collect();
-    args.iter().for_each(redact::note_login);
+    redact::note_logins(&args);
     read(args.clone()).map_err(|error| redact::usage_error(&error, &args))
 }
 

@@ -63,7 +63,7 @@ pub fn read(
             arg.into_string().map_err(|_| err(format!("argument {number} is not UTF-8")))
         })
         .collect::<Result<Vec<_>, _>>()?;
-    args.iter().for_each(redact::note_login);
+    redact::note_logins(&args);
     let read = settings.read_args(args.clone());
     if !read.map_err(|error| err(redact::usage_error(&error.0, &args)))? {
         return Ok(Action::Help);
@@ -195,7 +195,7 @@ impl Settings {
         source: Source,
         text: String,
     ) -> Result<(), UsageError> {
-        redact::note_login(&text);
+        redact::note_login(FLAGS.get(at).map_or("", |flag| flag.name), &text);
         let value = spelling.kind(at).read(&text).map_err(|rule| invalid(&source, &text, &rule))?;
         match spelling {
             Spelling::Current => {}

@@ -175,8 +175,14 @@ pub fn parse(
 type OrHelp<T> = Result<Result<T, String>, Failure>;
 
 /// Finds an option that has taken one of the secret options in `args` for its value.
-fn option_without_value(matches: &ArgMatches, args: &[OsString]) -> Option<String> {
-    let found = matches.ids().find_map(|id| {
+fn option_without_value(
+    command: &Command,
+    matches: &ArgMatches,
+    args: &[OsString],
+) -> Option<String> {
+    let mut options =
+        matches.ids().filter(|id| command.get_positionals().all(|it| it.get_id() != *id));
+    let found = options.find_map(|id| {
         let name = id.as_str().replace('_', "-");
         let mut values = matches.try_get_raw(id.as_str()).ok()??;
         let is_taken = |value: &std::ffi::OsStr| {
@@ -186,7 +192,10 @@ fn option_without_value(matches: &ArgMatches, args: &[OsString]) -> Option<Strin
         let lacks_value = values.any(is_taken);
         lacks_value.then_some(name)
     });
-    found.or_else(|| option_without_value(matches.subcommand()?.1, args))
+    found.or_else(|| {
+        let (name, matches) = matches.subcommand()?;
+        option_without_value(command.find_subcommand(name)?, matches, args)
+    })
 }
 
 /// Returns the matches, the arguments including those from variables, and warnings about the variables.
@@ -196,7 +205,7 @@ fn read(
     args: Vec<OsString>,
     env: &[(OsString, OsString)],
 ) -> OrHelp<(ArgMatches, Vec<OsString>, Vec<String>)> {
-    args.iter().for_each(redact::note_login);
+    redact::note_logins(&args);
     let given = args.clone();
     let redacted =
         |failure: Failure| Failure { text: redact::usage_error(&failure.text, &given), ..failure };
@@ -207,12 +216,12 @@ fn read(
         Read::Help(text) => return Ok(Err(text)),
     };
     let options: Vec<_> = given.iter().take_while(|arg| *arg != "--").cloned().collect();
-    if let Some(name) = option_without_value(&first, &options) {
+    if let Some(name) = option_without_value(command, &first, &options) {
         return Err(Failure::error(format!("flag needs an argument: --{name}")));
     }
     // The environment comes first, as if it had been written in front of the command line.
     let (from_env, warnings) = global::from_environment(command, &first, env)?;
-    from_env.iter().for_each(redact::note_login);
+    redact::note_logins(&from_env);
     let all = [from_env, args].concat();
     Ok(match cobra::matches(name, command, &all).map_err(redacted)? {
         Read::Matches(matches) => Ok((matches, all, warnings)),

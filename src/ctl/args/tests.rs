@@ -74,6 +74,17 @@ fn environment_variables_set_global_options() {
 }
 
 #[test]
+fn secret_option_is_refused_as_the_value_of_an_option_but_not_as_an_argument() {
+    let refused = read("get a --cacert --user root:pw", &[]).unwrap_err();
+    assert_eq!(refused.text, "flag needs an argument: --cacert");
+    for line in
+        ["--user root:pw lock L -- docker run --user 1000", "--user root:pw put -- k --user"]
+    {
+        assert!(read(line, &[]).is_ok(), "{line}");
+    }
+}
+
+#[test]
 fn usage_errors_match_etcdctl_and_exit_with_1() {
     let table = [
         ("nonsense", "unknown command \"nonsense\" for \"etcdctl\""),

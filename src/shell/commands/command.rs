@@ -43,7 +43,7 @@ pub fn parse<A: Parser>(args: impl Iterator<Item = OsString>) -> Result<A, ExitC
     // clap expects the program's name as the first argument.
     let name = OsString::from(A::command().get_name());
     let args: Vec<OsString> = std::iter::once(name).chain(args).collect();
-    args.iter().for_each(redact::note_login);
+    redact::note_logins(&args);
     A::try_parse_from(&args).map_err(|error| {
         // clap reports `--help` as an error too, but one that belongs on standard output.
         if error.use_stderr() {
