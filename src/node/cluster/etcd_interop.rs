@@ -144,6 +144,11 @@ impl Node {
         self.cluster.interop.releases.len()
     }
 
+    /// Whether a peer is not known to run ringd. After a restart, nothing is known of a peer that is down.
+    pub(crate) fn may_have_etcd_members(&self) -> bool {
+        self.peers().any(|(id, _)| self.is_etcd(id) || !self.has_announced_level(id))
+    }
+
     /// Whether any member runs etcd 3.6 or older.
     pub fn has_older_etcd(&self) -> bool {
         self.cluster.interop.releases.values().any(|release| *release < (3, 7))

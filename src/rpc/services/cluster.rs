@@ -48,7 +48,8 @@ impl Core {
     /// releases holds.
     fn new_peer_urls(&self, urls: &[String]) -> Result<Vec<String>, RpcError> {
         let urls = peer_urls(urls)?;
-        let is_safe = self.node.etcd_members() == 0 || urls.iter().all(|url| is_url_for_etcd(url));
+        let is_safe =
+            !self.node.may_have_etcd_members() || urls.iter().all(|url| is_url_for_etcd(url));
         is_safe.then_some(urls).ok_or(error::BAD_MEMBER_URLS)
     }
 
