@@ -318,12 +318,12 @@ pub(crate) fn note_logins(args: &[impl AsRef<OsStr>]) {
 pub(crate) fn note_login(name: &str, value: &str) {
     let mut parts = value.split("://");
     let first = parts.next().unwrap_or_default();
-    let bare =
-        password_in(first).filter(|_| name.ends_with("endpoints") || name.ends_with("peers"));
+    let takes_address = ["address", "endpoints", "peers"].iter().any(|end| name.ends_with(end));
+    let bare = password_in(first).filter(|_| takes_address);
     let is_odd = |password: &&str| !password.chars().all(char::is_alphanumeric);
-    // A URL in the middle of a text is a client's data.
-    let in_urls =
-        parts.filter(|_| !first.trim().contains(' ')).filter_map(password_in).filter(is_odd);
+    // A URL in the middle of an argument that belongs to no option is a client's data.
+    let is_data = name.is_empty() && first.trim().contains(' ');
+    let in_urls = parts.filter(|_| !is_data).filter_map(password_in).filter(is_odd);
     let mut known = LOGIN_PIECES.lock().unwrap_or_else(PoisonError::into_inner);
     for password in bare.into_iter().chain(in_urls) {
         let pieces = password.split(',').chain(password.split(|it: char| !it.is_alphanumeric()));
@@ -426,6 +426,11 @@ mod tests {
             "me:walnuts@b",
         ]);
         assert_eq!(message("me:walnuts@b"), "me:[hidden]@b");
+        note_logins(&[
+            "--endpoints=a:1, http://me:lantern,7@b:1",
+            "--tracing-address=me:copper,7@b:1",
+        ]);
+        assert_eq!(message("lantern, copper"), "[hidden], [hidden]");
         assert_eq!(message("\"me:walnut\", then gir$affe"), "\"me:[hidden]\", then [hidden]");
         for urls in [
             "m1@a=http://a:2380,second@a=http://b:1",
