@@ -202,7 +202,7 @@ fn is_url_for_etcd(url: &str) -> bool {
     let is_host = match host.strip_prefix('[').and_then(|it| it.strip_suffix(']')) {
         Some(inner) => {
             let (address, zone) = inner.split_once("%25").unwrap_or((inner, "none"));
-            address.parse::<std::net::Ipv6Addr>().is_ok() && !zone.is_empty() && has_only(zone, "")
+            address.parse::<core::net::Ipv6Addr>().is_ok() && !zone.is_empty() && has_only(zone, "")
         }
         None => has_only(host, ""),
     };
