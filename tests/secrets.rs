@@ -380,6 +380,7 @@ fn credentials_in_urls_are_not_shown() {
             "ctl --endpoints=http://root:{}@STAND-IN get a",
             "ETCDCTL_ENDPOINTS=root:{}@STAND-IN ctl endpoint health",
             "ctl CTL make-mirror http://root:{}@STAND-IN",
+            "ctl CTL make-mirror root:{}@STAND-IN",
             "bench put --endpoints=https://root:{}@STAND-IN",
             "backup list s3://bucket?endpoint=http://STAND-IN&secret_access_key={}",
         ] {

@@ -173,7 +173,6 @@ impl Global {
     }
 
     pub fn read_endpoints(&self, texts: &[String]) -> Result<Vec<Endpoint>, Failure> {
-        texts.iter().for_each(|text| crate::redact::note_login("endpoints", text));
         let read = |text: &String| Endpoint::parse(text, self.prefers_tls());
         let endpoints: Result<Vec<_>, _> = texts.iter().map(read).collect();
         let endpoints = endpoints.map_err(Failure::arguments)?;

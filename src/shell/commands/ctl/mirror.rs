@@ -84,6 +84,7 @@ fn destination_settings(
     };
     let has_files = files.cert.is_some() || files.key.is_some() || files.cacert.is_some();
     let prefers_tls = has_files || !mirror.dest_insecure_transport;
+    crate::redact::note_login("address", destination);
     let endpoints = vec![Endpoint::parse(destination, prefers_tls).map_err(Failure::arguments)?];
     let tls = files.read(&endpoints).map_err(Failure::arguments)?;
     let login = login("", &mirror.dest_user, &mirror.dest_password, "Destination Password: ")?;
