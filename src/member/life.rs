@@ -9,7 +9,7 @@ use super::waiting::Reason;
 use crate::apply::terms::Committed;
 use crate::mutants::{self, OldRule};
 
-/// What a person must do if a member exits because its data is damaged.
+/// Recovery advice for the error with which a member exits if its data is corrupt.
 pub const DAMAGE_REMEDY: &str = "Replace the member, or restore a backup";
 
 /// Why a process has started itself again. Any other start has no cause, and reads all its data afresh.
