@@ -37,7 +37,7 @@ const FILE_EXTENSIONS: [&str; 8] =
     ["age", "json", "key", "password", "pem", "pub", "secret", "txt"];
 /// Length of 24 random bytes in Base64. Shorter text cannot be told from a name.
 const RANDOM_CHARS_MIN: usize = 32;
-/// No word of a path is this long.
+/// Minimum length of a run of letters and digits that counts as random.
 const RUN_CHARS_MIN: usize = 16;
 /// Length of `{"alg":"HS256"}` in Base64.
 const JWT_HEADER_CHARS_MIN: usize = 20;
@@ -171,7 +171,7 @@ fn find_random(text: &str) -> Option<Range<usize>> {
         let [upper, lower, digits] =
             [u8::is_ascii_uppercase, u8::is_ascii_lowercase, u8::is_ascii_digit].map(count);
         // Two fifths of random Base64 are capitals, far more than in paths and names. Constants have no small letters.
-        // In a path with many capitals, they begin its words or make them up.
+        // A path rarely has a capital after a small letter, or a very long word.
         let is_mixed = word
             .windows(2)
             .any(|it| it[0].is_ascii_lowercase() && it[1].is_ascii_uppercase())

@@ -15,7 +15,7 @@ pub struct InitialMembership {
     pub joins: bool,
 }
 
-/// What etcd's flags say about the members.
+/// The initial cluster settings from etcd's flags.
 pub enum Flags<'a> {
     /// `--initial-cluster-state=new`, with the cluster that the flags would found.
     New { cluster: Cluster, member_id: u64 },
