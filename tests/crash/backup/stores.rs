@@ -2,18 +2,20 @@
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use super::eventually;
 use crate::ports::free_ports;
 use crate::server::{skip, tool};
 
 const USER: &str = "tester";
 const SECRET: &str = "secret-of-the-tests";
+const STARTS_MAX: usize = 3;
+const START_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Gives a process the credentials of [`Seaweed`], and nothing else that could lead it to another host.
 pub fn authorize(command: &mut Command) {
@@ -44,6 +46,13 @@ impl Seaweed {
             skip(test, "no SeaweedFS (tests/tools/install-conda gets it)");
             return None;
         };
+        // Now and then its start fails on a busy machine, which says nothing about ringd.
+        let started = (0..STARTS_MAX).find_map(|_| Seaweed::try_start(&weed));
+        Some(started.expect("SeaweedFS starts"))
+    }
+
+    /// Returns `None`, and prints the log, if the process ends or does not serve in time.
+    fn try_start(weed: &Path) -> Option<Seaweed> {
         let dir = TempDir::new().expect("a temporary directory");
         let credentials = serde_json::json!([{ "accessKey": USER, "secretKey": SECRET }]);
         let user =
@@ -66,14 +75,25 @@ impl Seaweed {
                 .arg(format!("-{part}.port.grpc={}", grpc.port()));
             http
         });
-        command.env_clear().current_dir(dir.path()).stdout(Stdio::null()).stderr(Stdio::null());
-        let seaweed = Seaweed { s3, child: command.spawn().expect("a process"), _dir: dir };
+        let log_path = dir.path().join("log");
+        let log = std::fs::File::create(&log_path).expect("a file");
+        command.env_clear().current_dir(dir.path()).stdout(Stdio::null()).stderr(log);
+        let mut seaweed = Seaweed { s3, child: command.spawn().expect("a process"), _dir: dir };
+        let deadline = Instant::now() + START_TIMEOUT;
         // A bucket is a folder of the filer.
-        let made = || http(filer, "POST /buckets/backups/").ok().filter(|it| it.contains(" 201 "));
-        eventually("SeaweedFS has a bucket", made);
-        eventually("SeaweedFS serves S3", || {
-            http(s3, "GET /").ok().filter(|it| it.contains(" 403 "))
-        });
+        for (address, request, status) in
+            [(s3, "GET /", " 403 "), (filer, "POST /buckets/backups/", " 201 ")]
+        {
+            while !http(address, request).is_ok_and(|it| it.contains(status)) {
+                let end = seaweed.child.try_wait().expect("a child");
+                if end.is_some() || deadline < Instant::now() {
+                    let log = std::fs::read_to_string(log_path).unwrap_or_default();
+                    eprintln!("SeaweedFS has not served `{request}`; its end: {end:?}\n{log}");
+                    return None;
+                }
+                std::thread::sleep(Duration::from_millis(100));
+            }
+        }
         Some(seaweed)
     }
 }
