@@ -143,10 +143,12 @@ impl Joiner {
         let own = self.report();
         let mut reports: Vec<&Report> =
             responses.iter().filter_map(|it| it.report.as_ref().ok()).chain([&own]).collect();
-        // A peer may respond at several addresses, and this process asks itself too.
-        reports.retain(|report| report.id != own.id || std::ptr::eq(*report, &own));
-        reports.sort_by_key(|report| (name_order(&report.name), report.id));
-        reports.dedup_by_key(|report| report.id);
+        // A peer may respond at several addresses, and this process asks itself too. But a member with the ID of a waiting
+        // process runs on a copy of its directory, and must not be overlooked.
+        let process = |report: &Report| (report.id, report.view().is_some());
+        reports.retain(|report| process(report) != process(&own) || std::ptr::eq(*report, &own));
+        reports.sort_by_key(|report| (name_order(&report.name), process(report)));
+        reports.dedup_by_key(|report| process(report));
         // A process with data only returns to the cluster that it came from.
         let former = self.waiting.former.unwrap_or_default();
         let is_relevant = |view: &&View| {
@@ -173,7 +175,8 @@ impl Joiner {
     fn join(&mut self, views: &[&View], reports: &[&Report]) -> Decision {
         let (id, former) = (self.own.id, self.waiting.former.unwrap_or_default());
         let is_managed = self.own.size > 0;
-        if views.iter().any(|view| view.removed.contains(&id)) {
+        let is_in_use = reports.iter().any(|report| report.id == id && report.view().is_some());
+        if is_in_use || views.iter().any(|view| view.removed.contains(&id)) {
             return if is_managed { Decision::NewId } else { Decision::Removed };
         }
         let view = views[views.len() - 1];

@@ -89,6 +89,18 @@ fn running(id: u64, members: &[u64]) -> Report {
     Report { id, state: State::Member(view), ..empty(id, 3, &[]) }
 }
 
+#[test]
+fn waiting_copy_does_not_hide_the_member_that_has_its_id() {
+    let [copy, m3] = [2, 3].map(|number| empty(number, 3, &[1, 2, 3]));
+    let joined = Report { name: copy.name.clone(), ..running(copy.id, &[1, copy.id]) };
+    let reports = [copy.clone(), joined.clone(), m3];
+    let decision = decide(&mut Joiner::new(empty(1, 3, &[]), 0), &reports, 10_000);
+    assert!(decision.starts_with("the majority is lost"), "{decision}");
+    assert_eq!(decide(&mut Joiner::new(copy, 0), &[joined], 10_000), "NewId");
+    let successor = running(103, &[1, 2, 103]);
+    assert_eq!(decide(&mut former(0, 9, 5, true), &[successor], 0), "Removed");
+}
+
 /// A process that was the member `m3`, and wants to join with the ID 103.
 fn former(size: usize, cluster: u64, history: u64, is_damaged: bool) -> Joiner {
     let former = Some(Former { cluster, id: 3, history, is_damaged });
