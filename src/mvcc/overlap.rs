@@ -7,6 +7,7 @@ use super::reader::Reader;
 use super::record::Record;
 use super::revision::Revision;
 use super::stored::Stored;
+use crate::store::Cursor;
 
 /// Maximum bytes of messages that one step compares, whatever its budget of changes.
 const STEP_BYTES_MAX: usize = 1 << 20;
@@ -27,7 +28,7 @@ impl Default for Comparison {
 }
 
 impl Comparison {
-    /// Compares up to `budget` further changes of `new` with `old`. Only `old` may change between steps. Its unreadable
+    /// Compares up to `budget` further changes of the two stores. Only `old` may change between steps. Its unreadable
     /// changes are skipped, so an error concerns `new`.
     pub fn step(
         self,
@@ -36,51 +37,67 @@ impl Comparison {
         budget: usize,
     ) -> Result<Comparison, MvccError> {
         let Comparison::At(mut next) = self else { return Ok(self) };
-        let malformed = || MvccError::damaged("a record of a change is malformed");
+        let last = old.revisions.current.min(new.revisions.current);
         let mut cursor = new.view.cursor(REV);
         cursor.read_ahead();
         let (mut found, mut bytes) = (cursor.seek(&next.to_bytes())?, 0);
         for _ in 0..budget {
-            if !found {
+            let of_new = found.then(|| change_at(&cursor)).transpose()?;
+            let of_old = first_readable(old, next);
+            let first = of_old.iter().chain(&of_new).map(|(revision, _)| *revision).min();
+            let Some(revision) = first.filter(|it| it.main <= last) else {
                 return Ok(Comparison::Equal);
-            }
-            let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
-            if revision.main > old.revisions.current {
-                return Ok(Comparison::Equal);
-            }
-            let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
-            let message = Stored::new(new.view, revision, &record).whole()?;
-            let differs = match old.record(revision) {
-                Ok(Some(other)) => Stored::new(old.view, revision, &other)
-                    .whole()
-                    .is_ok_and(|it| it != message || other.tombstone != record.tombstone),
-                Ok(None) => must_have(old, new, revision, &record)?,
-                Err(_) => false,
+            };
+            let differs = match of_new.filter(|it| it.0 == revision) {
+                None => of_old.is_some_and(|(_, record)| {
+                    must_have(new, old, revision, &record).unwrap_or(false)
+                }),
+                Some((_, record)) => {
+                    let message = Stored::new(new.view, revision, &record).whole()?;
+                    (found, bytes) = (cursor.next()?, bytes + message.len());
+                    match old.record(revision) {
+                        Ok(Some(other)) => Stored::new(old.view, revision, &other)
+                            .whole()
+                            .is_ok_and(|it| it != message || other.tombstone != record.tombstone),
+                        Ok(None) => must_have(old, new, revision, &record)?,
+                        Err(_) => false,
+                    }
+                }
             };
             if differs {
                 return Ok(Comparison::Differs(revision.main));
             }
-            (next, bytes) = (revision.next(), bytes + message.len());
+            next = revision.next();
             if bytes >= STEP_BYTES_MAX {
                 break;
             }
-            found = cursor.next()?;
         }
         Ok(Comparison::At(next))
     }
 }
 
-/// Whether no compaction of `old` can have removed the change `record` of `new`.
+/// The first change at or after `from`, if it can be read.
+fn first_readable<'a>(reader: &Reader<'a>, from: Revision) -> Option<(Revision, Record<'a>)> {
+    let mut cursor = reader.view.cursor(REV);
+    cursor.seek(&from.to_bytes()).ok()?.then(|| change_at(&cursor).ok())?
+}
+
+fn change_at<'a>(cursor: &Cursor<'a>) -> Result<(Revision, Record<'a>), MvccError> {
+    let change = Revision::from_bytes(cursor.key()).zip(Record::decode(cursor.value()?));
+    change.ok_or_else(|| MvccError::damaged("a record of a change is malformed"))
+}
+
+/// Whether no compaction of `store` can have removed the change `record` of `other`.
 fn must_have(
-    old: &Reader<'_>,
-    new: &Reader<'_>,
+    store: &Reader<'_>,
+    other: &Reader<'_>,
     revision: Revision,
     record: &Record<'_>,
 ) -> Result<bool, MvccError> {
-    let compact = new.revisions.compact;
-    if revision.main > old.revisions.compact || old.revisions.compact > compact {
-        return Ok(revision.main > old.revisions.compact);
+    let compact = store.revisions.compact.max(other.revisions.compact);
+    if revision.main > store.revisions.compact || compact > other.revisions.current {
+        return Ok(revision.main > store.revisions.compact);
     }
     let key = record.key().ok_or_else(|| MvccError::damaged("a stored message has no key"))?;
-    Ok(new.visible(&mut KeyBuf::of(key), compact)?.is_some_and(|it| it.revision == revision))
+    Ok(other.visible(&mut KeyBuf::of(key), compact)?.is_some_and(|it| it.revision == revision))
 }

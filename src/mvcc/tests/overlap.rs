@@ -1,7 +1,8 @@
 //! Tests of the comparison of two stores at different points of one history.
 
 use super::fixture::Fixture;
-use crate::mvcc::Comparison;
+use crate::mvcc::keys::REV;
+use crate::mvcc::{Comparison, Revision};
 
 const STEPS: usize = 12;
 
@@ -61,4 +62,17 @@ fn key_that_the_old_store_has_never_had_is_found() {
     old.compact_fully(10);
     new.compact_fully(11);
     assert_eq!(compare(&old, &new), Comparison::Differs(4));
+}
+
+#[test]
+fn key_that_only_the_new_store_lacks_is_found() {
+    for compactions in [[None, None], [Some(8), None], [None, Some(8)], [Some(5), Some(8)]] {
+        let [old, mut new] = compactions.map(|revision| {
+            let mut fixture = store(STEPS, None);
+            revision.into_iter().for_each(|revision| fixture.compact_fully(revision));
+            fixture
+        });
+        assert!(new.store.delete(REV, &Revision::new(3, 0).to_bytes()).unwrap());
+        assert_eq!(compare(&old, &new), Comparison::Differs(3), "{compactions:?}");
+    }
 }
