@@ -146,7 +146,9 @@ impl Node {
 
     /// Whether a peer is not known to run ringd. After a restart, nothing is known of a peer that is down.
     pub(crate) fn may_have_etcd_members(&self) -> bool {
-        self.peers().any(|(id, _)| self.is_etcd(id) || !self.has_announced_level(id))
+        // Only a leader hears of levels, but each peer gets the status of a member of 0.4.0 or later.
+        let is_ringd = |id| self.has_announced_level(id) || self.status_of(id).is_some();
+        self.peers().any(|(id, _)| self.is_etcd(id) || !is_ringd(id))
     }
 
     /// Whether any member runs etcd 3.6 or older.

@@ -131,3 +131,11 @@ fn member_stops_if_the_cluster_moves_to_an_unsupported_feature_level() {
     let reason = node.stop_reason().expect("it ends").to_string();
     assert!(reason.contains("needs ringd 9.8.7 or later"), "{reason}");
 }
+
+#[test]
+fn follower_knows_that_its_peers_run_ringd() {
+    let mut net = Net::of(3);
+    let follower = net.follower();
+    net.run(1_000);
+    assert!(!net.node(follower).may_have_etcd_members());
+}
