@@ -33,6 +33,8 @@ const SECRET_FILE_OPTIONS: [&str; 5] = [
     "ringd-join-secret-file",
     "ringd-root-password-file",
 ];
+/// How the names of the options end that take addresses.
+const ADDRESS_OPTIONS: [&str; 5] = ["address", "endpoints", "initial-cluster", "peers", "urls"];
 const FILE_EXTENSIONS: [&str; 8] =
     ["age", "json", "key", "password", "pem", "pub", "secret", "txt"];
 /// Length of 24 random bytes in Base64. Shorter text cannot be told from a name.
@@ -318,7 +320,7 @@ pub(crate) fn note_logins(args: &[impl AsRef<OsStr>]) {
 pub(crate) fn note_login(name: &str, value: &str) {
     let mut parts = value.split("://");
     let first = parts.next().unwrap_or_default();
-    let takes_address = ["address", "endpoints", "peers"].iter().any(|end| name.ends_with(end));
+    let takes_address = ADDRESS_OPTIONS.iter().any(|end| name.ends_with(end));
     let bare = password_in(first).filter(|_| takes_address);
     let is_odd = |password: &&str| !password.chars().all(char::is_alphanumeric);
     // A URL in the middle of an argument that belongs to no option is a client's data.
@@ -437,11 +439,12 @@ mod tests {
             "a=unix:/run/a,second@b",
             "file:///a:b second@c",
             "http://me:second@b:1",
-            "error: second try, mail jo@example.com",
         ] {
             note_login("initial-cluster", urls);
             assert_eq!(message("2380, second"), "2380, second", "{urls}");
         }
+        note_login("value", "error: second try, mail jo@example.com");
+        assert_eq!(message("second"), "second");
     }
 
     #[test]

@@ -374,7 +374,9 @@ fn credentials_in_urls_are_not_shown() {
     {
         for line in [
             "SERVER --advertise-client-urls=http://root:{}@STAND-IN",
+            "SERVER --listen-metrics-urls=root:{}@STAND-IN",
             "SERVER --initial-cluster=default=http://root:{}@STAND-IN",
+            "SERVER --initial-cluster=default=root:{}@STAND-IN",
             "SERVER --discovery-token=t --discovery-endpoints=http://root:{}@STAND-IN",
             "SERVER --ringd-backup-url=s3://id:{}@bucket?endpoint=http://STAND-IN",
             "ctl --endpoints=http://root:{}@STAND-IN get a",
