@@ -2,6 +2,7 @@
 
 use crate::membership::Cluster;
 use crate::peer::Listing;
+use crate::version::{OLDEST_ETCD, minor_of};
 
 /// A test of whether two lists of URLs name one member. Cheap tests come first, because the others may wait for DNS.
 pub type AreSame<'a> = &'a dyn Fn(&[String], &[String]) -> bool;
@@ -71,6 +72,19 @@ fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
     }
 }
 
+/// Fails if `page`, the `/version` of an etcd member, shows members that would crash beside this one.
+pub(crate) fn reject_if_too_old(page: &[u8]) -> Result<(), String> {
+    let page: serde_json::Value = serde_json::from_slice(page).unwrap_or_default();
+    let versions = ["etcdserver", "etcdcluster"].map(|name| page[name].as_str().and_then(minor_of));
+    // A cluster has the version 3.0 until all its first members have run.
+    match versions.into_iter().flatten().find(|it| ((3, 1)..OLDEST_ETCD).contains(it)) {
+        Some((major, minor)) => Err(format!(
+            "cannot join a cluster of etcd {major}.{minor}; remove this member from it, and upgrade the cluster to 3.5 first"
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Builds the initial membership of a member that joins an existing cluster. `listing` is that cluster's member list,
 /// in which this member finds its id by its peer URLs `own`. `members` comes from `--initial-cluster`; the call fails
 /// if their peer URLs differ from those in `listing`.
@@ -122,6 +136,19 @@ mod tests {
         };
         let members = vec![member(1, true), member(2, true), member(3, false)];
         Listing { cluster: 9, member: NodeId(1), members }
+    }
+
+    #[test]
+    fn cluster_with_members_before_etcd_3_5_is_not_joined() {
+        for (server, cluster, is_joined) in [
+            ("3.4.23", "not_decided", false),
+            ("3.5.1", "3.4.0", false),
+            ("3.5.1", "3.0.0", true),
+            ("3.7.0", "3.5.0", true),
+        ] {
+            let page = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}"}}"#);
+            assert_eq!(reject_if_too_old(page.as_bytes()).is_ok(), is_joined, "{page}");
+        }
     }
 
     const TESTS: &[AreSame] = &[&|one, other| one == other, &|one, other| {

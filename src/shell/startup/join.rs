@@ -2,9 +2,9 @@
 //! this uses blocking sockets, before the event loop starts.
 
 use crate::config::{ClusterState, Config, Url, UsageError};
-use crate::member::bootstrap::{AreSame, Flags, InitialMembership, membership};
+use crate::member::bootstrap::{AreSame, Flags, InitialMembership, membership, reject_if_too_old};
 use crate::membership::Cluster;
-use crate::peer::{Listing, PeerError, Query};
+use crate::peer::{Listing, Query};
 use crate::shell::client::socket::{ByteStream, connect};
 use crate::shell::limits::{ASK_EXISTING_TIMEOUT, ASK_NEW_TIMEOUT};
 use crate::shell::network::local_address;
@@ -16,6 +16,9 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// Maximum length of a response with the version of an etcd member.
+const VERSION_BYTES_MAX: usize = 16 << 10;
 
 /// Settings for connecting to other members.
 #[derive(Clone)]
@@ -70,7 +73,18 @@ pub fn initial_membership(
             (Flags::Existing { members: &members, own: &own, tests: &tests }, ASK_EXISTING_TIMEOUT)
         }
     };
-    membership(flags, is_first_start, || ask(&others, &settings, timeout))
+    let mut etcd_url = None;
+    let initial = membership(flags, is_first_start, || {
+        let (url, listing) = ask(&others, &settings, timeout)?;
+        etcd_url = (listing.member.0 == 0).then_some(url);
+        Some(listing)
+    })?;
+    if let Some(url) = etcd_url.filter(|_| initial.joins) {
+        let page = version_page(&url, &settings, timeout)
+            .map_err(|error| format!("cannot fetch the version of etcd from {url}: {error}"))?;
+        reject_if_too_old(&page)?;
+    }
+    Ok(initial)
 }
 
 /// Parses `--initial-cluster` into `(name, peer URLs)` pairs. This member's URLs there must resolve to the same
@@ -89,13 +103,13 @@ fn members(config: &Config, matcher: &UrlMatcher) -> Result<Vec<(String, Vec<Str
     })
 }
 
-/// Asks all `urls` for the member list in parallel, and returns the first response.
-fn ask(urls: &[&str], settings: &DialSettings, timeout: Duration) -> Option<Listing> {
+/// Asks all `urls` for the member list in parallel, and returns the first response with its URL.
+fn ask(urls: &[&str], settings: &DialSettings, timeout: Duration) -> Option<(String, Listing)> {
     let (sender, answers) = std::sync::mpsc::channel();
     for url in urls {
         let (url, settings, sender) = ((*url).to_owned(), settings.clone(), sender.clone());
         std::thread::spawn(move || match ask_one(&url, &settings, timeout) {
-            Ok(listing) => drop(sender.send(listing)),
+            Ok(listing) => drop(sender.send((url, listing))),
             Err(error) => tracing::debug!(url, error = %error, "a member could not be reached"),
         });
     }
@@ -109,7 +123,9 @@ fn ask_one(url: &str, settings: &DialSettings, timeout: Duration) -> Result<List
     let url = Url::parse(url)?;
     let mut asked = Query::new();
     loop {
-        let error = match exchange(&url, settings, deadline, &mut asked)? {
+        let (query, request) = &mut asked;
+        let receive = |chunk: Vec<u8>| query.receive(chunk.into()).transpose();
+        let error = match exchange(&url, settings, deadline, request, receive)? {
             Ok(listing) => return Ok(listing),
             Err(error) => error,
         };
@@ -118,14 +134,28 @@ fn ask_one(url: &str, settings: &DialSettings, timeout: Duration) -> Result<List
     }
 }
 
-/// Sends one member list request on a new connection. The outer error is an I/O failure; the inner one is a protocol
-/// error from the peer.
-fn exchange(
+/// Returns the JSON object that an etcd member serves as `/version`.
+fn version_page(url: &str, settings: &DialSettings, timeout: Duration) -> Result<Vec<u8>, String> {
+    let mut response = Vec::new();
+    let receive = |chunk: Vec<u8>| {
+        response.extend(chunk);
+        let end = response.iter().position(|byte| *byte == b'}');
+        let start = response.iter().position(|byte| *byte == b'{');
+        let page = start.zip(end).and_then(|(start, end)| response.get(start..=end));
+        page.map(<[u8]>::to_vec).or((response.len() > VERSION_BYTES_MAX).then(Vec::new))
+    };
+    let request = b"GET /version HTTP/1.0\r\nHost: member\r\n\r\n";
+    exchange(&Url::parse(url)?, settings, Instant::now() + timeout, request, receive)
+}
+
+/// Sends `request` on a new connection, and passes the response to `receive` until that returns something.
+fn exchange<T>(
     url: &Url,
     settings: &DialSettings,
     deadline: Instant,
-    (query, request): &mut (Query, Vec<u8>),
-) -> Result<Result<Listing, PeerError>, String> {
+    request: &[u8],
+    mut receive: impl FnMut(Vec<u8>) -> Option<T>,
+) -> Result<T, String> {
     // A socket does not accept a timeout of zero.
     let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
     let socket = connect(settings.local, &url.address, left).map_err(|error| error.to_string())?;
@@ -138,7 +168,7 @@ fn exchange(
         }
         socket.set_read_timeout(Some(left))
     };
-    let mut speak = |wire: &mut dyn ByteStream| -> Result<Result<Listing, PeerError>, String> {
+    let mut speak = |wire: &mut dyn ByteStream| -> Result<T, String> {
         let text = |error: io::Error| error.to_string();
         wait().map_err(text)?;
         wire.write_all(request).map_err(text)?;
@@ -150,7 +180,7 @@ fn exchange(
             if chunk.is_empty() {
                 return Err("the other side closed the connection".to_owned());
             }
-            if let Some(answer) = query.receive(chunk.into()).transpose() {
+            if let Some(answer) = receive(chunk) {
                 return Ok(answer);
             }
         }

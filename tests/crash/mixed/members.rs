@@ -5,7 +5,7 @@ use std::path::Path;
 use ringd::proto::etcdserverpb as pb;
 use ringd::tls::authority::Order;
 
-use super::{NEWEST, NO_WAITING, RINGD, etcd, eventually, with_each_release};
+use super::{NEWEST, NO_WAITING, RINGD, V3_4, etcd, eventually, with_each_release};
 use crate::cluster::Cluster;
 use crate::tls::{HERE, Pki};
 use crate::{block_on, rounds};
@@ -61,6 +61,16 @@ fn etcd_members_join_cluster_bootstrapped_by_ringd() {
     cluster.remove(0, second);
     cluster.wait_for_line(0, "the last etcd member has left");
     cluster.expect_service();
+}
+
+#[test]
+fn ringd_refuses_to_join_etcd_3_4_which_would_crash() {
+    let Some(etcd) = etcd(V3_4) else { return };
+    let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
+    let learner = cluster.add_learner(0, RINGD);
+    cluster.launch(learner);
+    cluster.wait_for_line(learner, "upgrade the cluster to 3.5 first");
+    assert!(!cluster.wait_end(learner).success() && !cluster.has_exited(0));
 }
 
 with_each_release!(lagging_learner_cannot_be_promoted_through_any_member);
