@@ -12,9 +12,14 @@
 //! with the previous compact revision; this layer always recomputes.
 //!
 //! The record of a bumped revision (`bump.rs`) counts as a key that exists.
+//!
+//! HashKV also checks the indexes against each change (`index_check.rs`), because no hash covers them.
+
+use std::borrow::Cow;
 
 use super::bump::Bump;
 use super::error::MvccError;
+use super::index_check::IndexCheck;
 use super::keys::{Interval, KeyBuf, REV};
 use super::reader::Reader;
 use super::record::Record;
@@ -89,6 +94,17 @@ impl HashKv {
         if reader.revisions.compact != self.compact {
             *self = HashKv::begin(reader, self.revision)?;
         }
+        let mut check = IndexCheck::default();
+        let value = self.add_changes(reader, budget, &mut check)?;
+        check.run(reader).map(|()| value)
+    }
+
+    fn add_changes<'a>(
+        &mut self,
+        reader: &Reader<'a>,
+        budget: usize,
+        check: &mut IndexCheck<'a>,
+    ) -> Result<Option<HashKvValue>, MvccError> {
         let mut cursor = reader.view.cursor(REV);
         cursor.read_ahead();
         let mut found = cursor.seek(&self.next.to_bytes())?;
@@ -111,14 +127,17 @@ impl HashKv {
                 return Ok(Some(self.value()));
             }
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
+            let message = message_of(reader, revision, &record)?;
+            check.add(revision, &record, &message)?;
+            bytes += message.len();
             if self.takes(reader, revision, &record, self.keeps)? {
-                bytes += add_change(&mut self.crc, reader, revision, &record)?;
+                add_change(&mut self.crc, revision, &record, &message);
             }
             if let Some(mut crc) = self.bumped_crc
                 // The bump record counts as an existing key, so `keeps` is always true for this hash.
                 && self.takes(reader, revision, &record, true)?
             {
-                add_change(&mut crc, reader, revision, &record)?;
+                add_change(&mut crc, revision, &record, &message);
                 self.bumped_crc = Some(crc);
             }
             self.next = revision.next();
@@ -200,7 +219,9 @@ impl HashBucket {
             let revision = Revision::from_bytes(cursor.key()).ok_or_else(malformed)?;
             let record = Record::decode(cursor.value()?).ok_or_else(malformed)?;
             bump.pass(Some(revision), |key| self.crc = crc32c::crc32c_append(self.crc, key));
-            bytes += add_change(&mut self.crc, reader, revision, &record)?;
+            let message = message_of(reader, revision, &record)?;
+            bytes += message.len();
+            add_change(&mut self.crc, revision, &record, &message);
             self.next = revision.next();
             found = cursor.next()?;
         }
@@ -208,17 +229,16 @@ impl HashBucket {
     }
 }
 
-/// Adds a change to a running CRC, and returns the length of its message.
-fn add_change(
-    crc: &mut u32,
-    reader: &Reader<'_>,
+fn message_of<'a>(
+    reader: &Reader<'a>,
     revision: Revision,
-    record: &Record<'_>,
-) -> Result<usize, MvccError> {
+    record: &Record<'a>,
+) -> Result<Cow<'a, [u8]>, MvccError> {
+    Stored::new(reader.view, revision, record).in_order().whole()
+}
+
+fn add_change(crc: &mut u32, revision: Revision, record: &Record<'_>, message: &[u8]) {
     let mut buffer = [0; 18];
     let key = revision.write_bucket_key(record.tombstone, &mut buffer);
-    let mut add = |bytes: &[u8]| *crc = crc32c::crc32c_append(*crc, bytes);
-    add(key);
-    let stored = Stored::new(reader.view, revision, record).in_order();
-    stored.visit(add).map(|()| stored.encoded_len())
+    *crc = crc32c::crc32c_append(crc32c::crc32c_append(*crc, key), message);
 }

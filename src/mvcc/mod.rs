@@ -6,7 +6,7 @@
 //! - [`keys`], [`record`], [`revision`]: the byte layout of the trees. [`chunks`], [`compression`], [`lz4`]: how large
 //!   values are stored. [`stored`] hides that from readers.
 //! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`range_stream`], [`count`], [`pagination`], [`compare`],
-//!   [`changes`], [`versions`], [`hash`], [`overlap`], [`export`]: reads.
+//!   [`changes`], [`versions`], [`hash`], [`index_check`], [`overlap`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
 //! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!
@@ -36,6 +36,7 @@ mod error;
 pub mod export;
 mod hash;
 mod import;
+mod index_check;
 mod keys;
 mod large_range;
 mod leased;

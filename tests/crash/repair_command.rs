@@ -143,7 +143,8 @@ fn repair_shows_differences_and_changes_nothing_without_a_confirmation() {
         let (code, text) = ringd(&cluster, &format!("repair {c} --from {a}"), input);
         assert!(code == 1 && text.contains("nothing was changed"), "{text}");
     }
-    expect(&cluster, "repair", 1, &[&key]);
+    // The first page of keys is too large for this limit.
+    expect(&cluster, "repair --max-recv-bytes=300", 1, &[&key]);
 
     let calls = r#"grpc_server_started_total{grpc_method="ReplaceStore",grpc_service="ringdpb.Repair",grpc_type="unary"} 0"#;
     assert!(cluster.metrics(2).contains(calls));
@@ -167,18 +168,30 @@ fn repair_finds_differences_that_the_hash_does_not_cover() {
     }
     expect(&cluster, "repair", 0, &[]);
     tamper(&mut cluster, 1, |store| {
-        for (tree, part) in
-            [(KEY_INDEX, "key42"), (META, "user/alice"), (META, "role/app"), (LEASES, "")]
-        {
+        for (tree, part) in [(META, "user/alice"), (META, "role/app"), (LEASES, "")] {
             assert!(store.delete(tree, &entry_with(store, tree, part).0).unwrap());
         }
     });
-    let kinds = ["Keys", "Users", "Roles", "Leases"].map(|it| format!("{it} that differ: 1\n"));
-    // The first page of keys is too large for this limit.
-    let text =
-        expect(&cluster, "repair --max-recv-bytes=300", 1, &kinds.each_ref().map(|it| &**it));
+    let kinds = ["Users", "Roles", "Leases"].map(|it| format!("{it} that differ: 1\n"));
+    let text = expect(&cluster, "repair", 1, &kinds.each_ref().map(|it| &**it));
     assert!(text.contains(&format!("group 1: {a}, {c}\n")) && !text.contains("hash"), "{text}");
-    assert_eq!(text.matches(&format!("    {b}: missing\n")).count(), 4, "{text}");
+    assert_eq!(text.matches(&format!("    {b}: missing\n")).count(), 3, "{text}");
+}
+
+#[test]
+fn wrong_key_index_is_found_by_check_and_repair_and_is_replaced() {
+    let mut cluster = filled();
+    let [_, b, _] = names(&cluster);
+    tamper(&mut cluster, 1, |store| {
+        assert!(store.delete(KEY_INDEX, &entry_with(store, KEY_INDEX, "key42").0).unwrap());
+    });
+    cluster.signal(1, libc::SIGTERM);
+    assert!(cluster.wait_end(1).success());
+    let check = format!("check {}", cluster.data_dir(1).display());
+    expect(&cluster, &check, 1, &["store: the key index lacks a change"]);
+    cluster.run(1);
+    expect(&cluster, "repair", 1, &[&format!("{b} was not compared")]);
+    eventually("its store is replaced", || (ringd(&cluster, "repair", "").0 == 0).then_some(()));
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod compression;
 mod cost;
 mod directed;
 pub mod fixture;
+mod index;
 mod model;
 mod overlap;
 mod random;

@@ -803,6 +803,31 @@ fn copy_of_a_wrong_store_raises_corrupt() {
     net.until("the alarm", |net| !corrupt_members(net, leader).is_empty());
 }
 
+/// Gives the victim's entry in the key index a wrong version, under valid checksums.
+fn falsify_index(net: &mut Net, id: u64) {
+    let applier = &mut net.node(id).applier;
+    let mut cursor = applier.store.view().cursor(store::Tree(0));
+    assert!(cursor.seek(b"victim").unwrap());
+    let (key, mut meta) = (cursor.key().to_vec(), cursor.value().unwrap().to_vec());
+    drop(cursor);
+    meta[2] ^= 2;
+    applier.store.put(store::Tree(0), &key, &meta, true).unwrap();
+    applier.commit().unwrap();
+}
+
+#[test]
+fn wrong_index_is_replaced_on_the_source_of_a_copy_and_on_the_copy() {
+    let (mut net, _, follower, other) = cluster();
+    falsify_index(&mut net, other);
+    repair(&mut net, follower);
+    link(&mut net, follower);
+    link(&mut net, other);
+    net.until("both notice", |net| [follower, other].iter().all(|id| net.node(*id).needs_store()));
+    finish_replacement(&mut net, follower);
+    finish_replacement(&mut net, other);
+    assert_sound(&mut net);
+}
+
 #[test]
 fn damaged_store_is_kept_while_the_other_two_are_uncompared_copies_of_each_other() {
     for (waited_ms, is_kept) in [(0, true), (70_000, false)] {

@@ -18,12 +18,13 @@ use std::process::ExitCode;
 use indicatif::ProgressBar;
 use wal::SegmentSource;
 
+use crate::mvcc::{HashKv, Mvcc, MvccError};
 use crate::node;
 use crate::shell::commands::offline::{Log, PartialMember};
 use crate::shell::disk::data_dir::DataDir;
 use crate::shell::limits::ZERO_CHUNK_BYTES;
 use crate::shell::progress_bar;
-use crate::store::{self, Map, PAGE_SIZE, PageId, Store};
+use crate::store::{self, Corruption, Map, PAGE_SIZE, PageId, Store};
 use report::{Finding, Report};
 
 mod report;
@@ -203,6 +204,10 @@ fn check_store(
     }
     match store.check() {
         Ok(pages) => {
+            if let Err(damage) = check_indexes(&store) {
+                report.finding(Finding::at(path, None, damage.what.to_owned()));
+                return None;
+            }
             report.store(&store, &pages);
             Some(store)
         }
@@ -211,6 +216,18 @@ fn check_store(
             None
         }
     }
+}
+
+/// A hash checks the indexes against each change.
+fn check_indexes(store: &Store) -> Result<(), Corruption> {
+    let hash = || {
+        let mvcc = Mvcc::open(store)?;
+        let reader = mvcc.reader(store.view());
+        let mut hash = HashKv::begin(&reader, 0)?;
+        while hash.step(&reader, usize::MAX)?.is_none() {}
+        Ok(())
+    };
+    hash().map_err(MvccError::into_corruption)
 }
 
 /// Asks the kernel to evict the file's clean pages from the page cache.

@@ -97,7 +97,7 @@ impl Attempt<'_> {
         found.compare(Kind::Revision, b"", &Vec::from_iter(revisions.iter().map(shown)));
         self.compare_hashes(&revisions, &mut found)?;
         self.compare_records(&mut found)?;
-        // Equal hashes are no proof: they cover the history, but not the index of the keys.
+        // Equal hashes are no proof: etcd and releases before 0.4.0 do not check the index of the keys.
         if extent == Extent::Everything || found.is_empty() {
             self.compare_keys(&revisions, &mut found)?;
         }
