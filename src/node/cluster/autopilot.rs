@@ -486,11 +486,17 @@ impl Node {
             Step::Repair { spec: new, id, is_repeated } => {
                 let member = format!("{id:x}");
                 tracing::warn!(member, "replacing a damaged member");
-                if self.is_uncompared_since_difference(id) {
+                let doubt = match self.is_uncompared_since_difference(id) {
+                    true => Some("members have differed, and this one was not compared since"),
+                    false => self
+                        .has_last_second_opinion(id)
+                        .then_some("only this member could have confirmed a copied store"),
+                };
+                if let Some(doubt) = doubt {
                     tracing::error!(
                         member,
                         remedy = "compare member/aside in its data directory with the cluster, and disarm the alarm",
-                        "members have differed, and this one was not compared since; raising the alarm of type 4"
+                        "{doubt}; raising the alarm of type 4"
                     );
                     self.propose_alarm(AlarmAction::Activate, id, SPLIT_ALARM);
                 }

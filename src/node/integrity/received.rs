@@ -54,6 +54,14 @@ impl Node {
             && (self.needs_store() || self.peers().any(|(id, _)| is_copy(id)))
     }
 
+    /// On the leader: whether only the store of the member `id` could show that an uncompared copy and its source are wrong.
+    pub(in crate::node) fn has_last_second_opinion(&self, id: u64) -> bool {
+        let Received { pending, equal, .. } = &self.integrity.received;
+        let others = self.applier.cluster.voters().filter(|it| it.id != id);
+        let independent = others.filter(|it| !pending.contains_key(&it.id)).count();
+        !pending.is_empty() && !pending.contains_key(&id) && !equal.contains(&id) && independent < 2
+    }
+
     /// Runs once per heartbeat.
     pub(in crate::node) fn compare_received_stores(&mut self) {
         let is_compared = |own: &u64| {
@@ -84,7 +92,8 @@ impl Node {
             let Received { attempts, next_ms, .. } = &mut self.integrity.received;
             *next_ms = self.now_ms + (HASH_RECHECK_MS << (*attempts).min(DOUBLINGS_MAX));
             *attempts += 1;
-            self.integrity.hash_check.expedite(self.now_ms);
+            // The interval above is the rate limit, and the cluster lacks a second opinion meanwhile.
+            self.integrity.hash_check.force(self.now_ms);
         }
     }
 

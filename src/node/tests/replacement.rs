@@ -829,6 +829,32 @@ fn wrong_index_is_replaced_on_the_source_of_a_copy_and_on_the_copy() {
 }
 
 #[test]
+fn replacing_the_member_with_the_last_second_opinion_raises_an_alarm() {
+    use crate::autopilot::{Former, Report, SPLIT_ALARM, State, Waiting};
+    for (has_copy, is_compared) in [(false, false), (true, false), (true, true)] {
+        let (mut net, leader, follower, other) = cluster();
+        if has_copy {
+            net.node(other).note_received_store();
+        }
+        net.run(if is_compared { 8_000 } else { 300 });
+        net.stop(follower);
+        net.run(3_000);
+        let now_ms = net.at_current_time(leader).now_ms;
+        let (node, peer_urls) = (net.node(leader), super::cluster::member(follower).peer_urls);
+        let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
+        let state = State::Waiting(Waiting { former, has_data: true, ..Waiting::default() });
+        node.note_reached(&peer_urls[0], 7);
+        node.receive_report(
+            Report { id: 7, peer_urls, state, ..Report::of_command(0, None) },
+            now_ms,
+        );
+        net.until("its removal", |net| net.node(leader).applier.cluster.is_removed(follower));
+        let alarms = net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms;
+        assert_eq!(!alarms.is_empty(), has_copy && !is_compared, "{has_copy} {is_compared}");
+    }
+}
+
+#[test]
 fn damaged_store_is_kept_while_the_other_two_are_uncompared_copies_of_each_other() {
     for (waited_ms, is_kept) in [(0, true), (70_000, false)] {
         let (mut net, _, follower, other) = cluster();

@@ -1,7 +1,7 @@
 //! The operator follows the manual, and waits until the cluster is healthy.
 //!
-//! The operator disarms only the alarm for repeated repairs, and NOSPACE after a disk was enlarged. Any other alarm has
-//! to end by itself.
+//! The operator disarms only the alarm for repeated repairs, that for a member which was replaced right after another had
+//! received a store, and NOSPACE after a disk was enlarged. Any other alarm has to end by itself.
 
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use super::site::{MEMBERS, STRAY, Site, copy, remove};
 
 const NOSPACE_ALARM: i32 = pb::AlarmType::Nospace as i32;
 const REPAIRS_ALARM: i32 = 3;
+const SPLIT_ALARM: i32 = 4;
 /// The number of revisions that a compaction leaves.
 const KEPT_REVISIONS: i64 = 500;
 
@@ -90,7 +91,10 @@ fn disarm(site: &mut Site, through: usize) -> Result<(), String> {
     };
     let mut result = Ok(());
     for pb::AlarmMember { member_id, alarm } in call(site, Default::default())?.alarms {
-        if alarm == REPAIRS_ALARM || (alarm == NOSPACE_ALARM && site.small_disk.is_some()) {
+        if alarm == REPAIRS_ALARM
+            || (alarm == SPLIT_ALARM && site.was_last_second_opinion(member_id))
+            || (alarm == NOSPACE_ALARM && site.small_disk.is_some())
+        {
             site.note(format!("the operator disarms the alarm {alarm}"));
             call(
                 site,

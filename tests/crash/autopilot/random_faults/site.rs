@@ -22,6 +22,7 @@ use crate::tls::{HERE, Pki};
 pub const MEMBERS: [usize; 3] = [0, 1, 2];
 /// A fourth process with other ports, for copies and namesakes.
 pub const STRAY: usize = 3;
+const UNCONFIRMED_COPY: &str = "only this member could have confirmed a copied store";
 /// Guards against hangs. A suspended member may wait for a minute before it reads its log again.
 const TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -44,6 +45,8 @@ pub struct Site {
     notes: Vec<String>,
     /// The last lines of the processes that have ended.
     logs: [Vec<String>; 4],
+    /// The lines of those processes that ask a person to compare a member's old data.
+    requests_to_compare: Vec<String>,
 }
 
 /// The effects of the current round's faults on one member.
@@ -76,6 +79,7 @@ impl Site {
             starts: 0,
             notes: Vec::new(),
             logs: Default::default(),
+            requests_to_compare: Vec::new(),
         };
         site.note(format!("seed {seed}, self-managed: {}", site.is_managed));
         MEMBERS.into_iter().for_each(|at| site.launch(at));
@@ -163,7 +167,17 @@ impl Site {
         true
     }
 
+    /// Whether a leader has said that it replaced the member `id` before that could confirm a copied store.
+    pub fn was_last_second_opinion(&self, id: u64) -> bool {
+        let running = MEMBERS.into_iter().filter(|at| self.cluster.runs(*at));
+        let mut lines =
+            running.flat_map(|at| self.cluster.log(at)).chain(self.requests_to_compare.clone());
+        lines.any(|line| line.contains(UNCONFIRMED_COPY) && line.contains(&format!("{id:x}")))
+    }
+
     fn keep_log(&mut self, at: usize) {
+        let lines = self.cluster.log(at).into_iter();
+        self.requests_to_compare.extend(lines.filter(|line| line.contains(UNCONFIRMED_COPY)));
         let log = &mut self.logs[at];
         log.extend(self.cluster.log(at));
         log.push("(the end of this process)".to_owned());
