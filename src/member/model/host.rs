@@ -16,7 +16,7 @@ use crate::member::waiting::{Step, Waiting};
 
 const LATE_MS: u64 = 100_000;
 /// A status with one of these tells a person what to do.
-const REMEDIES: [&str; 7] = [
+const REMEDIES: [&str; 8] = [
     "restore a backup",
     "make room",
     "replace it with",
@@ -24,6 +24,7 @@ const REMEDIES: [&str; 7] = [
     "give --ringd-restore-backup",
     "its own --name",
     "waiting for exactly",
+    "to have the same --ringd-cluster-size",
 ];
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
