@@ -10,7 +10,7 @@ use super::keys::{KEY, KeyBuf, LEASE_KEYS, REV, lease_key};
 use super::reader::Reader;
 use super::record::{KeyMeta, KeyValue, Record};
 use super::revision::Revision;
-use crate::store::Cursor;
+use crate::store::{Corruption, Cursor};
 
 /// Changes that are looked up together, in the order of their keys, so that each page is verified only once.
 #[derive(Default)]
@@ -89,5 +89,5 @@ fn is_on(cursor: &Cursor<'_>, key: &[u8]) -> bool {
 }
 
 fn expect(holds: bool, what: &'static str) -> Result<(), MvccError> {
-    if holds { Ok(()) } else { Err(MvccError::damaged(what)) }
+    if holds { Ok(()) } else { Err(Corruption::contradiction(what).into()) }
 }

@@ -143,6 +143,9 @@ pub fn is_sealed(seed: u32, bytes: &[u8]) -> bool {
     read_u32(bytes, AT_CHECKSUM) == checksum(seed, bytes)
 }
 
+/// Marks a [`Corruption`] as a contradiction, because that public struct cannot get a field. No page begins here.
+const CONTRADICTION_OFFSET: u64 = 1;
+
 /// Error for corrupt data in the store's file. The server stops on this error, and never sends it to a client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("store: page {page} at offset {offset}: {what}")]
@@ -155,6 +158,15 @@ pub struct Corruption {
 impl Corruption {
     pub fn new(page: PageId, what: &'static str) -> Corruption {
         Corruption { page, offset: page.offset(), what }
+    }
+
+    /// Two records contradict each other, although their checksums hold.
+    pub(crate) fn contradiction(what: &'static str) -> Corruption {
+        Corruption { page: PageId::NONE, offset: CONTRADICTION_OFFSET, what }
+    }
+
+    pub(crate) fn is_contradiction(&self) -> bool {
+        (self.page, self.offset) == (PageId::NONE, CONTRADICTION_OFFSET)
     }
 }
 

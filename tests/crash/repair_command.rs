@@ -179,9 +179,9 @@ fn repair_finds_differences_that_the_hash_does_not_cover() {
 }
 
 #[test]
-fn wrong_key_index_is_found_by_check_and_repair_and_is_replaced() {
+fn wrong_key_index_is_found_by_check_and_repair() {
     let mut cluster = filled();
-    let [_, b, _] = names(&cluster);
+    let [a, b, _] = names(&cluster);
     tamper(&mut cluster, 1, |store| {
         assert!(store.delete(KEY_INDEX, &entry_with(store, KEY_INDEX, "key42").0).unwrap());
     });
@@ -191,7 +191,10 @@ fn wrong_key_index_is_found_by_check_and_repair_and_is_replaced() {
     expect(&cluster, &check, 1, &["store: the key index lacks a change"]);
     cluster.run(1);
     expect(&cluster, "repair", 1, &[&format!("{b} was not compared")]);
-    eventually("its store is replaced", || (ringd(&cluster, "repair", "").0 == 0).then_some(()));
+    let alarms = || ringd(&cluster, "ctl alarm list", "").1;
+    eventually("the alarm", || alarms().contains("CORRUPT").then_some(()));
+    expect(&cluster, &format!("repair {b} --from {a} --yes"), 0, &[]);
+    assert!(!alarms().contains("CORRUPT"));
 }
 
 #[test]

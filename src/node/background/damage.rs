@@ -29,6 +29,8 @@ const META_PAGE: PageId = PageId(1);
 pub(super) struct Damage {
     /// Corrupt pages, in the order in which they were found. `PageId::NONE` stands for a malformed record.
     pub pages: Vec<PageId>,
+    /// Whether the store contradicts itself. It may have decided writes wrongly, so a person must choose the right data.
+    pub has_contradiction: bool,
     recheck_ms: u64,
     /// How often damage was found in a row, and the time until which a further finding continues the row.
     findings: (u32, u64),
@@ -61,6 +63,16 @@ impl Node {
                     true => self.repair_deadline_ms(),
                     false => 0,
                 };
+        }
+        let damage = &mut self.background.damage;
+        if corruption.is_contradiction() && !std::mem::replace(&mut damage.has_contradiction, true)
+        {
+            damage.add(PageId::NONE);
+            tracing::error!(
+                error = corruption.what,
+                remedy = "choose the right data with `ringd repair`",
+                "the store contradicts itself, although its checksums hold; raising the CORRUPT alarm"
+            );
         }
         let is_meta =
             corruption.page == PageId::NONE && self.applier.store.scrub_step(META_PAGE, 0).is_err();

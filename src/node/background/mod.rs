@@ -131,6 +131,10 @@ impl Background {
         self.damage = Damage::default();
     }
 
+    pub(super) fn has_contradiction(&self) -> bool {
+        self.damage.has_contradiction
+    }
+
     pub(super) fn is_damaged(&self) -> bool {
         !self.damage.pages.is_empty()
     }

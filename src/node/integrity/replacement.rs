@@ -275,7 +275,9 @@ impl Node {
 
     /// Whether a new store is likely to arrive soon, so that damage need not stop the writes of the whole cluster.
     pub(in crate::node) fn expects_store(&self) -> bool {
-        self.can_replace_store() && !self.is_stalled(REPAIR_ELECTIONS)
+        self.can_replace_store()
+            && !self.background.has_contradiction()
+            && !self.is_stalled(REPAIR_ELECTIONS)
     }
 
     fn is_stalled(&self, elections: u64) -> bool {
@@ -498,6 +500,7 @@ impl Node {
         self.applier.alarms.is_corrupt_without_checksum()
             || self.applier.alarms.unsettled_difference().is_some()
             || self.has_checksum_mismatch()
+            || self.background.has_contradiction()
             || self.integrity.old_store.differs
             || self.now_ms < self.integrity.repairs.suspect_until_ms
     }

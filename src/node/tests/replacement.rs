@@ -816,16 +816,18 @@ fn falsify_index(net: &mut Net, id: u64) {
 }
 
 #[test]
-fn wrong_index_is_replaced_on_the_source_of_a_copy_and_on_the_copy() {
-    let (mut net, _, follower, other) = cluster();
+fn wrong_index_raises_corrupt_on_a_copy_and_its_source_and_waits_for_a_person() {
+    let (mut net, leader, follower, other) = cluster();
     falsify_index(&mut net, other);
     repair(&mut net, follower);
     link(&mut net, follower);
     link(&mut net, other);
-    net.until("both notice", |net| [follower, other].iter().all(|id| net.node(*id).needs_store()));
-    finish_replacement(&mut net, follower);
-    finish_replacement(&mut net, other);
-    assert_sound(&mut net);
+    net.until("two alarms", |net| corrupt_members(net, leader).len() == 2);
+    net.run(8_000);
+    assert!(net.node(leader).applier.alarms.is_corrupt_without_checksum());
+    assert!(!net.node(follower).has_replaced_store() && !net.node(other).has_replaced_store());
+    net.node(other).request_store_replacement(NodeId(leader)).unwrap();
+    assert!(receive_store(&mut net, other), "it may have decided writes that the others lack");
 }
 
 #[test]
