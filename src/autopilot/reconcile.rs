@@ -187,7 +187,7 @@ impl<'a> Situation<'a> {
         Some(Step::Change(Change::Promote(learner.member.id)))
     }
 
-    /// Stores the size that a command asks for, or on which the flags of the voters agree.
+    /// Stores the size that a command asks for, or on which the flags of the members agree.
     fn store_size(&self) -> Option<Step> {
         let store = |size, names, is_pinned| {
             let spec = Spec { size, names, is_pinned, ..self.spec.clone() };
@@ -197,8 +197,9 @@ impl<'a> Situation<'a> {
             return store(size, names, true);
         }
         let size = self.leader.size;
-        let mut present = self.voters().filter(|it| !it.is_gone);
-        if !present.all(|it| it.report.is_some_and(|report| report.size == size)) {
+        // A learner's flag counts too, because it may be the last voter one day.
+        let mut present = self.members.iter().filter(|it| !it.is_gone);
+        if !present.all(|it| it.report.map_or(it.member.is_learner, |report| report.size == size)) {
             // Until the flags agree, the cluster keeps the size that it has.
             let voters = self.voters().count();
             return if self.spec.size == 0 { store(voters, Vec::new(), false) } else { None };

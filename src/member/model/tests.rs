@@ -98,7 +98,7 @@ fn shrinking_to_one_member() {
 #[test]
 fn growing_to_three_members() {
     let setup = Setup { sizes: &[1, 3, 3], members: 1, resize: Some(3), ..self_managed() };
-    check(setup, &[vec![ANY]]);
+    check(setup, &[vec![ANY], vec![(&[ReplacedByHand], &[0]), (&[ReplacedByHand], &[1])]]);
 }
 
 #[test]
