@@ -79,10 +79,15 @@ pub fn initial_membership(
         etcd_url = (listing.member.0 == 0).then_some(url);
         Some(listing)
     })?;
-    if let Some(url) = etcd_url.filter(|_| initial.joins) {
-        let page = version_page(&url, &settings, timeout)
-            .map_err(|error| format!("cannot fetch the version of etcd from {url}: {error}"))?;
-        reject_if_too_old(&page)?;
+    if let Some(url) = etcd_url {
+        match version_page(&url, &settings, timeout) {
+            Ok(page) => reject_if_too_old(&page)?,
+            Err(error) if initial.joins => {
+                return Err(format!("cannot fetch the version of etcd from {url}: {error}"));
+            }
+            // A founder needs no response from its peers.
+            Err(_) => {}
+        }
     }
     Ok(initial)
 }
