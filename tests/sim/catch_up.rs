@@ -37,7 +37,7 @@ impl World {
             return;
         }
         if op == SnapshotOp::Install {
-            self.lose_witness(id);
+            self.overtake_witness(id);
         }
         let (member, mut full) = (self.members.get_mut(&id).expect("it runs"), false);
         match &op {

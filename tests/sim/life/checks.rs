@@ -251,8 +251,10 @@ impl World {
             }
         }
         let injected = &self.life.injected;
-        let is_excused =
-            injected.may_be_stopped || injected.may_have_forked || self.is_difference_hidden();
+        let is_excused = injected.may_be_stopped
+            || injected.may_have_forked
+            || self.is_difference_hidden()
+            || (injected.has_overtaken_witness && self.nodes().any(|(_, node)| is_alarmed(node)));
         self.require_that(is_excused, format_args!("the cluster does not recover: {verdict:?}"));
         self.require_that(
             self.is_need_said(),

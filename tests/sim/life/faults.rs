@@ -242,13 +242,19 @@ impl World {
         is_right && !host.is_stray && self.is_sound(host.facts.id)
     }
 
-    /// Records that the simulator takes away the store of `host`, or has let it fall behind the leader's log.
+    fn is_last_witness(&self, host: u64) -> bool {
+        let witnesses = self.members.values().filter(|it| self.is_witness(it));
+        self.life.injected.has_diverged && witnesses.map(|it| it.id).eq([host])
+    }
+
+    /// Records that the simulator takes away the store of `host`.
     pub fn lose_witness(&mut self, host: u64) {
-        if self.life.injected.has_diverged {
-            let witnesses = self.members.values().filter(|it| self.is_witness(it));
-            let is_last = witnesses.map(|it| it.id).eq([host]);
-            self.life.injected.has_lost_witnesses |= is_last;
-        }
+        self.life.injected.has_lost_witnesses |= self.is_last_witness(host);
+    }
+
+    /// Records that a snapshot replaces the store of `host`. That is the member's own step, so it excuses no missing alarm.
+    pub fn overtake_witness(&mut self, host: u64) {
+        self.life.injected.has_overtaken_witness |= self.is_last_witness(host);
     }
 
     fn rot_store(&mut self, id: u64, is_lasting: bool) -> bool {

@@ -137,6 +137,8 @@ pub struct Injected {
     has_diverged: bool,
     /// Whether a fault, the operator or a lag behind the leader's log has hit the last right store after that.
     has_lost_witnesses: bool,
+    /// A snapshot has replaced the last right store, so only a person can bring the right data back.
+    has_overtaken_witness: bool,
     has_lost_everything: bool,
     has_crash_loop: bool,
     /// For each member, the writes that it had applied, but not yet checkpointed, when its log was damaged.
