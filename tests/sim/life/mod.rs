@@ -135,7 +135,7 @@ pub struct Injected {
     /// Whether a majority may be damaged or lost at once.
     may_be_stopped: bool,
     has_diverged: bool,
-    /// Whether a fault, the operator or a lag behind the leader's log has hit the last right store after that.
+    /// Whether a fault or the operator has hit the last right store after that.
     has_lost_witnesses: bool,
     /// A snapshot has replaced the last right store, so only a person can bring the right data back.
     has_overtaken_witness: bool,
