@@ -217,6 +217,13 @@ fn gateway_responses_match_etcd() {
         return;
     }
     let [ringd, etcd] = [Kind::Ringd, Kind::Etcd].map(|kind| Server::start(kind, &[]));
+    // etcd sets its storage version some time after it has begun to serve.
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while !post(etcd.client, "/v3/maintenance/status", "{}").contains(r#""storageVersion":"3.7.0""#)
+    {
+        assert!(std::time::Instant::now() < deadline, "etcd keeps an old storage version");
+        std::thread::sleep(std::time::Duration::from_millis(100));
+    }
     for (path, body) in REQUESTS {
         let [ours, theirs] = [&ringd, &etcd].map(|server| post(server.client, path, body));
         assert_eq!(ours, theirs, "{path} {body}");
