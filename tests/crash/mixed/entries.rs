@@ -24,7 +24,7 @@ fn random_requests_have_same_effect_on_ringd_and_etcd_members(etcd: &Path) {
         block_on(async {
             let client = Client::connect(cluster.members[1].client).await;
             let other = Client::connect(cluster.members[0].client).await;
-            for _ in 0..rounds("RINGD_MIXED_STEPS", 250) {
+            for _ in 0..rounds("RINGD_MIXED_STEPS", 400) {
                 for request in requests.next() {
                     let code = requests.send(&client, &request).await;
                     assert!(

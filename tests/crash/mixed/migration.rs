@@ -103,7 +103,7 @@ with_each_release!(cluster_migrates_to_ringd_and_back_under_load);
 fn cluster_migrates_to_ringd_and_back_under_load(from: &Path) {
     let Some(newest) = etcd(NEWEST) else { return };
     let mut migration = Migration::start(from, &[], 0);
-    migration.traffic.shared().rest_ms.store(25, Ordering::Relaxed);
+    migration.traffic.shared().rest_ms.store(5, Ordering::Relaxed);
     migration.step("for comparison, the leader of etcd is killed", |cluster| {
         let leader = block_on(cluster.leader());
         cluster.kill(leader);
