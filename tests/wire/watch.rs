@@ -136,7 +136,11 @@ fn watch_progress_is_sent_on_request_and_periodically() {
                 assert_eq!(revision(&told), current, "{kind}");
             }
             let next = put(&client, "b", "before its time").await;
-            let event: pb::WatchResponse = quiet.message().await;
+            // Notifications go on while the put is under way.
+            let mut event: pb::WatchResponse = quiet.message().await;
+            while event.events.is_empty() && revision(&event) == current {
+                event = quiet.message().await;
+            }
             assert_eq!((event.events.len(), revision(&event)), (1, next), "{kind}: {event:?}");
             put(&client, "b", "in time").await;
             let event: pb::WatchResponse = future.message().await;
