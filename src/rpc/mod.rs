@@ -306,7 +306,8 @@ impl Server {
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
         let began = core.metrics.clock();
-        let result = core.node.turn(now_ms, &mut output);
+        // After an error, the store may have half of an entry. So no outcome is handled: its call might read the store.
+        core.node.turn(now_ms, &mut output)?;
         if !output.outcomes.is_empty() {
             // Entries are not timed one by one, so each is charged the mean.
             let mean_s = (core.metrics.clock() - began) / output.outcomes.len() as f64;
@@ -337,8 +338,6 @@ impl Server {
             core.finish_reads(&mut self.connections, context);
         }
         core.output = output;
-        // Only now stop on corruption: the entries that were applied before it still get their responses.
-        result?;
         self.resume_parked();
         self.resume_large_requests();
         let core = &mut self.core;

@@ -2,9 +2,10 @@
 
 use super::fixture::{Fixture, Peer};
 use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, HashKvRequest, PutRequest, RangeRequest, RequestOp,
-    SnapshotRequest, TxnRequest, request_op::Request,
+    AlarmRequest, AlarmResponse, HashKvRequest, LeaseGrantRequest, PutRequest, RangeRequest,
+    RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
 };
+use crate::proto::v3lockpb::LockRequest;
 use crate::rpc::IoWorker;
 use crate::store::Op;
 
@@ -130,4 +131,29 @@ fn snapshot_save_and_hashes_trust_no_page() {
         assert!(fixture.now_ms - began_ms < 700, "the mark has expired, so this proves nothing");
         assert_alarm(&mut fixture, &mut peer);
     }
+}
+
+#[test]
+fn no_call_reads_the_store_after_an_entry_has_failed() {
+    let (mut fixture, mut peer) = rotten(false);
+    for id in [1, 2] {
+        let grant = LeaseGrantRequest { id, ttl: 1_000 };
+        peer.call(&mut fixture, "/etcdserverpb.Lease/LeaseGrant", &grant);
+        fixture.settle();
+        peer.call(
+            &mut fixture,
+            "/v3lockpb.Lock/Lock",
+            &LockRequest { name: "a".into(), lease: id },
+        );
+        if id == 1 {
+            fixture.settle();
+        }
+    }
+    // The second lock's key is applied in the same batch as this put, and its call then searches for the holder.
+    let put = PutRequest { key: key(KEYS - 1).into(), prev_kv: true, ..Default::default() };
+    peer.call(&mut fixture, "/etcdserverpb.KV/Put", &put);
+    fixture.turn();
+    fixture.finish_log_write();
+    assert!(fixture.server.turn(fixture.now_ms).is_err());
+    assert!(fixture.server.node().applier.store.has_uncommitted());
 }
