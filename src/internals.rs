@@ -58,3 +58,8 @@ pub fn knows_of_fork(node: &Node) -> bool {
 pub fn unsaved_entries(node: &Node) -> Vec<bytes::Bytes> {
     node.unsaved_entries().iter().map(|entry| entry.data.clone()).collect()
 }
+
+/// Whether the member logs that too few voters are reachable.
+pub fn misses_majority(node: &Node) -> bool {
+    node.missing_majority().is_some()
+}

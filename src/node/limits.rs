@@ -233,6 +233,11 @@ pub const GONE_MS: u64 = 60_000;
 /// Minimum interval between log lines about why the cluster cannot reach its wanted members.
 pub const OBSTACLE_LOG_MS: u64 = 10_000;
 
+/// A member logs which voters are missing after this many election timeouts without a leader.
+pub const LEADERLESS_ELECTIONS: u64 = 10;
+/// Minimum interval between those log lines.
+pub const LEADERLESS_LOG_MS: u64 = 60_000;
+
 /// A damaged member raises the alarm CORRUPT if its repair makes no progress for this many election timeouts. That leaves
 /// time for a change of the leader.
 pub const REPAIR_ELECTIONS: u64 = 5;

@@ -469,6 +469,7 @@ impl Node {
             self.raft.save_commit();
         }
         self.ask_whether_removed();
+        self.log_missing_majority();
         self.check_copies();
         self.settle_difference();
         self.compare_received_stores();

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
-use crate::node::limits::SLOW_DISK_LAG_FACTOR;
+use crate::node::limits::{LEADERLESS_ELECTIONS, LEADERLESS_LOG_MS, SLOW_DISK_LAG_FACTOR};
 use crate::raft::{self, NodeId, Role, SoftState, Term};
 
 /// The current leader and past leader changes, for operators and for choosing timeout errors.
@@ -25,6 +25,34 @@ impl Node {
     /// The current leader and past leader changes.
     pub fn leadership(&self) -> Leadership {
         self.cluster.leadership
+    }
+
+    /// The voters that do not run, if there has been no leader for a while, and the others are too few to elect one.
+    pub(crate) fn missing_majority(&self) -> Option<Vec<u64>> {
+        let Leadership { leader, since_ms, .. } = self.cluster.leadership;
+        if leader.is_some()
+            || self.now_ms < since_ms + LEADERLESS_ELECTIONS * self.options.election_ms
+        {
+            return None;
+        }
+        let voters = || self.applier.cluster.voters().map(|member| member.id);
+        let runs = |id: u64| id == self.raft.id().0 || self.is_running(NodeId(id));
+        let missing: Vec<u64> = voters().filter(|id| !runs(*id)).collect();
+        (!missing.is_empty() && 2 * missing.len() >= voters().count()).then_some(missing)
+    }
+
+    /// Tells a person what to do if too few voters run. Runs once per heartbeat.
+    pub(in crate::node) fn log_missing_majority(&mut self) {
+        let is_due = self.cluster.next_majority_log_ms <= self.now_ms;
+        let Some(missing) = self.missing_majority().filter(|_| is_due) else { return };
+        self.cluster.next_majority_log_ms = self.now_ms + LEADERLESS_LOG_MS;
+        let missing: Vec<String> = missing.iter().map(|id| format!("{id:x}")).collect();
+        tracing::warn!(
+            missing = missing.join(","),
+            remedy = "start the missing members, or repair the network; only if their data is lost for ever, \
+                      start one member with --force-new-cluster, or restore a backup",
+            "too few voters are reachable to elect a leader"
+        );
     }
 
     /// Transfers leadership to another voter, after bringing that voter up to date. Proposals that arrive meanwhile

@@ -29,6 +29,8 @@ pub(super) struct ClusterState {
     deposed_until_ms: u64,
     /// The earliest time at which this leader may again transfer leadership because of its disk or its store.
     next_handover_ms: u64,
+    /// The earliest time at which to log again that too few voters run.
+    next_majority_log_ms: u64,
     /// When each peer was last heard from.
     heard: Vec<ContactPeriod>,
     /// Members that could not be reached and have not been heard from since.
@@ -63,6 +65,7 @@ impl ClusterState {
             failover: None,
             deposed_until_ms: 0,
             next_handover_ms: now_ms,
+            next_majority_log_ms: 0,
             heard: Vec::new(),
             unreached: Vec::new(),
             older: BTreeSet::new(),

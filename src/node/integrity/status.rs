@@ -63,7 +63,7 @@ impl Node {
     }
 
     /// Whether the member `id` is running. Followers exchange no messages, so an open connection counts too.
-    pub(super) fn is_running(&self, id: NodeId) -> bool {
+    pub(in crate::node) fn is_running(&self, id: NodeId) -> bool {
         self.is_heard(id) || self.is_connected_since(id, self.now_ms)
     }
 

@@ -103,3 +103,18 @@ fn pending_member_add_fails_without_quorum() {
     let change = Change::Add(newcomer(9, true));
     assert_eq!(net.change(asked, change), Err("Unhealthy".to_owned()));
 }
+
+#[test]
+fn member_names_the_missing_voters_only_after_a_while_without_a_majority() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let other = 6 - leader - follower;
+    net.stop(other);
+    net.run(15_000);
+    assert_eq!(net.node(follower).missing_majority(), None);
+    net.stop(leader);
+    net.run(5_000);
+    assert_eq!(net.node(follower).missing_majority(), None);
+    net.run(10_000);
+    let missing = vec![leader.min(other), leader.max(other)];
+    assert_eq!(net.node(follower).missing_majority(), Some(missing));
+}

@@ -291,6 +291,7 @@ impl World {
                 is_alarmed(node)
                     || refuses
                     || node.lost_majority().is_some()
+                    || internals::misses_majority(node)
                     || !internals::has_store(node)
             }
             (None, Some(waiting)) => has_remedy(waiting.1.status()),
