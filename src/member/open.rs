@@ -47,6 +47,12 @@ impl Life {
         };
         if !settings.force_new_cluster {
             expect_whole_log(&node, volume, data)?;
+        } else if node.applier.cluster.is_removed(node.metadata().member_id) {
+            return Err(Failure::refused(format!(
+                "--force-new-cluster is refused, because this member was removed from its cluster; use another \
+                 member, or give {} to `ringd snapshot restore`",
+                settings.data_dir
+            )));
         }
         configure(&mut node, settings);
         let known = read_json::<KnownPeers>(volume, File::Peers).and_then(|it| it.store);

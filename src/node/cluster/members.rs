@@ -345,6 +345,10 @@ impl Node {
             self.raft.commit_all();
             self.apply_all()?;
         }
+        if self.applier.cluster.is_removed(id.0) {
+            // A removed ID cannot come back. `Life::open` refuses this start.
+            return Ok(());
+        }
         let discarded = self.raft.discard_uncommitted();
         // The lost members may have committed some of them.
         self.log.dropped.add(self.raft.take_dropped());

@@ -292,3 +292,19 @@ fn force_new_cluster_can_be_repeated_after_a_crash() {
         net.put_now(leader, "k", "alone");
     }
 }
+
+#[test]
+fn force_new_cluster_changes_nothing_on_a_removed_member() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    net.run(6_000);
+    net.node(leader).propose_change(Change::Remove(leader)).unwrap();
+    net.until("the removal is durable", |net| {
+        let node = net.node(leader);
+        node.applier.cluster.is_removed(leader) && node.settled_removal().is_some()
+    });
+    lose_power(&mut net, leader);
+    net.fixture(leader).forces_new_cluster = true;
+    net.start(leader);
+    let removed: Vec<u64> = net.node(leader).applier.cluster.removed().collect();
+    assert_eq!(removed, [leader]);
+}

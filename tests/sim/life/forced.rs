@@ -33,6 +33,8 @@ impl World {
             self.expect_force_refused(id);
         }
         let injected = &mut self.life.injected;
+        let own = self.members[&id].facts.id;
+        let may_be_removed = injected.unwanted.contains(&own) || self.life.removed.contains(&own);
         (injected.may_have_forked, injected.may_be_stopped) = (true, true);
         let known = self.members.values().flat_map(|it| &it.known_members);
         injected.unwanted.extend(known.map(|(id, _)| *id));
@@ -51,6 +53,10 @@ impl World {
         self.restart_for(id, 1_000_000);
         self.member(id).is_forced = true;
         self.restart_for(id, 1);
+        if may_be_removed && self.members[&id].last_error.contains("this member was removed") {
+            self.member(id).is_forced = false;
+            return self.expect_writes_kept();
+        }
         self.run_until_passed(20_000_000, |world| {
             let node = world.members[&id].node().filter(|node| node.is_ready());
             let is_alone = node.is_some_and(|node| node.applier.cluster.members().len() == 1);
