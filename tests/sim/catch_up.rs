@@ -38,6 +38,7 @@ impl World {
         }
         if op == SnapshotOp::Install {
             self.overtake_witness(id);
+            self.life.has_copied_store = true;
         }
         let (member, mut full) = (self.members.get_mut(&id).expect("it runs"), false);
         match &op {

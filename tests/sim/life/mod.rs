@@ -162,6 +162,8 @@ pub struct LifeState {
     images: BTreeMap<u64, Image>,
     /// The data directories of hosts that have left the simulation.
     pub shelved: Vec<Image>,
+    /// Whether a member has received a store, which the leader then has to compare.
+    pub has_copied_store: bool,
     /// The removals that were checked.
     removed: BTreeSet<u64>,
     /// The time of the last turn of each member.

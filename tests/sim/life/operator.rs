@@ -113,7 +113,17 @@ impl World {
         }
         if self.life.injected.has_diverged {
             self.decide_difference(may_repair);
+        } else if self.life.has_copied_store && !self.life.injected.may_have_forked {
+            self.disarm_after_unconfirmed_copy();
         }
+    }
+
+    /// A damaged member may have been replaced before it could confirm a copied store. The alarm then names it, and asks
+    /// for a look at its old data. No fault has made that data differ.
+    fn disarm_after_unconfirmed_copy(&mut self) {
+        let damaged = &self.life.injected.lost | &self.life.injected.doubtful;
+        let replaced = &damaged & &self.life.removed;
+        self.disarm_where(SPLIT_ALARM, |id| replaced.contains(&id));
     }
 
     /// The manual asks for this after a member with a damaged page was replaced by hand.

@@ -89,10 +89,11 @@ fn disarm(site: &mut Site, through: usize) -> Result<(), String> {
     let call = |site: &Site, request: pb::AlarmRequest| {
         site.call::<pb::AlarmResponse>(through, "Maintenance/Alarm", &request)
     };
+    let may_replace = site.harm.iter().any(|it| it.may_be_replaced);
     let mut result = Ok(());
     for pb::AlarmMember { member_id, alarm } in call(site, Default::default())?.alarms {
         if alarm == REPAIRS_ALARM
-            || (alarm == SPLIT_ALARM && site.was_last_second_opinion(member_id))
+            || (alarm == SPLIT_ALARM && may_replace && site.was_last_second_opinion(member_id))
             || (alarm == NOSPACE_ALARM && site.small_disk.is_some())
         {
             site.note(format!("the operator disarms the alarm {alarm}"));
