@@ -44,6 +44,7 @@ mod open;
 mod overflow;
 mod page;
 mod pages;
+mod placement;
 mod poison;
 mod read_guard;
 mod read_view;

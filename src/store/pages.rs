@@ -258,6 +258,16 @@ impl Pages {
         self.table.get(page) == State::Unread
     }
 
+    /// Returns whether `page` can be read without the disk. If not, asks the kernel to load it.
+    pub(super) fn load_unless_in_memory(&self, page: PageId) -> bool {
+        let is_mapped = page.0 < self.file_pages() && self.frame_of(page).is_none();
+        let is_missing = is_mapped && !self.map.is_in_memory(page.0..page.0 + 1);
+        if is_missing {
+            self.read_ahead(page.0..page.0 + 1);
+        }
+        !is_missing
+    }
+
     pub(super) fn read_ahead(&self, pages: Range<u32>) {
         if pages.is_empty() {
             return;

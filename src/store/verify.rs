@@ -265,6 +265,12 @@ impl Pages {
         self.verify_bytes(id, self.map.pages(id.0, count as usize), is_first).map(|()| count)
     }
 
+    /// The number of pages of the node or the overflow run that begins at `id` in the file.
+    pub(super) fn length_at(&self, id: PageId) -> Result<u32, Corruption> {
+        let page = self.raw(id)?;
+        if page.kind() == KIND_OVERFLOW { self.run_length(id, page) } else { Ok(1) }
+    }
+
     /// The number of pages of the overflow run in the file that begins with `first`. The header may be damaged, but it
     /// determines which bytes the checksum covers.
     fn run_length(&self, id: PageId, first: &Page) -> Result<u32, Corruption> {

@@ -68,14 +68,15 @@ impl Scrub {
         Some(start..end.min(store.file_len()))
     }
 
-    /// Verifies the checksums of the next `WINDOW_PAGES` pages of the store. Returns an error for a corrupt page; the
-    /// next call then continues after that page.
+    /// Verifies the checksums of the next `WINDOW_PAGES` pages of the store, and the paths to its leaves. Returns an
+    /// error for a corrupt page; the next call then continues after that page.
     pub fn verify(&mut self, store: &Store, now_ms: u64) -> Result<(), Corruption> {
         self.reading = false;
         self.due_ms = if self.hurries { now_ms } else { now_ms + WINDOW_MS };
         match store.scrub_step(self.next, WINDOW_PAGES) {
             Ok(progress) => {
                 self.counts.verified_pages += u64::from(progress.verified_pages);
+                let verified = self.next.0..progress.next.map_or(u32::MAX, |next| next.0);
                 match progress.next {
                     Some(next) => self.next = next,
                     None => {
@@ -85,7 +86,7 @@ impl Scrub {
                         self.due_ms = now_ms + PASS_MS;
                     }
                 }
-                Ok(())
+                store.check_paths(verified)
             }
             Err(corruption) => {
                 self.counts.damaged_pages += 1;

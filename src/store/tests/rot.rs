@@ -354,3 +354,29 @@ fn checksum_covers_all_overflow_pages() {
     }
     assert_eq!(overflow::pages_for(9000, 4), 2);
 }
+
+#[test]
+fn wrong_separator_or_count_under_a_valid_checksum_is_a_contradiction() {
+    let sample = Sample::new(600);
+    assert_eq!(sample.open().unwrap().check_paths(0..u32::MAX), Ok(()));
+    let store = sample.open().unwrap();
+    let root = store.view().roots[2];
+    let node = store.pages.node(root.page, root.stamp, root.level).unwrap();
+    assert!(node.count() > 5);
+    let cells: Vec<usize> = (1..node.count()).map(|index| node.slot(index).offset()).collect();
+    let (page, mut found) = (root.page.0 as usize, 0);
+    // Each cell has its count at offset 8, and its key at offset 16.
+    for at in cells.into_iter().flat_map(|cell| cell + 8..(cell + 26).min(PAGE_SIZE)) {
+        let mut content = sample.page(page).to_vec();
+        content[at] ^= 2;
+        seal(crate::store::meta::seed_of(99), &mut content);
+        sample.write_page(page, &content);
+        let store = sample.open().unwrap();
+        if store.scrub_step(PageId(0), u32::MAX).is_ok() {
+            let result = store.check_paths(0..u32::MAX);
+            assert_eq!(result.is_ok(), store.check().is_ok(), "byte {at}");
+            found += usize::from(result.is_err_and(|error| error.is_contradiction()));
+        }
+    }
+    assert!(found > 20, "{found}");
+}
