@@ -8,6 +8,7 @@ use super::volume::{File, Joining, KnownPeers, Volume, read_json, to_json};
 use super::waiting::Reason;
 use crate::apply::terms::Committed;
 use crate::mutants::{self, OldRule};
+use crate::node::{Effects, Node};
 
 /// Recovery advice for the error with which a member exits if its data is corrupt.
 pub const DAMAGE_REMEDY: &str = "Replace the member, or restore a backup";
@@ -22,6 +23,9 @@ pub enum Cause {
     StoreDamaged {
         damage: String,
         waited_ms: u64,
+        /// Known if the member was running on that store.
+        #[serde(default)]
+        effects: Option<Effects>,
     },
     /// The member cannot run with its data. `committed` is from its store, if only the log is damaged.
     Suspended {
@@ -214,7 +218,7 @@ impl Life {
             Kind::Store | Kind::Log if !self.may_be_repaired(volume) => {
                 End::Failed(format!("{line}. {DAMAGE_REMEDY}"))
             }
-            Kind::Store if !has_tried_outline => End::Restart(self.store_damaged(line)),
+            Kind::Store if !has_tried_outline => End::Restart(self.store_damaged(line, None)),
             Kind::Log if !has_tried_outline => {
                 let committed =
                     volume.store().as_ref().and_then(Committed::in_store).unwrap_or_default();
@@ -224,12 +228,12 @@ impl Life {
         }
     }
 
-    /// The cause with which a member restarts after it could not read its store.
-    pub fn store_damaged(&self, damage: String) -> Cause {
-        let waited_ms = self.waited_ms();
+    /// The cause with which a member restarts after it could not read its store. `node` is given if it was running.
+    pub fn store_damaged(&self, damage: String, node: Option<&Node>) -> Cause {
+        let (waited_ms, effects) = (self.waited_ms(), node.and_then(Node::last_effects));
         match mutants::follows(OldRule::DamagedStoreReplacesMember) {
             true => Cause::suspended(damage, waited_ms),
-            false => Cause::StoreDamaged { damage, waited_ms },
+            false => Cause::StoreDamaged { damage, waited_ms, effects },
         }
     }
 
@@ -278,7 +282,8 @@ mod tests {
 
     #[test]
     fn causes_round_trip_and_those_of_release_0_3_are_understood() {
-        let damaged = Cause::StoreDamaged { damage: "a\0\"b".to_owned(), waited_ms: 7 };
+        let damaged =
+            Cause::StoreDamaged { damage: "a\0\"b".to_owned(), waited_ms: 7, effects: None };
         for cause in [damaged, Cause::Removed(Committed::default()), Cause::StoreReplaced] {
             assert!(!cause.encode().contains('\0'), "it must fit into a variable");
             assert_eq!(Cause::decode(&cause.encode()), Some(cause));

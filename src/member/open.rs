@@ -37,9 +37,12 @@ impl Life {
     ) -> Result<Opened, Failure> {
         let settings = &self.settings;
         let (mut node, wait_ms) = match &self.cause {
-            Some(Cause::StoreDamaged { damage, .. }) => {
+            Some(Cause::StoreDamaged { damage, effects, .. }) => {
                 let damaged = Failure { kind: Kind::Store, line: damage.clone() };
-                recover_on_outline(settings, volume, data, moment)?.ok_or(damaged)?
+                let recovered = recover_on_outline(settings, volume, data, moment)?;
+                let (mut node, wait_ms) = recovered.ok_or(damaged)?;
+                node.inherit_effects(*effects);
+                (node, wait_ms)
             }
             _ => {
                 recover(settings, open_store(settings, volume, data, moment.now_ms)?, data, moment)?

@@ -43,6 +43,7 @@ pub use cluster::peers::{AppendCounts, TimeoutCause};
 pub use compat::*;
 pub use integrity::checksum::Checksum;
 pub use integrity::cluster_identity::{Claim, Conflict, History};
+pub(crate) use integrity::last_effects::Effects;
 pub(crate) use integrity::outline::open_outline;
 pub use integrity::scrub::ScrubCounts;
 pub(crate) use integrity::status::Status;

@@ -188,7 +188,7 @@ fn serve(
     if !has_waited {
         tls.start(config, &config.data_dir)?;
     }
-    restart::prepare(&life.store_damaged("a page of the store cannot be read".to_owned()));
+    restart::prepare(&life.store_damaged("a page of the store cannot be read".to_owned(), None));
     restart::set_repairable(life.may_be_repaired(&directory));
     let client = ReportClient::new(config, extensions, &tls);
     if let Some(round) = serving::round_before_force(&life, &directory) {

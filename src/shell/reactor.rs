@@ -282,7 +282,9 @@ impl Reactor {
         {
             tracing::error!(error = %corruption, "the store is damaged; the member starts again to be repaired");
             log::flush(LOG_FLUSH_TIMEOUT);
-            let cause = self.serving.borrow().life().store_damaged(corruption.to_string());
+            let cause = self.with_life(|serving, node| {
+                serving.life().store_damaged(corruption.to_string(), Some(node))
+            });
             let error = restart::now(&cause);
             tracing::error!(%error, "could not start again");
         }

@@ -160,7 +160,9 @@ impl World {
     pub fn end_damaged(&mut self, id: u64, damage: String) {
         let process = self.process(id);
         let end = match process.serving.restarts_after_damage(process.server.node()) {
-            true => End::Restart(process.serving.life().store_damaged(damage)),
+            true => End::Restart(
+                process.serving.life().store_damaged(damage, Some(process.server.node())),
+            ),
             false => End::Failed(format!("{damage}. {DAMAGE_REMEDY}")),
         };
         self.end(id, end);

@@ -39,7 +39,7 @@ impl Checksum {
     /// Whether two members' checksums, taken at the same log index, are consistent. Their MVCC revisions must be equal.
     /// The checksum fields `sum` and `total` must each be equal too, if both members computed that field over the same
     /// entries.
-    fn agrees_with(&self, other: &Checksum) -> bool {
+    pub(super) fn agrees_with(&self, other: &Checksum) -> bool {
         self.revision == other.revision
             && (self.from != other.from || self.sum == other.sum)
             && (self.base != other.base || self.base > self.to || self.total == other.total)
@@ -184,7 +184,13 @@ impl Node {
         }
     }
 
-    pub(in crate::node) fn send_checksum(&mut self, leader: NodeId, from: u64, to: u64) {
+    /// The checksum after the last entry that was applied completely.
+    pub(super) fn latest_checksum(&self) -> Option<Checksum> {
+        self.integrity.checksums.window.checksum(u64::MAX, u64::MAX)
+    }
+
+    /// Responds to the leader, or to a member whose store is about to be replaced.
+    pub(in crate::node) fn send_checksum(&mut self, peer: NodeId, from: u64, to: u64) {
         self.show_leader_to_backup(to);
         if !self.has_store() {
             return;
@@ -194,7 +200,7 @@ impl Node {
             self.integrity.checksums.window.checksum(from, to).filter(|it| it.to > 0)
         {
             let history = self.history();
-            self.messages.push((leader, PeerMessage::ChecksumIs { checksum, history }));
+            self.messages.push((peer, PeerMessage::ChecksumIs { checksum, history }));
         }
     }
 
@@ -204,6 +210,7 @@ impl Node {
         theirs: Checksum,
         history: History,
     ) {
+        self.confirm_effects(member, theirs);
         let Checksums { window, compared, .. } = &mut self.integrity.checksums;
         // Keep the first mismatch: its index and time decide the verdict.
         let Some(compared) = compared.get_mut(&member).filter(|it| it.differs.is_none()) else {

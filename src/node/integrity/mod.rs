@@ -4,6 +4,7 @@ pub(super) mod checksum;
 pub(super) mod cluster_identity;
 mod copies;
 pub(super) mod hash_check;
+pub(super) mod last_effects;
 mod offer;
 mod old_store;
 pub(super) mod outline;
@@ -20,6 +21,7 @@ use checksum::Checksums;
 use cluster_identity::Histories;
 use copies::Copies;
 use hash_check::HashCheck;
+use last_effects::LastEffects;
 use offer::Offer;
 use old_store::OldStore;
 use outline::Outlines;
@@ -38,6 +40,7 @@ pub(super) struct Integrity {
     replacement: Replacement,
     offer: Option<Offer>,
     old_store: OldStore,
+    last_effects: LastEffects,
     pub outlines: Outlines,
     statuses: Statuses,
     copies: Copies,
@@ -55,6 +58,7 @@ impl Integrity {
             replacement: Replacement::default(),
             offer: None,
             old_store: OldStore::default(),
+            last_effects: LastEffects::default(),
             outlines: Outlines::default(),
             statuses: Statuses::default(),
             copies: Copies::default(),

@@ -3,7 +3,8 @@
 //! 1. The member names a source in its status, and the index of its last checkpoint. From then on it keeps its log.
 //! 2. The source sends a snapshot at that index or a later one. Raft on neither side knows of the transfer.
 //! 3. The member waits until its durable log contains the snapshot's last entry and the old store's. So the new store
-//!    and the log have all that the old store and the log had.
+//!    and the log have all that the old store and the log had. It then applies no more entries, and a peer confirms
+//!    their effects (`last_effects`).
 //! 4. The new store file replaces the old one. The driver starts the member again, which replays the log.
 //!
 //! A crash leaves either file, and the log continues from both. A snapshot that Raft sends has priority: it replaces the
@@ -229,6 +230,7 @@ impl Node {
     pub(crate) fn keeps_replaced_store(&self) -> bool {
         self.chosen_source().is_some()
             || self.keeps_second_opinion()
+            || self.has_unconfirmed_effects()
             || self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.keeps_old_store)
     }
 
@@ -305,6 +307,7 @@ impl Node {
             self.report_store_aside();
         }
         self.report_old_store();
+        self.ask_for_confirmation();
         self.continue_offers();
         if self.is_replacing_file() {
             return self.note_progress();

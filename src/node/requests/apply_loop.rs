@@ -78,6 +78,7 @@ impl Node {
     pub(in crate::node) fn can_apply(&self) -> bool {
         self.requests.committed.front().is_some_and(|entry| !self.requests.cold.holds(entry.index))
             && !self.holds_replay()
+            && !self.is_store_final()
     }
 
     /// Whether log replay at startup has to pause, because it dirties store pages faster than the disk writes them.

@@ -408,6 +408,7 @@ impl Node {
     fn install_requested(&mut self) {
         let Some(incoming) = &self.snapshots.incoming else { return };
         if self.may_install(incoming.meta.position)
+            && !self.waits_for_confirmation()
             && let Some(incoming) = &mut self.snapshots.incoming
         {
             incoming.stage = Stage::Installing { asked: false };

@@ -787,6 +787,49 @@ fn damaged_store_stays_and_raises_corrupt_if_it_contradicts_its_only_source() {
 }
 
 #[test]
+fn damaged_store_stays_and_raises_corrupt_if_it_has_just_decided_a_write_differently() {
+    for has_store in [true, false] {
+        let (mut net, leader, follower, _) = cluster();
+        net.run(10_000);
+        (1..=3).for_each(|id| link(&mut net, id));
+        net.node(leader).integrity.checksums.pause();
+        plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+        net.node(follower).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+        net.run(300);
+        if has_store {
+            damage(&mut net, follower);
+        } else {
+            let effects = net.node(follower).last_effects();
+            start_without_store(&mut net, follower).unwrap();
+            net.node(follower).inherit_effects(effects);
+        }
+        net.run(8_000);
+        assert!(!net.node(follower).has_replaced_store());
+        assert!(net.node(leader).applier.alarms.is_raised_without_checksum(follower));
+    }
+}
+
+#[test]
+fn damaged_store_is_kept_if_no_peer_remembers_its_last_effects() {
+    for is_remembered in [true, false] {
+        let (mut net, leader, follower, other) = cluster();
+        net.run(10_000);
+        let effects = net.node(follower).last_effects();
+        net.put_now(leader, "k", "v");
+        for id in [leader, other].into_iter().filter(|_| !is_remembered) {
+            net.settle();
+            checkpoint(&mut net, id);
+            restart(&mut net, id);
+        }
+        net.run(3_000);
+        start_without_store(&mut net, follower).unwrap();
+        net.node(follower).inherit_effects(effects);
+        link(&mut net, follower);
+        assert_eq!(receive_store(&mut net, follower), !is_remembered);
+    }
+}
+
+#[test]
 fn uncompared_copy_is_not_kept_when_it_is_damaged_in_turn() {
     let (mut net, _, follower, other) = cluster();
     net.stop(other);
