@@ -267,7 +267,8 @@ impl World {
 
     pub fn note(&mut self, id: u64, what: impl Display) {
         if self.notes.len() == NOTES_MAX {
-            self.notes.pop_front();
+            // The first notes have the faults, and a member that fails may repeat itself for minutes.
+            self.notes.remove(NOTES_MAX * 2 / 3);
         }
         self.notes.push_back(format!("{:8.3} host {id}: {what}", self.now_us as f64 / 1e6));
     }
