@@ -63,3 +63,8 @@ pub fn unsaved_entries(node: &Node) -> Vec<bytes::Bytes> {
 pub fn misses_majority(node: &Node) -> bool {
     node.missing_majority().is_some()
 }
+
+/// Whether the member's store is damaged or missing. It logs what keeps it from getting a new one.
+pub fn needs_store(node: &Node) -> bool {
+    node.needs_store()
+}

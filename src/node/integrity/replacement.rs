@@ -75,7 +75,9 @@ pub(crate) struct StoreRequest {
 pub(crate) enum ReplacementRefused {
     #[error("this member does not replace its store, because of --ringd-repair=false")]
     Disabled,
-    #[error("no other member can send a store: it must be sound, and run ringd 0.4.0 or later")]
+    #[error(
+        "no other member can send a store: it must be sound, and run ringd 0.4.0 or later; start one, or restore a backup"
+    )]
     NoSource,
     #[error("the disk has no room for a second store; free some space")]
     NoRoom,

@@ -292,9 +292,12 @@ impl World {
                     || refuses
                     || node.lost_majority().is_some()
                     || internals::misses_majority(node)
-                    || !internals::has_store(node)
+                    || internals::needs_store(node)
             }
-            (None, Some(waiting)) => has_remedy(waiting.1.status()),
+            // A process that has just started has no status yet, but its predecessor's error is in the log.
+            (None, Some(waiting)) => {
+                has_remedy(waiting.1.status()) || has_remedy(&member.last_error)
+            }
             (None, None) => has_remedy(&member.last_error),
         })
     }
