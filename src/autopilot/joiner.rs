@@ -245,7 +245,7 @@ impl Joiner {
                 join_names(&spec.names)
             ),
             None if own.size > 0 && spec.size > 0 && is_spare => format!(
-                "waiting as a spare: cluster {cluster:x} has the wanted size of {} without this member",
+                "waiting as a spare: cluster {cluster:x} has the wanted size of {} without this member; `ringd resize` changes that",
                 spec.size
             ),
             None => format!("waiting for the leader {leader} to add this member"),

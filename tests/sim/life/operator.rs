@@ -111,10 +111,24 @@ impl World {
                 self.members.values().find(|it| !it.is_stray && lost.contains(&it.facts.id));
             broken.map(|it| it.id).into_iter().for_each(|id| self.empty_by_hand(id));
         }
+        if self.params.is_managed() && self.life.injected.may_have_forked {
+            self.repeat_resize();
+        }
         if self.life.injected.has_diverged {
             self.decide_difference(may_repair);
         } else if self.life.has_copied_store && !self.life.injected.may_have_forked {
             self.disarm_after_unconfirmed_copy();
+        }
+    }
+
+    /// A cluster that was founded again has the size of its founder's old flags, and its spares say so.
+    fn repeat_resize(&mut self) {
+        let leader = self.leading_host().and_then(|id| self.members[&id].node());
+        let size = self.life.size;
+        if self.life.task.is_none() && leader.is_some_and(|node| node.wanted_size() != size) {
+            let hosts = self.wanted_hosts();
+            let names: Vec<&str> = hosts.iter().map(|id| self.members[id].name.as_str()).collect();
+            self.life.task = Resize::parse(&names.join(",")).ok().map(Task::Command);
         }
     }
 
@@ -137,7 +151,9 @@ impl World {
 
     fn empty_by_hand(&mut self, id: u64) {
         // While members differ, none is replaced. So the lost ones are removed first, beginning with those that are down.
-        if let Some(leader) = self.leading_host().filter(|_| self.life.injected.has_diverged) {
+        if self.life.injected.has_diverged {
+            // Without a leader, the last removal may have left this member with a vote that is needed.
+            let Some(leader) = self.leading_host() else { return };
             let (own, lost) = (self.members[&id].facts.id, &self.life.injected.lost);
             let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
             let voters = cluster.voters().map(|it| it.id).filter(|id| lost.contains(id));
