@@ -91,7 +91,7 @@ pub fn man() -> String {
     for (group, title) in Group::ALL {
         let _ = writeln!(out, ".SS {title}");
         for (flag, _, help) in supported().filter(|(_, of, _)| *of == group) {
-            let default = if flag.default.is_empty() { "\"\"" } else { flag.default };
+            let default = if flag.shown_default().is_empty() { "\"\"" } else { flag.default };
             let _ = writeln!(
                 out,
                 ".TP\n.BI \\-\\-{} \" {}\"\n{}\n.br\n{}",

@@ -12,6 +12,13 @@ pub struct Flag {
     pub effect: Effect,
 }
 
+impl Flag {
+    /// The default for the help and the manual. It is empty if leaving the flag out differs from each of its values.
+    pub(super) fn shown_default(&self) -> &'static str {
+        if self.name == "ringd-repair" { "" } else { self.default }
+    }
+}
+
 /// Whether ringd implements a flag or ignores it.
 pub enum Effect {
     /// ringd implements the flag. Holds the flag's section in `--help` and its help text.

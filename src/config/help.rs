@@ -48,8 +48,8 @@ pub fn text() -> String {
 }
 
 fn entry(out: &mut String, flag: &Flag, help: &str) {
-    let shown = match (flag.kind, flag.default) {
-        (Kind::Text | Kind::Urls, default) => format!("'{default}'"),
+    let shown = match (flag.kind, flag.shown_default()) {
+        (Kind::Text | Kind::Urls, default) | (Kind::Bool, default @ "") => format!("'{default}'"),
         (_, default) => default.to_owned(),
     };
     let _ = writeln!(out, "  --{} {shown}", flag.name);

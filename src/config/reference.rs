@@ -89,7 +89,7 @@ fn default(flag: &Flag) -> String {
             let others: Vec<_> = others.map(|name| format!("`{name}`")).collect();
             format!("`{}`; or {}", flag.default, others.join(", "))
         }
-        _ if flag.default.is_empty() => String::new(),
+        _ if flag.shown_default().is_empty() => String::new(),
         _ => format!("`{}`", flag.default),
     }
 }
