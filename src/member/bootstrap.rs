@@ -73,8 +73,10 @@ fn reject_if_bootstrapped(listing: &Listing, id: u64) -> Result<(), String> {
 }
 
 /// Fails if `page`, the `/version` of an etcd member, shows members that would crash beside this one.
-pub(crate) fn reject_if_too_old(page: &[u8]) -> Result<(), String> {
-    let page: serde_json::Value = serde_json::from_slice(page).unwrap_or_default();
+pub(crate) fn reject_if_too_old(page: Result<Vec<u8>, String>, joins: bool) -> Result<(), String> {
+    // A founder needs no response from its peers.
+    let page = if joins { page? } else { page.unwrap_or_default() };
+    let page: serde_json::Value = serde_json::from_slice(&page).unwrap_or_default();
     let versions = ["etcdserver", "etcdcluster"].map(|name| page[name].as_str().and_then(minor_of));
     // A cluster has the version 3.0 until all its first members have run.
     match versions.into_iter().flatten().find(|it| ((3, 1)..OLDEST_ETCD).contains(it)) {
@@ -147,8 +149,18 @@ mod tests {
             ("3.7.0", "3.5.0", true),
         ] {
             let page = format!(r#"{{"etcdserver":"{server}","etcdcluster":"{cluster}"}}"#);
-            assert_eq!(reject_if_too_old(page.as_bytes()).is_ok(), is_joined, "{page}");
+            for joins in [true, false] {
+                let result = reject_if_too_old(Ok(page.clone().into()), joins);
+                assert_eq!(result.is_ok(), is_joined, "{page}");
+            }
         }
+    }
+
+    #[test]
+    fn only_a_joining_member_needs_the_version_of_etcd() {
+        let failure = || Err("no response".to_owned());
+        assert_eq!(reject_if_too_old(failure(), true), Err("no response".to_owned()));
+        assert_eq!(reject_if_too_old(failure(), false), Ok(()));
     }
 
     const TESTS: &[AreSame] = &[&|one, other| one == other, &|one, other| {

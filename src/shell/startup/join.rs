@@ -80,14 +80,9 @@ pub fn initial_membership(
         Some(listing)
     })?;
     if let Some(url) = etcd_url {
-        match version_page(&url, &settings, timeout) {
-            Ok(page) => reject_if_too_old(&page)?,
-            Err(error) if initial.joins => {
-                return Err(format!("cannot fetch the version of etcd from {url}: {error}"));
-            }
-            // A founder needs no response from its peers.
-            Err(_) => {}
-        }
+        let page = version_page(&url, &settings, timeout)
+            .map_err(|error| format!("cannot fetch the version of etcd from {url}: {error}"));
+        reject_if_too_old(page, initial.joins)?;
     }
     Ok(initial)
 }
