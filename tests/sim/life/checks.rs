@@ -309,7 +309,12 @@ impl World {
         let is_gone = |id: &u64| injected.lost.contains(id) || self.life.removed.contains(id);
         let in_logs = injected.only_in_damaged_log.iter().filter(|(id, _)| is_gone(id));
         let dropped = &injected.forgotten_commits & &self.dropped_writes();
-        in_logs.flat_map(|(_, writes)| writes).copied().chain(dropped).collect()
+        // Without repairs, a damaged member exits before it has met any other.
+        let exits = |it: &&Member| it.is_damaged() && self.life_params().repair == Some(false);
+        let unheard = self.members.values().filter(exits);
+        let unheard =
+            unheard.flat_map(|it| self.life.ledger.acknowledged_between(0, it.facts.applied));
+        in_logs.flat_map(|(_, writes)| writes).copied().chain(dropped).chain(unheard).collect()
     }
 
     /// The last checks of a reckless run.
