@@ -150,7 +150,8 @@ fn metrics_report_time_spent_sending_watch_responses() {
         stream.next().await.expect("it is created");
         let put = pb::PutRequest { key: Bytes::from_static(b"key"), ..Default::default() };
         assert_eq!(client.call("/etcdserverpb.KV/Put", &put).await.code(), 0);
-        stream.next().await.expect("an event");
+        // Notifications go on while the put is under way.
+        while stream.message::<pb::WatchResponse>().await.events.is_empty() {}
         let progress = stream.next().await.expect("progress");
         assert!(pb::WatchResponse::decode(progress).expect("a message").events.is_empty());
     });
