@@ -2,7 +2,7 @@
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ringd::proto::etcdserverpb as pb;
 
@@ -71,7 +71,12 @@ fn bit_flip_in_store_raises_corrupt_alarm_and_is_not_served() {
         });
         assert_eq!(found.await.expect("an alarm"), pb::AlarmType::Corrupt as i32);
         let page = format!("\"page\":{}", at / 8192);
-        assert!(server.log().iter().any(|line| line.contains(&page)), "{page} is named");
+        // The log line may arrive after the alarm.
+        let started = Instant::now();
+        while !server.log().iter().any(|line| line.contains(&page)) {
+            assert!(started.elapsed() < TIMEOUT, "{page} is not named");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
         let metrics = http::get(server.client, "/metrics").body;
         assert!(metrics.contains("ringd_scrub_damaged_pages_total 1\n"), "{metrics}");
         let mut refused = 0;
