@@ -103,9 +103,10 @@ fn truncating_store_file_stops_member_and_logs_offset() {
     server.run().expect("it starts");
     let path = server.data_dir().join("member/ringd/store");
     let file = OpenOptions::new().write(true).open(&path).expect("the store");
-    file.set_len(3 * 8192).expect("the store is cut");
     block_on(async {
+        // Connect first, because the scrubber may stop the member before any request does.
         let client = Client::connect(server.client).await;
+        file.set_len(3 * 8192).expect("the store is cut");
         let range =
             pb::RangeRequest { key: "k00000".into(), range_end: "l".into(), ..Default::default() };
         let reply = client.call("/etcdserverpb.KV/Range", &range).await;
