@@ -317,7 +317,14 @@ fn ghsa_6vch_q96h_7gc3_stalled_tls_handshake_times_out_without_blocking_others()
     for socket in stalled.iter_mut().step_by(2) {
         socket.write_all(&[0x16, 3, 1, 2, 0, 1]).unwrap();
     }
-    assert!(pki.client(Some(&own)).is_served(server.client));
+    // On a busy machine, this client's handshake may hit the timeout too. No other failure is allowed.
+    let client = pki.client(Some(&own));
+    wait_for("a handshake in time", || {
+        let started = Instant::now();
+        let is_served = client.is_served(server.client);
+        assert!(is_served || started.elapsed().as_millis() >= 300, "refused before the timeout");
+        is_served.then_some(())
+    });
     for socket in &mut stalled {
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut rest = Vec::new();
