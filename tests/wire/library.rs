@@ -21,6 +21,31 @@ fn on_each<F: Future<Output = Result<(), Error>>>(test: impl Fn(Kind, Client) ->
     }
 }
 
+/// TTL in seconds of leases that must first outlast stalls of a busy machine, and then expire.
+const SHORT_TTL: i64 = 6;
+
+/// Runs a test for all kinds at once, so that they wait for their leases together.
+fn in_parallel(test: impl Fn(Kind) + Sync) {
+    let (test, current) = (&test, std::thread::current());
+    std::thread::scope(|scope| {
+        for kind in kinds() {
+            // The name selects the server's I/O backend.
+            let name = current.name().unwrap_or_default().to_owned();
+            let thread = std::thread::Builder::new().name(name);
+            thread.spawn_scoped(scope, move || test(kind)).expect("a thread");
+        }
+    });
+}
+
+/// Like [`on_each`], but in parallel and without disk syncs, which could use up a lease's TTL.
+fn on_each_at_once<F: Future<Output = Result<(), Error>>>(test: impl Fn(Kind, Client) -> F + Sync) {
+    in_parallel(|kind| {
+        let server = Server::start(kind, &["--unsafe-no-fsync"]);
+        let done = block_on(async { test(kind, connect(&server).await?).await });
+        done.unwrap_or_else(|err| panic!("{kind}: {err}"));
+    });
+}
+
 async fn connect(server: &Server) -> Result<Client, Error> {
     Client::connect([server.endpoint()], None).await
 }
@@ -230,15 +255,16 @@ fn watch_gets_canceled_response_on_cancel_or_compaction() {
 
 #[test]
 fn expired_lease_deletes_its_keys() {
-    on_each(|kind, mut client| async move {
-        let granted = client.lease_grant(1, Some(LeaseGrantOptions::new().with_id(7))).await?;
+    on_each_at_once(|kind, mut client| async move {
+        let granted = client.lease_grant(1, Some(LeaseGrantOptions::new().with_id(6))).await?;
         assert_eq!(
             (granted.id(), granted.ttl()),
-            (7, 2),
+            (6, 2),
             "{kind}: shorter than an election allows"
         );
         let with_lease = || Some(PutOptions::new().with_lease(7));
         let mut watch = client.watch("l/", Some(WatchOptions::new().with_prefix())).await?;
+        client.lease_grant(SHORT_TTL, Some(LeaseGrantOptions::new().with_id(7))).await?;
         client.put("l/1", "x", with_lease()).await?;
         client.put("l/2", "x", with_lease()).await?;
         client.put("l/3", "x", with_lease()).await?;
@@ -256,9 +282,9 @@ fn expired_lease_deletes_its_keys() {
 
 #[test]
 fn renewed_lease_does_not_expire() {
-    on_each(|kind, mut client| async move {
-        client.lease_grant(2, Some(LeaseGrantOptions::new().with_id(1))).await?;
-        client.lease_grant(2, Some(LeaseGrantOptions::new().with_id(2))).await?;
+    on_each_at_once(|kind, mut client| async move {
+        client.lease_grant(SHORT_TTL, Some(LeaseGrantOptions::new().with_id(1))).await?;
+        client.lease_grant(SHORT_TTL, Some(LeaseGrantOptions::new().with_id(2))).await?;
         let watch_end = Some(WatchOptions::new().with_filters([WatchFilterType::NoPut]));
         let mut end = client.watch("ends", watch_end).await?;
         client.put("stays", "x", Some(PutOptions::new().with_lease(1))).await?;
@@ -268,7 +294,7 @@ fn renewed_lease_does_not_expire() {
         loop {
             keeper.keep_alive().await?;
             let response = answers.message().await?.expect("a response");
-            assert_eq!((response.id(), response.ttl()), (1, 2), "{kind}");
+            assert_eq!((response.id(), response.ttl()), (1, SHORT_TTL), "{kind}");
             let event = tokio::time::timeout(Duration::from_millis(200), events(&mut end, 1));
             if event.await.is_ok() {
                 break;
@@ -301,7 +327,7 @@ fn leases_are_listed_in_the_order_in_which_they_expire() {
 
 #[test]
 fn leases_and_their_keys_survive_restart() {
-    for kind in kinds() {
+    in_parallel(|kind| {
         let mut server = Server::start(kind, &[]);
         let before = block_on(attach(kind, &server));
         before.unwrap_or_else(|err| panic!("{kind}: {err}"));
@@ -309,15 +335,16 @@ fn leases_and_their_keys_survive_restart() {
         server.run().expect("it starts again");
         let after = block_on(find_attached(kind, &server));
         after.unwrap_or_else(|err| panic!("{kind}: {err}"));
-    }
+    });
 }
 
 async fn attach(kind: Kind, server: &Server) -> Result<(), Error> {
     let mut client = connect(server).await?;
-    let id = client.lease_grant(3, None).await?.id();
-    assert!(id > 0, "{kind}: the server chooses {id}");
     client.lease_grant(1_000, Some(LeaseGrantOptions::new().with_id(8))).await?;
-    for (key, lease) in [("a", id), ("b", id), ("c", 8), ("a", 8)] {
+    client.put("c", "x", Some(PutOptions::new().with_lease(8))).await?;
+    let id = client.lease_grant(SHORT_TTL, None).await?.id();
+    assert!(id > 0, "{kind}: the server chooses {id}");
+    for (key, lease) in [("a", id), ("a", 8), ("b", id)] {
         client.put(key, "x", Some(PutOptions::new().with_lease(lease))).await?;
     }
     Ok(())
