@@ -129,7 +129,10 @@ fn exceeded_quota_blocks_writes_until_space_is_freed_and_alarm_disarmed() {
             assert_eq!(health.body, nospace, "{kind}");
             let excluded = http::get(server.client, "/health?exclude=NOSPACE");
             assert_eq!(excluded.status, 200, "{kind}: {excluded:?}");
-            assert_eq!(count(&client).await.0 as usize, written, "{kind}");
+            // If etcd's store grows past the quota while a put is in its log, it applies the put and reports an error.
+            let most = written + usize::from(kind == Kind::Etcd);
+            let keys = count(&client).await.0 as usize;
+            assert!((written..=most).contains(&keys), "{kind}: {keys} keys after {written} puts");
 
             // The alarm survives a restart.
             server.kill();
