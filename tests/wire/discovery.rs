@@ -132,6 +132,8 @@ fn cluster_bootstraps_through_discovery_service() {
                 member.start(command);
                 wait_for_registrations(&registry, "t", count + 1).await;
             }
+            // The other two can serve without this member, which needs its own data for the restart below.
+            members[1].connect().await;
             let clients = [members[0].connect().await, members[2].connect().await];
             put(&clients[0], "k", "v").await;
             let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
