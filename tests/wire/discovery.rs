@@ -12,7 +12,7 @@ use ringd::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
 use crate::block_on;
-use crate::client::Client;
+use crate::client::{Client, Reply};
 use crate::ports::free_ports;
 use crate::server::{Kind, Server, TIMEOUT, etcd_or_skip, kinds, run_to_end};
 
@@ -84,10 +84,22 @@ impl Drop for Member {
     }
 }
 
+/// Repeats a call while it gets the status Unavailable, as it does if a stall causes an election.
+async fn call(client: &Client, path: &str, request: &impl Message) -> Reply {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let reply = client.call(path, request).await;
+        if reply.code() != 14 || deadline < Instant::now() {
+            return reply;
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}
+
 async fn put(client: &Client, key: &str, value: &str) {
     let (key, value) = (Bytes::from(key.to_owned()), Bytes::from(value.to_owned()));
     let put = pb::PutRequest { key, value, ..Default::default() };
-    let (code, text) = client.call("/etcdserverpb.KV/Put", &put).await.status();
+    let (code, text) = call(client, "/etcdserverpb.KV/Put", &put).await.status();
     assert_eq!(code, 0, "{text}");
 }
 
@@ -137,7 +149,7 @@ fn cluster_bootstraps_through_discovery_service() {
             let clients = [members[0].connect().await, members[2].connect().await];
             put(&clients[0], "k", "v").await;
             let range = pb::RangeRequest { key: "k".into(), ..Default::default() };
-            let got = clients[1].call("/etcdserverpb.KV/Range", &range).await;
+            let got = call(&clients[1], "/etcdserverpb.KV/Range", &range).await;
             let got = got.message::<pb::RangeResponse>();
             assert_eq!(got.kvs[0].value, "v");
             let list = clients[1]
