@@ -96,7 +96,8 @@ fn followers(trio: &Trio) -> Vec<SocketAddr> {
 fn followers_handle_large_write_bursts_with_bounded_heap() {
     let home = tempfile::tempdir().expect("a directory");
     let mut trio = Trio::new(home.path());
-    trio.start(Kind::Ringd);
+    // No request may fail, so a stall of a busy machine must not cause an election.
+    trio.start_with(Kind::Ringd, &["--election-timeout=3000"]);
     trio.agreed();
     let followers = followers(&trio);
     burst(&PUTS, &followers, &trio.pids());

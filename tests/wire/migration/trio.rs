@@ -53,6 +53,10 @@ impl Trio {
     }
 
     pub fn start(&mut self, kind: Kind) {
+        self.start_with(kind, &[]);
+    }
+
+    pub fn start_with(&mut self, kind: Kind, args: &[&str]) {
         assert!(self.running.is_empty());
         for (index, dir) in self.dirs().iter().enumerate() {
             let [client, peer] = self.ports[index];
@@ -61,7 +65,7 @@ impl Trio {
             command.args(self.flags(index)).args(ARGS).args(["--data-dir", text(dir)]);
             command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
             command.args(["--listen-peer-urls", &format!("http://{peer}")]);
-            command.stdout(Stdio::null()).stderr(Stdio::null());
+            command.args(args).stdout(Stdio::null()).stderr(Stdio::null());
             self.running.push(command.spawn().expect("it starts"));
         }
     }
