@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use super::client_view::SECRET;
 use crate::block_on;
 use crate::client::Client;
-use crate::server::Server;
+use crate::server::{Server, TIMEOUT};
 use seeded::Random;
 
 const WRITERS: u64 = 4;
@@ -196,8 +196,11 @@ pub fn write_to_three(members: [SocketAddr; 3], kill: impl FnOnce()) -> Vec<Vec<
                 for write in 0.. {
                     let key: Vec<u8> = format!("new/{number}/{write}").into();
                     let request = pb::PutRequest { key: key.clone().into(), ..Default::default() };
-                    if !call(&client, "/etcdserverpb.KV/Put", &request).await {
-                        break;
+                    match client.call("/etcdserverpb.KV/Put", &request).await.code() {
+                        0 => {}
+                        // Unavailable: a stall has caused an election.
+                        14 => continue,
+                        _ => break,
                     }
                     acknowledged.push(key);
                     if done.fetch_add(1, Ordering::Relaxed) + 1 == WRITES_TO_THREE {
@@ -207,7 +210,8 @@ pub fn write_to_three(members: [SocketAddr; 3], kill: impl FnOnce()) -> Vec<Vec<
                 acknowledged
             }));
         }
-        enough.notified().await;
+        // An election can hold up the writers for several seconds.
+        tokio::time::timeout(3 * TIMEOUT, enough.notified()).await.expect("enough writes");
         kill();
         let mut acknowledged = Vec::new();
         for writer in writers {
