@@ -105,7 +105,7 @@ fn backup_and_restore_commands_from_etcd_guides_work() {
 fn nospace_recovery_from_etcd_maintenance_guide_works() {
     let server = Server::start(Kind::Ringd, &["--quota-backend-bytes=16777216"]);
     let script = format!(
-        r#"export ETCDCTL_API=3 ETCDCTL_ENDPOINTS=:{}
+        r#"export ETCDCTL_API=3 ETCDCTL_COMMAND_TIMEOUT=60s ETCDCTL_ENDPOINTS=:{}
         for _ in $(seq 100); do dd if=/dev/urandom bs=1024 count=1024 | etcdctl put key || break; done
         for _ in $(seq 300); do etcdctl alarm list | grep NOSPACE && break; sleep 0.1; done
         etcdctl --write-out=table endpoint status
