@@ -1,6 +1,7 @@
 //! Leases, tokens, alarms and hashes work through ringd and etcd members, under a ringd or an etcd leader.
 
 use std::path::Path;
+use std::time::Instant;
 
 use prost::Message;
 use ringd::proto::etcdserverpb as pb;
@@ -14,11 +15,16 @@ with_each_release!(leases_and_alarms_work_through_every_member);
 fn leases_and_alarms_work_through_every_member(etcd: &Path) {
     let cluster = Cluster::mixed(etcd, &[]);
     let grant = |at, id, ttl| {
-        assert_eq!(
-            cluster.call(at, "Lease/LeaseGrant", &pb::LeaseGrantRequest { id, ttl }).code(),
-            0
-        );
-        cluster.ctl(at, &["put", &format!("leased{id}"), "", &format!("--lease={id}")]);
+        eventually("a key with a lease", || {
+            let (begun, request) = (Instant::now(), pb::LeaseGrantRequest { id, ttl });
+            assert_eq!(cluster.call(at, "Lease/LeaseGrant", &request).code(), 0);
+            let put = ["put", &format!("leased{id}"), "", &format!("--lease={id}")];
+            // A short lease may expire before the put arrives.
+            cluster.try_ctl(at, &put).inspect_err(|error| {
+                let is_late = begun.elapsed().as_secs_f64() >= ttl as f64;
+                assert!(is_late && error.contains("lease not found"), "{error}");
+            })
+        });
     };
     grant(1, 1, 600);
     for leader in [1, 0] {
