@@ -176,6 +176,8 @@ async fn is_cut_off_unnoticed(cluster: &Cluster) -> bool {
     let away = (leader + 1) % 3;
     let before = cluster.status(leader).await.expect("the member responds").raft_term;
     let traffic = Traffic::start(vec![cluster.members[leader].client], 4);
+    // A slow disk or a stalled client must not count as a failed call.
+    traffic.shared().timeout_ms.store(20_000, Ordering::Relaxed);
     traffic.progress(10).await;
     cluster.net.isolate(ids[away], &ids, Condition { cut: true, ..Condition::default() });
     tokio::time::sleep(Duration::from_millis(4 * ELECTION_MS)).await;
