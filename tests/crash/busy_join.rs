@@ -17,6 +17,7 @@ use ringd::proto::etcdserverpb as pb;
 
 use crate::client::Client;
 use crate::cluster::Cluster;
+use crate::members::add_member;
 use crate::proxy::Condition;
 use crate::server::{Kind, TIMEOUT};
 use crate::{block_on, rounds};
@@ -117,7 +118,7 @@ fn member_joins_busy_cluster_with_one_snapshot_and_no_failed_write() {
         let at = cluster.prepare_joining("m3");
         let peer_urls = vec![cluster.members[at].peer_url()];
         let request = pb::MemberAddRequest { peer_urls, is_learner: true };
-        let added = client.call("/etcdserverpb.Cluster/MemberAdd", &request).await;
+        let added = add_member(&client, &request).await;
         assert_eq!(added.code(), 0, "{added:?}");
         let id = added.message::<pb::MemberAddResponse>().member.expect("a member").id;
         if is_small {

@@ -6,11 +6,13 @@ use std::time::{Duration, Instant};
 
 use ringd::proto::etcdserverpb as pb;
 
-use crate::client::Client;
+use crate::client::{Client, Reply};
 use crate::cluster::Cluster;
 use crate::server::{TIMEOUT, run_to_end, skip, tool};
 use crate::traffic::Traffic;
-use crate::{block_on, rounds};
+use crate::{block_on, eventually, rounds};
+
+const UNHEALTHY: &str = "etcdserver: unhealthy cluster";
 
 /// Runs `etcdctl` with all members as endpoints, and returns its output.
 fn etcdctl(cluster: &Cluster, args: &[&str]) -> Result<String, String> {
@@ -25,6 +27,26 @@ pub fn etcdctl_at(endpoints: &str, args: &[&str]) -> Result<String, String> {
     let (out, err) =
         (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.success() { Ok(out.into_owned()) } else { Err(format!("{out}{err}")) }
+}
+
+/// Runs a membership change. It is refused as unhealthy for five seconds after a member has stalled.
+fn change_members(endpoints: &str, args: &[&str]) -> Result<String, String> {
+    eventually("a healthy cluster", || match etcdctl_at(endpoints, args) {
+        Err(error) if error.contains(UNHEALTHY) => None,
+        result => Some(result),
+    })
+}
+
+/// Like [`change_members`], for a MemberAdd through `client`.
+pub async fn add_member(client: &Client, request: &pb::MemberAddRequest) -> Reply {
+    let begun = Instant::now();
+    loop {
+        let reply = client.call("/etcdserverpb.Cluster/MemberAdd", request).await;
+        if reply.text() != UNHEALTHY || begun.elapsed() >= TIMEOUT {
+            return reply;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }
 
 #[test]
@@ -89,7 +111,7 @@ fn member_is_added_and_leader_removed_under_load() {
         traffic.progress(1_000).await;
         let at = cluster.prepare_joining("m3");
         let url = format!("--peer-urls={}", cluster.members[at].peer_url());
-        let added = etcdctl_at(&old, &["member", "add", "m3", "--learner", &url]);
+        let added = change_members(&old, &["member", "add", "m3", "--learner", &url]);
         let added = added.unwrap_or_else(|err| panic!("{err}"));
         assert!(added.contains("added as learner to cluster"), "{added}");
         cluster.run(at);
@@ -107,7 +129,7 @@ fn member_is_added_and_leader_removed_under_load() {
         let removed_at = cluster.leader().await;
         let removed = format!("{:x}", cluster.id(removed_at).await);
         let endpoint = cluster.members[(removed_at + 1) % 3].client.to_string();
-        let response = etcdctl_at(&endpoint, &["member", "remove", &removed]);
+        let response = change_members(&endpoint, &["member", "remove", &removed]);
         assert!(response.is_ok(), "{response:?}");
         cluster.wait_for_line(removed_at, "permanently removed from the cluster");
         let ended = cluster.wait_end(removed_at);
@@ -173,7 +195,7 @@ fn new_member_receives_snapshot_of_large_state_under_load() {
         let at = cluster.prepare_joining("m3");
         let url = cluster.members[at].peer_url();
         let request = pb::MemberAddRequest { peer_urls: vec![url], is_learner: true };
-        let added = client.call("/etcdserverpb.Cluster/MemberAdd", &request).await;
+        let added = add_member(&client, &request).await;
         assert_eq!(added.code(), 0, "{added:?}");
         let started = Instant::now();
         cluster.launch(at);
