@@ -306,6 +306,19 @@ impl Cluster {
         tokio::time::timeout(Duration::from_secs(2), response).await.ok().flatten()
     }
 
+    /// Returns the status of a running member. Asks again if the member is slow to respond.
+    pub async fn wait_status(&self, at: usize) -> pb::StatusResponse {
+        let asking = async {
+            loop {
+                if let Some(status) = self.status(at).await {
+                    return status;
+                }
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        tokio::time::timeout(TIMEOUT, asking).await.expect("the member responds")
+    }
+
     /// Returns a member's response to `GET /metrics`.
     pub fn metrics(&self, at: usize) -> String {
         use std::io::{Read, Write};
@@ -369,8 +382,7 @@ impl Cluster {
     }
 
     pub async fn id(&self, at: usize) -> u64 {
-        let status = self.status(at).await.expect("a member that responds");
-        status.header.expect("a header").member_id
+        self.wait_status(at).await.header.expect("a header").member_id
     }
 
     /// Waits until a majority of the responding members agree on a leader, and returns the leader's index.

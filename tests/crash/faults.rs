@@ -174,15 +174,15 @@ async fn is_cut_off_unnoticed(cluster: &Cluster) -> bool {
     }
     let leader = cluster.leader().await;
     let away = (leader + 1) % 3;
-    let before = cluster.status(leader).await.expect("the member responds").raft_term;
+    let before = cluster.wait_status(leader).await.raft_term;
     let traffic = Traffic::start(vec![cluster.members[leader].client], 4);
     // A slow disk or a stalled client must not count as a failed call.
     traffic.shared().timeout_ms.store(20_000, Ordering::Relaxed);
     traffic.progress(10).await;
     cluster.net.isolate(ids[away], &ids, Condition { cut: true, ..Condition::default() });
     tokio::time::sleep(Duration::from_millis(4 * ELECTION_MS)).await;
-    let leads = cluster.status(leader).await.expect("the member responds");
-    let cut_off = cluster.status(away).await.expect("the member responds");
+    let leads = cluster.wait_status(leader).await;
+    let cut_off = cluster.wait_status(away).await;
     cluster.net.heal();
     if (leads.leader, leads.raft_term) != (ids[leader], before) {
         traffic.finish();
@@ -195,7 +195,7 @@ async fn is_cut_off_unnoticed(cluster: &Cluster) -> bool {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    let after = cluster.status(away).await.expect("the member responds");
+    let after = cluster.wait_status(away).await;
     assert_eq!((after.leader, after.raft_term), (ids[leader], before));
     assert_eq!(traffic.shared().failed.load(Ordering::Relaxed), 0, "no call failed");
     traffic.finish();

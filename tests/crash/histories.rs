@@ -37,7 +37,7 @@ fn write(cluster: &Cluster, at: usize, count: usize) {
 }
 
 fn revision(cluster: &Cluster, at: usize) -> i64 {
-    block_on(cluster.status(at)).expect("the member responds").header.expect("a header").revision
+    block_on(cluster.wait_status(at)).header.expect("a header").revision
 }
 
 fn wipe(cluster: &mut Cluster, at: usize) {
@@ -68,7 +68,7 @@ fn expect_mutual_rejection(cluster: &Cluster, odd: usize, cause: &str) {
     // A member with existing data accepts clients after three election timeouts, even without a leader.
     cluster.wait_for_line(odd, "serving client traffic");
     block_on(async {
-        let status = cluster.status(odd).await.expect("the member responds");
+        let status = cluster.wait_status(odd).await;
         assert!(status.errors.iter().any(|it| it.contains("another history")), "{status:?}");
         let client = Client::connect(cluster.members[odd].client).await;
         let request = pb::RangeRequest { key: "key".into(), ..Default::default() };
@@ -134,7 +134,7 @@ fn restored_members_form_a_separate_cluster_without_unrestored_members() {
         write(&cluster, 2, 1);
         block_on(cluster.expect_equal_hashes());
         for at in 0..3 {
-            assert_eq!(block_on(cluster.status(at)).expect("the member responds").errors, [""; 0]);
+            assert_eq!(block_on(cluster.wait_status(at)).errors, [""; 0]);
         }
     }
 }

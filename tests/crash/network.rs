@@ -158,7 +158,7 @@ fn flap(release: &Path) {
             (before, outages) = (after, outages + 1);
         }
         for (of, name) in ["today", "the first release"].into_iter().enumerate() {
-            let term = clusters[of].status(before[of]).await.expect("it runs").raft_term;
+            let term = clusters[of].wait_status(before[of]).await.raft_term;
             println!(
                 "{name}: {} new leaders and term {term} after {outages} outages",
                 elections[of]

@@ -108,8 +108,7 @@ fn cluster_is_restored_after_all_members_are_destroyed_under_load() {
         launch_all(&mut cluster);
         block_on(cluster.expect_equal_hashes());
         assert_eq!(hash_at(&cluster, checked), hash);
-        let restored =
-            block_on(cluster.status(0)).and_then(|it| it.header).expect("a status").revision;
+        let restored = block_on(cluster.wait_status(0)).header.expect("a header").revision;
         let acknowledged = acknowledged.into_inner().expect("no poison");
         let lost =
             || acknowledged.iter().filter(|(revision, _)| *revision > restored).map(|(_, at)| *at);

@@ -90,7 +90,7 @@ impl Past<'_> {
             0 => self.retry(&["lease", "grant", "3600"], NEVER),
             1 => self.retry(&["del", "--prefix", "fill/0"], NEVER),
             _ => {
-                let status = crate::block_on(self.cluster.status(0)).expect("a status");
+                let status = crate::block_on(self.cluster.wait_status(0));
                 let revision = status.header.expect("a header").revision - 1;
                 self.retry(&["compact", "--physical", &revision.to_string()], "compacted");
             }
