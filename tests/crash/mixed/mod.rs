@@ -38,6 +38,8 @@ const V3_4: &str = "etcd-3.4";
 const NO_WAITING: &str = "--strict-reconfig-check=false";
 /// Selects ringd in a parameter that takes the path of a member's binary.
 const RINGD: Option<&Path> = None;
+/// The gRPC code of a request that has timed out or has met a leader change.
+const UNAVAILABLE: i32 = 14;
 
 /// Defines one test each for etcd 3.5, 3.6 and 3.7, from a function that takes the path of the etcd binary.
 macro_rules! with_each_release {
@@ -95,6 +97,34 @@ fn eventually<T>(what: &str, mut found: impl FnMut() -> Result<T, String>) -> T 
             Err(error) => assert!(begun.elapsed() < TIMEOUT, "{what}: {error}"),
         }
         std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Returns the Raft term of the member behind `client`, or 0 if the request fails.
+async fn term(client: &Client) -> u64 {
+    let request = pb::StatusRequest::default();
+    let reply = client.call("/etcdserverpb.Maintenance/Status", &request).await;
+    if reply.code() == 0 { reply.message::<pb::StatusResponse>().raft_term } else { 0 }
+}
+
+/// Sends a request that is safe to repeat, and repeats it if an election has made it fail, as happens with etcd.
+/// `known` is the member's term from before the request, and is updated after a failure.
+async fn call_across_elections(
+    client: &Client,
+    known: &mut u64,
+    method: &str,
+    request: &impl Message,
+) -> Reply {
+    let (path, begun) = (format!("/etcdserverpb.{method}"), Instant::now());
+    loop {
+        let reply = client.call(&path, request).await;
+        if reply.code() != UNAVAILABLE || begun.elapsed() >= TIMEOUT {
+            return reply;
+        }
+        let before = std::mem::replace(known, term(client).await);
+        if *known <= before && reply.text() != "etcdserver: leader changed" {
+            return reply;
+        }
     }
 }
 
@@ -186,6 +216,15 @@ impl Cluster {
         })
     }
 
+    /// Like [`Self::call`], but repeats the request if an election has made it fail.
+    fn call_repeatable(&self, at: usize, method: &str, request: &impl Message) -> Reply {
+        block_on(async {
+            let client = Client::connect(self.members[at].client).await;
+            let mut known = term(&client).await;
+            call_across_elections(&client, &mut known, method, request).await
+        })
+    }
+
     /// Retries a request until it succeeds, or until its error contains `done`, which shows that an earlier attempt
     /// succeeded.
     fn retry(&self, at: usize, method: &str, request: &impl Message, done: &str) {
@@ -265,10 +304,11 @@ impl Cluster {
     fn expect_service(&self) {
         for writer in self.running() {
             let put = pb::PutRequest { key: "probe".into(), ..Default::default() };
-            let put: pb::PutResponse = self.call(writer, "KV/Put", &put).message();
+            let put: pb::PutResponse = self.call_repeatable(writer, "KV/Put", &put).message();
             for reader in self.running() {
                 let get = pb::RangeRequest { key: "probe".into(), ..Default::default() };
-                let got: pb::RangeResponse = self.call(reader, "KV/Range", &get).message();
+                let got: pb::RangeResponse =
+                    self.call_repeatable(reader, "KV/Range", &get).message();
                 assert_eq!(got.kvs[0].mod_revision, put.header.expect("a header").revision);
             }
         }
@@ -276,7 +316,7 @@ impl Cluster {
     }
 
     fn alarms(&self, at: usize) -> Vec<pb::AlarmMember> {
-        let reply = self.call(at, "Maintenance/Alarm", &pb::AlarmRequest::default());
+        let reply = self.call_repeatable(at, "Maintenance/Alarm", &pb::AlarmRequest::default());
         reply.message::<pb::AlarmResponse>().alarms
     }
 
@@ -284,9 +324,10 @@ impl Cluster {
     fn fill(&self, at: usize, writers: usize, each: usize, bytes: usize) {
         block_on(async {
             let client = Client::connect(self.members[at].client).await;
+            let first_term = term(&client).await;
             let mut tasks = tokio::task::JoinSet::new();
             for writer in 0..writers {
-                let client = client.clone();
+                let (client, mut known) = (client.clone(), first_term);
                 tasks.spawn(async move {
                     for number in 0..each {
                         let (key, value) = (
@@ -294,7 +335,8 @@ impl Cluster {
                             seeded::Random::new(0).bytes(bytes).into(),
                         );
                         let put = pb::PutRequest { key, value, ..Default::default() };
-                        let reply = client.call("/etcdserverpb.KV/Put", &put).await;
+                        let reply =
+                            call_across_elections(&client, &mut known, "KV/Put", &put).await;
                         assert_eq!(reply.code(), 0, "{reply:?}");
                     }
                 });
