@@ -7,7 +7,10 @@ use ringd::proto::etcdserverpb::request_op::Request as Op;
 
 use super::random::Requests;
 use super::services::checks;
-use super::{NEWEST, NO_WAITING, RINGD, V3_5, etcd, eventually, with_each_release};
+use super::{
+    NEWEST, NO_WAITING, RINGD, UNAVAILABLE, V3_5, call_across_elections, etcd, eventually, term,
+    with_each_release,
+};
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::differential::generate::unreachable_urls;
@@ -24,15 +27,21 @@ fn random_requests_have_same_effect_on_ringd_and_etcd_members(etcd: &Path) {
         block_on(async {
             let client = Client::connect(cluster.members[1].client).await;
             let other = Client::connect(cluster.members[0].client).await;
+            let mut known = term(&client).await;
             for _ in 0..rounds("RINGD_MIXED_STEPS", 400) {
                 for request in requests.next() {
                     let code = requests.send(&client, &request).await;
+                    // An election may lose the request. The members must be equal all the same.
+                    let before = known;
+                    if code == UNAVAILABLE {
+                        known = term(&client).await;
+                    }
                     assert!(
-                        ![-1, 4, 14].contains(&code),
+                        known > before || ![-1, 4, UNAVAILABLE].contains(&code),
                         "{code}: {:.2000}",
                         format!("{request:?}")
                     );
-                    let (own, other) = (state(&client).await, state(&other).await);
+                    let (own, other) = (state(&client, known).await, state(&other, known).await);
                     assert_eq!(
                         own,
                         other,
@@ -56,15 +65,16 @@ fn random_requests_have_same_effect_on_ringd_and_etcd_members(etcd: &Path) {
     }
 }
 
-/// Returns a member's revision and number of keys.
-async fn state(client: &Client) -> (i64, i64) {
+/// Returns a member's revision and number of keys. `known` is the last known term.
+async fn state(client: &Client, mut known: u64) -> (i64, i64) {
     let all = pb::RangeRequest {
         key: "\0".into(),
         range_end: "\0".into(),
         count_only: true,
         ..Default::default()
     };
-    let found: pb::RangeResponse = client.call("/etcdserverpb.KV/Range", &all).await.message();
+    let found: pb::RangeResponse =
+        call_across_elections(client, &mut known, "KV/Range", &all).await.message();
     (found.header.expect("a header").revision, found.count)
 }
 
