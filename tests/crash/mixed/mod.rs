@@ -255,8 +255,12 @@ impl Cluster {
     /// Waits until member `at` lists the member with index `of`, and returns that member's ID.
     fn listed_id(&self, at: usize, of: usize) -> u64 {
         eventually("the member is listed", || {
-            let list: pb::MemberListResponse =
-                self.call(at, "Cluster/MemberList", &pb::MemberListRequest::default()).message();
+            let reply = self.call(at, "Cluster/MemberList", &pb::MemberListRequest::default());
+            // The member may not have applied an `auth disable` yet.
+            if reply.text().contains("user name is empty") {
+                return Err(reply.text());
+            }
+            let list: pb::MemberListResponse = reply.message();
             let found = list.members.iter().find(|m| m.peer_urls == [self.members[of].peer_url()]);
             found.map(|member| member.id).ok_or_else(|| format!("{list:?}"))
         })
