@@ -53,6 +53,8 @@ fn interrupt_transfers(cluster: &mut Cluster, sender: usize, receiver: usize) {
     };
     cluster.net.set(UNKNOWN, UNKNOWN, Condition { bytes_per_s: 200_000, ..Condition::default() });
     for victim in [receiver, sender] {
+        // Only the leader sends snapshots, and a stall may have caused an election.
+        cluster.move_leader(sender);
         eventually("the end of a transfer", || is_sending(cluster, 0.0));
         cluster.launch(receiver);
         eventually("a transfer", || is_sending(cluster, 1.0));
