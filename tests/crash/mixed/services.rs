@@ -128,7 +128,17 @@ fn auth_token_is_valid_on_every_member(etcd: &Path) {
     // Every member knows the first token by now, because each has since applied its own login.
     expect_tokens(&cluster);
     let request = pb::MoveLeaderRequest { target_id: ids[1] };
-    assert_eq!(call_as(&cluster, 0, &tokens[1], "Maintenance/MoveLeader", &request).code(), 0);
+    // The first member leads, unless a stall has caused an election.
+    let mut asked = 0;
+    eventually("the change of the leader", || {
+        let reply = call_as(&cluster, asked % 3, &tokens[1], "Maintenance/MoveLeader", &request);
+        asked += 1;
+        if reply.text() == "etcdserver: not leader" {
+            return Err(reply.text());
+        }
+        assert_eq!(reply.code(), 0, "{reply:?}");
+        Ok(())
+    });
     log_in(&cluster, 2);
     expect_tokens(&cluster);
     for at in [0, 2] {
