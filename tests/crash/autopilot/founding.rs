@@ -43,7 +43,7 @@ fn members_with_certificates_create_the_root_user_before_they_serve() {
     managed.launch_first();
     managed.cluster.wait_ready(1);
     assert!(ctl(&managed.cluster, 1, "put a 1").unwrap_err().contains("user name is empty"));
-    ctl(&managed.cluster, 1, "--user=root:opensesame put a 1").unwrap();
+    ctl_ok(&managed.cluster, 1, "--user=root:opensesame put a 1");
     assert!(managed.resize("3", "30s").unwrap().contains("the members are m0, m1, m2"));
 }
 
@@ -63,13 +63,13 @@ fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
     let write_and_destroy = |managed: &mut Managed, key: &str| {
         managed.launch_first();
         managed.wait_for_voters(&[0, 1, 2]);
-        let put = ctl(&managed.cluster, 1, &format!("put {key} 1 -w json")).unwrap();
+        let put = ctl_ok(&managed.cluster, 1, &format!("put {key} 1 -w json"));
         let revision = &serde_json::from_str::<Value>(&put).unwrap()["header"]["revision"];
         let list = || output(ringd().args(["backup", "list", &url])).ok();
         eventually("the write is archived", || {
             list().filter(|it| it.contains(&format!(" to {revision}\n")))
         });
-        let keys = ctl(&managed.cluster, 2, "get --prefix k --keys-only").unwrap();
+        let keys = ctl_ok(&managed.cluster, 2, "get --prefix k --keys-only");
         (0..3).for_each(|at| managed.wipe(at));
         keys.split_whitespace().collect::<String>()
     };
@@ -108,7 +108,7 @@ fn latest_waits_for_a_backup_and_if_present_does_not() {
 #[test]
 fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_one() {
     let mut managed = Managed::start(3, 3);
-    ctl(&managed.cluster, 1, "put a 1").unwrap();
+    ctl_ok(&managed.cluster, 1, "put a 1");
     (1..3).for_each(|at| managed.cluster.kill(at));
     managed.wipe(0);
     (managed.size, managed.listed) = (1, 1);
@@ -121,7 +121,7 @@ fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_
             ctl(&managed.cluster, at, "alarm list").ok().filter(|it| it.contains(alarm))
         });
     }
-    ctl(&managed.cluster, 1, "put b 1").unwrap();
-    assert_eq!(ctl(&managed.cluster, 2, "get a").unwrap(), "a\n1\n");
+    ctl_ok(&managed.cluster, 1, "put b 1");
+    assert_eq!(ctl_ok(&managed.cluster, 2, "get a"), "a\n1\n");
     assert!(ctl(&managed.cluster, 0, "put b 1").is_err());
 }

@@ -58,7 +58,7 @@ fn size_follows_the_flag_once_all_members_have_it() {
 #[test]
 fn members_find_each_other_after_all_addresses_have_changed() {
     let mut managed = Managed::start(3, 3);
-    ctl(&managed.cluster, 0, "put a 1").unwrap();
+    ctl_ok(&managed.cluster, 0, "put a 1");
     (0..3).for_each(|at| managed.cluster.kill(at));
     // Each member gets the addresses of the next one.
     let dirs: Vec<PathBuf> = (0..3).map(|at| managed.cluster.data_dir(at)).collect();
@@ -74,13 +74,13 @@ fn members_find_each_other_after_all_addresses_have_changed() {
         };
         (member_list(&managed.cluster, 0).iter().filter(is_current).count() == 3).then_some(())
     });
-    assert_eq!(ctl(&managed.cluster, 0, "get a").unwrap(), "a\n1\n");
+    assert_eq!(ctl_ok(&managed.cluster, 0, "get a"), "a\n1\n");
 }
 
 #[test]
 fn lost_majority_is_reported_and_repaired_only_on_request() {
     let mut managed = Managed::start(3, 3);
-    ctl(&managed.cluster, 2, "put a 1").unwrap();
+    ctl_ok(&managed.cluster, 2, "put a 1");
     (0..2).for_each(|at| managed.wipe(at));
     (0..2).for_each(|at| managed.launch(at));
     (0..3).for_each(|at| managed.wait_for_reason(at, "the majority is lost: 2 of 3 voters"));
@@ -92,7 +92,7 @@ fn lost_majority_is_reported_and_repaired_only_on_request() {
     managed.flags = vec!["--force-new-cluster".to_owned()];
     managed.launch(2);
     managed.wait_for_voters(&[0, 1, 2]);
-    assert_eq!(ctl(&managed.cluster, 0, "get a").unwrap(), "a\n1\n");
+    assert_eq!(ctl_ok(&managed.cluster, 0, "get a"), "a\n1\n");
 
     // The process still has the flag when it restarts in place with a new store.
     let members = member_list(&managed.cluster, 0);

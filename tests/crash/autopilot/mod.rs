@@ -138,9 +138,21 @@ fn output(command: &mut Command) -> Result<String, String> {
     if output.status.success() { Ok(out) } else { Err(out + &err) }
 }
 
-fn ctl(cluster: &Cluster, at: usize, line: &str) -> Result<String, String> {
+fn ctl_within(cluster: &Cluster, at: usize, line: &str, timeout: &str) -> Result<String, String> {
     let endpoint = format!("--endpoints={}", cluster.members[at].client);
-    output(ringd().args(["ctl", &endpoint, "--command-timeout=3s"]).args(line.split(' ')))
+    let timeout = format!("--command-timeout={timeout}");
+    output(ringd().args(["ctl", &endpoint, &timeout]).args(line.split(' ')))
+}
+
+/// Runs a command that may fail, and gives up soon.
+fn ctl(cluster: &Cluster, at: usize, line: &str) -> Result<String, String> {
+    ctl_within(cluster, at, line, "3s")
+}
+
+/// Runs a command that must succeed. Its timeout outlasts a stall and an election.
+#[track_caller]
+fn ctl_ok(cluster: &Cluster, at: usize, line: &str) -> String {
+    ctl_within(cluster, at, line, "30s").expect(line)
 }
 
 fn get(cluster: &Cluster, at: usize, path: &str) -> String {

@@ -82,7 +82,7 @@ fn damaged_store_is_replaced_in_place_while_clients_of_the_others_see_no_error()
             idle.read_to_end(&mut Vec::new()).expect("the restart closes the connection");
         }
         wait_for_new_store(&cluster, 2, what);
-        assert_eq!(ctl(&cluster, 0, "alarm list").unwrap(), "");
+        assert_eq!(ctl_ok(&cluster, 0, "alarm list"), "");
     }
     assert_eq!(member_list(&cluster, 0), members);
     expect_no_errors(traffic);
@@ -93,7 +93,7 @@ fn damaged_store_is_replaced_in_place_while_clients_of_the_others_see_no_error()
 fn two_damaged_stores_are_replaced_from_the_third() {
     let mut cluster = start(&[]);
     let members = member_list(&cluster, 0);
-    ctl(&cluster, 0, "put a 1").unwrap();
+    ctl_ok(&cluster, 0, "put a 1");
     (1..3).for_each(|at| stop(&mut cluster, at));
     for at in 1..3 {
         let store = store_of(&cluster, at);
@@ -105,7 +105,7 @@ fn two_damaged_stores_are_replaced_from_the_third() {
     (1..3).for_each(|at| wait_for_new_store(&cluster, at, "a member without a store"));
     let is_kept = |at| cluster.data_dir(at).join("member/aside-store-1").exists();
     assert_eq!([1, 2].map(is_kept), [true, false], "nothing confirms the source");
-    assert_eq!(ctl(&cluster, 2, "get a").unwrap(), "a\n1\n");
+    assert_eq!(ctl_ok(&cluster, 2, "get a"), "a\n1\n");
     assert_eq!(member_list(&cluster, 0), members);
 }
 
@@ -132,7 +132,7 @@ fn member_with_a_damaged_log_is_replaced_on_request_while_clients_of_the_others_
     let mut cluster = start(&["--ringd-repair=true"]);
     let traffic = traffic(&cluster, &[0, 1]);
     for aside in ["aside", "aside-2", "aside-3"] {
-        assert_eq!(ctl(&cluster, 0, "alarm list").unwrap(), "");
+        assert_eq!(ctl_ok(&cluster, 0, "alarm list"), "");
         let old = block_on(cluster.id(2));
         stop(&mut cluster, 2);
         rot_log(&cluster.data_dir(2).join("member/ringd/wal"));
@@ -143,7 +143,7 @@ fn member_with_a_damaged_log_is_replaced_on_request_while_clients_of_the_others_
     let first = output(ringd().arg("check").arg(cluster.data_dir(2).join("member/aside")));
     assert!(first.unwrap_err().contains("damaged"), "the damaged files are kept");
     wait_for_voters(&cluster, &[0, 1, 2]);
-    assert!(ctl(&cluster, 0, "alarm list").unwrap().ends_with(" alarm:3\n"));
+    assert!(ctl_ok(&cluster, 0, "alarm list").ends_with(" alarm:3\n"));
     assert!(cluster.metrics(1).contains("ringd_recent_repairs 3\n"));
     assert!(cluster.metrics(1).contains("ringd_aside_bytes 0\n"));
     assert!(!cluster.metrics(2).contains("ringd_aside_bytes 0\n"));
@@ -214,13 +214,13 @@ fn members_whose_volumes_appear_late_go_on_with_their_data() {
 #[test]
 fn member_that_starts_over_keeps_data_that_has_appeared() {
     let mut managed = Managed::start(1, 1);
-    ctl(&managed.cluster, 0, "put kept value").expect("written");
+    ctl_ok(&managed.cluster, 0, "put kept value");
     stop(&mut managed.cluster, 0);
     let mut command = managed.command(0);
     command.env("_RINGD_REJOIN", "orphaned");
     managed.cluster.launch_as(0, command);
     managed.wait_for_voters(&[0]);
-    assert_eq!(ctl(&managed.cluster, 0, "get kept").expect("read"), "kept\nvalue\n");
+    assert_eq!(ctl_ok(&managed.cluster, 0, "get kept"), "kept\nvalue\n");
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn no_member_is_replaced_and_the_alarm_stays_while_members_differ() {
         lines.find(|line| line.contains("no member is replaced while members differ"))
     });
     assert_eq!(member_list(&managed.cluster, 0), members);
-    assert!(ctl(&managed.cluster, 0, "alarm disarm").unwrap().contains("CORRUPT"));
+    assert!(ctl_ok(&managed.cluster, 0, "alarm disarm").contains("CORRUPT"));
     wait_for_successor(&managed.cluster, 2, old, "the member");
     // Nobody has compared the data that went aside.
     expect_fork_alarm(&managed.cluster);
@@ -516,7 +516,7 @@ fn copy_beside_its_running_original_retires_even_if_it_cannot_record_its_start()
     managed.launch(3);
     managed.cluster.wait_for_line(3, "could not record this start");
     managed.wait_for_reason(3, "is a copy");
-    ctl(&managed.cluster, 2, "put a 1").unwrap();
+    ctl_ok(&managed.cluster, 2, "put a 1");
     assert_eq!(member_list(&managed.cluster, 0), members);
 }
 
