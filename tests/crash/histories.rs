@@ -134,7 +134,11 @@ fn restored_members_form_a_separate_cluster_without_unrestored_members() {
         write(&cluster, 2, 1);
         block_on(cluster.expect_equal_hashes());
         for at in 0..3 {
-            assert_eq!(block_on(cluster.wait_status(at)).errors, [""; 0]);
+            // A stall may cause an election at any time.
+            let status = crate::eventually("a leader", || {
+                Some(block_on(cluster.wait_status(at))).filter(|status| status.leader != 0)
+            });
+            assert_eq!(status.errors, [""; 0]);
         }
     }
 }
