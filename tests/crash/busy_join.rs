@@ -124,8 +124,11 @@ fn member_joins_busy_cluster_with_one_snapshot_and_no_failed_write() {
         if is_small {
             // At this rate the snapshot takes several seconds, while 100 new entries take only a quarter of a second.
             let slow = Condition { bytes_per_s: 4 << 20, ..Condition::default() };
-            cluster.net.set(cluster.id(leader).await, id, slow);
+            for sender in 0..3 {
+                cluster.net.set(cluster.id(sender).await, id, slow);
+            }
         }
+        let first_term = cluster.wait_status(leader).await.raft_term;
         cluster.launch(at);
 
         let (mut told, begun) = (false, Instant::now());
@@ -149,7 +152,12 @@ fn member_joins_busy_cluster_with_one_snapshot_and_no_failed_write() {
 
         let transfers: f64 =
             (0..3).map(|at| cluster.counted(at, "etcd_network_snapshot_send_success{")).sum();
-        assert_eq!(transfers, 1.0, "one transfer is enough");
+        // Only the leader keeps its log for the new member, so each election may cost another transfer.
+        let elections = cluster.wait_status(leader).await.raft_term - first_term;
+        assert!(
+            (1.0..=1.0 + elections as f64).contains(&transfers),
+            "one transfer is enough: {transfers} with {elections} elections"
+        );
         // The request rate is not checked, because the benchmark may fall behind on a busy machine.
         for name in ["failed", "connections_lost"] {
             assert_eq!(report[name], 0, "{name}: {:?}", report["errors"]);
