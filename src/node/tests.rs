@@ -24,6 +24,7 @@ mod periodic_checks;
 mod quorum;
 mod replacement;
 mod rot;
+mod second_opinions;
 mod self_managed;
 mod slow_disks;
 mod users;

@@ -27,7 +27,7 @@ impl Fixture {
 }
 
 /// Three members with checkpointed stores of about 1 MB. Also returns the leader and both followers.
-fn cluster() -> (Net, u64, u64, u64) {
+pub(super) fn cluster() -> (Net, u64, u64, u64) {
     let mut net = Net::of(3);
     for fixture in &mut net.members {
         (fixture.replaces_store, fixture.reads_log) = (true, true);
@@ -43,7 +43,7 @@ fn cluster() -> (Net, u64, u64, u64) {
 }
 
 /// Writes `count` times 25 KB, in ten entries each.
-fn fill(net: &mut Net, at: u64, count: usize) {
+pub(super) fn fill(net: &mut Net, at: u64, count: usize) {
     for _ in 0..count {
         (0..10).for_each(|n| _ = net.put(at, &format!("k{n}"), &"x".repeat(2_500)));
         net.step();
@@ -64,7 +64,7 @@ fn flip(net: &mut Net, id: u64) {
 }
 
 /// Damages a member's store, and lets the member find that out.
-fn damage(net: &mut Net, id: u64) {
+pub(super) fn damage(net: &mut Net, id: u64) {
     flip(net, id);
     let node = net.node(id);
     let found = node.applier.store.scrub_step(PageId(0), u32::MAX);
@@ -80,17 +80,17 @@ fn damage_unnoticed(net: &mut Net, id: u64) {
 }
 
 /// Tells the member `id` that its connections are open. Followers exchange no messages.
-fn link(net: &mut Net, id: u64) {
+pub(super) fn link(net: &mut Net, id: u64) {
     (1..=3).filter(|it| *it != id).for_each(|it| net.node(id).set_linked(NodeId(it), true));
 }
 
-fn restart(net: &mut Net, id: u64) {
+pub(super) fn restart(net: &mut Net, id: u64) {
     net.stop(id);
     net.fixture(id).disks.log.in_flight = None;
     net.start(id);
 }
 
-fn start_without_store(net: &mut Net, id: u64) -> Result<(), OpenError> {
+pub(super) fn start_without_store(net: &mut Net, id: u64) -> Result<(), OpenError> {
     net.stop(id);
     let fixture = net.at_current_time(id);
     fixture.disks.log.in_flight = None;
@@ -99,7 +99,7 @@ fn start_without_store(net: &mut Net, id: u64) -> Result<(), OpenError> {
 }
 
 /// Runs until the member `id` has a new store. Returns whether it has kept the old one.
-fn receive_store(net: &mut Net, id: u64) -> bool {
+pub(super) fn receive_store(net: &mut Net, id: u64) -> bool {
     let mut is_kept = false;
     net.until("a new store", |net| {
         let node = net.node(id);
@@ -120,11 +120,11 @@ fn source_of(net: &mut Net, id: u64) -> Option<u64> {
     net.node(id).store_request().map(|request| request.source)
 }
 
-fn until_receiving(net: &mut Net, id: u64) {
+pub(super) fn until_receiving(net: &mut Net, id: u64) {
     net.until("a part of a store", |net| net.node(id).arriving().is_some_and(|it| it.received > 0));
 }
 
-fn alarm(net: &mut Net, at: u64, action: AlarmAction, member_id: u64) {
+pub(super) fn alarm(net: &mut Net, at: u64, action: AlarmAction, member_id: u64) {
     let request =
         AlarmRequest { action: action as i32, member_id, alarm: AlarmType::Corrupt as i32 };
     net.node(at).propose(Kind::Alarm, &request.encode_to_vec()).unwrap();
@@ -719,213 +719,6 @@ fn repairs_resume_once_all_members_were_equal_after_a_difference() {
     net.stop(follower);
     damage(&mut net, other);
     assert!(receive_store(&mut net, other), "only the source runs");
-}
-
-/// Replaces the damaged store of the member `id`, and starts it again as `Life::open` does. Returns whether it has kept
-/// the old store.
-fn repair(net: &mut Net, id: u64) -> bool {
-    link(net, id);
-    damage(net, id);
-    let is_kept = receive_store(net, id);
-    restart(net, id);
-    net.node(id).note_received_store();
-    net.run(500);
-    is_kept
-}
-
-#[test]
-fn lagging_member_keeps_its_store_if_another_one_is_an_uncompared_copy() {
-    let (mut net, leader, follower, other) = cluster();
-    link(&mut net, follower);
-    net.isolate(follower);
-    net.node(other).note_received_store();
-    net.run(11_000);
-    fill(&mut net, leader, 60);
-    checkpoint(&mut net, leader);
-    net.heal();
-    until_receiving(&mut net, follower);
-    assert!(net.node(follower).keeps_replaced_store());
-}
-
-#[test]
-fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_only_independent_one() {
-    for (value, is_linked) in [("right", true), ("wrong", true), ("wrong", false)] {
-        let (mut net, leader, follower, other) = cluster();
-        plant(&mut net, follower, ("k", value), ("k", "right"));
-        net.isolate(follower);
-        // Without a link, the other member does not count as running.
-        if is_linked {
-            link(&mut net, follower);
-            net.node(other).note_received_store();
-        }
-        net.run(11_000);
-        fill(&mut net, leader, 60);
-        checkpoint(&mut net, leader);
-        net.heal();
-        net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
-        net.run(8_000);
-        let alarms = net.node(leader).applier.alarms.all();
-        let alarms: Vec<_> = alarms.iter().map(|it| (it.member_id, it.alarm)).collect();
-        let expected = (value == "wrong").then_some((follower, crate::autopilot::SPLIT_ALARM));
-        assert_eq!(alarms, Vec::from_iter(expected));
-    }
-}
-
-#[test]
-fn damaged_store_stays_and_raises_corrupt_if_it_contradicts_its_only_source() {
-    let (mut net, leader, follower, other) = cluster();
-    net.run(10_000);
-    plant(&mut net, follower, ("k", "wrong"), ("k", "right"));
-    net.stop(other);
-    damage(&mut net, follower);
-    net.until("the alarm", |net| net.node(leader).applier.alarms.is_corrupt_without_checksum());
-    net.run(8_000);
-    assert!(!net.node(follower).has_replaced_store());
-    assert_eq!(net.fixture(follower).get("k", 0).as_deref(), Some("right"));
-    net.node(follower).request_store_replacement(NodeId(leader)).unwrap();
-    assert!(receive_store(&mut net, follower));
-}
-
-#[test]
-fn damaged_store_stays_and_raises_corrupt_if_it_has_just_decided_a_write_differently() {
-    for has_store in [true, false] {
-        let (mut net, leader, follower, _) = cluster();
-        net.run(10_000);
-        (1..=3).for_each(|id| link(&mut net, id));
-        net.node(leader).integrity.checksums.pause();
-        plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
-        net.node(follower).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
-        net.run(300);
-        if has_store {
-            damage(&mut net, follower);
-        } else {
-            let effects = net.node(follower).last_effects();
-            start_without_store(&mut net, follower).unwrap();
-            net.node(follower).inherit_effects(effects);
-        }
-        net.run(8_000);
-        assert!(!net.node(follower).has_replaced_store());
-        assert!(net.node(leader).applier.alarms.is_raised_without_checksum(follower));
-    }
-}
-
-#[test]
-fn damaged_store_is_kept_if_no_peer_remembers_its_last_effects() {
-    for is_remembered in [true, false] {
-        let (mut net, leader, follower, other) = cluster();
-        net.run(10_000);
-        let effects = net.node(follower).last_effects();
-        net.put_now(leader, "k", "v");
-        for id in [leader, other].into_iter().filter(|_| !is_remembered) {
-            net.settle();
-            checkpoint(&mut net, id);
-            restart(&mut net, id);
-        }
-        net.run(3_000);
-        start_without_store(&mut net, follower).unwrap();
-        net.node(follower).inherit_effects(effects);
-        link(&mut net, follower);
-        assert_eq!(receive_store(&mut net, follower), !is_remembered);
-    }
-}
-
-#[test]
-fn uncompared_copy_is_not_kept_when_it_is_damaged_in_turn() {
-    let (mut net, _, follower, other) = cluster();
-    net.stop(other);
-    net.node(follower).note_received_store();
-    assert!(!repair(&mut net, follower));
-}
-
-#[test]
-fn copy_of_a_wrong_store_raises_corrupt() {
-    let (mut net, leader, follower, other) = cluster();
-    net.run(10_000);
-    plant(&mut net, other, ("k", "right"), ("k", "wrong"));
-    repair(&mut net, follower);
-    net.until("the alarm", |net| !corrupt_members(net, leader).is_empty());
-}
-
-/// Gives the victim's entry in the key index a wrong version, under valid checksums.
-fn falsify_index(net: &mut Net, id: u64) {
-    let applier = &mut net.node(id).applier;
-    let mut cursor = applier.store.view().cursor(store::Tree(0));
-    assert!(cursor.seek(b"victim").unwrap());
-    let (key, mut meta) = (cursor.key().to_vec(), cursor.value().unwrap().to_vec());
-    drop(cursor);
-    meta[2] ^= 2;
-    applier.store.put(store::Tree(0), &key, &meta, true).unwrap();
-    applier.commit().unwrap();
-}
-
-#[test]
-fn wrong_index_raises_corrupt_on_a_copy_and_its_source_and_waits_for_a_person() {
-    let (mut net, leader, follower, other) = cluster();
-    falsify_index(&mut net, other);
-    repair(&mut net, follower);
-    link(&mut net, follower);
-    link(&mut net, other);
-    net.until("two alarms", |net| corrupt_members(net, leader).len() == 2);
-    net.run(8_000);
-    assert!(net.node(leader).applier.alarms.is_corrupt_without_checksum());
-    assert!(!net.node(follower).has_replaced_store() && !net.node(other).has_replaced_store());
-    net.node(other).request_store_replacement(NodeId(leader)).unwrap();
-    assert!(receive_store(&mut net, other), "it may have decided writes that the others lack");
-}
-
-#[test]
-fn replacing_the_member_with_the_last_second_opinion_raises_an_alarm() {
-    use crate::autopilot::{Former, Report, SPLIT_ALARM, State, Waiting};
-    for (has_copy, is_compared) in [(false, false), (true, false), (true, true)] {
-        let (mut net, leader, follower, other) = cluster();
-        if has_copy {
-            net.node(other).note_received_store();
-        }
-        net.run(if is_compared { 8_000 } else { 300 });
-        net.stop(follower);
-        net.run(3_000);
-        let now_ms = net.at_current_time(leader).now_ms;
-        let (node, peer_urls) = (net.node(leader), super::cluster::member(follower).peer_urls);
-        let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
-        let state = State::Waiting(Waiting { former, has_data: true, ..Waiting::default() });
-        node.note_reached(&peer_urls[0], 7);
-        node.receive_report(
-            Report { id: 7, peer_urls, state, ..Report::of_command(0, None) },
-            now_ms,
-        );
-        net.until("its removal", |net| net.node(leader).applier.cluster.is_removed(follower));
-        let alarms = net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms;
-        assert_eq!(!alarms.is_empty(), has_copy && !is_compared, "{has_copy} {is_compared}");
-    }
-}
-
-#[test]
-fn damaged_store_is_kept_while_the_other_two_are_uncompared_copies_of_each_other() {
-    for (waited_ms, is_kept) in [(0, true), (70_000, false)] {
-        let (mut net, _, follower, other) = cluster();
-        assert!(!repair(&mut net, follower));
-        net.run(waited_ms);
-        assert_eq!(repair(&mut net, other), is_kept);
-    }
-}
-
-#[test]
-fn uncompared_leader_raises_corrupt_if_the_only_other_member_has_no_store() {
-    for is_compared in [false, true] {
-        let (mut net, leader, follower, other) = cluster();
-        net.isolate(follower);
-        alarm(&mut net, leader, AlarmAction::Activate, follower);
-        alarm(&mut net, leader, AlarmAction::Deactivate, follower);
-        net.run(8_000);
-        if !is_compared {
-            net.stop(other);
-        }
-        start_without_store(&mut net, leader).unwrap();
-        net.heal();
-        net.run(15_000);
-        assert!(!net.node(leader).has_replaced_store());
-        assert_eq!(corrupt_members(&mut net, follower).is_empty(), is_compared);
-    }
 }
 
 #[test]

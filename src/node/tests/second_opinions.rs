@@ -1,0 +1,218 @@
+//! Tests that a repair loses no store that may show the data of another member to be wrong.
+
+use super::checksums::{branching, corrupt_members, plant};
+use super::cluster::Net;
+use super::disasters::checkpoint;
+use super::replacement::{
+    alarm, cluster, damage, fill, link, receive_store, restart, start_without_store,
+    until_receiving,
+};
+use super::*;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
+
+/// Replaces the damaged store of the member `id`, and starts it again as `Life::open` does. Returns whether it has kept
+/// the old store.
+fn repair(net: &mut Net, id: u64) -> bool {
+    link(net, id);
+    damage(net, id);
+    let is_kept = receive_store(net, id);
+    restart(net, id);
+    net.node(id).note_received_store();
+    net.run(500);
+    is_kept
+}
+
+#[test]
+fn lagging_member_keeps_its_store_if_another_one_is_an_uncompared_copy() {
+    let (mut net, leader, follower, other) = cluster();
+    link(&mut net, follower);
+    net.isolate(follower);
+    net.node(other).note_received_store();
+    net.run(11_000);
+    fill(&mut net, leader, 60);
+    checkpoint(&mut net, leader);
+    net.heal();
+    until_receiving(&mut net, follower);
+    assert!(net.node(follower).keeps_replaced_store());
+}
+
+#[test]
+fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_only_independent_one() {
+    for (value, is_linked) in [("right", true), ("wrong", true), ("wrong", false)] {
+        let (mut net, leader, follower, other) = cluster();
+        plant(&mut net, follower, ("k", value), ("k", "right"));
+        net.isolate(follower);
+        // Without a link, the other member does not count as running.
+        if is_linked {
+            link(&mut net, follower);
+            net.node(other).note_received_store();
+        }
+        net.run(11_000);
+        fill(&mut net, leader, 60);
+        checkpoint(&mut net, leader);
+        net.heal();
+        net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
+        net.run(8_000);
+        let alarms = net.node(leader).applier.alarms.all();
+        let alarms: Vec<_> = alarms.iter().map(|it| (it.member_id, it.alarm)).collect();
+        let expected = (value == "wrong").then_some((follower, crate::autopilot::SPLIT_ALARM));
+        assert_eq!(alarms, Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn damaged_store_stays_and_raises_corrupt_if_it_contradicts_its_only_source() {
+    let (mut net, leader, follower, other) = cluster();
+    net.run(10_000);
+    plant(&mut net, follower, ("k", "wrong"), ("k", "right"));
+    net.stop(other);
+    damage(&mut net, follower);
+    net.until("the alarm", |net| net.node(leader).applier.alarms.is_corrupt_without_checksum());
+    net.run(8_000);
+    assert!(!net.node(follower).has_replaced_store());
+    assert_eq!(net.fixture(follower).get("k", 0).as_deref(), Some("right"));
+    net.node(follower).request_store_replacement(NodeId(leader)).unwrap();
+    assert!(receive_store(&mut net, follower));
+}
+
+#[test]
+fn damaged_store_stays_and_raises_corrupt_if_it_has_just_decided_a_write_differently() {
+    for has_store in [true, false] {
+        let (mut net, leader, follower, _) = cluster();
+        net.run(10_000);
+        (1..=3).for_each(|id| link(&mut net, id));
+        net.node(leader).integrity.checksums.pause();
+        plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+        net.node(follower).propose(Kind::Txn, &branching().encode_to_vec()).unwrap();
+        net.run(300);
+        if has_store {
+            damage(&mut net, follower);
+        } else {
+            let effects = net.node(follower).last_effects();
+            start_without_store(&mut net, follower).unwrap();
+            net.node(follower).inherit_effects(effects);
+        }
+        net.run(8_000);
+        assert!(!net.node(follower).has_replaced_store());
+        assert!(net.node(leader).applier.alarms.is_raised_without_checksum(follower));
+    }
+}
+
+#[test]
+fn damaged_store_is_kept_if_no_peer_remembers_its_last_effects() {
+    for is_remembered in [true, false] {
+        let (mut net, leader, follower, other) = cluster();
+        net.run(10_000);
+        let effects = net.node(follower).last_effects();
+        net.put_now(leader, "k", "v");
+        for id in [leader, other].into_iter().filter(|_| !is_remembered) {
+            net.settle();
+            checkpoint(&mut net, id);
+            restart(&mut net, id);
+        }
+        net.run(3_000);
+        start_without_store(&mut net, follower).unwrap();
+        net.node(follower).inherit_effects(effects);
+        link(&mut net, follower);
+        assert_eq!(receive_store(&mut net, follower), !is_remembered);
+    }
+}
+
+#[test]
+fn uncompared_copy_is_not_kept_when_it_is_damaged_in_turn() {
+    let (mut net, _, follower, other) = cluster();
+    net.stop(other);
+    net.node(follower).note_received_store();
+    assert!(!repair(&mut net, follower));
+}
+
+#[test]
+fn copy_of_a_wrong_store_raises_corrupt() {
+    let (mut net, leader, follower, other) = cluster();
+    net.run(10_000);
+    plant(&mut net, other, ("k", "right"), ("k", "wrong"));
+    repair(&mut net, follower);
+    net.until("the alarm", |net| !corrupt_members(net, leader).is_empty());
+}
+
+/// Gives the victim's entry in the key index a wrong version, under valid checksums.
+fn falsify_index(net: &mut Net, id: u64) {
+    let applier = &mut net.node(id).applier;
+    let mut cursor = applier.store.view().cursor(store::Tree(0));
+    assert!(cursor.seek(b"victim").unwrap());
+    let (key, mut meta) = (cursor.key().to_vec(), cursor.value().unwrap().to_vec());
+    drop(cursor);
+    meta[2] ^= 2;
+    applier.store.put(store::Tree(0), &key, &meta, true).unwrap();
+    applier.commit().unwrap();
+}
+
+#[test]
+fn wrong_index_raises_corrupt_on_a_copy_and_its_source_and_waits_for_a_person() {
+    let (mut net, leader, follower, other) = cluster();
+    falsify_index(&mut net, other);
+    repair(&mut net, follower);
+    link(&mut net, follower);
+    link(&mut net, other);
+    net.until("two alarms", |net| corrupt_members(net, leader).len() == 2);
+    net.run(8_000);
+    assert!(net.node(leader).applier.alarms.is_corrupt_without_checksum());
+    assert!(!net.node(follower).has_replaced_store() && !net.node(other).has_replaced_store());
+    net.node(other).request_store_replacement(NodeId(leader)).unwrap();
+    assert!(receive_store(&mut net, other), "it may have decided writes that the others lack");
+}
+
+#[test]
+fn replacing_the_member_with_the_last_second_opinion_raises_an_alarm() {
+    use crate::autopilot::{Former, Report, SPLIT_ALARM, State, Waiting};
+    for (has_copy, is_compared) in [(false, false), (true, false), (true, true)] {
+        let (mut net, leader, follower, other) = cluster();
+        if has_copy {
+            net.node(other).note_received_store();
+        }
+        net.run(if is_compared { 8_000 } else { 300 });
+        net.stop(follower);
+        net.run(3_000);
+        let now_ms = net.at_current_time(leader).now_ms;
+        let (node, peer_urls) = (net.node(leader), super::cluster::member(follower).peer_urls);
+        let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
+        let state = State::Waiting(Waiting { former, has_data: true, ..Waiting::default() });
+        node.note_reached(&peer_urls[0], 7);
+        node.receive_report(
+            Report { id: 7, peer_urls, state, ..Report::of_command(0, None) },
+            now_ms,
+        );
+        net.until("its removal", |net| net.node(leader).applier.cluster.is_removed(follower));
+        let alarms = net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms;
+        assert_eq!(!alarms.is_empty(), has_copy && !is_compared, "{has_copy} {is_compared}");
+    }
+}
+
+#[test]
+fn damaged_store_is_kept_while_the_other_two_are_uncompared_copies_of_each_other() {
+    for (waited_ms, is_kept) in [(0, true), (70_000, false)] {
+        let (mut net, _, follower, other) = cluster();
+        assert!(!repair(&mut net, follower));
+        net.run(waited_ms);
+        assert_eq!(repair(&mut net, other), is_kept);
+    }
+}
+
+#[test]
+fn uncompared_leader_raises_corrupt_if_the_only_other_member_has_no_store() {
+    for is_compared in [false, true] {
+        let (mut net, leader, follower, other) = cluster();
+        net.isolate(follower);
+        alarm(&mut net, leader, AlarmAction::Activate, follower);
+        alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+        net.run(8_000);
+        if !is_compared {
+            net.stop(other);
+        }
+        start_without_store(&mut net, leader).unwrap();
+        net.heal();
+        net.run(15_000);
+        assert!(!net.node(leader).has_replaced_store());
+        assert_eq!(corrupt_members(&mut net, follower).is_empty(), is_compared);
+    }
+}
