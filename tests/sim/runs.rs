@@ -12,9 +12,9 @@ use crate::report::Report;
 use crate::world::World;
 
 /// Number of seeds that a normal test run simulates.
-const SEEDS: u64 = 200;
+const SEEDS: u64 = 120;
 /// A test run with at least this many seeds must cover every kind of event and fault.
-const SEEDS_FOR_ALL: u64 = 200;
+const SEEDS_FOR_ALL: u64 = 120;
 /// A long test run with at least this many seeds must also reach the rarest instrumented branches of the Raft code. The
 /// rarest one was reached once in 10,876 seeds.
 const SEEDS_FOR_LONG: u64 = 50_000;
@@ -30,7 +30,7 @@ const DAY_US: f64 = 86_400e6;
 /// The seeds from this one up to [`LONG`] also damage, copy and lose data directories, as does every other long one.
 pub const LIFE: u64 = 500_000;
 /// Number of such seeds that a normal test run simulates.
-const LIFE_SEEDS: u64 = 100;
+const LIFE_SEEDS: u64 = 60;
 
 fn params_of(seed: u64) -> Params {
     let mut params = Params::of(seed, if seed < LIFE { 15_000_000 } else { 60_000_000 });

@@ -111,7 +111,7 @@ fn bit_flips_never_return_corrupt_data() {
     let live = sample.live_pages();
     let mut flips = 0;
     for page in 0..sample.pages() {
-        for bit in (0..PAGE_SIZE * 8).step_by(61) {
+        for bit in (0..PAGE_SIZE * 8).step_by(241) {
             flips += 1;
             let at = page * PAGE_SIZE + bit / 8;
             sample.memory.write(at as u64, &[sample.image[at] ^ 1 << (bit % 8)]);

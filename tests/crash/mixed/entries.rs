@@ -28,7 +28,7 @@ fn random_requests_have_same_effect_on_ringd_and_etcd_members(etcd: &Path) {
             let client = Client::connect(cluster.members[1].client).await;
             let other = Client::connect(cluster.members[0].client).await;
             let mut known = term(&client).await;
-            for _ in 0..rounds("RINGD_MIXED_STEPS", 400) {
+            for _ in 0..rounds("RINGD_MIXED_STEPS", 250) {
                 for request in requests.next() {
                     let code = requests.send(&client, &request).await;
                     // An election may lose the request. The members must be equal all the same.

@@ -2,14 +2,15 @@
 //! the ringd members are removed.
 //!
 //! `RINGD_MIXED_ROUNDS` sets the number of migrations with random requests and a killed member, and `RINGD_MIXED_SEED`
-//! sets the first seed.
+//! sets the first seed. These begin on the newest etcd. The other migration begins on 3.5, and with more rounds also on
+//! each later release.
 
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use super::services::checks;
-use super::{NEWEST, NO_WAITING, etcd, random, with_each_release};
+use super::{NEWEST, NO_WAITING, V3_5, V3_6, etcd, random};
 use crate::cluster::Cluster;
 use crate::lease::Lease;
 use crate::traffic::Traffic;
@@ -99,8 +100,13 @@ impl Migration {
     }
 }
 
-with_each_release!(cluster_migrates_to_ringd_and_back_under_load);
-fn cluster_migrates_to_ringd_and_back_under_load(from: &Path) {
+#[test]
+fn cluster_migrates_to_ringd_and_back_under_load() {
+    let releases = [V3_5, V3_6, NEWEST].into_iter().take(rounds("RINGD_MIXED_ROUNDS", 1));
+    releases.filter_map(etcd).for_each(|from| migrate_under_load(&from));
+}
+
+fn migrate_under_load(from: &Path) {
     let Some(newest) = etcd(NEWEST) else { return };
     let mut migration = Migration::start(from, &[], 0);
     migration.traffic.shared().rest_ms.store(5, Ordering::Relaxed);
