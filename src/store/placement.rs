@@ -26,10 +26,21 @@ impl Store {
             let leaf = reader.node(id, page.txn().stamp(), 0)?;
             let root = self.view().roots.get(usize::from(leaf.0.tree().0));
             let root = root.filter(|root| !root.is_empty());
-            let root = root.ok_or(Corruption::contradiction("a leaf belongs to no tree"))?;
-            check_path(reader, root, id, leaf)?;
+            // After a lost write, the file has an older leaf with a valid checksum. That is ordinary damage.
+            let outdated = Corruption::new(id, "a page is not of the transaction its parent names");
+            let root = root.ok_or(outdated)?;
+            if let Err(error) = check_path(reader, root, id, leaf) {
+                let top = (root.page, root.stamp);
+                let is_current = refers_to(reader, top, root.level, (id, leaf.stamp()))?;
+                return Err(if is_current { error } else { outdated });
+            }
         }
         Ok(())
+    }
+
+    /// Whether `page` has a valid checksum, but is an older leaf than its parent names.
+    pub(crate) fn is_outdated_leaf(&self, page: PageId) -> bool {
+        self.check_paths(page.0..page.0.saturating_add(1)).is_err_and(|error| error.page == page)
     }
 }
 
@@ -60,11 +71,30 @@ fn check_path(
         let child = node.child(index);
         (page, stamp, count) = (child.page, child.stamp, child.subtree_count);
     }
-    if page != id {
+    if (page, stamp) != (id, leaf.stamp()) {
         Err(misplaced)
     } else if leaf.subtree_count() != count {
         Err(miscounted)
     } else {
         Ok(())
     }
+}
+
+/// Whether the subtree at `top` has `leaf`. Both are a page and its stamp. This reads all inner nodes of the subtree.
+fn refers_to(
+    reader: PageReader<'_>,
+    top: (PageId, u32),
+    level: u8,
+    leaf: (PageId, u32),
+) -> Result<bool, Corruption> {
+    if level == 0 {
+        return Ok(top == leaf);
+    }
+    let node = reader.node(top.0, top.1, level)?;
+    for child in (0..node.count()).map(|index| node.child(index)) {
+        if refers_to(reader, (child.page, child.stamp), level - 1, leaf)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }

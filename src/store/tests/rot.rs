@@ -3,7 +3,7 @@
 
 use super::*;
 use crate::store::overflow;
-use crate::store::page::{read_u32, seal};
+use crate::store::page::{AT_KIND, AT_PAGE, AT_TXN, KIND_LEAF, read_u32, seal};
 
 /// A small store with every kind of page, and two valid checkpoints.
 struct Sample {
@@ -379,4 +379,25 @@ fn wrong_separator_or_count_under_a_valid_checksum_is_a_contradiction() {
         }
     }
     assert!(found > 20, "{found}");
+}
+
+#[test]
+fn outdated_leaf_is_ordinary_damage() {
+    let sample = Sample::new(600);
+    let is_leaf = |page: &usize| sample.page(*page)[AT_KIND] == KIND_LEAF;
+    let leaves: Vec<usize> = sample.live_pages().into_iter().filter(is_leaf).collect();
+    assert!(leaves.len() > 5);
+    // The older leaf in this place may have had the same keys, or others.
+    for (page, source) in leaves.iter().flat_map(|page| [(*page, *page), (*page, leaves[0])]) {
+        let mut content = sample.page(source).to_vec();
+        content[AT_PAGE..AT_PAGE + 4].copy_from_slice(&(page as u32).to_le_bytes());
+        content[AT_TXN] ^= 64;
+        seal(crate::store::meta::seed_of(99), &mut content);
+        sample.write_page(page, &content);
+        let (store, id) = (sample.open().unwrap(), PageId(page as u32));
+        assert_eq!(store.check_paths(0..u32::MAX).map_err(|error| error.page), Err(id));
+        assert!(store.is_outdated_leaf(id));
+        sample.restore_page(page);
+        assert!(!sample.open().unwrap().is_outdated_leaf(id));
+    }
 }
