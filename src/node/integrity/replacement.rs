@@ -331,7 +331,9 @@ impl Node {
             self.fail_store_request();
         }
         // The file of an earlier transfer must be gone, and a snapshot from Raft will do as well.
-        if self.store_request().is_none() && self.snapshots.incoming.is_none() && !yields {
+        let is_free = self.store_request().is_none() && self.snapshots.incoming.is_none();
+        // The last failure of a person's request has ended the need.
+        if is_free && !yields && self.integrity.replacement.need.is_some() {
             self.ask_for_store();
         }
     }

@@ -258,6 +258,17 @@ fn source_that_fails_is_followed_by_another() {
 }
 
 #[test]
+fn persons_request_ends_if_the_chosen_member_never_sends_its_store() {
+    let (mut net, _, follower, other) = cluster();
+    net.node(follower).request_store_replacement(NodeId(other)).unwrap();
+    net.stop(other);
+    net.run(30_000);
+    assert!(!net.node(follower).needs_store());
+    net.start(other);
+    assert_sound(&mut net);
+}
+
+#[test]
 fn leader_that_finds_damage_in_a_snapshot_hands_over() {
     let (mut net, leader, follower, other) = cluster();
     net.stop(follower);
