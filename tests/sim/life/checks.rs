@@ -80,6 +80,12 @@ impl World {
             }
         };
         self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
+        // Without repairs, a member exits for its damage, and shows its writes to nobody.
+        let is_off = self.params.life.as_ref().is_some_and(|life| life.repair == Some(false));
+        if is_off && member.is_damaged() && matches!(end, End::Failed(_)) {
+            let writes = self.life.ledger.acknowledged_between(0, member.facts.applied);
+            self.life.injected.only_in_damaged_log.entry(own).or_default().extend(writes);
+        }
     }
 
     /// Follows what the member on host `id` knows after a turn, and checks each removal once.
@@ -309,12 +315,7 @@ impl World {
         let is_gone = |id: &u64| injected.lost.contains(id) || self.life.removed.contains(id);
         let in_logs = injected.only_in_damaged_log.iter().filter(|(id, _)| is_gone(id));
         let dropped = &injected.forgotten_commits & &self.dropped_writes();
-        // Without repairs, a damaged member exits before it has met any other.
-        let exits = |it: &&Member| it.is_damaged() && self.life_params().repair == Some(false);
-        let unheard = self.members.values().filter(exits);
-        let unheard =
-            unheard.flat_map(|it| self.life.ledger.acknowledged_between(0, it.facts.applied));
-        in_logs.flat_map(|(_, writes)| writes).copied().chain(dropped).chain(unheard).collect()
+        in_logs.flat_map(|(_, writes)| writes).copied().chain(dropped).collect()
     }
 
     /// The last checks of a reckless run.

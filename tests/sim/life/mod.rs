@@ -141,7 +141,8 @@ pub struct Injected {
     has_overtaken_witness: bool,
     has_lost_everything: bool,
     has_crash_loop: bool,
-    /// For each member, the writes that it had applied, but not yet checkpointed, when its log was damaged.
+    /// For each member, the writes that it had applied, but not yet checkpointed, when its log was damaged. With
+    /// `--ringd-repair=false`, all that it had applied when damage ended it.
     only_in_damaged_log: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes whose commit the acknowledging host has forgotten, because of a crash, a rollback or a lost volume.
     forgotten_commits: BTreeSet<u64>,
