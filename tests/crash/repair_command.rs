@@ -135,6 +135,7 @@ fn repair_shows_differences_and_changes_nothing_without_a_confirmation() {
     let key = format!("Keys that differ: 1\n  \"key77\"\n    {a}, {b}: revision 79, version 1");
     let text = expect(&cluster, "repair", 1, &[&key, &format!("group 3: {c}\n")]);
     assert!(!text.contains("secret") && !text.contains("forged"), "{text}");
+    assert!(text.contains(&format!("The alarm CORRUPT names {c}.")), "{text}");
 
     expect(&cluster, "repair nobody", 128, &["no member is called nobody"]);
     expect(&cluster, &format!("repair {c} --yes"), 128, &["--from"]);

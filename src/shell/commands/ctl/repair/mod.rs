@@ -69,10 +69,14 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
             out::print(comparison.text(&members));
             end_alarm(&mut context, &comparison)?;
         }
-        None if !comparison.differences.is_empty() => out::print(
-            "Decide which data is right. `ringd repair NAME` replaces the data of the member NAME.\n",
-        ),
-        None => {}
+        None => {
+            mention_corrupt(&mut context, &members)?;
+            if !comparison.differences.is_empty() {
+                out::print(
+                    "Decide which data is right. `ringd repair NAME` replaces the data of the member NAME.\n",
+                );
+            }
+        }
     }
     Ok(if comparison.is_equal() { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
 }
@@ -83,16 +87,35 @@ fn compare_all(members: &mut [Member]) -> Comparison {
 
 /// Names the members that have raised the alarm for data that the comparison cannot see.
 fn mention_other_data(context: &mut Context, members: &[Member]) -> Result<(), Failure> {
-    let list = pb::AlarmRequest { alarm: SPLIT_ALARM, ..Default::default() };
-    for raised in context.call::<pb::AlarmResponse>(Method::Alarm, &list)?.alarms {
-        let member = members.iter().find(|it| it.listed.id == raised.member_id);
-        let name = member.map_or_else(|| format!("{:x}", raised.member_id), |it| it.name.clone());
+    for name in raisers(context, members, SPLIT_ALARM)? {
         out::print(format!(
             "{name} has raised the alarm of type 4: it has set a store aside, or refuses a member with other data.\n\
              That data was not compared, and may be the right one. The log of {name} says where it is.\n"
         ));
     }
     Ok(())
+}
+
+/// Names the members for which CORRUPT is raised. Equal keys do not show that a store is sound.
+fn mention_corrupt(context: &mut Context, members: &[Member]) -> Result<(), Failure> {
+    for name in raisers(context, members, AlarmType::Corrupt.into())? {
+        out::print(format!(
+            "The alarm CORRUPT names {name}. If its log says that its store is damaged or contradicts itself,\n\
+             `ringd repair {name}` replaces that store.\n"
+        ));
+    }
+    Ok(())
+}
+
+/// The names of the members for which `alarm` is raised.
+fn raisers(context: &mut Context, members: &[Member], alarm: i32) -> Result<Vec<String>, Failure> {
+    let list = pb::AlarmRequest { alarm, ..Default::default() };
+    let raised = context.call::<pb::AlarmResponse>(Method::Alarm, &list)?.alarms;
+    let name = |id: u64| {
+        let member = members.iter().find(|it| it.listed.id == id);
+        member.map_or_else(|| format!("{id:x}"), |it| it.name.clone())
+    };
+    Ok(raised.iter().map(|it| name(it.member_id)).collect())
 }
 
 /// Finds the member with this name or hexadecimal ID.
