@@ -53,7 +53,7 @@ impl Life {
         } else if node.applier.cluster.is_removed(node.metadata().member_id) {
             return Err(Failure::refused(format!(
                 "--force-new-cluster is refused, because this member was removed from its cluster; use another \
-                 member, or give {} to `ringd snapshot restore`",
+                 member, or give {} to `ringd snapshot restore`, with --source-wal-dir if the log is elsewhere",
                 settings.data_dir
             )));
         }
