@@ -245,7 +245,14 @@ impl World {
         };
         let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
         let injected = &self.life.injected;
-        let lost = cluster.members().map(|member| member.id).find(|id| injected.lost.contains(id));
+        // The operator may have taken a machine away while the cluster was adding it as a successor.
+        let has_machine = |it: &membership::Member| {
+            self.members.values().any(|host| it.peer_urls.contains(&host.url))
+        };
+        let is_lost = |it: &&membership::Member| {
+            injected.lost.contains(&it.id) || (it.is_learner && !has_machine(it))
+        };
+        let lost = cluster.members().find(is_lost).map(|member| member.id);
         // The cluster may have removed the member already, while its machine is down.
         let old = lost.or((cluster.members().len() < self.life.size).then_some(0));
         self.life.task = old.map(|old| Task::Replace { old, new: None });
