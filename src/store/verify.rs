@@ -73,7 +73,7 @@ impl<'a> PageReader<'a> {
     }
 
     /// Reads a page of any kind. `state` is its entry in the page table.
-    #[inline]
+    #[inline(always)]
     fn read(self, page: PageId, state: State) -> Result<&'a Page, Corruption> {
         #[cfg(test)]
         self.lookups.set(self.lookups.get() + 1);
@@ -115,7 +115,7 @@ impl<'a> PageReader<'a> {
         self.node_in(self.table.get(page), page, stamp, level)
     }
 
-    #[inline]
+    #[inline(always)]
     fn node_in(
         self,
         state: State,
@@ -136,7 +136,7 @@ impl<'a> PageReader<'a> {
     }
 
     /// Reads child `index` of the inner node `parent`.
-    #[inline]
+    #[inline(always)]
     pub fn child(self, parent: Node<'a>, index: usize) -> Result<Node<'a>, Corruption> {
         let child = parent.child(index);
         let state = self.follow(parent, child.page)?;
