@@ -6,7 +6,7 @@ mod copies;
 pub(super) mod hash_check;
 pub(super) mod last_effects;
 mod offer;
-mod old_store;
+pub(super) mod old_store;
 pub(super) mod outline;
 mod received;
 pub(super) mod repair;

@@ -1,12 +1,15 @@
-//! Compares a received store with the old one before it replaces that, if the old one may be the last second opinion. No
-//! hash can do this: the old store is damaged, or the others have compacted its revision.
+//! Compares a received store with the old one before it replaces that. No hash can do this: the old store is damaged, or
+//! the others have compacted its revision.
+//!
+//! All changes are compared if the old store may be the last second opinion. Otherwise a lagging member compares its latest
+//! ones, because it may have stopped before a leader compared their effects.
 //!
 //! If they differ, a damaged store stays and raises CORRUPT. A lagging member needs the snapshot, so it sets its store
 //! aside and raises the alarm of type 4.
 
-use crate::mvcc::{Comparison, MvccError};
+use crate::mvcc::{Comparison, MvccError, Revision};
 use crate::node::Node;
-use crate::node::limits::HASH_SLICE;
+use crate::node::limits::{CHECKSUM_ENTRIES_MAX, HASH_SLICE};
 use crate::proto::etcdserverpb::AlarmType;
 use crate::store::Corruption;
 
@@ -17,22 +20,44 @@ pub(super) struct OldStore {
     next_alarm_ms: u64,
 }
 
+/// The progress of the two comparisons with one received store.
+#[derive(Default)]
+pub(in crate::node) struct Comparisons {
+    all: Comparison,
+    latest: Option<Comparison>,
+}
+
 impl Node {
     /// Whether the received store has yet to be compared with the old one.
     pub(in crate::node) fn compares_old_store(&self) -> bool {
-        let incoming = self.snapshots.incoming.as_ref();
-        incoming.is_some_and(|it| it.is_durable() && matches!(it.comparison, Comparison::At(_)))
-            && self.has_store()
-            && self.chosen_source().is_none()
-            && self.may_be_last_second_opinion()
+        matches!(self.due_comparison(), Some(Comparison::At(_)))
+    }
+
+    fn due_comparison(&self) -> Option<Comparison> {
+        let incoming = self.snapshots.incoming.as_ref().filter(|it| it.is_durable())?;
+        if !self.has_store() || self.chosen_source().is_some() {
+            return None;
+        }
+        if self.may_be_last_second_opinion() {
+            return Some(incoming.comparisons.all);
+        }
+        let first = (self.applier.mvcc.current_revision() - CHECKSUM_ENTRIES_MAX as i64).max(0);
+        let is_due = !incoming.is_requested()
+            && self.applier.applied_index() > 0
+            && !self.has_older_members();
+        is_due
+            .then(|| incoming.comparisons.latest.unwrap_or(Comparison::At(Revision::new(first, 0))))
     }
 
     /// Advances the comparison by one short step. An error concerns the received store.
     pub(in crate::node) fn compare_old_store(&mut self) -> Result<(), Corruption> {
-        let Some(incoming) = &mut self.snapshots.incoming else { return Ok(()) };
+        let (due, is_all) = (self.due_comparison(), self.may_be_last_second_opinion());
+        let Some((incoming, due)) = self.snapshots.incoming.as_mut().zip(due) else {
+            return Ok(());
+        };
         let (old, new) = (&self.applier, incoming.applier.as_ref().expect("the store is durable"));
         let readers = (old.mvcc.reader(old.store.view()), new.mvcc.reader(new.store.view()));
-        let step = incoming.comparison.step(&readers.0, &readers.1, HASH_SLICE);
+        let step = due.step(&readers.0, &readers.1, HASH_SLICE);
         let mut comparison = step.map_err(MvccError::into_corruption)?;
         if comparison == Comparison::Equal {
             let users = new.users()?;
@@ -40,7 +65,10 @@ impl Node {
                 comparison = Comparison::Differs(0);
             }
         }
-        incoming.comparison = comparison;
+        match is_all {
+            true => incoming.comparisons.all = comparison,
+            false => incoming.comparisons.latest = Some(comparison),
+        }
         if let Comparison::Differs(revision) = comparison {
             tracing::error!(
                 source = format!("{:x}", incoming.from().0),

@@ -9,7 +9,7 @@ use super::{Arriving, SnapshotOp, Transferred};
 use crate::apply::{self, Applier, Notice};
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
-use crate::mvcc::Comparison;
+use crate::node::integrity::old_store::Comparisons;
 use crate::node::limits::{SNAPSHOT_IDLE_TIMEOUT_MS, SNAPSHOT_WINDOW_BYTES_MAX};
 use crate::node::message::{PeerMessage, SnapshotMessage};
 use crate::node::{Node, OpenError, StopReason, cluster::members};
@@ -62,7 +62,7 @@ pub struct Incoming {
     is_requested: bool,
     /// Whether the old store is set aside, because it may have data that the snapshot lacks.
     pub keeps_old_store: bool,
-    pub(in crate::node) comparison: Comparison,
+    pub(in crate::node) comparisons: Comparisons,
     writer: Writer,
     /// The parameters for importing the snapshot, if it comes from an etcd member. Such a snapshot has already been
     /// saved completely in a file, so no chunks follow.
@@ -217,7 +217,7 @@ impl Node {
             meta,
             is_requested,
             keeps_old_store: false,
-            comparison: Comparison::default(),
+            comparisons: Comparisons::default(),
             // A new member never downgrades to an earlier release, so it may store large values in chunks.
             writer: Writer::new(
                 length,

@@ -37,14 +37,20 @@ fn lagging_member_keeps_its_store_if_another_one_is_an_uncompared_copy() {
 }
 
 #[test]
-fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_only_independent_one() {
-    for (value, is_linked) in [("right", true), ("wrong", true), ("wrong", false)] {
+fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_snapshot() {
+    let others = [(true, true), (true, false), (false, false)];
+    for (value, (is_linked, is_copy)) in
+        others.iter().flat_map(|it| [("right", *it), ("wrong", *it)])
+    {
         let (mut net, leader, follower, other) = cluster();
+        // No checksum shows the difference, as after a restart of the others.
         plant(&mut net, follower, ("k", value), ("k", "right"));
         net.isolate(follower);
         // Without a link, the other member does not count as running.
         if is_linked {
             link(&mut net, follower);
+        }
+        if is_copy {
             net.node(other).note_received_store();
         }
         net.run(11_000);
@@ -56,7 +62,7 @@ fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_only_independent_
         let alarms = net.node(leader).applier.alarms.all();
         let alarms: Vec<_> = alarms.iter().map(|it| (it.member_id, it.alarm)).collect();
         let expected = (value == "wrong").then_some((follower, crate::autopilot::SPLIT_ALARM));
-        assert_eq!(alarms, Vec::from_iter(expected));
+        assert_eq!(alarms, Vec::from_iter(expected), "{is_linked} {is_copy}");
     }
 }
 
