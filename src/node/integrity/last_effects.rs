@@ -2,7 +2,8 @@
 //! also have had wrong data under valid checksums, and have decided a write since the leader's last comparison. Its
 //! successor would apply that entry like the other members, and no trace of the difference would be left.
 //!
-//! If the peer disagrees, the store stays and raises CORRUPT. If no peer can answer, the store is set aside.
+//! If the peer disagrees, the store stays and raises CORRUPT. If no peer can answer, or the effects are unknown, the store
+//! is set aside.
 
 use serde::{Deserialize, Serialize};
 
@@ -22,6 +23,8 @@ pub struct Effects {
 #[derive(Default)]
 pub(super) struct LastEffects {
     unconfirmed: Option<Effects>,
+    /// Whether the store was unusable before this member could learn its effects.
+    are_unknown: bool,
     /// The transfer whose store is ready to be installed, and since when. No entry is applied meanwhile.
     ready: Option<(u64, u64)>,
 }
@@ -36,10 +39,15 @@ impl Node {
     /// Takes over the effects from the process that has found the store unusable.
     pub(crate) fn inherit_effects(&mut self, effects: Option<Effects>) {
         self.integrity.last_effects.unconfirmed = effects;
+        self.integrity.last_effects.are_unknown = effects.is_none();
     }
 
+    /// Whether the store that is about to be replaced is damaged, and no peer has confirmed its effects.
     pub(super) fn has_unconfirmed_effects(&self) -> bool {
-        self.integrity.last_effects.unconfirmed.is_some()
+        let LastEffects { unconfirmed, are_unknown, .. } = &self.integrity.last_effects;
+        // A snapshot from Raft waits for no confirmation.
+        let is_unasked = self.has_store() && self.needs_store() && !self.is_store_final();
+        unconfirmed.is_some() || *are_unknown || is_unasked
     }
 
     /// Whether the store is about to be replaced, and must decide no further write.
@@ -62,7 +70,8 @@ impl Node {
             }
             self.ask_for_confirmation();
         }
-        self.has_unconfirmed_effects() && self.now_ms < since_ms + self.options.election_ms
+        self.integrity.last_effects.unconfirmed.is_some()
+            && self.now_ms < since_ms + self.options.election_ms
     }
 
     /// Runs once per heartbeat, because a peer may have yet to apply the entry.

@@ -125,6 +125,34 @@ fn damaged_store_is_kept_if_no_peer_remembers_its_last_effects() {
 }
 
 #[test]
+fn store_that_does_not_open_is_kept_because_its_last_effects_are_unknown() {
+    let (mut net, _, follower, _) = cluster();
+    net.run(10_000);
+    start_without_store(&mut net, follower).unwrap();
+    net.node(follower).inherit_effects(None);
+    link(&mut net, follower);
+    assert!(receive_store(&mut net, follower));
+}
+
+#[test]
+fn damaged_store_is_kept_if_a_snapshot_from_raft_replaces_it() {
+    for is_damaged in [false, true] {
+        let (mut net, leader, follower, _) = cluster();
+        link(&mut net, follower);
+        net.isolate(follower);
+        net.run(11_000);
+        fill(&mut net, leader, 60);
+        checkpoint(&mut net, leader);
+        net.heal();
+        until_receiving(&mut net, follower);
+        if is_damaged {
+            damage(&mut net, follower);
+        }
+        assert_eq!(net.node(follower).keeps_replaced_store(), is_damaged);
+    }
+}
+
+#[test]
 fn uncompared_copy_is_not_kept_when_it_is_damaged_in_turn() {
     let (mut net, _, follower, other) = cluster();
     net.stop(other);
