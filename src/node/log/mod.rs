@@ -43,6 +43,10 @@ pub(super) struct Log {
     pub durable_commit: LogIndex,
     /// The newest segment with a durable batch; 0 if there is none.
     durable_segment: u64,
+    /// Where the writes in flight end, oldest first.
+    write_ends: VecDeque<wal::Position>,
+    /// Where the last durable write of this process ends.
+    durable_end: Option<wal::Position>,
     pub space: LogSpace,
     pub read_back: ReadBack,
     pub consumers: Consumers,
@@ -53,6 +57,8 @@ impl Log {
     pub fn new(writer: wal::Writer, commit: LogIndex, dropped: Dropped) -> Log {
         Log {
             durable_segment: newest_segment(&writer),
+            write_ends: VecDeque::new(),
+            durable_end: None,
             writer,
             commit_delay: CommitDelay::default(),
             compression: Compression::default(),
@@ -66,6 +72,11 @@ impl Log {
             consumers: Consumers::default(),
             dropped,
         }
+    }
+
+    fn note_write(&mut self, segment: wal::SegmentId, offset: u64, bytes: usize) {
+        self.compression.write_issued(bytes);
+        self.write_ends.push_back(wal::Position { segment, offset: offset + bytes as u64 });
     }
 
     pub fn assert_invariants(&self) {
@@ -100,6 +111,17 @@ pub(super) struct PendingBatch {
 impl Node {
     pub(crate) fn durable_segment(&self) -> u64 {
         self.log.durable_segment
+    }
+
+    /// The segments with the entries that the store's file may lack, oldest first, each with the end of its durable part.
+    /// The log keeps them until a new store is installed.
+    pub(crate) fn log_after_checkpoint(&self) -> Vec<wal::Position> {
+        // The checkpoint of an unusable store is unknown.
+        let checkpoint = if self.has_store() { self.applier.store.durable_mark() } else { 0 };
+        let later = self.log.writer.segments().skip_while(|it| it.index_max <= checkpoint);
+        let ends = later.map(|it| wal::Position { segment: it.segment, offset: it.bytes });
+        let durable = ends.filter(|it| it.segment.0 <= self.log.durable_segment);
+        durable.map(|end| self.log.durable_end.map_or(end, |it| it.min(end))).collect()
     }
 
     /// Appends Raft's new entries and hard state to the log. Raft is told when they are durable.
@@ -181,9 +203,9 @@ impl Node {
         }
         let (id, op) = self.log.writer.next_op()?;
         match &op {
-            wal::Op::Write { data, .. } => {
+            wal::Op::Write { segment, offset, data } => {
                 self.log.write = Some((id, now_us));
-                self.log.compression.write_issued(data.len());
+                self.log.note_write(*segment, *offset, data.len());
             }
             wal::Op::Remove { .. } => self.log.space.has_removed = true,
             wal::Op::Create { .. } => {}
@@ -197,8 +219,8 @@ impl Node {
     pub(super) fn poll_log_ahead(&mut self) -> Option<(wal::OpId, wal::Op)> {
         let (id, op) = self.log.writer.next_write_ahead()?;
         self.log.write_ahead = Some(id);
-        if let wal::Op::Write { data, .. } = &op {
-            self.log.compression.write_issued(data.len());
+        if let wal::Op::Write { segment, offset, data } = &op {
+            self.log.note_write(*segment, *offset, data.len());
         }
         Some((id, op))
     }
@@ -224,6 +246,7 @@ impl Node {
     pub(super) fn handle_log_done(&mut self, op: wal::OpId, now_us: u64) {
         if let Some((_, began_us)) = self.log.write.take_if(|(id, _)| *id == op) {
             let took_us = now_us.saturating_sub(began_us);
+            self.log.durable_end = self.log.write_ends.pop_front();
             // The driver starts the queued write as soon as this one is durable.
             self.log.write = self.log.write_ahead.take().map(|id| (id, now_us));
             // A write that has already begun cannot be delayed.

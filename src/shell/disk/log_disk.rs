@@ -164,6 +164,10 @@ impl LogDisk {
         self.fence.submitted().await;
     }
 
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
     pub fn write_in_flight(&self) -> bool {
         self.write_in_flight.get() || self.is_thread_writing()
     }

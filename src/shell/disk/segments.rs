@@ -26,11 +26,11 @@ use bytes::Bytes;
 use memmap2::Mmap;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Instant;
-use wal::{Content, SegmentId, SegmentSource};
+use wal::{Content, Position, SegmentId, SegmentSource};
 
 const SUFFIX: &str = ".log";
 /// Suffix of a segment that is still being created. Such files are removed at startup.
@@ -152,6 +152,26 @@ pub fn retire(dir: &Path, segment: SegmentId) -> io::Result<Spare> {
     files::sync_dir(dir)?;
     let bytes = std::fs::metadata(&path)?.len();
     Ok(Spare { path, bytes })
+}
+
+/// Durably copies consecutive segments, each up to its position in `ends`. A crash leaves the first few of them.
+pub(super) fn copy(from: &Path, to: &Path, ends: &[Position]) -> io::Result<()> {
+    for &Position { segment, offset } in ends {
+        let temp = to.join(temp_name(segment));
+        let copied = copy_beginning(&from.join(segment.file_name()), &temp, offset);
+        copied.inspect_err(|_| _ = std::fs::remove_file(&temp))?;
+        std::fs::rename(&temp, to.join(segment.file_name()))?;
+        files::sync_dir(to)?;
+    }
+    Ok(())
+}
+
+/// The copy has the length of the original, and a hole after its first `bytes`.
+fn copy_beginning(from: &Path, to: &Path, bytes: u64) -> io::Result<()> {
+    let (from, mut to) = (File::open(from)?, files::create(to)?);
+    io::copy(&mut (&from).take(bytes), &mut to)?;
+    to.set_len(from.metadata()?.len())?;
+    to.sync_all()
 }
 
 /// The file of an obsolete segment, kept for reuse.

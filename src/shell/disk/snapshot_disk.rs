@@ -84,10 +84,10 @@ impl SnapshotDisk {
         }
     }
 
-    /// Sets the current store aside, before a snapshot replaces it.
-    pub async fn keep_old_store(&self) {
-        let path = self.store.clone();
-        if let Err(error) = blocking(move || super::volume::keep_store(&path)).await {
+    /// Sets the current store aside with `log` up to `ends`, before a snapshot replaces it.
+    pub async fn keep_old_store(&self, log: &LogDisk, ends: Vec<wal::Position>) {
+        let (path, wal) = (self.store.clone(), log.dir().to_owned());
+        if let Err(error) = blocking(move || super::volume::keep_store(&path, &wal, &ends)).await {
             fatal::disk("set the store aside", &self.store, None, &error);
         }
     }

@@ -5,7 +5,7 @@
 //! <data-dir>/member/ringd/peers, outline, outline-next, retired, dropped
 //! <data-dir>/member/aside/         the first data that was set aside, as a data directory of its own
 //! <data-dir>/member/aside-2/       the second, and so on
-//! <data-dir>/member/aside-store-1/ a replaced store that may have been right, with an empty log; and so on
+//! <data-dir>/member/aside-store-1/ a replaced store that may have been right, with the log after its checkpoint; and so on
 //! <wal-dir>/aside/, aside-2/       their logs, with --wal-dir
 //! <wal>/format.retired             the log's `format`, once the member has retired
 //! <wal>/starts                     see `member::volume::File`
@@ -201,8 +201,8 @@ fn at(path: &Path) -> impl Fn(io::Error) -> String + use<'_> {
 }
 
 /// Links the store file at `store` into a data directory of its own, so that it outlives its replacement and the offline
-/// commands can read it. That directory has an empty log, and counts as retired.
-pub fn keep_store(store: &Path) -> io::Result<()> {
+/// commands can read it. That directory counts as retired, and gets a copy of the log in `wal` up to `ends`.
+pub fn keep_store(store: &Path, wal: &Path, ends: &[wal::Position]) -> io::Result<()> {
     // An empty file stands in for a missing one; see `MemberFiles::ensure_store_file`.
     if !store.try_exists()? || store.metadata()?.len() == 0 {
         return Ok(());
@@ -218,7 +218,18 @@ pub fn keep_store(store: &Path) -> io::Result<()> {
     files::write_synced(&root.join("wal").join(RETIRED_FORMAT), &format)?;
     files::write_synced(&root.join("format"), &format)?;
     std::fs::hard_link(store, root.join("store"))?;
-    [root.join("wal"), root, path.join("member")].iter().try_for_each(|dir| files::sync_dir(dir))
+    let log = root.join("wal");
+    [&log, &root, &path.join("member")].into_iter().try_for_each(|dir| files::sync_dir(dir))?;
+    // The member needs its new store more than this copy, and its own log needs room for two further segments.
+    let needed = ends.iter().map(|end| end.offset).sum::<u64>() + 2 * segments::usual_bytes();
+    let copied = match ends.is_empty() || free_bytes(&log).is_none_or(|free| free >= needed) {
+        true => segments::copy(wal, &log, ends),
+        false => Err(io::ErrorKind::StorageFull.into()),
+    };
+    if let Err(error) = copied {
+        tracing::warn!(%error, "cannot copy the log; the old store lacks the entries after its checkpoint");
+    }
+    Ok(())
 }
 
 fn sync_parent(path: &Path) -> io::Result<()> {

@@ -131,7 +131,8 @@ impl Reactor {
                 if matches!(op, SnapshotOp::Install)
                     && self.server.borrow().node().keeps_replaced_store()
                 {
-                    self.snapshot_disk.keep_old_store().await;
+                    let ends = self.server.borrow().node().log_after_checkpoint();
+                    self.snapshot_disk.keep_old_store(&self.log_disk, ends).await;
                 }
                 let started = Instant::now();
                 let done = self.snapshot_disk.run(op, &self.log_disk).await;

@@ -110,6 +110,28 @@ fn two_damaged_stores_are_replaced_from_the_third() {
 }
 
 #[test]
+fn store_that_does_not_open_is_set_aside_with_the_writes_after_its_checkpoint() {
+    let mut cluster = start(&[]);
+    let files = cluster.data_dir(2).join("member/ringd");
+    eventually("an outline", || files.join("outline").exists().then_some(()));
+    eventually("a write", || ctl(&cluster, 2, "put a only-in-the-log").ok());
+    cluster.kill(2);
+    let sound = std::fs::read(store_of(&cluster, 2)).expect("the store");
+    std::fs::write(store_of(&cluster, 2), [0; 8192]).expect("the store is overwritten");
+    eventually("a write", || ctl(&cluster, 0, "put b 1").ok());
+    cluster.launch(2);
+    wait_for_new_store(&cluster, 2, "a member without a store");
+
+    let (aside, restored) =
+        (files.with_file_name("aside-store-1"), files.with_file_name("restored"));
+    std::fs::write(aside.join("member/ringd/store"), sound).expect("a person mends the store");
+    output(ringd().args(["snapshot", "restore"]).arg(aside).arg("--data-dir").arg(&restored))
+        .unwrap();
+    let store = std::fs::read(restored.join("member/ringd/store")).expect("the restored store");
+    assert!(memchr::memmem::find(&store, b"only-in-the-log").is_some());
+}
+
+#[test]
 fn store_that_was_never_compared_is_kept_after_restarts_of_the_others() {
     let mut cluster = start(&[]);
     for at in [1, 2] {
