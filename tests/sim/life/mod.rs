@@ -123,7 +123,8 @@ pub enum LifeEvent {
     BackupMounted,
 }
 
-/// What the simulator has injected so far. Every excuse in the checks follows from this, and none from the outcome.
+/// What the simulator has injected so far. Every excuse in the checks needs one of these faults. What the members did
+/// afterwards can only narrow an excuse.
 #[derive(Default)]
 pub struct Injected {
     /// The members that can never go on: their volume was lost or rolled back, or their log is damaged.
