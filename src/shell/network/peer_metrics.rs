@@ -1,20 +1,20 @@
 //! Metrics of the peer network, with etcd's metric names.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use prometheus::{
-    CounterVec, Encoder, GaugeVec, HistogramOpts, HistogramVec, Opts, Registry, TextEncoder,
-    exponential_buckets,
+    Counter, CounterVec, Encoder, GaugeVec, HistogramOpts, HistogramVec, Opts, Registry,
+    TextEncoder, exponential_buckets,
 };
 
 /// Per-member network metrics, labelled with the member id in hexadecimal.
 pub struct PeerMetrics {
     registry: Registry,
     local: String,
-    sent_bytes: CounterVec,
+    sent_bytes: ByteCounters,
     sent_failures: CounterVec,
-    received_bytes: CounterVec,
+    received_bytes: ByteCounters,
     received_failures: CounterVec,
     active: GaugeVec,
     /// Hexadecimal ids of the members that are currently connected. The `active` gauge holds the same information, but
@@ -23,6 +23,23 @@ pub struct PeerMetrics {
     disconnected: CounterVec,
     round_trip_seconds: HistogramVec,
     kind: GaugeVec,
+}
+
+/// One counter per member. They change with every read or write of a socket, so each is looked up by its label only once.
+struct ByteCounters {
+    all: CounterVec,
+    known: RefCell<BTreeMap<u64, Counter>>,
+}
+
+impl ByteCounters {
+    fn new(all: CounterVec) -> ByteCounters {
+        ByteCounters { all, known: RefCell::default() }
+    }
+
+    fn add(&self, member: u64, bytes: usize) {
+        let look_up = || self.all.with_label_values(&[&format!("{member:x}")]);
+        self.known.borrow_mut().entry(member).or_insert_with(look_up).inc_by(bytes as f64);
+    }
 }
 
 /// The values of the Prometheus label `Kind` of `ringd_peer_kind`, which says whether a member runs ringd or etcd.
@@ -83,9 +100,9 @@ impl PeerMetrics {
         Ok(PeerMetrics {
             registry,
             local: format!("{own:x}"),
-            sent_bytes,
+            sent_bytes: ByteCounters::new(sent_bytes),
             sent_failures,
-            received_bytes,
+            received_bytes: ByteCounters::new(received_bytes),
             received_failures,
             active,
             connected: RefCell::default(),
@@ -96,7 +113,7 @@ impl PeerMetrics {
     }
 
     pub fn sent(&self, to: u64, bytes: usize) {
-        self.sent_bytes.with_label_values(&[&format!("{to:x}")]).inc_by(bytes as f64);
+        self.sent_bytes.add(to, bytes);
     }
 
     /// Sets the total number of messages to member `to` that were dropped since the process started.
@@ -107,7 +124,7 @@ impl PeerMetrics {
     }
 
     pub fn received(&self, from: u64, bytes: usize) {
-        self.received_bytes.with_label_values(&[&format!("{from:x}")]).inc_by(bytes as f64);
+        self.received_bytes.add(from, bytes);
     }
 
     pub fn receive_failed(&self, from: u64) {
