@@ -270,9 +270,14 @@ pub fn unwrap(mut entry: Bytes) -> Result<DecodedEntry, Undecodable> {
         if len > entry.remaining() as u64 {
             return Err(Undecodable);
         }
+        if field == HEADER_FIELD {
+            // The header keeps no slice of the entry, so it needs no counted reference.
+            header = RequestHeader::decode(&entry[..len as usize])?;
+            entry.advance(len as usize);
+            continue;
+        }
         let inner = entry.split_to(len as usize);
         match field {
-            HEADER_FIELD => header = RequestHeader::decode(inner)?,
             4 => request = Request::Put(PutRequest::decode(inner)?),
             5 => request = Request::DeleteRange(DeleteRangeRequest::decode(inner)?),
             6 => request = Request::Txn(decode_txn(inner)?),
