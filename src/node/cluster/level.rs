@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use prost::Message;
 
-use crate::apply::envelope::{self, Kind, LevelSetRequest};
+use crate::apply::envelope::{self, Kind, LevelSetRequest, Request};
 use crate::node::limits::VERSION_CHECK_MS;
 use crate::node::message::PeerMessage;
 use crate::node::{Node, StopReason, cluster::members};
@@ -131,7 +131,18 @@ impl Node {
     /// Whether this release can decode and apply the `entries` that a peer has sent, so that they may be appended to
     /// the log. The check must come before the append: entries in the log are applied unchecked, also at every restart.
     pub(in crate::node) fn can_append(&mut self, from: NodeId, entries: &[Entry]) -> bool {
-        if !entries.iter().all(members::is_decodable) {
+        let (level_max, mut beyond) = (self.applier.options().level_max, None);
+        let is_decodable = |entry: &Entry| match entry.kind {
+            EntryKind::Normal => match envelope::unwrap(entry.data.clone()).map(|it| it.request) {
+                Ok(Request::Level(raised)) if raised.level > level_max.into() => {
+                    beyond.get_or_insert(raised);
+                    true
+                }
+                decoded => decoded.is_ok(),
+            },
+            EntryKind::ConfChange => members::is_decodable_change(&entry.data),
+        };
+        if !entries.iter().all(is_decodable) {
             // The leader resends the entries again and again, so log this only once.
             if !std::mem::replace(&mut self.cluster.logged_undecodable_entries, true) {
                 tracing::error!(
@@ -141,10 +152,6 @@ impl Node {
             }
             return false;
         }
-        let level_max = self.applier.options().level_max;
-        let normal = entries.iter().filter(|entry| entry.kind == EntryKind::Normal);
-        let mut raised = normal.filter_map(|entry| envelope::level_of(&entry.data));
-        let beyond = raised.find(|raised| raised.level > level_max.into());
         if let Some(LevelSetRequest { release, .. }) = beyond {
             // Stop before the entry is in the log: this release could neither apply nor skip it.
             self.stop_reason = Some(StopReason::TooOld(TooOld { release }));

@@ -81,14 +81,10 @@ fn step_of(cluster: &Cluster, change: &Change) -> ChangeStep {
     }
 }
 
-/// Whether an entry can be decoded, and thus applied. Applying it may still return an error to the client.
-pub(in crate::node) fn is_decodable(entry: &Entry) -> bool {
-    match entry.kind {
-        EntryKind::Normal => entry.data.is_empty() || envelope::unwrap(entry.data.clone()).is_ok(),
-        EntryKind::ConfChange => ConfChange::decode(&entry.data).is_ok_and(|change| {
-            change.is_leave() || ProposedChange::decode(&change.context).is_some()
-        }),
-    }
+/// Whether the data of a `ConfChange` entry can be decoded, and thus applied. That may still return an error to the client.
+pub(in crate::node) fn is_decodable_change(entry: &Bytes) -> bool {
+    ConfChange::decode(entry)
+        .is_ok_and(|change| change.is_leave() || ProposedChange::decode(&change.context).is_some())
 }
 
 pub(in crate::node) fn proposed(entry: &Bytes) -> Option<ProposedChange> {
