@@ -474,6 +474,7 @@ impl World {
         if self.params.life.is_some() {
             self.member(id).last_served_us = now_us;
             self.note_acknowledged(id);
+            self.follow_wrong_key(id);
             self.check_members_of(id);
         }
         self.after_turn(id);

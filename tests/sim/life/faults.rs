@@ -2,7 +2,6 @@
 
 use ringd::internals;
 use ringd::internals::volume::{File, KnownPeers, Volume, read_json};
-use ringd::proto::etcdserverpb::PutRequest;
 
 use super::{LifeEvent, TICK_US};
 use crate::member::{Member, url_of};
@@ -28,7 +27,7 @@ pub enum LifeFault {
     BootCopy,
     /// An empty process with a member's name runs elsewhere, while the member restarts.
     Namesake,
-    /// A store gets a key that no entry has written, under valid checksums.
+    /// A store gets a key that no entry has written, under valid checksums, and decides a write by it.
     Diverge,
     ClockJump,
     NewAddress,
@@ -435,7 +434,7 @@ impl World {
         }
     }
 
-    fn keep_down(&mut self, id: u64, down_us: u64) {
+    pub(super) fn keep_down(&mut self, id: u64, down_us: u64) {
         self.member(id).down_until_us = self.now_us + down_us;
         self.plan(self.now_us + down_us, id, Event::Start);
     }
@@ -494,27 +493,6 @@ impl World {
         if !self.disasters.one_in(3) && self.crash(id) {
             self.keep_down(id, 7_000_000);
         }
-    }
-
-    fn diverge(&mut self, id: u64) -> bool {
-        // A majority with the same wrong data could not be told from a right one.
-        let right = self.members.values().filter(|it| it.id != id && !it.facts.is_wrong);
-        let has_witness = right.filter_map(Member::node).any(|node| node.is_ready());
-        let are_all_sound = self.known_voters().all(|id| self.is_sound(id));
-        let key = format!("wrong/{}", self.now_us).into();
-        let member = self.members.get_mut(&id).expect("a member");
-        let node = member.process.as_mut().map(|process| process.server.node_mut());
-        let Some(node) = node.filter(|node| node.is_ready() && has_witness && are_all_sound) else {
-            return false;
-        };
-        let applier = &mut node.applier;
-        applier
-            .mvcc
-            .put(&mut applier.store, &PutRequest { key, ..PutRequest::default() })
-            .expect("sound");
-        applier.commit().expect("sound");
-        (member.facts.is_wrong, self.life.injected.has_diverged) = (true, true);
-        true
     }
 
     /// Restarts a host at another address, which may be the former one of another host.

@@ -12,7 +12,7 @@ use ringd::internals::volume::File;
 use ringd::internals::{self, settings::Repair};
 use ringd::node::Output;
 use ringd::node::io::{Done, Io, Now, Queue, Work};
-use ringd::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse};
+use ringd::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, request_op};
 
 use crate::member::Member;
 use crate::random::Random;
@@ -26,6 +26,8 @@ pub struct Ledger {
     pending: Vec<(u64, u64, u64)>,
     /// The acknowledged writes, by their numbers.
     pub(super) acknowledged: BTreeMap<u64, Acknowledged>,
+    /// The writes that only a member with wrong data has made and acknowledged. The cluster lacks them.
+    pub(super) wrongly_decided: BTreeSet<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -79,11 +81,26 @@ pub(super) fn keys_of(applier: &Applier) -> Option<Keys> {
     read(applier, "\0", "\0")
 }
 
+pub(super) fn has_write(applier: &Applier, number: u64) -> bool {
+    read(applier, &key_of(number), "").is_some_and(|keys| !keys.writes.is_empty())
+}
+
 pub(super) fn has_wrong_key(applier: &Applier) -> Option<bool> {
     Some(read(applier, "wrong/", "wrong0")?.has_wrong_key)
 }
 
 impl Ledger {
+    pub(super) fn next_write(&mut self) -> (u64, PutRequest) {
+        self.last += 1;
+        let (key, value) = (key_of(self.last).into(), value_of(self.last).into());
+        (self.last, PutRequest { key, value, ..PutRequest::default() })
+    }
+
+    /// The writes that some data directory must have.
+    fn due(&self) -> impl Iterator<Item = u64> {
+        self.acknowledged.keys().chain(&self.wrongly_decided).copied()
+    }
+
     pub(super) fn has_writes(&self) -> bool {
         !self.acknowledged.is_empty()
     }
@@ -111,9 +128,7 @@ impl World {
         let Some(process) = member.process.as_mut().filter(|process| process.is_open) else {
             return;
         };
-        ledger.last += 1;
-        let (key, value) = (key_of(ledger.last).into(), value_of(ledger.last).into());
-        let put = PutRequest { key, value, ..PutRequest::default() }.encode_to_vec();
+        let put = ledger.next_write().1.encode_to_vec();
         if process.server.node_mut().propose(Kind::Put, &put).is_ok() {
             ledger.pending.retain(|(number, ..)| number + 20 > ledger.last);
             ledger.pending.push((ledger.last, id, member.incarnation));
@@ -128,8 +143,8 @@ impl World {
         let (cluster, index) = (applier.cluster.id, applier.applied_index());
         let by = Acknowledged { cluster, host: id, index };
         ledger.pending.retain(|&(number, host, incarnation)| {
-            let is_applied = (host, incarnation) == (id, member.incarnation)
-                && read(applier, &key_of(number), "").is_some_and(|keys| !keys.writes.is_empty());
+            let is_applied =
+                (host, incarnation) == (id, member.incarnation) && has_write(applier, number);
             ledger.acknowledged.extend(is_applied.then_some((number, by)));
             !is_applied
         });
@@ -177,6 +192,10 @@ impl World {
             if node.unapplied() == 0 {
                 let number = |entry| match envelope::unwrap(entry).ok()?.request {
                     Request::Put(put) => number_of(&put.key, &put.value),
+                    Request::Txn(txn) => match txn.success.first()?.request.as_ref()? {
+                        request_op::Request::RequestPut(put) => number_of(&put.key, &put.value),
+                        _ => None,
+                    },
                     _ => None,
                 };
                 let unsaved = internals::unsaved_entries(&node).into_iter().filter_map(number);
@@ -205,18 +224,23 @@ impl World {
         let files = current.chain(old).filter_map(|files| files.get(&File::Dropped));
         let lines = files.flat_map(|file| serde_json::Deserializer::from_slice(file).into_iter());
         let number = |line: serde_json::Value| {
-            let field = |name| BASE64_STANDARD.decode(line["request"]["put"][name].as_str()?).ok();
+            let request = &line["request"];
+            let put = request.get("put").unwrap_or(&request["txn"]["success"][0]["request_put"]);
+            let field = |name| BASE64_STANDARD.decode(put[name].as_str()?).ok();
             number_of(&field("key")?, &field("value")?)
         };
         lines.filter_map(|line| number(line.expect("a line of JSON"))).collect()
     }
 
-    /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy. Call
-    /// [`World::expect_writes_kept`] before the fault, so that this forgets no write that a member has deleted.
+    /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy of a
+    /// write that the cluster has made. Call [`World::expect_writes_kept`] before the fault, so that this forgets no
+    /// write that a member has deleted.
     pub(super) fn forget_unkept_writes(&mut self) {
-        if self.life.injected.may_be_stopped || self.life.injected.may_have_forked {
-            let kept = self.kept_writes();
-            self.life.ledger.acknowledged.retain(|number, _| kept.contains(number));
+        let is_beyond = self.life.injected.may_be_stopped || self.life.injected.may_have_forked;
+        if is_beyond || !self.life.ledger.wrongly_decided.is_empty() {
+            let (kept, ledger) = (self.kept_writes(), &mut self.life.ledger);
+            ledger.acknowledged.retain(|number, _| !is_beyond || kept.contains(number));
+            ledger.wrongly_decided.retain(|number| kept.contains(number));
         }
     }
 
@@ -236,9 +260,9 @@ impl World {
         let stores = self.nodes().filter(|(_, node)| internals::has_store(node));
         let mut kept: BTreeSet<u64> =
             stores.filter_map(|(_, it)| keys_of(&it.applier)).flat_map(|it| it.writes).collect();
-        if !self.life.ledger.acknowledged.keys().all(|number| kept.contains(number)) {
+        if !self.life.ledger.due().all(|number| kept.contains(&number)) {
             kept.extend(self.kept_writes());
         }
-        self.life.ledger.acknowledged.keys().copied().filter(|it| !kept.contains(it)).collect()
+        self.life.ledger.due().filter(|it| !kept.contains(it)).collect()
     }
 }

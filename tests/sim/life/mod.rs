@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! faults.rs       what happens to disks, directories and clocks
+//! diverge.rs      wrong data under valid checksums
 //! first_start.rs  empty hosts with etcd's flags
 //! operator.rs     a person who resizes the cluster, and repairs it by hand
 //! forced.rs       a person who forces a new cluster
@@ -14,6 +15,7 @@
 //! the history or lose the majority, so no single model describes it, and the ledger takes the clients' place.
 
 mod checks;
+mod diverge;
 mod faults;
 mod first_start;
 mod forced;
@@ -116,6 +118,8 @@ pub enum LifeEvent {
         period_us: u64,
         until_us: u64,
     },
+    /// The host is down for so long that it lags.
+    Outage,
     /// A passing read error ends.
     DiskRecovers,
     /// A person stops a process that should never have been started.
@@ -155,6 +159,7 @@ pub struct Injected {
 pub struct LifeState {
     injected: Injected,
     pub ledger: Ledger,
+    wrong_key: Option<diverge::WrongKey>,
     task: Option<Task>,
     /// Whether a person has given up the cluster, and does nothing but force a new one.
     is_given_up: bool,
@@ -202,6 +207,7 @@ impl World {
             LifeEvent::CrashLoop { period_us, until_us } => {
                 self.continue_crash_loop(id, period_us, until_us)
             }
+            LifeEvent::Outage => self.begin_outage(id),
             LifeEvent::DiskRecovers => {
                 if let Some(member) = self.members.get_mut(&id) {
                     member.log_disk.end_passing_errors();
