@@ -167,7 +167,7 @@ fn seeds_that_have_found_faults_in_a_members_life_pass() {
         let mut params = params_of(seed);
         let life = params.life.as_mut().expect("a life seed");
         // These faults would change the runs before they reach their cases.
-        (life.hidden_leader_fault, life.forks_often) = (None, false);
+        (life.hidden_leader_fault, life.forks_often, life.scrubs_soon) = (None, false, false);
         run_with(seed, params);
     }
 }

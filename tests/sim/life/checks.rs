@@ -184,7 +184,8 @@ impl World {
     /// Reads from one member as a client does. Runs a few times per second.
     pub(super) fn check_life(&mut self) {
         let (id, now_us) = (self.disasters.pick(&self.member_ids()), self.now_us);
-        let (is_healed, has_ledger) = (self.is_healed, !self.params.has_model());
+        let scrubs = self.is_healed || self.life_params().scrubs_soon;
+        let has_ledger = !self.params.has_model();
         let member = self.members.get_mut(&id).expect("a member");
         let is_damaged = member.store_disk.is_damaged();
         let process =
@@ -197,7 +198,7 @@ impl World {
             has_ledger && keys_of(&node.applier).is_some_and(|keys| keys.has_wrong_value);
         let is_wrong = is_wrong && !is_alarmed(node);
         // The scrubber would take ten minutes to come by.
-        if is_healed
+        if scrubs
             && let Err(corruption) =
                 node.applier.store.scrub_step(ringd::store::PageId(0), u32::MAX)
         {

@@ -54,6 +54,8 @@ pub struct LifeParams {
     crash_loop_us: Option<u64>,
     /// Whether most faults are rollbacks and copies. Among all other faults, they rarely lead to a fork.
     pub forks_often: bool,
+    /// Whether the scrubber finds damage within seconds. Otherwise mostly requests do, until the faults end.
+    pub scrubs_soon: bool,
 }
 
 impl Params {
@@ -73,6 +75,7 @@ impl Params {
             hidden_leader_fault: None,
             crash_loop_us: None,
             forks_often: false,
+            scrubs_soon: false,
         };
         self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
         (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
@@ -80,6 +83,7 @@ impl Params {
         life.hidden_leader_fault = random.pick(&damage).filter(|_| is_reckless);
         life.crash_loop_us = random.one_in(4).then(|| random.between(300_000, 4_000_000));
         life.forks_often = is_reckless && random.one_in(4);
+        life.scrubs_soon = random.one_in(3);
         self.life = Some(life);
         self.older = if is_managed { 0 } else { self.older };
         // The runs are long, so the load is light.
