@@ -25,6 +25,7 @@ mod large;
 mod leases;
 mod life;
 mod locks;
+mod log;
 mod member;
 mod model;
 #[cfg(feature = "mutants")]

@@ -286,6 +286,7 @@ impl World {
         while self.plan.peek().is_some_and(|Reverse(next)| next.at_us <= end_us) {
             let Some(Reverse(next)) = self.plan.pop() else { break };
             self.now_us = next.at_us;
+            crate::log::CURRENT.set((next.at_us, next.whose));
             self.happen(next.whose, *next.event);
         }
         self.now_us = end_us;
