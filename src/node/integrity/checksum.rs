@@ -91,6 +91,8 @@ struct Compared {
     differs: Option<(u64, u64)>,
     /// Whether the CORRUPT alarm has been raised for the checksum mismatch in `differs`.
     is_raised: bool,
+    /// The last index of the log when that alarm was first proposed.
+    proposed_at: Option<u64>,
 }
 
 impl Compared {
@@ -166,7 +168,12 @@ impl Node {
         checksums.compared.retain(|id, _| self.applier.cluster.member(id.0).is_some());
         if !self.applier.alarms.is_corrupt_without_checksum() {
             // After the alarm is disarmed, only a difference that persists raises it again.
-            for compared in checksums.compared.values_mut().filter(|it| it.is_raised) {
+            let ended = self.applier.alarms.differed_until();
+            // An alarm may have been raised and disarmed within one interval.
+            let is_over = |it: &&mut Compared| {
+                it.is_raised || it.proposed_at.is_some_and(|at| Some(at) < ended)
+            };
+            for compared in checksums.compared.values_mut().filter(is_over) {
                 let equal_to = compared.differs.map_or(0, |(index, _)| index);
                 *compared = Compared { equal_to, ..Compared::default() };
             }
@@ -294,8 +301,10 @@ impl Node {
         let mut blamed = Vec::new();
         for follower in decided {
             let member_id = if is_outvoted { self.raft.id().0 } else { follower.0 };
+            let compared = self.integrity.checksums.compared.entry(follower).or_default();
+            compared.proposed_at.get_or_insert(self.raft.last_index().0);
             if self.applier.alarms.is_raised_without_checksum(member_id) {
-                self.integrity.checksums.compared.entry(follower).or_default().is_raised = true;
+                compared.is_raised = true;
             } else if !blamed.contains(&member_id) {
                 // The alarm is proposed at each interval until it is applied, because a proposal may be lost.
                 blamed.push(member_id);

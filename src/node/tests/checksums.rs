@@ -96,6 +96,25 @@ fn follower_that_restarts_with_a_different_revision_raises_corrupt() {
 }
 
 #[test]
+fn difference_that_is_gone_raises_no_further_alarm_after_a_quick_disarm() {
+    let (mut net, leader, follower) = Net::with_value("before", "v");
+    let put_directly = |net: &mut Net, id| {
+        let (applier, put) =
+            (&mut net.node(id).applier, PutRequest { key: "k".into(), ..Default::default() });
+        applier.mvcc.put(&mut applier.store, &put).unwrap();
+        applier.commit().unwrap();
+    };
+    put_directly(&mut net, follower);
+    net.node(leader).propose(Kind::Alarm, &[]).unwrap();
+    net.until("the alarm", |net| !corrupt_members(net, leader).is_empty());
+    [leader, 6 - leader - follower].into_iter().for_each(|id| put_directly(&mut net, id));
+    let disarm = crate::proto::etcdserverpb::alarm_request::AlarmAction::Deactivate;
+    super::replacement::alarm(&mut net, leader, disarm, follower);
+    net.run(5_000);
+    assert_eq!(corrupt_members(&mut net, leader), [0_u64; 0]);
+}
+
+#[test]
 fn diverged_members_are_detected_after_a_cluster_restart() {
     let (mut net, leader, follower) = Net::with_value("before", "v");
     plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
