@@ -59,6 +59,14 @@ impl Node {
         let readers = (old.mvcc.reader(old.store.view()), new.mvcc.reader(new.store.view()));
         let step = due.step(&readers.0, &readers.1, HASH_SLICE);
         let mut comparison = step.map_err(MvccError::into_corruption)?;
+        // A store that has applied at least the entries of another one cannot have a lower revision.
+        let [earlier, later] =
+            if old.applied_index() <= new.applied_index() { [old, new] } else { [new, old] };
+        if comparison == Comparison::Equal
+            && later.mvcc.current_revision() < earlier.mvcc.current_revision()
+        {
+            comparison = Comparison::Differs(earlier.mvcc.current_revision());
+        }
         if comparison == Comparison::Equal {
             let users = new.users()?;
             if old.users().is_ok_and(|it| it.revision == users.revision && it.hash != users.hash) {

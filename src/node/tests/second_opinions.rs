@@ -66,6 +66,45 @@ fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_snapshot() {
     }
 }
 
+/// Lets the isolated `follower` get a snapshot, and returns whether it has raised the alarm of type 4. No checksum shows a
+/// difference, as after a restart of the others.
+fn is_alarmed_by_snapshot(net: &mut Net, leader: u64, follower: u64) -> bool {
+    net.node(leader).integrity.checksums.pause();
+    checkpoint(net, leader);
+    net.heal();
+    net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
+    net.run(3_000);
+    let alarms = net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms;
+    alarms.iter().any(|it| it.member_id == follower)
+}
+
+#[test]
+fn lagging_member_raises_an_alarm_if_a_later_snapshot_has_a_lower_revision() {
+    for is_wrong in [false, true] {
+        let (mut net, leader, follower, _) = cluster();
+        net.run(10_000);
+        link(&mut net, follower);
+        net.isolate(follower);
+        if is_wrong {
+            let applier = &mut net.node(follower).applier;
+            let put = PutRequest { key: "k".into(), ..Default::default() };
+            applier.mvcc.put(&mut applier.store, &put).unwrap();
+            applier.commit().unwrap();
+        }
+        net.run(11_000);
+        let key = "x".repeat(2_500).into();
+        let nothing = crate::proto::etcdserverpb::DeleteRangeRequest { key, ..Default::default() };
+        for _ in 0..60 {
+            (0..10).for_each(|_| {
+                _ = net.node(leader).propose(Kind::DeleteRange, &nothing.encode_to_vec())
+            });
+            net.step();
+        }
+        net.run(200);
+        assert_eq!(is_alarmed_by_snapshot(&mut net, leader, follower), is_wrong);
+    }
+}
+
 #[test]
 fn damaged_store_stays_and_raises_corrupt_if_it_contradicts_its_only_source() {
     let (mut net, leader, follower, other) = cluster();
