@@ -2,15 +2,17 @@
 //! the others have compacted its revision.
 //!
 //! All changes are compared if the old store may be the last second opinion. Otherwise a lagging member compares its latest
-//! ones, because it may have stopped before a leader compared their effects.
+//! ones, because it may have stopped before a leader compared their effects. It first applies the rest of its log, as far as
+//! the snapshot shows that to be committed: a crash may have made it forget the commit of a write that it has acknowledged.
 //!
 //! If they differ, a damaged store stays and raises CORRUPT. A lagging member needs the snapshot, so it sets its store
 //! aside and raises the alarm of type 4.
 
 use crate::mvcc::{Comparison, MvccError, Revision};
 use crate::node::Node;
-use crate::node::limits::{CHECKSUM_ENTRIES_MAX, HASH_SLICE};
+use crate::node::limits::{CHECKSUM_ENTRIES_MAX, HASH_SLICE, REPAIR_ELECTIONS};
 use crate::proto::etcdserverpb::AlarmType;
+use crate::raft::{Body, LogIndex, LogPosition, Message};
 use crate::store::Corruption;
 
 #[derive(Default)]
@@ -25,6 +27,8 @@ pub(super) struct OldStore {
 pub(in crate::node) struct Comparisons {
     all: Comparison,
     latest: Option<Comparison>,
+    /// The index that the old store must reach before them, and the time at which they begin all the same.
+    after: Option<(u64, u64)>,
 }
 
 impl Node {
@@ -33,9 +37,44 @@ impl Node {
         matches!(self.due_comparison(), Some(Comparison::At(_)))
     }
 
+    /// Whether a durable snapshot from Raft must wait until the old store has applied its own log.
+    pub(in crate::node) fn applies_own_log(&self) -> bool {
+        let incoming = self.snapshots.incoming.as_ref();
+        let incoming = incoming.filter(|it| it.is_durable() && !it.is_requested());
+        let applied = self.applier.applied_index();
+        let is_behind = |(index, until_ms)| applied < index && self.now_ms < until_ms;
+        incoming.is_some_and(|it| it.comparisons.after.is_none_or(is_behind))
+            && applied > 0
+            && !self.needs_store()
+    }
+
+    /// Tells Raft which of this member's entries the snapshot contains, as the leader would if it still had them.
+    pub(in crate::node) fn commit_own_log(&mut self) {
+        let incoming =
+            self.snapshots.incoming.as_mut().filter(|it| it.is_durable() && !it.is_requested());
+        let incoming = incoming.filter(|it| it.comparisons.after.is_none());
+        let Some((incoming, from)) = incoming.zip(self.raft.leader()) else { return };
+        let new = incoming.applier.as_ref().expect("the store is durable");
+        let (commit, persisted) = (self.raft.commit_index().0, self.raft.persisted_index().0);
+        let shared = (commit + 1..=persisted.min(new.applied_index())).rev().find_map(|index| {
+            let term = self.raft.term_at(LogIndex(index))?;
+            (new.terms().term_at(index) == Some(term.0))
+                .then_some(LogPosition { index: LogIndex(index), term })
+        });
+        let (to, term) = (self.raft.id(), self.raft.term());
+        let shared = shared.filter(|_| from != to);
+        let until_ms = self.now_ms + REPAIR_ELECTIONS * self.options.election_ms;
+        incoming.comparisons.after =
+            Some((shared.map_or(commit.min(persisted), |it| it.index.0), until_ms));
+        if let Some(prev) = shared {
+            let body = Body::Append { prev, commit: prev.index, entries: Vec::new() };
+            self.step(Message { from, to, term, body });
+        }
+    }
+
     fn due_comparison(&self) -> Option<Comparison> {
         let incoming = self.snapshots.incoming.as_ref().filter(|it| it.is_durable())?;
-        if !self.has_store() || self.chosen_source().is_some() {
+        if !self.has_store() || self.chosen_source().is_some() || self.applies_own_log() {
             return None;
         }
         if self.may_be_last_second_opinion() {

@@ -381,7 +381,8 @@ impl Node {
             }
             _ => {}
         }
-        if self.compares_old_store() {
+        self.commit_own_log();
+        if self.applies_own_log() || self.compares_old_store() {
             return self.compare_received();
         }
         match self.snapshots.incoming.as_ref().filter(|incoming| incoming.is_durable()) {

@@ -221,6 +221,29 @@ fn falsify_index(net: &mut Net, id: u64) {
 }
 
 #[test]
+fn lagging_member_applies_its_last_entries_before_it_compares_them_with_a_snapshot() {
+    use crate::proto::etcdserverpb::{Compare, compare::TargetUnion};
+    for is_wrong in [false, true] {
+        let (mut net, leader, follower, _) = cluster();
+        net.run(10_000);
+        link(&mut net, follower);
+        let (mut txn, target_union) = (branching(), Some(TargetUnion::Version(1)));
+        txn.compare = vec![Compare { key: "victim".into(), target_union, ..Compare::default() }];
+        let index = net.node(leader).raft.last_index().0 + 1;
+        net.node(leader).propose(Kind::Txn, &txn.encode_to_vec()).unwrap();
+        net.until("the entry", |net| net.node(follower).raft.last_index().0 == index);
+        net.isolate(follower);
+        net.run(11_000);
+        assert!(net.node(follower).applier.applied_index() < index);
+        fill(&mut net, leader, 60);
+        if is_wrong {
+            falsify_index(&mut net, follower);
+        }
+        assert_eq!(is_alarmed_by_snapshot(&mut net, leader, follower), is_wrong);
+    }
+}
+
+#[test]
 fn wrong_index_raises_corrupt_on_a_copy_and_its_source_and_waits_for_a_person() {
     let (mut net, leader, follower, other) = cluster();
     falsify_index(&mut net, other);
