@@ -220,8 +220,8 @@ pub fn keep_store(store: &Path, wal: &Path, ends: &[wal::Position]) -> io::Resul
     std::fs::hard_link(store, root.join("store"))?;
     let log = root.join("wal");
     [&log, &root, &path.join("member")].into_iter().try_for_each(|dir| files::sync_dir(dir))?;
-    // The member needs its new store more than this copy, and its own log needs room for two further segments.
-    let needed = ends.iter().map(|end| end.offset).sum::<u64>() + 2 * segments::usual_bytes();
+    // The store and the log need room to grow, so the copy may take only a small part of the free space.
+    let needed = 10 * ends.iter().map(|end| end.offset).sum::<u64>() + 2 * segments::usual_bytes();
     let copied = match ends.is_empty() || free_bytes(&log).is_none_or(|free| free >= needed) {
         true => segments::copy(wal, &log, ends),
         false => Err(io::ErrorKind::StorageFull.into()),
