@@ -205,6 +205,10 @@ impl Node {
         let own = self.history();
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
+            // The other conflicts follow from a restore or a forced start, or have only one side with data.
+            if conflict == Conflict::Id {
+                self.note_fork();
+            }
             return false;
         }
         self.integrity.histories.refused.remove(&from);

@@ -105,6 +105,11 @@ impl Node {
         self.heed_verdict(from, status)
     }
 
+    /// Makes this member raise the alarm of type 4, as soon as it has a leader.
+    pub(super) fn note_fork(&mut self) {
+        self.integrity.copies.has_met_fork = true;
+    }
+
     /// Handles a sender that is not in the member list. It may have joined after this directory was copied.
     fn admits_stranger(&mut self, from: NodeId, status: &Status) -> bool {
         let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);

@@ -140,3 +140,19 @@ fn new_member_rejects_appends_that_would_mix_logs_of_two_clusters() {
     assert!(node.admits(NodeId(9), claim, &append_from(9, id, start)));
     assert!(!node.admits(NodeId(9), claim, &append_from(9, id, last)));
 }
+
+#[test]
+fn cluster_that_meets_an_earlier_founding_raises_an_alarm_but_a_restored_one_does_not() {
+    for is_restored in [false, true] {
+        let (mut net, leader, follower) = Net::with_value("k", "v");
+        let History::Bound { origin, id } = net.node(leader).history() else {
+            panic!("it has an ID")
+        };
+        let history = History::Bound { origin: origin + u64::from(is_restored), id: id ^ 1 };
+        let claim = Claim { history, knows_receiver: true, has_lost_data: false };
+        assert!(!net.node(leader).admits(NodeId(follower), claim, &PeerMessage::History(claim)));
+        net.run(2_000);
+        let alarms = net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms;
+        assert_eq!(alarms.is_empty(), is_restored);
+    }
+}
