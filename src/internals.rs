@@ -24,6 +24,11 @@ pub fn keeps_replaced_store(node: &Node) -> bool {
     node.keeps_replaced_store()
 }
 
+/// The part of the log that is kept with the old store.
+pub fn log_after_checkpoint(node: &Node) -> Vec<wal::Position> {
+    node.log_after_checkpoint()
+}
+
 /// Does what `ringd repair` asks of a member. Returns whether it has agreed.
 pub fn request_store_replacement(node: &mut Node, source: NodeId) -> bool {
     node.request_store_replacement(source).is_ok()

@@ -55,10 +55,7 @@ impl World {
                 full = disk.complete(*op) == Done::NoSpace;
             }
             SnapshotOp::Install => {
-                let is_kept = member.node().is_some_and(ringd::internals::keeps_replaced_store);
-                self.life
-                    .shelved
-                    .extend(is_kept.then(|| member.image(&mut crate::random::Random::new(0))));
+                member.keep_old_store();
                 let mut new = member.incoming.take().expect("created before");
                 new.has_had_damage = member.store_disk.has_had_damage;
                 member.process.as_mut().expect("it runs").had_damaged_file |=

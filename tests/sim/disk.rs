@@ -104,6 +104,16 @@ impl LogDisk {
         is_noticed
     }
 
+    /// Returns a disk with only the segments of `ends`, each up to its position.
+    pub fn copy(&self, ends: &[wal::Position]) -> LogDisk {
+        let copy = |end: &wal::Position| {
+            let mut file = self.files[&end.segment].clone();
+            file[end.offset as usize..].fill(0);
+            (end.segment, file)
+        };
+        LogDisk { files: ends.iter().map(copy).collect(), ..LogDisk::default() }
+    }
+
     /// Takes the files from `first` on away from a stopped member. Returns false if it has done nothing.
     pub fn move_away(&mut self, first: SegmentId, is_lasting: bool) -> bool {
         let is_possible = !self.is_damaged() && self.files.contains_key(&first);

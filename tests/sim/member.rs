@@ -128,6 +128,7 @@ pub struct Member {
     pub has_data: bool,
     pub files: BTreeMap<File, Vec<u8>>,
     pub asides: BTreeMap<usize, Image>,
+    pub aside_stores: Vec<Image>,
     pub facts: Facts,
     /// The number of member IDs that this host has made durable, and whether it has drawn another.
     pub used_ids: u64,
@@ -218,6 +219,7 @@ impl Member {
             has_data: false,
             files: BTreeMap::new(),
             asides: BTreeMap::new(),
+            aside_stores: Vec::new(),
             facts: Facts::default(),
             used_ids: u64::from(!params.is_managed()),
             has_drawn_id: false,

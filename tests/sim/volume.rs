@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use ringd::archive::Catalog;
+use ringd::internals;
 use ringd::internals::bootstrap::InitialMembership;
 use ringd::internals::failure::Failure;
 use ringd::internals::volume::{Contents, Data, File, Space, Volume};
@@ -58,6 +59,20 @@ impl Member {
         log.crash(random);
         store.crash(random);
         Image { log, store, files: self.files.clone(), facts: self.facts.clone() }
+    }
+
+    /// Sets the store aside with a part of the log, if the member wants that before it installs a new one.
+    pub fn keep_old_store(&mut self) {
+        if let Some(node) = self.node().filter(|node| internals::keeps_replaced_store(node)) {
+            let log = self.log_disk.copy(&internals::log_after_checkpoint(node));
+            let image = Image { log, files: BTreeMap::new(), ..self.image(&mut Random::new(0)) };
+            self.aside_stores.push(image);
+        }
+    }
+
+    /// All data that this volume has set aside.
+    pub fn all_asides(&self) -> impl Iterator<Item = &Image> {
+        self.asides.values().chain(&self.aside_stores)
     }
 
     pub fn load(&mut self, image: Image) {

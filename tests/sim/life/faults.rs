@@ -336,7 +336,7 @@ impl World {
         // An empty process of the size 1 cannot be told from a first installation.
         self.life.injected.may_have_forked |= member.size == 1;
         member.wipe();
-        (member.has_data, member.files, member.asides) = Default::default();
+        (member.has_data, member.files, member.asides, member.aside_stores) = Default::default();
         (member.known_members, member.cause) = Default::default();
         (member.is_emptied, member.starts_unnoticed) = (true, starts_unnoticed);
         self.forget_unkept_writes();
@@ -539,7 +539,8 @@ impl World {
             self.plan(self.now_us + 1_000_000, id, Event::Start);
             let member = self.member(id);
             member.wipe();
-            (member.has_data, member.files, member.asides) = Default::default();
+            (member.has_data, member.files, member.asides, member.aside_stores) =
+                Default::default();
             (member.known_members, member.cause, member.restores_latest) = (Vec::new(), None, true);
         }
         self.life.ledger.keep_only_those_of(&restored);

@@ -161,7 +161,7 @@ impl World {
     pub fn shelve(&mut self, id: u64) {
         self.forget_commits(id, 0);
         if let Some(member) = self.members.get(&id).filter(|_| !self.params.has_model()) {
-            self.life.shelved.extend(member.asides.values().cloned());
+            self.life.shelved.extend(member.all_asides().cloned());
             self.life.shelved.extend(member.has_data.then(|| member.image(&mut Random::new(0))));
         }
     }
@@ -210,7 +210,7 @@ impl World {
         let current = self.members.values().filter(|member| member.has_data);
         let mut images: Vec<Image> =
             current.map(|member| member.image(&mut Random::new(0))).collect();
-        images.extend(self.members.values().flat_map(|member| member.asides.values().cloned()));
+        images.extend(self.members.values().flat_map(|member| member.all_asides().cloned()));
         images.extend(self.life.shelved.iter().cloned());
         let dropped = self.dropped_writes();
         images.into_iter().flat_map(|image| self.writes_in(image)).chain(dropped).collect()
