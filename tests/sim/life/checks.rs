@@ -173,7 +173,12 @@ impl World {
         if !injected.lost.contains(&id) && !injected.doubtful.contains(&id) {
             return Err(format!("member {id} is removed, although it can go on"));
         }
-        match host.nearly_full_since_us.is_some_and(|since_us| since_us < host.last_served_us) {
+        // A copy on another machine may have asked, and then the successor runs there.
+        let is_full = |it: &Member| {
+            it.nearly_full_since_us.is_some_and(|since_us| since_us < it.last_served_us)
+        };
+        let has_asked = |it: &&Member| it.facts.id == id && it.is_stray && it.waiting.is_some();
+        match is_full(host) && self.members.values().filter(has_asked).all(is_full) {
             true => Err(format!(
                 "member {id} is removed, although its disk has no room for a successor"
             )),
