@@ -3,6 +3,7 @@
 use prost::Message;
 use ringd::apply::envelope::Kind;
 use ringd::autopilot::{Report, Resize};
+use ringd::internals::life::DAMAGE_REMEDY;
 use ringd::internals::serving::Round;
 use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{self, Change, Cluster};
@@ -95,7 +96,10 @@ impl World {
         let doubtful = &self.life.injected.doubtful;
         let asks = |it: &Member| {
             let status = it.waiting.as_ref().map_or("", |waiting| waiting.1.status());
-            doubtful.contains(&it.facts.id) && status.contains("replace it with `etcdctl member`")
+            // A member that is damaged before it has recorded its peers can only exit.
+            let has_asked = status.contains("replace it with `etcdctl member`")
+                || it.last_error.contains(DAMAGE_REMEDY);
+            doubtful.contains(&it.facts.id) && has_asked
         };
         let needs_person =
             |it: &Member| !it.is_stray && it.is_damaged() && (!may_repair || asks(it));
