@@ -63,8 +63,9 @@ fn follows(later: &Chain, earlier: &Chain) -> bool {
 pub(super) fn ran_together(a: &Chain, b: &Chain) -> bool {
     let shares_indexes = a.root().at.index < b.last_index() && b.root().at.index < a.last_index();
     let margin_ms = if shares_indexes { 0 } else { CLOCK_SKEW_MS };
-    let end_ms = if follows(b, a) { last_ms_before_pause(a) } else { a.last_ms() };
-    a.root().ms.max(b.root().ms).saturating_add(margin_ms) <= end_ms.min(b.last_ms())
+    let end_ms =
+        |it, other| if follows(other, it) { last_ms_before_pause(it) } else { it.last_ms() };
+    a.root().ms.max(b.root().ms).saturating_add(margin_ms) <= end_ms(a, b).min(end_ms(b, a))
 }
 
 /// A leader that was paused makes a last upload before it learns of its successor. Unlike a copy, it is the process that
