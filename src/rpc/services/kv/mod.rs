@@ -173,7 +173,7 @@ impl Core {
         request: &RangeRequest,
         bytes_max: usize,
     ) -> Result<Option<Message>, RpcError> {
-        let mut message = Message::with_capacity(256);
+        let mut message = Message::with_capacity(512);
         self.current_header().encode(message.out());
         let outcome = self
             .client_reader()
