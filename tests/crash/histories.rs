@@ -94,6 +94,13 @@ fn member_keeps_its_data_if_both_other_members_are_wiped() {
     expect_mutual_rejection(&cluster, 2, "founded twice");
     write(&cluster, 1, 1);
     assert_eq!(revision(&cluster, 2), before);
+    crate::eventually("the alarm", || {
+        block_on(cluster.wait_status(1))
+            .errors
+            .iter()
+            .any(|it| it.ends_with("alarm:4"))
+            .then_some(())
+    });
 }
 
 #[test]

@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use crate::apply::checksum;
-use crate::apply::history::Mark;
+use crate::apply::history::{EMPTY_ORIGIN, Mark};
 use crate::mutants::{self, Mutant};
 use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
@@ -205,8 +205,8 @@ impl Node {
         let own = self.history();
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
-            // The other conflicts follow from a restore or a forced start, or have only one side with data.
-            if conflict == Conflict::Id {
+            // The other conflicts follow from a person's restore or forced start, or have only one side with data.
+            if conflict == Conflict::Id && own.origin() == Some(EMPTY_ORIGIN) {
                 self.note_fork();
             }
             return false;
