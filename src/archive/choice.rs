@@ -60,23 +60,10 @@ fn follows(later: &Chain, earlier: &Chain) -> bool {
 }
 
 /// Whether two chains were written at the same time, rather than one after the other.
-pub(super) fn ran_together(a: &Chain, b: &Chain) -> bool {
+fn ran_together(a: &Chain, b: &Chain) -> bool {
     let shares_indexes = a.root().at.index < b.last_index() && b.root().at.index < a.last_index();
     let margin_ms = if shares_indexes { 0 } else { CLOCK_SKEW_MS };
-    let end_ms =
-        |it, other| if follows(other, it) { last_ms_before_pause(it) } else { it.last_ms() };
-    a.root().ms.max(b.root().ms).saturating_add(margin_ms) <= end_ms(a, b).min(end_ms(b, a))
-}
-
-/// A leader that was paused makes a last upload before it learns of its successor. Unlike a copy, it is the process that
-/// has made the upload before.
-fn last_ms_before_pause(chain: &Chain) -> u64 {
-    let (root, last_ms) = (chain.root(), chain.last_ms());
-    let segments = chain.segments_after(root).iter().map(|it| (it.writer, it.last_ms));
-    let mut uploads = std::iter::once((root.writer, root.ms)).chain(segments).rev().peekable();
-    let writer = uploads.peek().map(|(writer, _)| *writer);
-    let mut own = uploads.take_while(|it| Some(it.0) == writer).map(|(_, ms)| ms);
-    own.find(|ms| ms.saturating_add(CLOCK_SKEW_MS) < last_ms).unwrap_or(last_ms)
+    a.root().ms.max(b.root().ms).saturating_add(margin_ms) <= a.last_ms().min(b.last_ms())
 }
 
 /// Whether the entries of `longer` pass through the end of `shorter`.

@@ -170,15 +170,3 @@ fn recipients_are_checked_and_never_quoted() {
     }
     assert_eq!(Recipients::parse("").map(|recipients| recipients.id()), Ok(0));
 }
-
-#[test]
-fn last_upload_of_a_paused_leader_is_no_rival_but_that_of_another_process_is() {
-    for (writer, is_rival) in [(1, false), (3, true)] {
-        let late = SegmentName { first_ms: 60_000, last_ms: 60_000, ..segment(20, 21, writer) };
-        let segments = [segment(10, 20, 1), late, segment(30, 90, 2)];
-        let chains = timeline(&[snapshot(10), snapshot(30)], &segments).chains();
-        for (a, b) in [(0, 1), (1, 0)] {
-            assert_eq!(super::choice::ran_together(&chains[a], &chains[b]), is_rival);
-        }
-    }
-}
