@@ -173,6 +173,12 @@ fn seeds_that_have_found_faults_in_a_members_life_pass() {
     }
 }
 
+/// Regression test. With this seed, a leader that had been paused made a last upload, which looked like that of a copy.
+#[test]
+fn paused_leader_leaves_no_rival_range_in_the_backup() {
+    run(504_910);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
