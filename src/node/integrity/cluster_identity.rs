@@ -205,8 +205,11 @@ impl Node {
         let own = self.history();
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
-            // The other conflicts follow from a person's restore or forced start, or have only one side with data.
-            if conflict == Conflict::Id && own.origin() == Some(EMPTY_ORIGIN) {
+            // A cluster that began empty may have taken the place of the other by accident. A restore is deliberate.
+            if matches!(
+                (own, claim.history),
+                (History::Bound { origin: EMPTY_ORIGIN, .. }, History::Bound { .. })
+            ) {
                 self.note_fork();
             }
             return false;

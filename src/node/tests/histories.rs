@@ -142,17 +142,19 @@ fn new_member_rejects_appends_that_would_mix_logs_of_two_clusters() {
 }
 
 #[test]
-fn cluster_that_meets_an_earlier_founding_raises_an_alarm_but_a_restored_one_does_not() {
-    for is_restored in [false, true] {
+fn cluster_that_began_empty_raises_an_alarm_if_it_meets_another_one_that_has_served() {
+    // The other side began empty, began with data of etcd, or is a restored member without a majority.
+    let others = [
+        (History::Bound { origin: 0, id: 7 }, true),
+        (History::Bound { origin: 7, id: 7 }, true),
+        (History::Founding { origin: 7, candidate: 0 }, false),
+    ];
+    for (history, is_alarmed) in others {
         let (mut net, leader, follower) = Net::with_value("k", "v");
-        let History::Bound { origin, id } = net.node(leader).history() else {
-            panic!("it has an ID")
-        };
-        let history = History::Bound { origin: origin + u64::from(is_restored), id: id ^ 1 };
-        let claim = Claim { history, knows_receiver: true, has_lost_data: false };
+        let claim = Claim { history, ..Claim::default() };
         assert!(!net.node(leader).admits(NodeId(follower), claim, &PeerMessage::History(claim)));
         net.run(2_000);
         let alarms = net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms;
-        assert_eq!(alarms.is_empty(), is_restored);
+        assert_eq!(!alarms.is_empty(), is_alarmed, "{history:?}");
     }
 }
