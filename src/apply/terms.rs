@@ -141,7 +141,7 @@ impl Committed {
     }
 }
 
-/// A retired, suspended or removed member sends this summary of its committed entries to its peers.
+/// A member sends this summary of its committed entries with its reports, also if it is retired, suspended or removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeptTerms {
     /// The cluster ID, the history ID and the member ID of the sender.

@@ -215,7 +215,7 @@ impl Serving {
         }
         self.last_round = Some((now_ms, leader));
         urls.extend_from_slice(node.leader_urls());
-        Some(Round::new(node.report(), urls))
+        Some(Round { report: node.report(), urls, kept: Some(node.running_terms()) })
     }
 
     pub fn end_round(

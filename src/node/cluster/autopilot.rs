@@ -146,7 +146,10 @@ impl Node {
         kept: Option<&KeptTerms>,
         now_ms: u64,
     ) -> Report {
-        self.compare_kept_terms(kept);
+        match request.view() {
+            Some(_) => self.compare_running_terms(kept),
+            None => self.compare_kept_terms(kept),
+        }
         self.respond_to_report(request, now_ms)
     }
 

@@ -132,6 +132,41 @@ impl Node {
         committed
     }
 
+    /// The terms that a running member sends with its reports.
+    pub(crate) fn running_terms(&self) -> KeptTerms {
+        let (cluster, history, member) =
+            (self.applier.cluster.id, self.history_id(), self.raft.id().0);
+        KeptTerms {
+            cluster,
+            history,
+            member,
+            was_compared: true,
+            committed: self.applier.committed(),
+        }
+    }
+
+    /// Takes the terms of a running member. Two sides of a fork that have changed their members' addresses exchange
+    /// nothing but reports.
+    pub(in crate::node) fn compare_running_terms(&mut self, theirs: Option<&KeptTerms>) {
+        let own = (self.applier.cluster.id, self.history_id());
+        let is_forked = |it: &&KeptTerms| {
+            (it.cluster, it.history) == own
+                && it.history != 0
+                && it.committed.contradicts(&self.applier)
+        };
+        let Some(theirs) = theirs.filter(is_forked) else { return };
+        let is_known = self.integrity.copies.has_met_fork
+            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        if !is_known && !mutants::follows(OldRule::ForksMix) {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", theirs.member),
+                remedy = "both keep their data; stop the members of the wrong side",
+                "a running member has committed other entries; a data directory was copied or rolled back"
+            );
+            self.note_fork();
+        }
+    }
+
     /// Takes the terms of a retired, suspended or removed member. Its replacement would set a fork's entries aside unnoticed.
     pub(crate) fn compare_kept_terms(&mut self, kept: Option<&KeptTerms>) {
         if mutants::follows(OldRule::ReplacedMemberNotCompared) {

@@ -106,6 +106,22 @@ fn retired_member_with_other_entries_raises_the_alarm() {
     }
 }
 
+#[test]
+fn report_of_a_running_member_with_other_entries_raises_the_alarm() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let same = net.node(follower).running_terms();
+    let mut other = serde_json::to_value(&same).unwrap();
+    other["terms"][0]["term"] = 99.into();
+    let other: KeptTerms = serde_json::from_value(other).unwrap();
+    let foreign = KeptTerms { history: same.history ^ 1, ..other.clone() };
+    for (terms, alarms) in [(same, 0), (foreign, 0), (other, 1)] {
+        let report = net.node(follower).report();
+        net.node(leader).respond_to_round(report, Some(&terms), 0);
+        net.run(500);
+        assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
+    }
+}
+
 /// The retired member has committed entries of the old term, at indexes that the cluster uses for its next term.
 #[test]
 fn retired_member_raises_the_alarm_once_the_cluster_has_overwritten_its_entries() {
