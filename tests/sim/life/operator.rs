@@ -272,6 +272,17 @@ impl World {
             return;
         }
         let cluster = node.applier.cluster.clone();
+        // The leader adds no member while another one is down, so a second lost member has to go first.
+        let is_down = |id: &u64| self.nodes().all(|(_, node)| node.raft().id().0 != *id);
+        let mut lost =
+            cluster.voters().map(|it| it.id).filter(|id| self.life.injected.lost.contains(id));
+        let is_adding =
+            cluster.member(old).is_none() && new.is_some_and(|id| cluster.member(id).is_none());
+        if let Some(old) = lost.find(is_down).filter(|_| is_adding) {
+            self.life.task = Some(Task::Replace { old, new });
+            self.life.injected.unwanted.insert(old);
+            return;
+        }
         let change = match (cluster.member(old), new.and_then(|id| cluster.member(id))) {
             (Some(_), _) => Change::Remove(old),
             (_, Some(added))
