@@ -170,7 +170,7 @@ const EDGES: Edges = &[
         ],
     ),
     // Re-exports for the tests.
-    ("internals", &["member", "node", "autopilot", "raft", "mutants"]),
+    ("internals", &["member", "node", "autopilot", "raft", "mutants", "wal"]),
     ("main", &["shell", "config", "version"]),
 ];
 
