@@ -122,7 +122,7 @@ pub enum LifeEvent {
         period_us: u64,
         until_us: u64,
     },
-    /// The host is down for so long that it lags.
+    /// The member crashes, and stays down until it has fallen behind the leader.
     Outage,
     /// A passing read error ends.
     DiskRecovers,
@@ -131,8 +131,8 @@ pub enum LifeEvent {
     BackupMounted,
 }
 
-/// What the simulator has injected so far. Every excuse in the checks needs one of these faults. What the members did
-/// afterwards can only narrow an excuse.
+/// The faults that the simulator has injected so far. A check makes an exception only after one of these faults. The
+/// members' behaviour can restrict an exception, but never create one.
 #[derive(Default)]
 pub struct Injected {
     /// The members that can never go on: their volume was lost or rolled back, or their log is damaged.
