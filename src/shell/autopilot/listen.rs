@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 use socket2::Socket;
 
-use super::round::{Timed, read_first};
+use super::round::read_first;
 use crate::autopilot::ROUND_TIMEOUT_MS;
 use crate::member::waiting::Waiting;
 use crate::peer::reports::{self, First, Reader};
-use crate::shell::client::socket::ByteStream;
+use crate::shell::client::socket::{ByteStream, Timed};
 use crate::shell::disk::volume::MemberFiles;
 use crate::shell::limits::{WAITING_ACCEPT_PAUSE, WAITING_CONNECTIONS_MAX};
 use crate::shell::network::listener::{Bound, Serves};
@@ -25,6 +25,8 @@ use crate::shell::runtime::mailbox::lock;
 
 /// Maximum length of the headers of an HTTP request.
 const HEAD_BYTES_MAX: usize = 16 << 10;
+/// The first byte of a TLS connection.
+const TLS_HANDSHAKE: u8 = 0x16;
 
 pub(super) struct Shared {
     pub waiting: Mutex<Waiting>,
@@ -51,9 +53,8 @@ impl Listeners {
             let (material, shared) = (tls.current(is_peer), shared.clone());
             let serve = move |socket: Socket| {
                 let deadline = Instant::now() + Duration::from_millis(ROUND_TIMEOUT_MS);
-                socket.set_read_timeout(Some(Duration::from_millis(ROUND_TIMEOUT_MS)))?;
-                let is_tls = is_tls && (!is_plain || begins_with_handshake(&socket)?);
                 let mut socket = Timed { socket, deadline };
+                let is_tls = is_tls && (!is_plain || socket.peek()? == Some(TLS_HANDSHAKE));
                 let wire: &mut dyn ByteStream = match is_tls {
                     true => &mut accept_tls(material().server.as_deref(), is_peer, socket)?,
                     false => &mut socket,
@@ -100,13 +101,6 @@ fn accept_all(
         std::thread::sleep(WAITING_ACCEPT_PAUSE);
     }
     let _ = listener.set_nonblocking(false);
-}
-
-fn begins_with_handshake(socket: &Socket) -> io::Result<bool> {
-    let mut first = [std::mem::MaybeUninit::new(0_u8)];
-    socket.peek(&mut first)?;
-    // SAFETY: the byte was initialized above.
-    Ok(unsafe { first[0].assume_init() } == 0x16)
 }
 
 fn accept_tls(

@@ -1,17 +1,15 @@
 //! Exchanges reports with all peers at once, with blocking sockets and a thread for each.
 
-use std::io::{self, Read, Write};
+use std::io::{self, Read};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
-
-use socket2::Socket;
 
 use crate::autopilot::{ROUND_TIMEOUT_MS, Response};
 use crate::config::{Address, Config, Extensions, Peer, Url};
 use crate::member::serving::Round;
 use crate::peer::reports::{self, First, Reader};
-use crate::shell::client::socket::{ByteStream, connect};
+use crate::shell::client::socket::{ByteStream, Timed, connect, time_left};
 use crate::shell::limits::ROUND_PEERS_MAX;
 use crate::shell::network::local_address;
 use crate::shell::network::tls::Tls;
@@ -146,12 +144,6 @@ fn in_parallel<T: Clone + Send + 'static, R: Send + 'static>(
     all
 }
 
-fn time_left(deadline: Instant) -> io::Result<Duration> {
-    let left = deadline.saturating_duration_since(Instant::now());
-    // A socket takes a timeout of less than a microsecond for none.
-    if left < Duration::from_millis(1) { Err(io::ErrorKind::TimedOut.into()) } else { Ok(left) }
-}
-
 pub(super) fn read_first(wire: &mut dyn Read, mut reader: Reader) -> io::Result<First> {
     loop {
         let mut chunk = vec![0; 16 << 10];
@@ -162,29 +154,5 @@ pub(super) fn read_first(wire: &mut dyn Read, mut reader: Reader) -> io::Result<
         if let Some(first) = reader.receive(chunk.into()).map_err(io::Error::other)? {
             return Ok(first);
         }
-    }
-}
-
-/// A socket on which all calls together end by `deadline`, even if bytes keep trickling in.
-pub(super) struct Timed {
-    pub socket: Socket,
-    pub deadline: Instant,
-}
-
-impl Read for Timed {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.socket.set_read_timeout(Some(time_left(self.deadline)?))?;
-        self.socket.read(buffer)
-    }
-}
-
-impl Write for Timed {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.socket.set_write_timeout(Some(time_left(self.deadline)?))?;
-        self.socket.write(data)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }

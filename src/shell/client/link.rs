@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use socket2::Socket;
 
 use super::error::{Error, reason};
-use super::socket::{ByteStream, connect};
+use super::socket::{ByteStream, connect, retry_interrupted};
 use super::{Settings, WAIT_MAX};
 use crate::client::{Connection, Endpoint, Event, Method, Outcome, Want};
 use crate::tls::{describe, dial};
@@ -185,7 +185,8 @@ impl Link {
         if !output.is_empty() {
             // A partly written frame cannot be undone, so a write timeout ends the connection.
             self.socket.set_write_timeout(Some(self.keepalive_timeout))?;
-            let written = self.wire.write_all(output).and_then(|()| self.wire.flush());
+            let written =
+                self.wire.write_all(output).and_then(|()| retry_interrupted(|| self.wire.flush()));
             written.map_err(|error| match error.kind() {
                 io::ErrorKind::WouldBlock => io::Error::other("timed out"),
                 _ => io::Error::other(text(&error)),

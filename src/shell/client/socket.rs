@@ -2,9 +2,10 @@
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::time::Duration;
+use std::os::fd::AsFd;
+use std::time::{Duration, Instant};
 
-use socket2::{Domain, SockAddr, Socket, Type};
+use socket2::{Domain, SockAddr, SockRef, Socket, Type};
 
 use crate::config::Address;
 use crate::shell::network::local_address;
@@ -41,4 +42,65 @@ pub fn connect(local: Option<IpAddr>, to: &Address, timeout: Duration) -> io::Re
             Ok(socket)
         }
     }
+}
+
+/// A socket on which all calls together end by `deadline`, even if bytes keep trickling in.
+pub struct Timed<S = Socket> {
+    pub socket: S,
+    pub deadline: Instant,
+}
+
+impl<S: AsFd> Timed<S> {
+    /// Returns the next byte without consuming it, or `None` if the other side has closed the connection.
+    pub fn peek(&self) -> io::Result<Option<u8>> {
+        let mut first = [std::mem::MaybeUninit::new(0_u8)];
+        let len = self.receive(|socket| socket.peek(&mut first))?;
+        // SAFETY: the byte was initialized above.
+        Ok((len > 0).then(|| unsafe { first[0].assume_init() }))
+    }
+
+    fn receive(&self, mut call: impl FnMut(&Socket) -> io::Result<usize>) -> io::Result<usize> {
+        let socket = SockRef::from(&self.socket);
+        retry_interrupted(|| {
+            socket.set_read_timeout(Some(time_left(self.deadline)?))?;
+            call(&socket)
+        })
+    }
+}
+
+impl<S: AsFd> Read for Timed<S> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.receive(|mut socket| socket.read(buffer))
+    }
+}
+
+impl<S: AsFd> Write for Timed<S> {
+    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
+        let socket = SockRef::from(&self.socket);
+        retry_interrupted(|| {
+            socket.set_write_timeout(Some(time_left(self.deadline)?))?;
+            (&*socket).write(data)
+        })
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Repeats `call` after `EINTR`. The kernel never restarts a call on a socket with a timeout. Besides signals, a pause of
+/// the process and io_uring's work for the thread interrupt it.
+pub fn retry_interrupted<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}
+
+pub fn time_left(deadline: Instant) -> io::Result<Duration> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    // A socket takes a timeout of less than a microsecond for none.
+    if left < Duration::from_millis(1) { Err(io::ErrorKind::TimedOut.into()) } else { Ok(left) }
 }

@@ -5,7 +5,7 @@ use crate::config::{ClusterState, Config, Url, UsageError};
 use crate::member::bootstrap::{AreSame, Flags, InitialMembership, membership, reject_if_too_old};
 use crate::membership::Cluster;
 use crate::peer::{Listing, Query};
-use crate::shell::client::socket::{ByteStream, connect};
+use crate::shell::client::socket::{ByteStream, Timed, connect};
 use crate::shell::limits::{ASK_EXISTING_TIMEOUT, ASK_NEW_TIMEOUT};
 use crate::shell::network::local_address;
 use crate::shell::network::url_matcher::{UrlMatcher, are_identical};
@@ -159,22 +159,12 @@ fn exchange<T>(
     // A socket does not accept a timeout of zero.
     let left = deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1));
     let socket = connect(settings.local, &url.address, left).map_err(|error| error.to_string())?;
-    // The socket's timeout applies to each read, so renew it from the deadline. Otherwise a trickle of bytes could
-    // extend it forever.
-    let wait = || -> io::Result<()> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
-        socket.set_read_timeout(Some(left))
-    };
+    let mut socket = Timed { socket, deadline };
     let mut speak = |wire: &mut dyn ByteStream| -> Result<T, String> {
         let text = |error: io::Error| error.to_string();
-        wait().map_err(text)?;
         wire.write_all(request).map_err(text)?;
         loop {
             let mut chunk = vec![0; 16 << 10];
-            wait().map_err(text)?;
             let got = wire.read(&mut chunk).map_err(text)?;
             chunk.truncate(got);
             if chunk.is_empty() {
@@ -186,8 +176,8 @@ fn exchange<T>(
         }
     };
     match url.is_tls() {
-        true => speak(&mut dial(settings.tls.clone(), url.host(), &socket)?),
-        false => speak(&mut &socket),
+        true => speak(&mut dial(settings.tls.clone(), url.host(), socket)?),
+        false => speak(&mut socket),
     }
 }
 
@@ -229,5 +219,29 @@ mod tests {
         let urls = [&url, "https://127.0.0.1:1", "nonsense"];
         let settings = DialSettings { tls: tls.client, local: None };
         assert_eq!(ask(&urls, &settings, Duration::from_secs(5)), None);
+    }
+
+    #[test]
+    fn signal_does_not_end_the_wait_for_a_peer() {
+        use std::io::{Read, Write};
+        use std::os::unix::thread::JoinHandleExt;
+
+        signal_hook::flag::register(libc::SIGURG, Arc::default()).unwrap();
+        let peer = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", peer.local_addr().unwrap());
+        let tls =
+            Material::new(&Contents::default(), &Rules::default(), &Policy::default()).unwrap();
+        let settings = DialSettings { tls: tls.client, local: None };
+        let asking =
+            std::thread::spawn(move || version_page(&url, &settings, Duration::from_secs(60)));
+        let (mut socket, _) = peer.accept().unwrap();
+        assert!(socket.read(&mut [0; 100]).unwrap() > 0);
+        for _ in 0..20 {
+            // SAFETY: the thread has not been joined, so its ID is valid.
+            unsafe { libc::pthread_kill(asking.as_pthread_t(), libc::SIGURG) };
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        socket.write_all(b"{}").unwrap();
+        assert_eq!(asking.join().unwrap(), Ok(b"{}".to_vec()));
     }
 }

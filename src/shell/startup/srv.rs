@@ -8,12 +8,13 @@
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs, UdpSocket};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use simple_dns::rdata::{RData, SRV};
 use simple_dns::{CLASS, Label, Name, Packet, PacketFlag, Question, RCODE, TYPE, header_buffer};
 
 use crate::config::{Address, Config, Url};
+use crate::shell::client::socket::Timed;
 use crate::shell::disk::files;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -164,12 +165,12 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
     let socket = UdpSocket::bind(any)?;
     // On a connected socket, the kernel drops datagrams from other senders.
     socket.connect(server)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
     socket.send(&query)?;
+    let mut socket = Timed { socket, deadline: Instant::now() + TIMEOUT };
     let mut response = vec![0; 4096];
     let malformed = || io::Error::other("a malformed answer");
     loop {
-        let len = socket.recv(&mut response)?;
+        let len = socket.read(&mut response)?;
         let response = &response[..len];
         // Ignore responses to other queries.
         if header_buffer::id(response).ok() != Some(id) {
@@ -180,8 +181,8 @@ fn ask(server: SocketAddr, name: &str) -> io::Result<Result<Vec<Record>, u16>> {
         }
         return parse(response).ok_or_else(malformed);
     }
-    let mut stream = TcpStream::connect_timeout(&server, TIMEOUT)?;
-    stream.set_read_timeout(Some(TIMEOUT))?;
+    let socket = TcpStream::connect_timeout(&server, TIMEOUT)?;
+    let mut stream = Timed { socket, deadline: Instant::now() + TIMEOUT };
     // Over TCP, each message is preceded by its length (RFC 1035, section 4.2.2).
     stream.write_all(&[&(query.len() as u16).to_be_bytes()[..], &query].concat())?;
     let mut len = [0; 2];

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use sha2::{Digest, Sha256};
 
 use super::api::Api;
+use crate::shell::client::socket::Timed;
 
 const CONNECTIONS_MAX: usize = 64;
 /// A key in a query may be long, and each of its bytes may take six.
@@ -49,16 +50,10 @@ pub fn serve(listener: &TcpListener, token: String, api: Api) -> ! {
     }
 }
 
-fn exchange(mut stream: TcpStream, token: &str, api: &Api) -> io::Result<()> {
-    let time_left = |until: Instant| {
-        until
-            .checked_duration_since(Instant::now())
-            .filter(|it| !it.is_zero())
-            .ok_or(io::ErrorKind::TimedOut)
-    };
-    let (mut head, mut len, until) = (vec![0; HEAD_BYTES_MAX], 0, Instant::now() + TIMEOUT);
+fn exchange(socket: TcpStream, token: &str, api: &Api) -> io::Result<()> {
+    let mut stream = Timed { socket, deadline: Instant::now() + TIMEOUT };
+    let (mut head, mut len) = (vec![0; HEAD_BYTES_MAX], 0);
     let (status, content_type, body) = loop {
-        stream.set_read_timeout(Some(time_left(until)?))?;
         match stream.read(&mut head[len..])? {
             0 => return Ok(()),
             more => len += more,
@@ -73,12 +68,8 @@ fn exchange(mut stream: TcpStream, token: &str, api: &Api) -> io::Result<()> {
     };
     let start =
         format!("HTTP/1.1 {status}\r\nContent-Type: {content_type}; charset=utf-8\r\n{HEADERS}");
-    let (response, until) =
-        (format!("{start}Content-Length: {}\r\n\r\n{body}", body.len()), Instant::now() + TIMEOUT);
-    response.as_bytes().chunks(64 << 10).try_for_each(|chunk| {
-        stream.set_write_timeout(Some(time_left(until)?))?;
-        stream.write_all(chunk)
-    })
+    stream.deadline = Instant::now() + TIMEOUT;
+    stream.write_all(format!("{start}Content-Length: {}\r\n\r\n{body}", body.len()).as_bytes())
 }
 
 fn refusal(status: &'static str, text: &str) -> Response {
