@@ -49,6 +49,13 @@ pub struct Space {
     pub log_free: Option<u64>,
 }
 
+/// Whether a store that is set aside gets a copy of the log up to `ends`. The store and the log need room to grow, so the
+/// copy may take only a small part of the `free` bytes.
+pub fn has_room_for_log_copy(free: u64, ends: &[wal::Position], segment_bytes: u64) -> bool {
+    let bytes: u64 = ends.iter().map(|end| end.offset).sum();
+    ends.is_empty() || free >= 10 * bytes + 2 * segment_bytes
+}
+
 /// A member's data directory and backup. Each change is durable when its call returns. A crash may come between any two
 /// calls, and an interrupted call can be repeated.
 pub trait Volume {
@@ -167,6 +174,15 @@ pub(super) fn read_checked(volume: &dyn Volume, file: File) -> Result<Option<Vec
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn copy_of_the_log_leaves_room_for_the_store_and_for_two_segments() {
+        let ends = [(1, 50), (2, 20)]
+            .map(|(segment, offset)| wal::Position { segment: wal::SegmentId(segment), offset });
+        assert!(has_room_for_log_copy(800, &ends, 50));
+        assert!(!has_room_for_log_copy(799, &ends, 50));
+        assert!(has_room_for_log_copy(0, &[], 50));
+    }
 
     #[test]
     fn no_flipped_bit_makes_a_whole_log_look_short() {

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 
 use super::data_dir::{Paths, RETIRED_FORMAT, remove_tree};
 use super::{files, segments};
-use crate::member::volume::{Contents, File, Space};
+use crate::member::volume::{Contents, File, Space, has_room_for_log_copy};
 
 /// Every name of data that was set aside begins like this.
 const ASIDE: &str = "aside";
@@ -220,9 +220,8 @@ pub fn keep_store(store: &Path, wal: &Path, ends: &[wal::Position]) -> io::Resul
     std::fs::hard_link(store, root.join("store"))?;
     let log = root.join("wal");
     [&log, &root, &path.join("member")].into_iter().try_for_each(|dir| files::sync_dir(dir))?;
-    // The store and the log need room to grow, so the copy may take only a small part of the free space.
-    let needed = 10 * ends.iter().map(|end| end.offset).sum::<u64>() + 2 * segments::usual_bytes();
-    let copied = match ends.is_empty() || free_bytes(&log).is_none_or(|free| free >= needed) {
+    let free = free_bytes(&log).unwrap_or(u64::MAX);
+    let copied = match has_room_for_log_copy(free, ends, segments::usual_bytes()) {
         true => segments::copy(wal, &log, ends),
         false => Err(io::ErrorKind::StorageFull.into()),
     };
