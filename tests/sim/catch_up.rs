@@ -55,7 +55,7 @@ impl World {
                 full = disk.complete(*op) == Done::NoSpace;
             }
             SnapshotOp::Install => {
-                member.keep_old_store();
+                member.keep_old_store(self.params.segment_bytes);
                 let mut new = member.incoming.take().expect("created before");
                 new.has_had_damage = member.store_disk.has_had_damage;
                 member.process.as_mut().expect("it runs").had_damaged_file |=

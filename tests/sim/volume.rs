@@ -7,7 +7,7 @@ use ringd::archive::Catalog;
 use ringd::internals;
 use ringd::internals::bootstrap::InitialMembership;
 use ringd::internals::failure::Failure;
-use ringd::internals::volume::{Contents, Data, File, Space, Volume};
+use ringd::internals::volume::{Contents, Data, File, Space, Volume, has_room_for_log_copy};
 use ringd::membership::Cluster;
 use ringd::store::{self, Store};
 
@@ -62,9 +62,11 @@ impl Member {
     }
 
     /// Sets the store aside with a part of the log, if the member wants that before it installs a new one.
-    pub fn keep_old_store(&mut self) {
+    pub fn keep_old_store(&mut self, segment_bytes: u64) {
         if let Some(node) = self.node().filter(|node| internals::keeps_replaced_store(node)) {
-            let log = self.log_disk.copy(&internals::log_after_checkpoint(node));
+            let ends = internals::log_after_checkpoint(node);
+            let has_room = has_room_for_log_copy(self.free_bytes(), &ends, segment_bytes);
+            let log = self.log_disk.copy(if has_room { &ends } else { &[] });
             let image = Image { log, files: BTreeMap::new(), ..self.image(&mut Random::new(0)) };
             self.aside_stores.push(image);
         }
