@@ -406,6 +406,7 @@ impl Node {
         // After a disarm, NOSPACE may be raised again without waiting for the retry interval.
         if output.notices.contains(&Notice::AlarmsChanged) {
             self.requests.nospace_retry_ms = 0;
+            self.forget_reported_fork();
         }
         self.assert_invariants();
         Ok(())

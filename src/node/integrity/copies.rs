@@ -110,6 +110,12 @@ impl Node {
         self.integrity.copies.has_met_fork = true;
     }
 
+    /// Runs whenever the alarms change, because a person may disarm the alarm before the next heartbeat.
+    pub(in crate::node) fn forget_reported_fork(&mut self) {
+        self.integrity.copies.has_met_fork &=
+            self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+    }
+
     /// Handles a sender that is not in the member list. It may have joined after this directory was copied.
     fn admits_stranger(&mut self, from: NodeId, status: &Status) -> bool {
         let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
@@ -321,8 +327,7 @@ impl Node {
         own.forks.retain(|id, _| is_member(id));
         logged.retain(|id, _| is_member(id));
         refusing.retain(is_member);
-        self.integrity.copies.has_met_fork &=
-            self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        self.forget_reported_fork();
         if self.integrity.copies.has_met_fork || self.forked_members().next().is_some() {
             self.raise_warning_alarm(SPLIT_ALARM);
         }

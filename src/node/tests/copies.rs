@@ -1,11 +1,16 @@
 //! Tests of start tokens.
 
+use prost::Message;
+
 use super::cluster::{Net, member, newcomer};
 use super::{Cluster, Fixture, between_two_writes};
+use crate::apply::envelope::Kind;
 use crate::apply::starts::Chain;
 use crate::apply::terms::KeptTerms;
 use crate::autopilot::SPLIT_ALARM;
 use crate::membership::Change;
+use crate::proto::etcdserverpb::AlarmRequest;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::raft::NodeId;
 
 #[test]
@@ -120,6 +125,21 @@ fn report_of_a_running_member_with_other_entries_raises_the_alarm() {
         net.run(500);
         assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
     }
+}
+
+#[test]
+fn alarm_for_a_fork_that_is_gone_stays_away_after_a_quick_disarm() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let mut other = serde_json::to_value(net.node(follower).running_terms()).unwrap();
+    other["terms"][0]["term"] = 99.into();
+    net.node(leader).compare_kept_terms(Some(&serde_json::from_value(other).unwrap()));
+    let is_raised = |net: &mut Net| !net.node(leader).applier.alarms.all().is_empty();
+    net.until("the alarm", is_raised);
+    let action = AlarmAction::Deactivate as i32;
+    let disarm = AlarmRequest { action, member_id: leader, alarm: SPLIT_ALARM };
+    net.node(leader).propose(Kind::Alarm, &disarm.encode_to_vec()).unwrap();
+    net.run(10_000);
+    assert!(!is_raised(&mut net));
 }
 
 /// The retired member has committed entries of the old term, at indexes that the cluster uses for its next term.
