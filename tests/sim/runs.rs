@@ -179,6 +179,12 @@ fn paused_leader_leaves_no_rival_range_in_the_backup() {
     run(504_910);
 }
 
+/// Regression test. With this seed, two sides of a fork exchanged nothing but reports, and raised no alarm.
+#[test]
+fn fork_between_members_that_only_exchange_reports_raises_the_alarm() {
+    run(507_379);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
