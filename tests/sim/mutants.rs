@@ -2,7 +2,8 @@
 //!
 //! `cargo test --release --features mutants --test sim mutants -- --nocapture`
 //!
-//! `SIM_MUTANTS` selects mutants by name, separated by commas.
+//! `SIM_MUTANTS` selects mutants by name, separated by commas. `SIM_SEED` replays one run with the mutant, and shows its
+//! failure.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant};
 use ringd::internals::{OldRule, set_old_rules};
 use ringd::mutants::{Mutant, set};
 
-use crate::runs::{LIFE, run_quietly};
+use crate::runs::{LIFE, replay, run_quietly, setting};
 
 /// Maximum real time that the simulator gets, on one core, to detect one mutant (a deliberately enabled bug).
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -64,12 +65,20 @@ const OLD_RULES: &[&[OldRule]] = {
 
 #[test]
 fn mutants_are_detected_by_the_simulator() {
-    std::panic::set_hook(Box::new(|_| {}));
+    let seed = setting("SIM_SEED");
+    if seed.is_none() {
+        std::panic::set_hook(Box::new(|_| {}));
+    }
     let mut missed = Vec::new();
     let only = std::env::var("SIM_MUTANTS").ok();
     let mut search = |name: String, first_seed: u64, switch: &dyn Fn(bool)| {
         if only.as_ref().is_some_and(|names| names.split(',').all(|it| it != name)) {
             return;
+        }
+        if let Some(seed) = seed {
+            switch(true);
+            replay(seed);
+            return switch(false);
         }
         let (seeds, took, found) = hunt(first_seed, switch);
         let what = found.as_ref().map_or("NOT FOUND", |text| text.lines().next().unwrap_or(""));

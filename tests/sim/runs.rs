@@ -260,7 +260,10 @@ fn member_partitioned_for_an_hour_rejoins_without_disruption() {
 
 #[test]
 fn simulation_replays_one_seed_given_in_the_environment() {
-    let Some(seed) = setting("SIM_SEED") else { return };
+    setting("SIM_SEED").into_iter().for_each(replay);
+}
+
+pub fn replay(seed: u64) {
     let started = Instant::now();
     let mut report = Report::default();
     let _printing = setting::<u8>("SIM_LOG").map(|_| tracing::subscriber::set_default(Printer));
