@@ -14,6 +14,10 @@ use crate::raft::NodeId;
 /// The type of the alarm for a second cluster or a forked history.
 pub const SPLIT_ALARM: i32 = crate::autopilot::SPLIT_ALARM;
 
+pub fn repeat_commit(store: &mut crate::store::Store) {
+    store.repeat_commit();
+}
+
 /// False while the member runs from its outline.
 pub fn has_store(node: &Node) -> bool {
     node.has_store()

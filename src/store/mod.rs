@@ -121,6 +121,13 @@ impl Store {
         self.uncommitted = false;
     }
 
+    /// Repeats the last commit, so that one more checkpoint puts it into the other meta page too. A store that no log can
+    /// rebuild needs that: if its newest meta page is damaged, it opens with the checkpoint before.
+    pub(crate) fn repeat_commit(&mut self) {
+        let had_changes = std::mem::replace(&mut self.uncommitted, true);
+        self.commit_moves(had_changes);
+    }
+
     /// Commits the transaction after a defragmentation step has moved pages. `had_changes` says that the transaction
     /// already had uncommitted writes before the step. In that case this does nothing, and the moves are committed
     /// later together with those writes.

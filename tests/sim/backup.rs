@@ -67,7 +67,7 @@ impl Backup {
         let mut applier =
             Applier::open(store, cluster.clone(), member_id, options, 0).expect("a sound store");
         applier.set_origin(self.digest.0).expect("a sound store");
-        member.store_disk.checkpoint(&mut applier.store, &mut member.random);
+        member.store_disk.finish(&mut applier.store, &mut member.random);
         member.has_data = true;
     }
 }

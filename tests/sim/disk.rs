@@ -283,6 +283,13 @@ impl StoreDisk {
         }
     }
 
+    /// Makes a new store durable in both meta pages.
+    pub fn finish(&mut self, store: &mut store::Store, random: &mut Random) {
+        self.checkpoint(store, random);
+        ringd::internals::repeat_commit(store);
+        self.checkpoint(store, &mut Random::new(0));
+    }
+
     /// Creates a memory mapping of the store file that shows only its durable content, as after a crash. Returns the
     /// mapping and the file's length.
     pub fn map(&mut self) -> (Map, u64) {

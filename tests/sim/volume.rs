@@ -205,9 +205,7 @@ impl Volume for Mounted<'_> {
             member.wipe();
             let (map, len) = member.store_disk.map();
             let store = Store::open(map, len, store::Options::default()).expect("a new store");
-            member
-                .store_disk
-                .checkpoint(&mut fill(store).expect("a new store"), &mut member.random);
+            member.store_disk.finish(&mut fill(store).expect("a new store"), &mut member.random);
             member.has_data = true;
         })
     }

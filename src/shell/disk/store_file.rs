@@ -92,7 +92,7 @@ impl StoreFile {
         self.writer.checkpoint(&mut self.store)
     }
 
-    /// Writes all committed changes to the store file, and syncs it.
+    /// Writes all committed changes to the store file, and syncs it. A new file has them in both meta pages.
     pub fn finish(mut self) -> io::Result<()> {
         self.writer.finish(&mut self.store)
     }
@@ -125,8 +125,12 @@ impl StoreWriter {
 
     /// Does [`StoreFile::finish`] for the store that was opened with this file.
     pub fn finish(self, store: &mut Store) -> io::Result<()> {
-        // With `Sync::Once` a checkpoint syncs nothing, so a sync has to follow.
         self.checkpoint(store)?;
+        if self.sync == Sync::Once {
+            store.repeat_commit();
+            self.checkpoint(store)?;
+        }
+        // With `Sync::Once` a checkpoint syncs nothing, so a sync has to follow.
         self.file.sync_all()
     }
 }

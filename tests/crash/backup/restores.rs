@@ -424,3 +424,22 @@ fn time_among_writes_whose_times_are_lost_is_refused() {
     lab.refuses(&format!("backup restore URL --to-time {lost}"), "are unknown");
     assert_eq!(lab.dump(&lab.restore(&format!("--to-time {known}"), &[])), "a 2");
 }
+
+#[test]
+fn restored_store_keeps_its_data_if_one_meta_page_is_damaged() {
+    let lab = Lab::new();
+    let server = lab.server(&[]);
+    lab.wait_for(lab.put(&server, "k", "v"));
+    lab.ctl(&server, "snapshot save saved.db");
+    let sources = ["backup restore URL", "snapshot restore saved.db"];
+    for (source, page) in sources.into_iter().flat_map(|source| [(source, 0), (source, 1)]) {
+        let dir = tempfile::tempdir_in(lab.dir.path()).expect("a directory").keep();
+        lab.run(&format!("{source} --data-dir {}", dir.display()));
+        let path = dir.join("member/ringd/store");
+        let mut store = std::fs::read(&path).expect("the store");
+        store[page * ringd::store::PAGE_SIZE + 40] ^= 1;
+        std::fs::write(path, store).expect("the store is damaged");
+        let restored = Server::start_at(Kind::Ringd, &[], &dir);
+        assert_eq!(lab.dump(&restored), "k v", "{source}, page {page}");
+    }
+}
