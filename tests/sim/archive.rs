@@ -366,6 +366,23 @@ impl World {
     }
 }
 
+#[test]
+fn leader_goes_on_with_its_uploads_right_after_a_pause_of_all_members() {
+    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
+    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+    world.run_until(10_000_000);
+    for _ in 0..3 {
+        let until_us = world.now_us + 4_500_000;
+        let processes = world.members.values_mut().filter_map(|member| member.process.as_mut());
+        processes.for_each(|process| process.paused_until_us = until_us);
+        world.run_until(until_us);
+        let applied = world.nodes().map(|(_, node)| node.applier.applied_index()).max();
+        world.run_until(until_us + 1_500_000);
+        let archived = world.nodes().filter_map(|(_, node)| node.backup_status());
+        assert!(archived.map(|it| it.restorable_index).max() > applied);
+    }
+}
+
 /// The members keep few entries in memory, so each new leader needs the log that it has held back for the archive.
 #[test]
 fn backup_has_no_gap_across_crashes_of_the_leader_and_keeps_its_window() {

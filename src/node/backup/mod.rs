@@ -8,6 +8,7 @@
 //! leaves a gap, and a new snapshot follows.
 
 mod marks;
+mod pause;
 mod retry;
 mod upload;
 
@@ -19,6 +20,7 @@ use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
 use marks::Marks;
+use pause::Pause;
 use retry::Retry;
 use upload::{Snapshot, Upload};
 
@@ -28,10 +30,6 @@ const FOLLOW_INTERVAL_MIN_MS: u64 = 2_000;
 /// Entries before the end of the archive that the log keeps. A new leader reads the last one to compare it, and
 /// recovery turns the oldest entry into the start of the log.
 const KEPT_BEFORE_END: u64 = 2;
-/// After a pause this long, a member waits some election timeouts, so that it learns of a new leader first. A restore
-/// could not tell its late upload from that of a copy.
-const PAUSE_MS: u64 = 4_000;
-const ELECTIONS_AFTER_PAUSE: u64 = 3;
 
 /// The state of the continuous backup, for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -89,23 +87,11 @@ pub(super) struct Backup {
     /// Whether a small write must succeed before anything expensive is tried.
     needs_probe: bool,
     is_stopping: bool,
-    /// When the driver last asked for a job, and until when it gets none because of a pause.
-    polled_ms: Option<u64>,
-    waits_until_ms: u64,
+    pause: Pause,
     status: BackupStatus,
 }
 
 impl Backup {
-    fn waits_after_pause(&mut self, node: &Node) -> bool {
-        let pause_ms = PAUSE_MS.max(node.options.election_ms);
-        let was_paused =
-            self.polled_ms.replace(node.now_ms).is_some_and(|ms| ms + pause_ms < node.now_ms);
-        if was_paused && !node.raft.configuration().is_sole_voter(node.raft.id()) {
-            self.waits_until_ms = node.now_ms + ELECTIONS_AFTER_PAUSE * node.options.election_ms;
-        }
-        node.now_ms < self.waits_until_ms && !self.is_stopping
-    }
-
     fn lane(&mut self, lane: Lane) -> &mut Retry {
         match lane {
             Lane::Entries => &mut self.entries,
@@ -297,8 +283,7 @@ impl Node {
             maintenance: Retry::of_maintenance(),
             needs_probe: true,
             is_stopping: false,
-            polled_ms: None,
-            waits_until_ms: 0,
+            pause: Pause::default(),
             status: BackupStatus::default(),
         });
         if let Some(index) = self.raft.last_applied_request() {
@@ -373,7 +358,7 @@ impl Node {
 
     pub(super) fn poll_archive(&mut self) -> Option<Job> {
         self.with_backup(|backup, node| {
-            if backup.waits_after_pause(node) {
+            if backup.pause.holds_uploads(node) && !backup.is_stopping {
                 return None;
             }
             [Lane::Entries, Lane::Upkeep].into_iter().find_map(|lane| {
@@ -383,6 +368,11 @@ impl Node {
                 Some(Job { task, settings: backup.settings.clone() })
             })
         })?
+    }
+
+    /// Returns false if the backup has not requested this read.
+    pub(super) fn backup_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
+        self.backup.as_mut().is_some_and(|backup| backup.pause.read_done(read, is_confirmed))
     }
 
     pub(super) fn handle_archive(&mut self, outcome: Outcome) {

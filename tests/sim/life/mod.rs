@@ -226,7 +226,7 @@ impl World {
         }
     }
 
-    fn nodes(&self) -> impl Iterator<Item = (u64, &Node)> {
+    pub fn nodes(&self) -> impl Iterator<Item = (u64, &Node)> {
         self.members.values().filter_map(|member| Some((member.id, member.node()?)))
     }
 
