@@ -84,8 +84,9 @@ pub(crate) fn message(text: &str) -> String {
 }
 
 fn find_pem(text: &str) -> Option<Range<usize>> {
-    let start = text.find("-----BEGIN")?;
-    let last_line = text[start..].find("-----END").map_or(start, |at| start + at);
+    let upper = text.to_ascii_uppercase();
+    let start = upper.find("-----BEGIN")?;
+    let last_line = upper[start..].find("-----END").map_or(start, |at| start + at);
     Some(start..end_of_value(text, last_line))
 }
 
@@ -375,6 +376,7 @@ mod tests {
                 r#"value "-----BEGIN K-----\nab" is bad"#,
                 r#"value "[hidden: the content of a PEM file]" is bad"#,
             ),
+            ("-----begin k----- ab -----end k-----", "[hidden: the content of a PEM file]"),
             ("# a\nAGE-SECRET-KEY-1AB!CD: gone", "# a\n[hidden: a secret key]: gone"),
             ("a=http://a:1,b=http://me:p/w@d@b:1 x", "a=http://a:1,b=http://[hidden]@b:1 x"),
             ("endpoint \"me:pw@b:1\"", "endpoint \"[hidden]@b:1\""),
