@@ -170,7 +170,7 @@ const EDGES: Edges = &[
         ],
     ),
     // Re-exports for the tests.
-    ("internals", &["member", "node", "autopilot", "raft", "mutants", "wal"]),
+    ("internals", &["member", "node", "autopilot", "raft", "store", "mutants", "wal"]),
     ("main", &["shell", "config", "version"]),
 ];
 
