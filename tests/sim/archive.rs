@@ -370,6 +370,7 @@ impl World {
 fn leader_goes_on_with_its_uploads_right_after_a_pause_of_all_members() {
     let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
     let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+    world.is_healed = true;
     world.run_until(10_000_000);
     for _ in 0..3 {
         let until_us = world.now_us + 4_500_000;
