@@ -8,10 +8,13 @@ use super::serving::Serving;
 use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
+use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::starts::Chain;
 use crate::apply::terms::Committed;
 use crate::apply::{self, Applier};
 use crate::node::{self, ClockId, Metadata, Node, Recovered};
+
+pub(crate) const LOST_CHECKPOINT: &str = "its newest meta page is damaged, and the checkpoint before has only a part of the data or none";
 
 /// The clocks and the randomness of one start.
 #[derive(Clone, Copy, Debug)]
@@ -115,6 +118,13 @@ pub(super) fn committed_in_outline(settings: &Settings, volume: &dyn Volume) -> 
     Some(applier.committed())
 }
 
+fn outlines(settings: &Settings, volume: &dyn Volume) -> impl Iterator<Item = Applier> {
+    [File::Outline, File::NextOutline].into_iter().filter_map(move |file| {
+        let outline = read_checked(volume, file).ok()??;
+        node::open_outline(&outline, applier_options(settings, false), 0).ok()
+    })
+}
+
 /// Returns `None` if no outline fits the log. That is no further damage.
 fn recover_on_outline(
     settings: &Settings,
@@ -142,6 +152,10 @@ fn open_store(
 ) -> Result<Applier, Failure> {
     let (mut store, (name, _)) = (data.open_store()?, data.names());
     let in_store = |error| Failure::at(&name, &error);
+    let incomplete = || Failure { kind: Kind::Store, line: format!("{name}: {LOST_CHECKPOINT}") };
+    if store.is_half_filled() {
+        return Err(incomplete());
+    }
     let known = apply::identity(&store).map_err(in_store)?;
     let is_new = known.is_none();
     let InitialMembership { cluster, member_id, joins } = match known {
@@ -149,6 +163,14 @@ fn open_store(
         Some((cluster, member_id)) => InitialMembership { cluster, member_id, joins: false },
         None => first_membership(settings, volume, data)?,
     };
+    // A log that begins with the founding rebuilds the store only if the cluster began empty.
+    let origin = || outlines(settings, volume).find_map(|it| Some(it.history()?.origin));
+    if is_new
+        && !joins
+        && origin().map_or(store.may_have_lost_checkpoint(), |it| it != EMPTY_ORIGIN)
+    {
+        return Err(incomplete());
+    }
     // Two processes with one ID would break Raft, and a self-managed cluster follows either to its address.
     let (stored, own) = (cluster.member(member_id).map_or("", |it| &it.name), &settings.node.name);
     if settings.is_self_managed() && !["", own].contains(&stored) {

@@ -66,7 +66,9 @@ pub trait Volume {
     /// Whether the store belongs to a member that was created to join a cluster, and has never received the state.
     fn has_stateless_store(&self) -> bool {
         self.store().is_some_and(|store| {
-            store.committed_mark() == 0 && apply::identity(&store).is_ok_and(|it| it.is_some())
+            store.committed_mark() == 0
+                && !store.is_half_filled()
+                && apply::identity(&store).is_ok_and(|it| it.is_some())
         })
     }
     /// Returns `None` if the file does not exist.

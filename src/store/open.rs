@@ -118,6 +118,24 @@ impl Store {
         })
     }
 
+    /// Whether the file may have had a later checkpoint, whose meta page is torn or damaged.
+    pub(crate) fn may_have_lost_checkpoint(&self) -> bool {
+        let opened = self.checkpoints.durable_no();
+        let other = 1 - (opened % 2) as u32;
+        match self.pages.raw(PageId(other)).map(|page| Meta::decode(page, other)) {
+            Ok(Ok(_)) => false,
+            Ok(Err(Unusable::Empty)) => opened > 0,
+            Ok(Err(_)) | Err(_) => true,
+        }
+    }
+
+    /// Whether the store has opened with a checkpoint from the middle of a restore or a transfer. Those have the mark 0.
+    pub(crate) fn is_half_filled(&self) -> bool {
+        self.durable_mark() == 0
+            && self.checkpoints.durable_no() > 0
+            && self.may_have_lost_checkpoint()
+    }
+
     /// Verifies that the meta page of the last durable checkpoint is still intact in the file.
     pub(super) fn verify_newest_meta(&self) -> Result<(), Corruption> {
         // Only this slot: a running checkpoint may be overwriting the other one.

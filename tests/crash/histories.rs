@@ -6,11 +6,12 @@ use std::process::Command;
 use ringd::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
-use crate::block_on;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::quorum::put_until_accepted;
 use crate::server::Kind;
+use crate::upgrade::binary_or_skip;
+use crate::{block_on, eventually};
 
 const FAST: &[&str] = &["--heartbeat-interval=50", "--election-timeout=500"];
 const REFUSAL: &str = "refusing a member that belongs to another history";
@@ -148,4 +149,56 @@ fn restored_members_form_a_separate_cluster_without_unrestored_members() {
             assert_eq!(status.errors, [""; 0]);
         }
     }
+}
+
+/// Flips a bit in the meta page of a store's first checkpoint.
+fn rot_first_checkpoint(data_dir: &Path) {
+    let path = data_dir.join("member/ringd/store");
+    let mut store = std::fs::read(&path).expect("the store");
+    store[ringd::store::PAGE_SIZE + 40] ^= 1;
+    std::fs::write(path, store).expect("the store is damaged");
+}
+
+#[test]
+fn received_store_that_opens_as_empty_is_replaced_again() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let (mut cluster, backup) = cluster_with_backup(&dir);
+    (0..3).for_each(|at| wipe(&mut cluster, at));
+    (0..3).for_each(|at| restore(&mut cluster, at, &backup));
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    let files = cluster.data_dir(2).join("member/ringd");
+    let has_files = || ["outline", "peers"].iter().all(|name| files.join(name).exists());
+    eventually("an outline", || has_files().then_some(()));
+    cluster.kill(2);
+    std::fs::remove_file(files.join("store")).expect("the store is deleted");
+    cluster.launch(2);
+    cluster.wait_for_line(2, "StoreReplaced");
+    cluster.kill(2);
+    rot_first_checkpoint(&cluster.data_dir(2));
+    cluster.launch(2);
+    write(&cluster, 0, 1);
+    eventually("equal revisions", || {
+        (revision(&cluster, 2) == revision(&cluster, 0)).then_some(())
+    });
+    block_on(cluster.expect_equal_hashes());
+}
+
+#[test]
+fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() {
+    let Some(release) = binary_or_skip("restored store", "b46aeed") else { return };
+    let dir = TempDir::new().expect("a temporary directory");
+    let mut cluster = Cluster::start_direct(1, FAST);
+    let (backup, data_dir) = (dir.path().join("backup.db"), cluster.data_dir(0));
+    write(&cluster, 0, 1);
+    let endpoints = format!("--endpoints={}", cluster.members[0].client);
+    ringd(&["ctl", &endpoints, "snapshot", "save", &backup.to_string_lossy()]);
+    wipe(&mut cluster, 0);
+    let mut restore = Command::new(release);
+    restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(&data_dir);
+    assert!(restore.output().expect("a process").status.success());
+    rot_first_checkpoint(&data_dir);
+    let mut check = Command::new(Kind::Ringd.binary().expect("the server binary"));
+    assert!(!check.arg("check").arg(&data_dir).output().expect("a process").status.success());
+    cluster.launch(0);
+    cluster.wait_for_line(0, "its newest meta page is damaged");
 }

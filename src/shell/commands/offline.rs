@@ -10,6 +10,7 @@ use wal::{SegmentId, SegmentSource};
 
 use crate::apply::{self, Applier};
 use crate::config::{Command, Config};
+use crate::member::open::LOST_CHECKPOINT;
 use crate::member::settings;
 use crate::member::volume::KnownPeers;
 use crate::node::io::{Done, Io, Now, Queue, Work};
@@ -31,6 +32,9 @@ impl PartialMember {
     pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<PartialMember>, String> {
         let in_store =
             |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.store_path().display());
+        if store.durable_mark() == 0 && store.may_have_lost_checkpoint() {
+            return Err(in_store(&LOST_CHECKPOINT));
+        }
         let identity = apply::identity(&store).map_err(|error| in_store(&error))?;
         let Some((cluster, member_id)) = identity else { return Ok(None) };
         let config = match Config::parse(Vec::<OsString>::new(), [("", ""); 0]) {
