@@ -6,6 +6,7 @@ use std::process::Command;
 use ringd::proto::etcdserverpb as pb;
 use tempfile::TempDir;
 
+use crate::autopilot::repair::wait_for_stored_start;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::quorum::put_until_accepted;
@@ -201,4 +202,29 @@ fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() 
     assert!(!check.arg("check").arg(&data_dir).output().expect("a process").status.success());
     cluster.launch(0);
     cluster.wait_for_line(0, "its newest meta page is damaged");
+}
+
+#[test]
+fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let (mut cluster, backup) = cluster_with_backup(&dir);
+    (0..3).for_each(|at| wipe(&mut cluster, at));
+    (0..3).for_each(|at| restore(&mut cluster, at, &backup));
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    let log = cluster.data_dir(2).join("member/ringd/wal");
+    wait_for_stored_start(&mut cluster, &log);
+    (0..2).for_each(|at| cluster.kill(at));
+    let (mounted, unmounted) = (cluster.data_dir(1), dir.path().join("unmounted"));
+    std::fs::rename(&mounted, &unmounted).expect("the volume is gone");
+    wipe(&mut cluster, 2);
+    (1..3).for_each(|at| cluster.launch(at));
+    cluster.wait_ready(2);
+    write(&cluster, 2, 1);
+    wipe(&mut cluster, 1);
+    std::fs::rename(unmounted, mounted).expect("the volume is back");
+    (0..2).for_each(|at| cluster.launch(at));
+    cluster.wait_ready(0);
+    eventually("the alarm", || {
+        block_on(cluster.wait_status(0)).errors.into_iter().find(|it| it.ends_with("alarm:4"))
+    });
 }

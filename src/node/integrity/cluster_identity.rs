@@ -205,11 +205,14 @@ impl Node {
         let own = self.history();
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
-            // A cluster that began empty may have taken the place of the other by accident. A restore is deliberate.
-            if matches!(
-                (own, claim.history),
-                (History::Bound { origin: EMPTY_ORIGIN, .. }, History::Bound { .. })
-            ) {
+            // A cluster that began empty may have taken the place of the other by accident. A restore is deliberate, so a
+            // restored cluster minds such a member only if that has run in the restored cluster before.
+            let has_run_here = self.applier.cluster.member(from.0).is_some()
+                && self.applier.starts().of(from.0).is_some();
+            if let (History::Bound { origin: own, .. }, History::Bound { origin: theirs, .. }) =
+                (own, claim.history)
+                && (own == EMPTY_ORIGIN || (theirs == EMPTY_ORIGIN && has_run_here))
+            {
                 self.note_fork();
             }
             return false;

@@ -4,7 +4,7 @@
 mod founding;
 mod members;
 mod random_faults;
-mod repair;
+pub mod repair;
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

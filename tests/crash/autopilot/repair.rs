@@ -437,7 +437,7 @@ fn removed_member_with_the_only_copy_of_a_write_raises_the_alarm() {
 }
 
 /// Waits until the store of the first member has the latest start of the member whose log is in `log`.
-fn wait_for_stored_start(cluster: &mut Cluster, log: &Path) {
+pub fn wait_for_stored_start(cluster: &mut Cluster, log: &Path) {
     let starts = std::fs::read(log.join("starts")).expect("the starts are beside the log");
     let starts: Value = serde_json::from_slice(&starts[..starts.len() - 4]).expect("JSON");
     let token = starts["tokens"].as_array().and_then(|it| it.last()).expect("a token").to_string();
