@@ -85,7 +85,13 @@ pub(crate) fn message(text: &str) -> String {
 
 fn find_pem(text: &str) -> Option<Range<usize>> {
     let upper = text.to_ascii_uppercase();
-    let start = upper.find("-----BEGIN")?;
+    // Without a first line and without capitals, only the last line shows that the text before it is a key.
+    let before_last_line = || {
+        let is_part = |it: &u8| it.is_ascii_alphanumeric() || b"+/=\\ \r\n".contains(it);
+        let body = &text.as_bytes()[..text.find("-----end ")?];
+        Some(body.len() - body.iter().rev().take_while(|it| is_part(it)).count())
+    };
+    let start = upper.find("-----BEGIN").or_else(before_last_line)?;
     let last_line = upper[start..].find("-----END").map_or(start, |at| start + at);
     Some(start..end_of_value(text, last_line))
 }
@@ -377,6 +383,7 @@ mod tests {
                 r#"value "[hidden: the content of a PEM file]" is bad"#,
             ),
             ("-----begin k----- ab -----end k-----", "[hidden: the content of a PEM file]"),
+            ("'ab+c -----end k-----'", "'[hidden: the content of a PEM file]'"),
             ("# a\nAGE-SECRET-KEY-1AB!CD: gone", "# a\n[hidden: a secret key]: gone"),
             ("a=http://a:1,b=http://me:p/w@d@b:1 x", "a=http://a:1,b=http://[hidden]@b:1 x"),
             ("endpoint \"me:pw@b:1\"", "endpoint \"[hidden]@b:1\""),
