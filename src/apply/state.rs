@@ -39,7 +39,7 @@ use prost::Message;
 use crate::membership::{Cluster, Member};
 use crate::mvcc::MvccError;
 use crate::proto::{authpb, leasepb};
-use crate::store::{Corruption, Store, Tree, View};
+use crate::store::{Corruption, Store, TREES, Tree, View};
 
 pub const META: Tree = Tree(2);
 pub const LEASE: Tree = Tree(3);
@@ -90,6 +90,24 @@ pub fn identity(store: &Store) -> Result<Option<(Cluster, u64)>, MvccError> {
     let (id, own) = words(record).ok_or_else(|| MvccError::damaged("the cluster's id"))?;
     let view = store.view();
     Ok(Some((Cluster::restore(id, members(view)?).with_removed(removed(view)?), own)))
+}
+
+/// Whether the store has opened with a checkpoint from the middle of a restore or a transfer. Those have the mark 0. So
+/// does the store of a member that waits for the state, but it has nothing besides its identity.
+pub(crate) fn is_half_filled(store: &Store) -> Result<bool, MvccError> {
+    if store.committed_mark() > 0 {
+        return Ok(false);
+    }
+    let mut has_state = applied(store)?.0 > 0;
+    for tree in (0..TREES as u8).map(Tree).filter(|tree| *tree != META) {
+        has_state |= store.view().cursor(tree).first()?;
+    }
+    Ok(has_state)
+}
+
+/// Whether an offline command must take the store for incomplete. Only a start can show that the log rebuilds it.
+pub(crate) fn may_be_incomplete(store: &Store) -> Result<bool, MvccError> {
+    Ok(is_half_filled(store)? || (store.may_have_lost_checkpoint() && identity(store)?.is_none()))
 }
 
 /// Reads the cluster's members from a view of the store.

@@ -8,7 +8,7 @@ use super::serving::Serving;
 use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
-use crate::apply::history::EMPTY_ORIGIN;
+use crate::apply::history::{EMPTY_ORIGIN, Mark};
 use crate::apply::starts::Chain;
 use crate::apply::terms::Committed;
 use crate::apply::{self, Applier};
@@ -48,7 +48,10 @@ impl Life {
                 (node, wait_ms)
             }
             _ => {
-                recover(settings, open_store(settings, volume, data, moment.now_ms)?, data, moment)?
+                let (applier, basis) = open_store(settings, volume, data, moment.now_ms)?;
+                let (node, wait_ms) = recover(settings, applier, data, moment)?;
+                expect_empty_origin(&node, basis, data)?;
+                (node, wait_ms)
             }
         };
         if !settings.force_new_cluster {
@@ -144,17 +147,38 @@ fn recover_on_outline(
     Ok(None)
 }
 
+/// What a member's state is built on.
+#[derive(Clone, Copy)]
+enum Basis {
+    /// A checkpoint, the snapshot that a joining member waits for, or an empty store that the outline confirms.
+    Certain,
+    /// An empty store, which the log rebuilds only if the cluster began empty.
+    Empty { may_have_lost_checkpoint: bool },
+}
+
+fn incomplete(data: &dyn Data) -> Failure {
+    Failure { kind: Kind::Store, line: format!("{}: {LOST_CHECKPOINT}", data.names().0) }
+}
+
+fn expect_empty_origin(node: &Node, basis: Basis, data: &dyn Data) -> Result<(), Failure> {
+    let Basis::Empty { may_have_lost_checkpoint } = basis else { return Ok(()) };
+    let mark = node.raft().unapplied().find_map(|entry| Mark::of(&entry.data));
+    match mark.map_or(may_have_lost_checkpoint, |mark| mark.origin != EMPTY_ORIGIN) {
+        true => Err(incomplete(data)),
+        false => Ok(()),
+    }
+}
+
 fn open_store(
     settings: &Settings,
     volume: &dyn Volume,
     data: &mut dyn Data,
     now_ms: u64,
-) -> Result<Applier, Failure> {
+) -> Result<(Applier, Basis), Failure> {
     let (mut store, (name, _)) = (data.open_store()?, data.names());
     let in_store = |error| Failure::at(&name, &error);
-    let incomplete = || Failure { kind: Kind::Store, line: format!("{name}: {LOST_CHECKPOINT}") };
-    if store.is_half_filled() {
-        return Err(incomplete());
+    if apply::is_half_filled(&store).map_err(in_store)? {
+        return Err(incomplete(data));
     }
     let known = apply::identity(&store).map_err(in_store)?;
     let is_new = known.is_none();
@@ -163,14 +187,12 @@ fn open_store(
         Some((cluster, member_id)) => InitialMembership { cluster, member_id, joins: false },
         None => first_membership(settings, volume, data)?,
     };
-    // A log that begins with the founding rebuilds the store only if the cluster began empty.
     let origin = || outlines(settings, volume).find_map(|it| Some(it.history()?.origin));
-    if is_new
-        && !joins
-        && origin().map_or(store.may_have_lost_checkpoint(), |it| it != EMPTY_ORIGIN)
-    {
-        return Err(incomplete());
-    }
+    let basis = match (is_new && !joins).then(origin) {
+        None | Some(Some(EMPTY_ORIGIN)) => Basis::Certain,
+        Some(Some(_)) => return Err(incomplete(data)),
+        Some(None) => Basis::Empty { may_have_lost_checkpoint: store.may_have_lost_checkpoint() },
+    };
     // Two processes with one ID would break Raft, and a self-managed cluster follows either to its address.
     let (stored, own) = (cluster.member(member_id).map_or("", |it| &it.name), &settings.node.name);
     if settings.is_self_managed() && !["", own].contains(&stored) {
@@ -186,7 +208,7 @@ fn open_store(
         let applier = Applier::open(store, cluster.clone(), member_id, founding, now_ms);
         store = applier.map_err(in_store)?.store;
     }
-    Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)
+    Ok((Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)?, basis))
 }
 
 /// The membership for a store that has none. A store whose newest meta page is damaged may open as it was before its first

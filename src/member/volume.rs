@@ -67,7 +67,7 @@ pub trait Volume {
     fn has_stateless_store(&self) -> bool {
         self.store().is_some_and(|store| {
             store.committed_mark() == 0
-                && !store.is_half_filled()
+                && apply::is_half_filled(&store).is_ok_and(|it| !it)
                 && apply::identity(&store).is_ok_and(|it| it.is_some())
         })
     }

@@ -129,13 +129,6 @@ impl Store {
         }
     }
 
-    /// Whether the store has opened with a checkpoint from the middle of a restore or a transfer. Those have the mark 0.
-    pub(crate) fn is_half_filled(&self) -> bool {
-        self.durable_mark() == 0
-            && self.checkpoints.durable_no() > 0
-            && self.may_have_lost_checkpoint()
-    }
-
     /// Verifies that the meta page of the last durable checkpoint is still intact in the file.
     pub(super) fn verify_newest_meta(&self) -> Result<(), Corruption> {
         // Only this slot: a running checkpoint may be overwriting the other one.

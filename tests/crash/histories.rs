@@ -198,8 +198,11 @@ fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() 
     restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(&data_dir);
     assert!(restore.output().expect("a process").status.success());
     rot_first_checkpoint(&data_dir);
-    let mut check = Command::new(Kind::Ringd.binary().expect("the server binary"));
-    assert!(!check.arg("check").arg(&data_dir).output().expect("a process").status.success());
+    for args in [&["utl", "defrag", "--data-dir"][..], &["check"]] {
+        let mut command = Command::new(Kind::Ringd.binary().expect("the server binary"));
+        let output = command.args(args).arg(&data_dir).output().expect("a process");
+        assert_eq!(output.status.code(), Some(1), "{args:?}");
+    }
     cluster.launch(0);
     cluster.wait_for_line(0, "its newest meta page is damaged");
 }

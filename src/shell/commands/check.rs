@@ -18,6 +18,8 @@ use std::process::ExitCode;
 use indicatif::ProgressBar;
 use wal::SegmentSource;
 
+use crate::apply;
+use crate::member::open::LOST_CHECKPOINT;
 use crate::mvcc::{HashKv, Mvcc, MvccError};
 use crate::node;
 use crate::shell::commands::offline::{Log, PartialMember};
@@ -126,6 +128,13 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     log.bar = bar.clone();
 
     let store = check_store(&store_path, &store_file, store_bytes, &bar, &mut report);
+    let store = store.filter(|store| {
+        let is_incomplete = apply::may_be_incomplete(store).unwrap_or(false);
+        if is_incomplete {
+            report.finding(Finding::at(&store_path, None, LOST_CHECKPOINT.to_owned()));
+        }
+        !is_incomplete
+    });
     let start = store.map(|store| PartialMember::new(&data_dir, store)).transpose()?.flatten();
     let mut recovered = match &start {
         Some(start) => start.recovered(),

@@ -32,7 +32,7 @@ impl PartialMember {
     pub fn new(data_dir: &DataDir, store: Store) -> Result<Option<PartialMember>, String> {
         let in_store =
             |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.store_path().display());
-        if store.durable_mark() == 0 && store.may_have_lost_checkpoint() {
+        if apply::may_be_incomplete(&store).map_err(|error| in_store(&error))? {
             return Err(in_store(&LOST_CHECKPOINT));
         }
         let identity = apply::identity(&store).map_err(|error| in_store(&error))?;

@@ -4,6 +4,7 @@
 use super::Failure;
 use crate::apply;
 use crate::ctl::print::size;
+use crate::member::open::LOST_CHECKPOINT;
 use crate::shell::disk::data_dir::{DataDir, DataDirError};
 use crate::shell::disk::store_file::{self, StoreFile, Sync};
 use crate::store::{DefragState, PackPosition};
@@ -29,6 +30,10 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     let path = dir.store_path();
     // Sync at every step, because this changes the member's only copy in place.
     let mut file = StoreFile::open(&path, dir.was_unclean(), Sync::Always)?;
+    // A new checkpoint would overwrite the damaged meta page, and make the rest look sound.
+    if apply::may_be_incomplete(&file.store).map_err(|it| format!("{}: {it}", path.display()))? {
+        return Err(format!("{}: {LOST_CHECKPOINT}", path.display()));
+    }
     let before = file.store.file_len();
     shrink(&mut file).map_err(|Failure { line, .. }| format!("{}: {line}", path.display()))?;
     let after = file.store.file_len();
