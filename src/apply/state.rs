@@ -321,3 +321,26 @@ pub fn leases(store: &Store, visit: &mut dyn FnMut(leasepb::Lease)) -> Result<()
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{MemoryDisk, Options};
+
+    #[test]
+    fn store_with_the_mark_0_is_half_filled_unless_it_only_waits_for_the_state() {
+        let cases =
+            [(0, false, 0, false), (0, true, 0, true), (7, false, 0, true), (7, true, 7, false)];
+        for (index, has_lease, mark, expected) in cases {
+            let disk = MemoryDisk::new(16 << 20, &Options::default());
+            let mut store = disk.open().unwrap();
+            set_identity(&mut store, &Cluster::restore(1, []), 1).unwrap();
+            set_applied(&mut store, index, 0).unwrap();
+            if has_lease {
+                store.put(LEASE, b"id", b"ttl", false).unwrap();
+            }
+            store.commit(mark);
+            assert_eq!(is_half_filled(&store).unwrap(), expected, "{index}, {has_lease}, {mark}");
+        }
+    }
+}
