@@ -152,6 +152,14 @@ fn restored_members_form_a_separate_cluster_without_unrestored_members() {
     }
 }
 
+fn restored_cluster(dir: &TempDir) -> Cluster {
+    let (mut cluster, backup) = cluster_with_backup(dir);
+    (0..3).for_each(|at| wipe(&mut cluster, at));
+    (0..3).for_each(|at| restore(&mut cluster, at, &backup));
+    (0..3).for_each(|at| cluster.wait_ready(at));
+    cluster
+}
+
 /// Flips a bit in the meta page of a store's first checkpoint.
 fn rot_first_checkpoint(data_dir: &Path) {
     let path = data_dir.join("member/ringd/store");
@@ -163,10 +171,7 @@ fn rot_first_checkpoint(data_dir: &Path) {
 #[test]
 fn received_store_that_opens_as_empty_is_replaced_again() {
     let dir = TempDir::new().expect("a temporary directory");
-    let (mut cluster, backup) = cluster_with_backup(&dir);
-    (0..3).for_each(|at| wipe(&mut cluster, at));
-    (0..3).for_each(|at| restore(&mut cluster, at, &backup));
-    (0..3).for_each(|at| cluster.wait_ready(at));
+    let mut cluster = restored_cluster(&dir);
     let files = cluster.data_dir(2).join("member/ringd");
     let has_files = || ["outline", "peers"].iter().all(|name| files.join(name).exists());
     eventually("an outline", || has_files().then_some(()));
@@ -210,10 +215,7 @@ fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() 
 #[test]
 fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding() {
     let dir = TempDir::new().expect("a temporary directory");
-    let (mut cluster, backup) = cluster_with_backup(&dir);
-    (0..3).for_each(|at| wipe(&mut cluster, at));
-    (0..3).for_each(|at| restore(&mut cluster, at, &backup));
-    (0..3).for_each(|at| cluster.wait_ready(at));
+    let mut cluster = restored_cluster(&dir);
     let log = cluster.data_dir(2).join("member/ringd/wal");
     wait_for_stored_start(&mut cluster, &log);
     (0..2).for_each(|at| cluster.kill(at));
