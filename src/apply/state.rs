@@ -105,7 +105,7 @@ pub(crate) fn is_half_filled(store: &Store) -> Result<bool, MvccError> {
     Ok(has_state)
 }
 
-/// Whether an offline command must take the store for incomplete. Only a start can show that the log rebuilds it.
+/// Whether the store may lack data. Offline commands refuse such a store, because only the server checks it against the log.
 pub(crate) fn may_be_incomplete(store: &Store) -> Result<bool, MvccError> {
     Ok(is_half_filled(store)? || (store.may_have_lost_checkpoint() && identity(store)?.is_none()))
 }

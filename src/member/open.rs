@@ -147,12 +147,12 @@ fn recover_on_outline(
     Ok(None)
 }
 
-/// What a member's state is built on.
+/// Says whether the log must still be checked before the member may use its store.
 #[derive(Clone, Copy)]
 enum Basis {
-    /// A checkpoint, the snapshot that a joining member waits for, or an empty store that the outline confirms.
+    /// No check is needed: the store has an identity, the member is joining, or the outline shows that the cluster began empty.
     Certain,
-    /// An empty store, which the log rebuilds only if the cluster began empty.
+    /// The store is empty. Replaying the log gives the right state only if the cluster began empty too.
     Empty { may_have_lost_checkpoint: bool },
 }
 

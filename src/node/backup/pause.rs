@@ -3,7 +3,7 @@
 
 use crate::node::Node;
 
-/// A shorter gap between two turns is no pause.
+/// The minimum time between two turns that counts as a pause.
 const PAUSE_MS: u64 = 4_000;
 /// Without a majority, the member uploads what it has after this many election timeouts.
 const ELECTIONS_AFTER_PAUSE: u64 = 3;

@@ -206,7 +206,7 @@ impl Node {
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
             // A cluster that began empty may have taken the place of the other by accident. A restore is deliberate, so a
-            // restored cluster minds such a member only if that has run in the restored cluster before.
+            // restored cluster raises the alarm only if the sender has been one of its running members.
             let has_run_here = self.applier.cluster.member(from.0).is_some()
                 && self.applier.starts().of(from.0).is_some();
             if let (History::Bound { origin: own, .. }, History::Bound { origin: theirs, .. }) =
