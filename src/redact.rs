@@ -39,6 +39,10 @@ const FILE_EXTENSIONS: [&str; 8] =
     ["age", "json", "key", "password", "pem", "pub", "secret", "txt"];
 /// Length of 24 random bytes in Base64. Shorter text cannot be told from a name.
 const RANDOM_CHARS_MIN: usize = 32;
+/// Length of a line of a PEM file.
+const PEM_LINE_CHARS: usize = 64;
+/// The names in a path are shorter on average, while Base64 has a slash in 64 characters.
+const CHARS_PER_SLASH_MIN: usize = 10;
 /// Minimum length of a run of letters and digits that counts as random.
 const RUN_CHARS_MIN: usize = 16;
 /// Length of `{"alg":"HS256"}` in Base64.
@@ -193,11 +197,22 @@ fn find_random(text: &str) -> Option<Range<usize>> {
             && word
                 .split(|byte| !byte.is_ascii_alphanumeric())
                 .any(|it| it.len() >= RANDOM_CHARS_MIN);
-        word.len() >= RANDOM_CHARS_MIN && digits > 0 && (is_base64 || is_bech32 || is_hex)
+        let has_pem_line = word.split(|byte| b"-_".contains(byte)).any(is_pem_line);
+        word.len() >= RANDOM_CHARS_MIN
+            && digits > 0
+            && (is_base64 || is_bech32 || is_hex || has_pem_line)
     };
     let word =
         words(text, |it| it.is_ascii_alphanumeric() || "+/-_".contains(it)).find(is_random)?;
     Some(word.start..end_of_value(text, word.end))
+}
+
+/// Whether Base64 characters look like a line of a PEM file, in any case of letters, and not like a path or a digest.
+fn is_pem_line(run: &[u8]) -> bool {
+    let slashes = run.iter().filter(|byte| **byte == b'/').count();
+    let has_digest =
+        run.split(|byte| !byte.is_ascii_hexdigit()).any(|it| it.len() >= RANDOM_CHARS_MIN);
+    run.len() >= PEM_LINE_CHARS.max(slashes * CHARS_PER_SLASH_MIN) && !has_digest
 }
 
 /// The positions of the longest runs of characters for which `is_part` holds.
@@ -415,6 +430,8 @@ mod tests {
             "invalid user ID or password: give --user=",
             "/mnt/BACKUP-2026-12-29T03-00-00Z/etcd/db, /etc/ssl/ETCD-PROD-EU-WEST-1/Server-Key-2026.pem",
             "http://127.0.0.1:${PORT}, /etc/etcd/password:x.yml",
+            "/var/lib/kubelet/pods/volumes/kubernetes/secrets/cluster1/etcd/pki/peer/server.key",
+            "/var/lib/docker/volumes/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855/db",
             "age1n59p6vssczz56agze72y3h9c6w8qsuhnvy40jaqvf9xxj3xkjassqknzpy",
             "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855",
         ] {

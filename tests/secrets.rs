@@ -247,6 +247,20 @@ fn commands_never_show_a_private_key() {
 }
 
 #[test]
+fn private_key_without_markers_is_hidden_in_any_case_of_letters() {
+    let mut lab = Lab::new();
+    for key in [KEY.to_lowercase(), KEY.to_uppercase()] {
+        let body: Vec<_> = key.lines().filter(|line| !line.starts_with('-')).collect();
+        for separator in ["\n", "\t", ",", " "] {
+            lab.check("SERVER --cert-file=cert.pem --key-file={}", body.join(separator), &key);
+            lab.check("ctl CTL --cacert={} get a", body.join(separator), &key);
+        }
+        lab.check(&format!("SERVER --key-file x{}", body.join(" ")), "", &key);
+    }
+    lab.finish();
+}
+
+#[test]
 fn renewal_with_a_damaged_key_does_not_show_it() {
     let mut lab = Lab::new();
     let server = lab.start("SERVER --cert-file=cert.pem --key-file=key.pem", "");
