@@ -166,23 +166,28 @@ impl World {
         }
     }
 
-    /// The writes that a start on `image` with `--force-new-cluster` would apply or save, had no bit flipped.
+    /// The writes that a person can get from `image`, had no bit flipped. A removed member refuses `--force-new-cluster`, but
+    /// `ringd snapshot restore` reads its committed entries, as a plain start does.
     fn writes_in(&mut self, mut image: Image) -> BTreeSet<u64> {
         image.log.undo_rot();
         image.store.undo_rot();
         (image.log.is_full, image.store.is_full) = (false, false);
+        let forced = self.writes_after_start(image.clone(), true);
+        forced.or_else(|| self.writes_after_start(image, false)).unwrap_or_default()
+    }
+
+    /// The writes that a start on `image` would apply or save. Returns `None` if the start is refused.
+    fn writes_after_start(&mut self, image: Image, is_forced: bool) -> Option<BTreeSet<u64>> {
         let mut member = Member::new(1, self.seed, &self.params, false);
         member.load(image);
         member.level_max = ringd::version::LEVEL;
         let mut settings = member.begin_process();
-        (settings.size, settings.repair, settings.force_new_cluster) = (0, Repair::Nothing, true);
+        (settings.size, settings.repair) = (0, Repair::Nothing);
+        settings.force_new_cluster = is_forced;
         settings.node.replay_dirty_bytes = u64::MAX / 2;
         let moment = Moment { now_ms: 0, unix_ms: 0, random: 1 };
         let mut volume = Mounted { member: &mut member, archive: &mut self.archive };
-        let Ok(opened) = volume.open(&Life::new(settings, None), moment) else {
-            return BTreeSet::new();
-        };
-        let mut node = opened.node;
+        let mut node = volume.open(&Life::new(settings, None), moment).ok()?.node;
         loop {
             node.turn(0, &mut Output::default()).expect("a sound store");
             node.drive(&[Queue::PageLoad], Now::without_commit_delay(0), |work| match work {
@@ -200,7 +205,7 @@ impl World {
                 };
                 let unsaved = internals::unsaved_entries(&node).into_iter().filter_map(number);
                 let applied = keys_of(&node.applier).expect("a sound store").writes;
-                return unsaved.chain(applied).collect();
+                return Some(unsaved.chain(applied).collect());
             }
         }
     }
