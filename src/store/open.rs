@@ -11,6 +11,9 @@ use super::read_view::Committed;
 use super::{Store, page::Page};
 use std::sync::Arc;
 
+/// The length of a new store: two meta pages and a space page.
+const INITIAL_PAGES: u32 = 3;
+
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     /// A random id for a new store. It seeds the checksums, so that a page left on the same disk blocks by another
@@ -50,7 +53,7 @@ pub fn initial_image(options: &Options) -> Vec<u8> {
         txn: TxnId(0),
         store_id: options.store_id,
         mark: 0,
-        page_count: 3,
+        page_count: INITIAL_PAGES,
         space_checksum,
         roots: Roots::default(),
         space_pages: vec![PageId(2)],
@@ -64,8 +67,8 @@ impl Store {
         // A partial page at the end is left over from a file extension that a crash interrupted.
         let file_pages =
             u32::try_from(file_len / PAGE_SIZE as u64).map_err(|_| OpenError::Length(file_len))?;
-        // A store has at least two meta pages and a space page. `newest_meta` relies on this to read the map.
-        if file_pages < 3 {
+        // `newest_meta` relies on this to read the map.
+        if file_pages < INITIAL_PAGES {
             return Err(OpenError::Length(file_len));
         }
         if map.reserved_bytes() < file_pages as usize * PAGE_SIZE {
@@ -118,15 +121,22 @@ impl Store {
         })
     }
 
-    /// Whether the file may have had a later checkpoint, whose meta page is torn or damaged.
+    /// Whether the file may have had a later checkpoint, whose meta page is torn, damaged or zeroed.
     pub(crate) fn may_have_lost_checkpoint(&self) -> bool {
         let opened = self.checkpoints.durable_no();
         let other = 1 - (opened % 2) as u32;
         match self.pages.raw(PageId(other)).map(|page| Meta::decode(page, other)) {
             Ok(Ok(_)) => false,
-            Ok(Err(Unusable::Empty)) => opened > 0,
+            Ok(Err(Unusable::Empty)) => opened > 0 || self.has_pages_beyond_initial_image(),
             Ok(Err(_)) | Err(_) => true,
         }
+    }
+
+    /// Whether anything was written to the file after the pages of the initial image.
+    fn has_pages_beyond_initial_image(&self) -> bool {
+        let is_written = |page: &Page| page.0.iter().any(|byte| *byte != 0);
+        let mut pages = INITIAL_PAGES..self.pages.file_pages();
+        pages.any(|page| self.pages.raw(PageId(page)).is_ok_and(is_written))
     }
 
     /// Verifies that the meta page of the last durable checkpoint is still intact in the file.

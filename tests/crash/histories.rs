@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use ringd::proto::etcdserverpb as pb;
+use ringd::store::PAGE_SIZE;
 use tempfile::TempDir;
 
 use crate::autopilot::repair::wait_for_stored_start;
@@ -162,10 +163,23 @@ fn restored_cluster(dir: &TempDir) -> Cluster {
 
 /// Flips a bit in the meta page of a store's first checkpoint.
 fn rot_first_checkpoint(data_dir: &Path) {
+    damage_first_checkpoint(data_dir, |page| page[40] ^= 1);
+}
+
+fn zero_first_checkpoint(data_dir: &Path) {
+    damage_first_checkpoint(data_dir, |page| page.fill(0));
+}
+
+fn damage_first_checkpoint(data_dir: &Path, damage: fn(&mut [u8])) {
     let path = data_dir.join("member/ringd/store");
     let mut store = std::fs::read(&path).expect("the store");
-    store[ringd::store::PAGE_SIZE + 40] ^= 1;
+    damage(&mut store[PAGE_SIZE..2 * PAGE_SIZE]);
     std::fs::write(path, store).expect("the store is damaged");
+}
+
+fn exit_code(args: &[&str], last: &Path) -> Option<i32> {
+    let mut command = Command::new(Kind::Ringd.binary().expect("the server binary"));
+    command.args(args).arg(last).output().expect("a process").status.code()
 }
 
 #[test]
@@ -198,18 +212,18 @@ fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() 
     write(&cluster, 0, 1);
     let endpoints = format!("--endpoints={}", cluster.members[0].client);
     ringd(&["ctl", &endpoints, "snapshot", "save", &backup.to_string_lossy()]);
-    wipe(&mut cluster, 0);
-    let mut restore = Command::new(release);
-    restore.args(["snapshot", "restore"]).arg(backup).arg("--data-dir").arg(&data_dir);
-    assert!(restore.output().expect("a process").status.success());
-    rot_first_checkpoint(&data_dir);
-    for args in [&["utl", "defrag", "--data-dir"][..], &["check"]] {
-        let mut command = Command::new(Kind::Ringd.binary().expect("the server binary"));
-        let output = command.args(args).arg(&data_dir).output().expect("a process");
-        assert_eq!(output.status.code(), Some(1), "{args:?}");
+    for damage in [rot_first_checkpoint, zero_first_checkpoint] {
+        wipe(&mut cluster, 0);
+        let mut restore = Command::new(&release);
+        restore.args(["snapshot", "restore"]).arg(&backup).arg("--data-dir").arg(&data_dir);
+        assert!(restore.output().expect("a process").status.success());
+        damage(&data_dir);
+        for args in [&["utl", "defrag", "--data-dir"][..], &["check"]] {
+            assert_eq!(exit_code(args, &data_dir), Some(1), "{args:?}");
+        }
+        cluster.launch(0);
+        cluster.wait_for_line(0, "its newest meta page is damaged");
     }
-    cluster.launch(0);
-    cluster.wait_for_line(0, "its newest meta page is damaged");
 }
 
 #[test]
