@@ -8,7 +8,7 @@ use super::serving::Serving;
 use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
-use crate::apply::history::{EMPTY_ORIGIN, Mark};
+use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::starts::Chain;
 use crate::apply::terms::Committed;
 use crate::apply::{self, Applier};
@@ -49,9 +49,7 @@ impl Life {
             }
             _ => {
                 let (applier, basis) = open_store(settings, volume, data, moment.now_ms)?;
-                let (node, wait_ms) = recover(settings, applier, data, moment)?;
-                expect_empty_origin(&node, basis, data)?;
-                (node, wait_ms)
+                recover(settings, (applier, basis), data, moment)?
             }
         };
         if !settings.force_new_cluster {
@@ -139,7 +137,7 @@ fn recover_on_outline(
         let Ok(Some(outline)) = read_checked(volume, file) else { continue };
         let options = applier_options(settings, false);
         let Ok(applier) = node::open_outline(&outline, options, moment.now_ms) else { continue };
-        match recover(settings, applier, data, moment) {
+        match recover(settings, (applier, Basis::Certain), data, moment) {
             Err(Failure { kind: Kind::Store | Kind::Log | Kind::Refused, .. }) => {}
             result => return result.map(Some),
         }
@@ -156,17 +154,16 @@ enum Basis {
     Empty { may_have_lost_checkpoint: bool },
 }
 
-fn incomplete(data: &dyn Data) -> Failure {
-    Failure { kind: Kind::Store, line: format!("{}: {LOST_CHECKPOINT}", data.names().0) }
+impl Basis {
+    /// Whether the store lacks data that `log` cannot restore.
+    fn is_incomplete(self, log: &Recovered) -> bool {
+        let Basis::Empty { may_have_lost_checkpoint } = self else { return false };
+        log.origin().map_or(may_have_lost_checkpoint, |origin| origin != EMPTY_ORIGIN)
+    }
 }
 
-fn expect_empty_origin(node: &Node, basis: Basis, data: &dyn Data) -> Result<(), Failure> {
-    let Basis::Empty { may_have_lost_checkpoint } = basis else { return Ok(()) };
-    let mark = node.raft().unapplied().find_map(|entry| Mark::of(&entry.data));
-    match mark.map_or(may_have_lost_checkpoint, |mark| mark.origin != EMPTY_ORIGIN) {
-        true => Err(incomplete(data)),
-        false => Ok(()),
-    }
+fn incomplete(data: &dyn Data) -> Failure {
+    Failure { kind: Kind::Store, line: format!("{}: {LOST_CHECKPOINT}", data.names().0) }
 }
 
 fn open_store(
@@ -234,7 +231,7 @@ fn first_membership(
 /// Returns the node, and the time that must pass before it runs.
 fn recover(
     settings: &Settings,
-    applier: Applier,
+    (applier, basis): (Applier, Basis),
     data: &mut dyn Data,
     Moment { now_ms, unix_ms, random }: Moment,
 ) -> Result<(Node, u64), Failure> {
@@ -250,6 +247,9 @@ fn recover(
     }
     let mut visit = |it: wal::RecordRef<'_>| recovered.visit(it.kind, it.index, it.bytes());
     let log = wal::recover(data.log()?, &mut visit).map_err(|error| Failure::at(&name, &error))?;
+    if basis.is_incomplete(&recovered) {
+        return Err(incomplete(data));
+    }
     if let Some(torn) = &log.torn {
         tracing::warn!(
             segment = %torn.segment,

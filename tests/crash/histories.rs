@@ -227,6 +227,22 @@ fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() 
 }
 
 #[test]
+fn forced_start_rebuilds_an_empty_store_from_the_whole_log() {
+    let Some(release) = binary_or_skip("forced start", "b46aeed") else { return };
+    let mut cluster = Cluster::stopped(1, FAST);
+    cluster.members[0].own_binary = Some(release);
+    cluster.run(0);
+    write(&cluster, 0, 3);
+    let written = revision(&cluster, 0);
+    cluster.kill(0);
+    rot_first_checkpoint(&cluster.data_dir(0));
+    cluster.members[0].own_binary = None;
+    cluster.members[0].own_args.push("--force-new-cluster".to_owned());
+    cluster.run(0);
+    assert_eq!(revision(&cluster, 0), written);
+}
+
+#[test]
 fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding() {
     let dir = TempDir::new().expect("a temporary directory");
     let mut cluster = restored_cluster(&dir);

@@ -15,6 +15,7 @@ use bytes::Bytes;
 
 use super::dropped::Dropped;
 use super::record::{self, ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
+use crate::apply::history::Mark;
 use crate::apply::{Applier, FOUNDING_INDEX, envelope};
 use crate::mvcc::MvccError;
 use crate::node::{cluster::members, requests::ids};
@@ -118,6 +119,11 @@ impl Recovered {
     pub fn first_needed(&self) -> Option<u64> {
         let mut entries = self.entries.iter();
         entries.find(|entry| entry.index > self.applied.index).map(|entry| entry.index.0)
+    }
+
+    /// The data that the cluster began with, if an entry in the log names it.
+    pub(crate) fn origin(&self) -> Option<u64> {
+        self.entries.iter().find_map(|entry| Some(Mark::of(&entry.data)?.origin))
     }
 
     /// Fails if the store has applied entries beyond the end of the log, which means that the disk has lost
