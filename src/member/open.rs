@@ -177,6 +177,12 @@ fn open_store(
     if apply::is_half_filled(&store).map_err(in_store)? {
         return Err(incomplete(data));
     }
+    if store.may_have_lost_checkpoint() {
+        tracing::warn!(
+            index = store.committed_mark(),
+            "one of the store's two meta pages is torn or damaged; only the log has the entries after this index"
+        );
+    }
     let known = apply::identity(&store).map_err(in_store)?;
     let is_new = known.is_none();
     let InitialMembership { cluster, member_id, joins } = match known {

@@ -243,6 +243,27 @@ fn forced_start_rebuilds_an_empty_store_from_the_whole_log() {
 }
 
 #[test]
+fn store_with_a_damaged_meta_page_is_not_restored_without_its_log() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let mut cluster = Cluster::start_direct(2, FAST);
+    write(&cluster, 0, 1);
+    cluster.signal(0, libc::SIGTERM);
+    cluster.wait_end(0);
+    let data_dir = cluster.data_dir(0);
+    for file in std::fs::read_dir(data_dir.join("member/ringd/wal")).expect("the log") {
+        let path = file.expect("a file").path();
+        if path.extension().is_some_and(|it| it == "log") {
+            std::fs::remove_file(path).expect("the segment is deleted");
+        }
+    }
+    let source = data_dir.to_string_lossy();
+    let restore = ["snapshot", "restore", &source, "--data-dir"];
+    assert_eq!(exit_code(&restore, &dir.path().join("sound")), Some(0));
+    rot_first_checkpoint(&data_dir);
+    assert_eq!(exit_code(&restore, &dir.path().join("damaged")), Some(1));
+}
+
+#[test]
 fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding() {
     let dir = TempDir::new().expect("a temporary directory");
     let mut cluster = restored_cluster(&dir);

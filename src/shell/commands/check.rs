@@ -135,6 +135,9 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
         }
         !is_incomplete
     });
+    if log_bytes == 0 && store.as_ref().is_some_and(Store::may_have_lost_checkpoint) {
+        report.finding(Finding::at(&log.dir, None, super::offline::MISSING_LOG.to_owned()));
+    }
     let start = store.map(|store| PartialMember::new(&data_dir, store)).transpose()?.flatten();
     let mut recovered = match &start {
         Some(start) => start.recovered(),

@@ -105,15 +105,16 @@ impl SegmentSource for Log {
 /// nothing is written to disk.
 pub fn member(data_dir: &DataDir) -> Result<Node, String> {
     let store = store_file::open_store(&data_dir.store_path(), false)?;
+    // The newest writes are only in the log after an unclean stop, or if the store opens with an older checkpoint.
+    let needs_log = data_dir.was_unclean() || store.may_have_lost_checkpoint();
     let start = PartialMember::new(data_dir, store)?;
     let start = start.ok_or("the member has not got through its first start")?;
     let in_log =
         |error: &dyn std::fmt::Display| format!("{}: {error}", data_dir.wal_path().display());
     let mut log =
         Log { dir: data_dir.wal_path().to_owned(), bar: ProgressBar::hidden(), before: |_| {} };
-    // Without a clean stop, the newest writes are only in the log.
-    if data_dir.was_unclean() && log.list().map_err(|error| in_log(&error))?.is_empty() {
-        return Err(in_log(&"the files of the log are missing; a copy needs all *.log files too"));
+    if needs_log && log.list().map_err(|error| in_log(&error))?.is_empty() {
+        return Err(in_log(&MISSING_LOG));
     }
     let mut recovered = start.recovered();
     let records = wal::recover(&mut log, &mut |record| {
@@ -131,6 +132,8 @@ pub(super) fn lost_segment(data_dir: &DataDir, newest: u64) -> Option<String> {
     let peers = std::fs::read(data_dir.store_path().with_file_name("peers")).ok()?;
     serde_json::from_slice::<KnownPeers>(&peers).ok()?.lost_segment(newest)
 }
+
+pub(super) const MISSING_LOG: &str = "the files of the log are missing, and the store may lack the newest writes; a copy needs all *.log files too";
 
 pub(super) const RETIRED: &str = "this directory is retired, and must never vote again; `ringd snapshot restore` makes a new cluster from its data";
 
