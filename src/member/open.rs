@@ -52,14 +52,9 @@ impl Life {
                 recover(settings, (applier, basis), data, moment)?
             }
         };
-        if !settings.force_new_cluster {
-            expect_whole_log(&node, volume, data)?;
-        } else if node.applier.cluster.is_removed(node.metadata().member_id) {
-            return Err(Failure::refused(format!(
-                "--force-new-cluster is refused, because this member was removed from its cluster; use another \
-                 member, or give {} to `ringd snapshot restore`, with --source-wal-dir if the log is elsewhere",
-                settings.data_dir
-            )));
+        match settings.force_new_cluster {
+            true => expect_listed(&node, settings)?,
+            false => expect_whole_log(&node, volume, data)?,
         }
         configure(&mut node, settings);
         let known = read_json::<KnownPeers>(volume, File::Peers).and_then(|it| it.store);
@@ -273,6 +268,21 @@ fn recover(
     let log = wal::Writer::new(settings.wal, log);
     let node = Node::new(applier, log, recovered, options, now_ms);
     Ok((node.map_err(|error| Failure::at(&name, &error))?, wait_ms))
+}
+
+/// Fails if the member list lacks this member, which then cannot be the only one of a new cluster.
+fn expect_listed(node: &Node, settings: &Settings) -> Result<(), Failure> {
+    let (cluster, id) = (&node.applier.cluster, node.metadata().member_id);
+    let why = match cluster.member(id) {
+        Some(_) => return Ok(()),
+        None if cluster.is_removed(id) => "was removed from its cluster",
+        None => "has only the data from before it was added",
+    };
+    Err(Failure::refused(format!(
+        "--force-new-cluster is refused, because this member {why}; use another member, or give {} to `ringd snapshot \
+         restore`, with --source-wal-dir if the log is elsewhere",
+        settings.data_dir
+    )))
 }
 
 /// Fails if the newest segments of the log are gone. The member would vote without knowing what it has acknowledged.

@@ -331,18 +331,18 @@ impl Node {
     /// one of them comes back, it is told that it was removed.
     pub(in crate::node) fn force_new_cluster(&mut self) -> Result<(), Corruption> {
         let id = self.raft.id();
+        self.apply_all()?;
         if self.applier.applied_index() == 0 {
             // This member has not joined a cluster yet.
             return Ok(());
         }
-        self.apply_all()?;
         if self.raft.configuration().is_sole_voter(id) {
             // A sole voter needs no acknowledgements, so its whole log is committed.
             self.raft.commit_all();
             self.apply_all()?;
         }
-        if self.applier.cluster.is_removed(id.0) {
-            // A removed ID cannot come back. `Life::open` refuses this start.
+        if self.applier.cluster.member(id.0).is_none() {
+            // This member was removed, or has not applied the entry that adds it. `Life::open` refuses this start.
             return Ok(());
         }
         let discarded = self.raft.discard_uncommitted();

@@ -308,3 +308,13 @@ fn force_new_cluster_changes_nothing_on_a_removed_member() {
     let removed: Vec<u64> = net.node(leader).applier.cluster.removed().collect();
     assert_eq!(removed, [leader]);
 }
+
+/// A member that joins etcd replays the log from its beginning, and is not listed until it applies its own addition.
+#[test]
+fn force_new_cluster_changes_nothing_on_a_member_that_is_not_listed_yet() {
+    let mut net = Net::of(3);
+    let mut fixture = Fixture::stopped(9, net.node(1).applier.cluster.clone(), false);
+    fixture.forces_new_cluster = true;
+    fixture.start();
+    assert_eq!(fixture.node().applier.cluster.members().len(), 3);
+}

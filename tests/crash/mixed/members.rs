@@ -64,6 +64,20 @@ fn etcd_members_join_cluster_bootstrapped_by_ringd() {
 }
 
 #[test]
+fn member_whose_state_is_only_in_its_log_can_force_a_new_cluster() {
+    let Some(etcd) = etcd(NEWEST) else { return };
+    let mut cluster = Cluster::stopped(1, &[NO_WAITING]).run_by(&etcd);
+    let ringd = cluster.join(0, RINGD);
+    cluster.expect_service();
+    // The only checkpoint is from before the member received any entry.
+    cluster.kill(ringd);
+    cluster.kill(0);
+    cluster.members[ringd].own_args.push("--force-new-cluster".to_owned());
+    cluster.run(ringd);
+    assert_eq!(cluster.roles(ringd).len(), 1);
+}
+
+#[test]
 fn ringd_refuses_to_join_etcd_3_4_which_would_crash() {
     let Some(etcd) = etcd(V3_4) else { return };
     let mut cluster = Cluster::stopped(1, &[]).run_by(&etcd);
