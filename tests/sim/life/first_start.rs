@@ -28,8 +28,8 @@ impl World {
             .any(|it| !it.client_urls.is_empty());
         // No member can tell this start from a first one, so it may fork the history.
         let is_unnoticed = host.is_emptied && !has_run;
-        let is_all_lost =
-            self.is_healed && self.members.values().all(|it| it.is_emptied || !it.has_data);
+        let is_all_lost = self.is_healed
+            && self.members.values().all(|it| it.is_stray || it.is_emptied || !it.has_data);
         if is_unnoticed && !host.starts_unnoticed && !is_all_lost {
             return Err(String::new());
         }

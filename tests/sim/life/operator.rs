@@ -249,9 +249,10 @@ impl World {
         };
         let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
         let injected = &self.life.injected;
-        // The operator may have taken a machine away while the cluster was adding it as a successor.
+        // A machine may have been taken away, or may have lost its volume, while the cluster was adding it as a successor.
         let has_machine = |it: &membership::Member| {
-            self.members.values().any(|host| it.peer_urls.contains(&host.url))
+            let mut usable = self.members.values().filter(|host| host.has_data || !host.is_emptied);
+            usable.any(|host| it.peer_urls.contains(&host.url))
         };
         let is_lost = |it: &&membership::Member| {
             injected.lost.contains(&it.id) || (it.is_learner && !has_machine(it))
