@@ -60,6 +60,8 @@ pub struct Archive {
     deleted: u64,
     /// Whether a founder finds nothing, because the volume is not mounted yet.
     pub is_unmounted: bool,
+    /// The members whose requests wait.
+    held: Vec<u64>,
     /// The highest index that a member has reported as restorable.
     reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
@@ -76,6 +78,7 @@ impl Archive {
             failures: 0,
             deleted: 0,
             is_unmounted: false,
+            held: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
         }
@@ -232,6 +235,9 @@ impl World {
     }
 
     pub fn run_archive_job(&mut self, id: u64, incarnation: u64, job: Job) {
+        if self.archive.held.contains(&id) {
+            return self.plan(self.now_us + 100_000, id, Event::Archive(incarnation, job.into()));
+        }
         let member = self.members.get(&id);
         if member.is_some_and(|it| it.incarnation == incarnation && it.process.is_some()) {
             let outcome = job.run(&mut self.archive);
@@ -382,6 +388,40 @@ fn leader_goes_on_with_its_uploads_right_after_a_pause_of_all_members() {
         let archived = world.nodes().filter_map(|(_, node)| node.backup_status());
         assert!(archived.map(|it| it.restorable_index).max() > applied);
     }
+}
+
+/// Returns a cluster whose first leader was cut off at 5 s, and that leader. No member has reached the archive yet.
+fn with_deposed_leader() -> (World, u64) {
+    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
+    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+    (world.is_healed, world.archive.held) = (true, world.member_ids());
+    world.run_until(5_000_000);
+    let (_, old) = world.invariants.last_leader().expect("a leader");
+    for other in world.member_ids().into_iter().filter(|id| *id != old) {
+        world.net.cut.extend([(old, other), (other, old)]);
+    }
+    world.run_until(20_000_000);
+    (world, old)
+}
+
+#[test]
+fn deposed_leader_takes_the_uploads_of_its_successor_for_no_gap() {
+    let (mut world, old) = with_deposed_leader();
+    world.archive.held = vec![old];
+    world.run_until(25_000_000);
+    world.archive.held.clear();
+    world.run_until(30_000_000);
+    let status = world.process(old).server.node().backup_status().expect("it backs up");
+    assert_eq!((status.gaps, status.snapshots), (0, 0));
+}
+
+#[test]
+fn first_snapshot_of_a_deposed_leader_has_the_time_of_its_last_entry() {
+    let (mut world, old) = with_deposed_leader();
+    world.archive.held.retain(|id| *id != old);
+    world.run_until(25_000_000);
+    let chains = world.archive.chains();
+    assert!(chains[0].root().ms <= wall_clock(old, 5_500_000), "{chains:#?}");
 }
 
 /// The members keep few entries in memory, so each new leader needs the log that it has held back for the archive.

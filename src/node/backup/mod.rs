@@ -54,8 +54,12 @@ enum Stage {
     },
     /// This member leads, and lists the archive to find its end.
     Listing,
-    /// It compares these ends of the archive with its log, last first.
-    Matching(Vec<Point>),
+    /// It compares these ends of the archive with its log, last first. `is_behind` says that the archive has entries
+    /// which this member has not applied.
+    Matching {
+        ends: Vec<Point>,
+        is_behind: bool,
+    },
     /// Its log continues nothing in the archive, so it must begin with a snapshot. While the store refuses writes, it
     /// prunes at this time, because the store may be full.
     NeedsSnapshot {
@@ -78,6 +82,8 @@ pub(super) struct Backup {
     unlisted_bytes: u64,
     /// The Unix time since which nothing new can be restored until a snapshot is complete.
     broken_since_ms: Option<u64>,
+    /// The applied index, and the monotonic time at which this member reached it.
+    applied: (u64, u64),
     /// The snapshot that is being made. It outlasts the leadership, so that leader changes cannot starve snapshots.
     snapshot: Option<Snapshot>,
     /// A snapshot up to this index may have the data of a wrong member, so a later one must follow.
@@ -132,6 +138,9 @@ impl Backup {
         if node.may_have_wrong_member() {
             self.distrusted_to = Some(node.applier.applied_index());
         }
+        if self.applied.0 != node.applier.applied_index() {
+            self.applied = (node.applier.applied_index(), node.now_ms);
+        }
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
         let is_replaced = !node.raft.is_leader() && node.raft.leader().is_some();
@@ -144,9 +153,9 @@ impl Backup {
                 self.stage = Stage::Listing;
                 self.entries.hurry();
             }
-            Stage::Matching(ends) => {
-                let ends = std::mem::take(ends);
-                self.match_ends(node, ends);
+            Stage::Matching { ends, is_behind } => {
+                let (ends, is_behind) = (std::mem::take(ends), *is_behind);
+                self.match_ends(node, ends, is_behind);
             }
             _ => {}
         }
@@ -154,13 +163,17 @@ impl Backup {
     }
 
     /// Continues at the last of `ends` that this member's log has.
-    fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
+    fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>, is_behind: bool) {
         while let Some(&end) = ends.last() {
             match self.log_has(node, end) {
                 Some(true) => return self.resume(node, end),
                 Some(false) => ends.pop(),
-                None => return self.stage = Stage::Matching(ends),
+                None => return self.stage = Stage::Matching { ends, is_behind },
             };
+        }
+        // A deposed leader that is cut off has found the uploads of its successor. That is no gap.
+        if is_behind && !node.raft.is_leader() {
+            return self.follow(node);
         }
         self.record_gap(node);
     }
@@ -220,7 +233,7 @@ impl Backup {
             }
             Stage::Listing => Some(tail),
             Stage::Uploading(upload) => upload.next_segment().map(Task::Upload),
-            Stage::Matching(_) | Stage::NeedsSnapshot { .. } => None,
+            Stage::Matching { .. } | Stage::NeedsSnapshot { .. } => None,
         }
     }
 
@@ -249,7 +262,10 @@ impl Backup {
             // This listing was for a follower, and may be older than the last upload of the previous leader.
             (Stage::Listing, _) if self.entries.is_hurried() => {}
             (Stage::Listing, _) if is_empty => self.lose_track(node),
-            (Stage::Listing, _) => self.stage = Stage::Matching(ends),
+            (Stage::Listing, _) => {
+                let is_behind = ends.iter().any(|end| end.index > node.applier.applied_index());
+                self.stage = Stage::Matching { ends, is_behind };
+            }
             (Stage::Following { .. }, Some(end)) => {
                 self.marks.drop_to(end);
                 self.hold_log(node, end);
@@ -277,6 +293,7 @@ impl Node {
             marks: Marks::default(),
             unlisted_bytes: 0,
             broken_since_ms: None,
+            applied: (self.applier.applied_index(), self.now_ms),
             snapshot: None,
             distrusted_to: None,
             entries: Retry::of_entries(),

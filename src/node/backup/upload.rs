@@ -284,11 +284,13 @@ impl Backup {
         }
         let Stage::Uploading(upload) = &mut self.stage else { return };
         upload.cut = upload.sealed_to;
+        let at = upload.cut;
+        let ms = self.snapshot_ms(node, at);
         let begun = node.applier.parent().map_err(Into::into).and_then(|parent| {
             let name = SnapshotName {
-                at: upload.cut,
+                at,
                 revision: node.applier.mvcc.current_revision(),
-                ms: node.unix_ms(),
+                ms,
                 cluster: node.options.metadata.cluster_id,
                 parent,
                 retention_s: self.settings.retention_s(),
@@ -303,6 +305,18 @@ impl Backup {
             Ok(it) => self.snapshot = Some(Snapshot { name: it.name, writer: Some(Box::new(it)) }),
             Err(error) => node.report_damage(error.into_corruption()),
         }
+    }
+
+    /// The Unix time for the name of a snapshot at `at`. A deposed leader's state may be out of date, so its snapshot gets
+    /// the time of its last entry. A restore would take a later first snapshot for that of a disk that was rolled back.
+    fn snapshot_ms(&mut self, node: &Node, at: Point) -> u64 {
+        let (index, applied_ms) = &mut self.applied;
+        if node.raft.is_leader() || !at.is_root() || *index != at.index {
+            return node.unix_ms();
+        }
+        // Each attempt needs a name of its own.
+        *applied_ms += 1;
+        node.unix_ms().saturating_sub(node.now_ms.saturating_sub(*applied_ms))
     }
 
     pub(super) fn handle_upload(&mut self, node: &mut Node, report: TaskResult) {
