@@ -33,7 +33,7 @@ pub use crate::mvcc::Reply;
 pub use alarm::Alarms;
 pub(crate) use alarm::settling_entry;
 pub use state::{adopt, identity, touch};
-pub(crate) use state::{is_half_filled, may_be_incomplete};
+pub(crate) use state::{is_half_filled, may_be_incomplete, may_have_lost_content};
 
 use std::cell::Cell;
 

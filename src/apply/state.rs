@@ -107,7 +107,18 @@ pub(crate) fn is_half_filled(store: &Store) -> Result<bool, MvccError> {
 
 /// Whether the store may lack data. Offline commands refuse such a store, because only the server checks it against the log.
 pub(crate) fn may_be_incomplete(store: &Store) -> Result<bool, MvccError> {
-    Ok(is_half_filled(store)? || (store.may_have_lost_checkpoint() && identity(store)?.is_none()))
+    Ok(is_half_filled(store)? || (identity(store)?.is_none() && may_have_lost_content(store)))
+}
+
+/// Whether a store that opens as empty may have had content. A meta page of zeros looks like one that a crash has kept from
+/// being written, so the other pages decide: a founder's first checkpoint has only records about the cluster.
+pub(crate) fn may_have_lost_content(store: &Store) -> bool {
+    let (history, checksum) = (super::history::RECORD, super::checksum::RECORD);
+    let of_founder = [APPLIED, CLUSTER, LEVEL, RELEASE, PROPOSALS, history, checksum];
+    let is_content = |(tree, key): (Tree, Vec<u8>)| {
+        tree != META || !(key.starts_with(MEMBER) || of_founder.contains(&key.as_slice()))
+    };
+    store.may_have_lost_checkpoint() || store.keys_in_file().any(is_content)
 }
 
 /// Reads the cluster's members from a view of the store.

@@ -146,14 +146,14 @@ enum Basis {
     /// No check is needed: the store has an identity, the member is joining, or the outline shows that the cluster began empty.
     Certain,
     /// The store is empty. Replaying the log gives the right state only if the cluster began empty too.
-    Empty { may_have_lost_checkpoint: bool },
+    Empty { may_have_lost_content: bool },
 }
 
 impl Basis {
     /// Whether the store lacks data that `log` cannot restore.
     fn is_incomplete(self, log: &Recovered) -> bool {
-        let Basis::Empty { may_have_lost_checkpoint } = self else { return false };
-        log.origin().map_or(may_have_lost_checkpoint, |origin| origin != EMPTY_ORIGIN)
+        let Basis::Empty { may_have_lost_content } = self else { return false };
+        log.origin().map_or(may_have_lost_content, |origin| origin != EMPTY_ORIGIN)
     }
 }
 
@@ -189,7 +189,7 @@ fn open_store(
     let basis = match (is_new && !joins).then(origin) {
         None | Some(Some(EMPTY_ORIGIN)) => Basis::Certain,
         Some(Some(_)) => return Err(incomplete(data)),
-        Some(None) => Basis::Empty { may_have_lost_checkpoint: store.may_have_lost_checkpoint() },
+        Some(None) => Basis::Empty { may_have_lost_content: apply::may_have_lost_content(&store) },
     };
     // Two processes with one ID would break Raft, and a self-managed cluster follows either to its address.
     let (stored, own) = (cluster.member(member_id).map_or("", |it| &it.name), &settings.node.name);

@@ -5,7 +5,8 @@ use super::free::{Space, initial_space_page};
 use super::limits::PAGE_SIZE;
 use super::map::Map;
 use super::meta::{Meta, Roots, Unusable, seed_of};
-use super::page::{Corruption, PageId, TxnId};
+use super::node::{self, Node};
+use super::page::{Corruption, KIND_LEAF, PageId, Tree, TxnId, is_sealed};
 use super::pages::Pages;
 use super::read_view::Committed;
 use super::{Store, page::Page};
@@ -121,22 +122,29 @@ impl Store {
         })
     }
 
-    /// Whether the file may have had a later checkpoint, whose meta page is torn, damaged or zeroed.
+    /// Whether the file may have had a later checkpoint, whose meta page is torn or damaged.
     pub(crate) fn may_have_lost_checkpoint(&self) -> bool {
         let opened = self.checkpoints.durable_no();
         let other = 1 - (opened % 2) as u32;
         match self.pages.raw(PageId(other)).map(|page| Meta::decode(page, other)) {
             Ok(Ok(_)) => false,
-            Ok(Err(Unusable::Empty)) => opened > 0 || self.has_pages_beyond_initial_image(),
+            Ok(Err(Unusable::Empty)) => opened > 0,
             Ok(Err(_)) | Err(_) => true,
         }
     }
 
-    /// Whether anything was written to the file after the pages of the initial image.
-    fn has_pages_beyond_initial_image(&self) -> bool {
-        let is_written = |page: &Page| page.0.iter().any(|byte| *byte != 0);
-        let mut pages = INITIAL_PAGES..self.pages.file_pages();
-        pages.any(|page| self.pages.raw(PageId(page)).is_ok_and(is_written))
+    /// The keys of all intact leaves in the file, including those that no meta page leads to.
+    pub(crate) fn keys_in_file(&self) -> impl Iterator<Item = (Tree, Vec<u8>)> {
+        let is_leaf = |page: &&Page| {
+            page.kind() == KIND_LEAF
+                && is_sealed(self.pages.seed(), &page.0)
+                && node::validate(page).is_ok()
+        };
+        let pages = (0..self.pages.file_pages()).filter_map(|id| self.pages.raw(PageId(id)).ok());
+        pages.filter(is_leaf).flat_map(|page| {
+            let (leaf, tree) = (Node(page), page.header().tree);
+            (0..leaf.count()).map(move |index| (tree, leaf.key(index).bytes().collect()))
+        })
     }
 
     /// Verifies that the meta page of the last durable checkpoint is still intact in the file.

@@ -226,20 +226,30 @@ fn store_that_an_earlier_release_has_restored_is_refused_if_it_opens_as_empty() 
     }
 }
 
-#[test]
-fn forced_start_rebuilds_an_empty_store_from_the_whole_log() {
-    let Some(release) = binary_or_skip("forced start", "b46aeed") else { return };
+/// Expects that a cluster which `release` has founded keeps its writes if its store opens as empty.
+fn expect_rebuilt_from_log(release: &str, damage: fn(&Path), flags: &[&str]) {
+    let Some(release) = binary_or_skip("rebuilt store", release) else { return };
     let mut cluster = Cluster::stopped(1, FAST);
     cluster.members[0].own_binary = Some(release);
     cluster.run(0);
     write(&cluster, 0, 3);
     let written = revision(&cluster, 0);
     cluster.kill(0);
-    rot_first_checkpoint(&cluster.data_dir(0));
+    damage(&cluster.data_dir(0));
     cluster.members[0].own_binary = None;
-    cluster.members[0].own_args.push("--force-new-cluster".to_owned());
+    cluster.members[0].own_args.extend(flags.iter().map(ToString::to_string));
     cluster.run(0);
     assert_eq!(revision(&cluster, 0), written);
+}
+
+#[test]
+fn forced_start_rebuilds_an_empty_store_from_the_whole_log() {
+    expect_rebuilt_from_log("b46aeed", rot_first_checkpoint, &["--force-new-cluster"]);
+}
+
+#[test]
+fn founder_that_was_killed_before_its_first_meta_page_starts_again() {
+    expect_rebuilt_from_log("822dbac", zero_first_checkpoint, &[]);
 }
 
 #[test]
