@@ -34,13 +34,15 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     if apply::may_be_incomplete(&file.store).map_err(|it| format!("{}: {it}", path.display()))? {
         return Err(format!("{}: {LOST_CHECKPOINT}", path.display()));
     }
+    // The store may have opened with an older checkpoint. It then needs its log, as after an unclean stop.
+    let is_clean = !dir.was_unclean() && !file.store.may_have_lost_checkpoint();
     let before = file.store.file_len();
     shrink(&mut file).map_err(|Failure { line, .. }| format!("{}: {line}", path.display()))?;
     let after = file.store.file_len();
     file.finish().map_err(|error| format!("{}: {error}", path.display()))?;
     // Keep an unclean stop marked: only the store was settled here, and the next start must still distrust the log's
     // cached pages.
-    if !dir.was_unclean() {
+    if is_clean {
         dir.mark_stopped().map_err(|error| format!("{}: {error}", data_dir.display()))?;
     }
     eprintln!("defragmented {}: {} before, {} now", data_dir.display(), size(before), size(after));
