@@ -212,7 +212,10 @@ fn is_pem_line(run: &[u8]) -> bool {
     let slashes = run.iter().filter(|byte| **byte == b'/').count();
     let has_digest =
         run.split(|byte| !byte.is_ascii_hexdigit()).any(|it| it.len() >= RANDOM_CHARS_MIN);
-    run.len() >= PEM_LINE_CHARS.max(slashes * CHARS_PER_SLASH_MIN) && !has_digest
+    let numbers = run.split(|byte| !byte.is_ascii_digit()).filter(|it| !it.is_empty()).count();
+    // A line of random Base64 has about one slash and eight groups of digits.
+    let is_path = slashes * CHARS_PER_SLASH_MIN > run.len() || slashes > numbers.max(2);
+    run.len() >= PEM_LINE_CHARS && !is_path && !has_digest
 }
 
 /// The positions of the longest runs of characters for which `is_part` holds.
@@ -431,6 +434,7 @@ mod tests {
             "/mnt/BACKUP-2026-12-29T03-00-00Z/etcd/db, /etc/ssl/ETCD-PROD-EU-WEST-1/Server-Key-2026.pem",
             "http://127.0.0.1:${PORT}, /etc/etcd/password:x.yml",
             "/var/lib/kubelet/pods/volumes/kubernetes/secrets/cluster1/etcd/pki/peer/server.key",
+            "/mnt/persistentvolumes/kubernetes/production/controlplane01/etcd1/server.crt",
             "/var/lib/docker/volumes/e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855/db",
             "age1n59p6vssczz56agze72y3h9c6w8qsuhnvy40jaqvf9xxj3xkjassqknzpy",
             "E3B0C44298FC1C149AFBF4C8996FB92427AE41E4649B934CA495991B7852B855",
