@@ -179,6 +179,12 @@ fn paused_leader_leaves_no_rival_range_in_the_backup() {
     run(504_910);
 }
 
+/// Regression test. With this seed, a member committed entries of a lost cluster, because a snapshot had the same terms.
+#[test]
+fn snapshot_commits_no_entries_of_an_earlier_founding() {
+    run(2_001_642);
+}
+
 /// Regression test. With this seed, two sides of a fork exchanged nothing but reports, and raised no alarm.
 #[test]
 fn fork_between_members_that_only_exchange_reports_raises_the_alarm() {

@@ -8,6 +8,7 @@
 //! If they differ, a damaged store stays and raises CORRUPT. A lagging member needs the snapshot, so it sets its store
 //! aside and raises the alarm of type 4.
 
+use super::cluster_identity::History;
 use crate::mvcc::{Comparison, MvccError, Revision};
 use crate::node::Node;
 use crate::node::limits::{CHECKSUM_ENTRIES_MAX, HASH_SLICE, REPAIR_ELECTIONS};
@@ -50,11 +51,15 @@ impl Node {
 
     /// Tells Raft which of this member's entries the snapshot contains, as the leader would if it still had them.
     pub(in crate::node) fn commit_own_log(&mut self) {
+        let own = self.history();
         let incoming =
             self.snapshots.incoming.as_mut().filter(|it| it.is_durable() && !it.is_requested());
         let incoming = incoming.filter(|it| it.comparisons.after.is_none());
         let Some((incoming, from)) = incoming.zip(self.raft.leader()) else { return };
         let new = incoming.applier.as_ref().expect("the store is durable");
+        // Equal terms prove nothing if this member's entries are from an earlier founding with the same flags.
+        let is_unrelated = matches!(own, History::Founding { candidate, .. }
+            if new.history().is_none_or(|record| record.id != candidate));
         let (commit, persisted) = (self.raft.commit_index().0, self.raft.persisted_index().0);
         let shared = (commit + 1..=persisted.min(new.applied_index())).rev().find_map(|index| {
             let term = self.raft.term_at(LogIndex(index))?;
@@ -62,7 +67,7 @@ impl Node {
                 .then_some(LogPosition { index: LogIndex(index), term })
         });
         let (to, term) = (self.raft.id(), self.raft.term());
-        let shared = shared.filter(|_| from != to);
+        let shared = shared.filter(|_| from != to && !is_unrelated);
         let until_ms = self.now_ms + REPAIR_ELECTIONS * self.options.election_ms;
         incoming.comparisons.after =
             Some((shared.map_or(commit.min(persisted), |it| it.index.0), until_ms));
