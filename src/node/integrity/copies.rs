@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use super::cluster_identity::History;
 use super::status::Status;
+use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::starts::{self, Chain, Start, Starts};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::autopilot::SPLIT_ALARM;
@@ -180,13 +182,32 @@ impl Node {
         }
         // A member records the history's ID a moment after its first entries.
         let (cluster, histories) = (self.applier.cluster.id, [self.history_id(), 0]);
-        let is_own = |it: &&KeptTerms| it.cluster == cluster && histories.contains(&it.history);
-        let Some(kept) = kept.filter(is_own) else { return };
+        let Some(kept) = kept.filter(|it| it.cluster == cluster) else { return };
+        if !histories.contains(&kept.history) {
+            return self.meet_former_history(kept.member);
+        }
         let pending = &mut self.integrity.copies.kept;
         pending.retain(|it| it != kept);
         pending.truncate(KEPT_MAX - 1);
         pending.insert(0, kept.clone());
         self.check_kept_terms();
+    }
+
+    /// Handles a former `member` of another history. If this cluster began empty with the same flags, that member may have
+    /// the last copy of the old data. A restore or a forced start is deliberate, and raises no alarm.
+    fn meet_former_history(&mut self, member: u64) {
+        let began_empty = matches!(self.history(), History::Bound { origin: EMPTY_ORIGIN, .. })
+            && self.applier.parent().is_ok_and(|parent| parent == 0);
+        let is_known = self.integrity.copies.has_met_fork
+            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        if began_empty && !is_known {
+            tracing::error!(
+                remote_peer_id = %format_args!("{member:x}"),
+                remedy = "save what you need from its data directory or from member/aside there, and disarm the alarm",
+                "a retired, suspended or removed member has data from before this cluster was founded again"
+            );
+            self.note_fork();
+        }
     }
 
     /// Makes the alarm for a fork due if a former member has committed other entries, or is too old to show that it has not.

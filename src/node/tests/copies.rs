@@ -103,11 +103,27 @@ fn retired_member_with_other_entries_raises_the_alarm() {
     let mut other = serde_json::to_value(&same).unwrap();
     other["terms"][0]["term"] = 99.into();
     let other: KeptTerms = serde_json::from_value(other).unwrap();
-    let foreign = KeptTerms { history: same.history ^ 1, ..other.clone() };
+    let foreign = KeptTerms { cluster: same.cluster ^ 1, ..other.clone() };
     for (kept, alarms) in [(same, 0), (foreign, 0), (other, 1)] {
         net.node(leader).compare_kept_terms(Some(&kept));
         net.run(500);
         assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
+    }
+}
+
+#[test]
+fn retired_member_of_an_earlier_founding_raises_the_alarm_unless_the_cluster_was_forced() {
+    for is_forced in [false, true] {
+        let (mut net, leader, _) = Net::with_value("k", "v");
+        let same = kept_terms(&mut net, leader);
+        if is_forced {
+            super::disasters::force(&mut net, leader);
+            net.put_now(leader, "k", "alone");
+        }
+        let earlier = KeptTerms { history: same.history ^ 1, ..same };
+        net.node(leader).compare_kept_terms(Some(&earlier));
+        net.run(500);
+        assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.is_empty(), is_forced);
     }
 }
 

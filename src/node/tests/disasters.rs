@@ -191,7 +191,7 @@ fn expiry_of_an_old_lease_spares_a_new_lease_with_the_same_id() {
 }
 
 /// All members lose power, and `survivor` restarts alone with `--force-new-cluster`.
-fn force(net: &mut Net, survivor: u64) {
+pub(super) fn force(net: &mut Net, survivor: u64) {
     for id in net.members.iter().map(|fixture| fixture.id).collect::<Vec<_>>() {
         lose_power(net, id);
     }
