@@ -31,7 +31,7 @@ impl Point {
         Point { index, tag: mix(index, term) | 1 }
     }
 
-    pub(crate) fn is_root(self) -> bool {
+    pub(super) fn is_root(self) -> bool {
         self.tag & 1 == 1
     }
 }

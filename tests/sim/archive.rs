@@ -390,11 +390,11 @@ fn leader_goes_on_with_its_uploads_right_after_a_pause_of_all_members() {
     }
 }
 
-/// Returns a cluster whose first leader was cut off at 5 s, and that leader. No member has reached the archive yet.
-fn with_deposed_leader() -> (World, u64) {
+/// Returns a cluster whose first leader was cut off at 5 s, and that leader. The requests of the `held` members wait.
+fn with_deposed_leader(held: &[u64]) -> (World, u64) {
     let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
     let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
-    (world.is_healed, world.archive.held) = (true, world.member_ids());
+    (world.is_healed, world.archive.held) = (true, held.to_vec());
     world.run_until(5_000_000);
     let (_, old) = world.invariants.last_leader().expect("a leader");
     for other in world.member_ids().into_iter().filter(|id| *id != old) {
@@ -405,19 +405,27 @@ fn with_deposed_leader() -> (World, u64) {
 }
 
 #[test]
-fn deposed_leader_takes_the_uploads_of_its_successor_for_no_gap() {
-    let (mut world, old) = with_deposed_leader();
-    world.archive.held = vec![old];
-    world.run_until(25_000_000);
-    world.archive.held.clear();
-    world.run_until(30_000_000);
-    let status = world.process(old).server.node().backup_status().expect("it backs up");
-    assert_eq!((status.gaps, status.snapshots), (0, 0));
+fn deposed_leader_neither_hides_nor_prunes_the_uploads_of_its_successor() {
+    for has_uploaded in [true, false] {
+        let (mut world, old) = with_deposed_leader(if has_uploaded { &[] } else { &[1, 2, 3] });
+        world.archive.held.retain(|id| *id == old);
+        world.clients_stop = true;
+        world.run_until(35_000_000);
+        world.archive.held.clear();
+        let (_, new) = world.invariants.last_leader().expect("a successor");
+        for second in 36..120 {
+            world.run_until(second * 1_000_000);
+            let restored = world.archive.latest().expect("a restore").mvcc.current_revision();
+            let node = world.process(new).server.node();
+            assert_eq!(restored, node.applier.mvcc.current_revision(), "at {second} s");
+            assert_eq!(node.backup_status().expect("it backs up").gaps, 0, "at {second} s");
+        }
+    }
 }
 
 #[test]
 fn first_snapshot_of_a_deposed_leader_has_the_time_of_its_last_entry() {
-    let (mut world, old) = with_deposed_leader();
+    let (mut world, old) = with_deposed_leader(&[1, 2, 3]);
     world.archive.held.retain(|id| *id != old);
     world.run_until(25_000_000);
     let chains = world.archive.chains();

@@ -54,12 +54,8 @@ enum Stage {
     },
     /// This member leads, and lists the archive to find its end.
     Listing,
-    /// It compares these ends of the archive with its log, last first. `is_behind` says that the archive has entries
-    /// which this member has not applied.
-    Matching {
-        ends: Vec<Point>,
-        is_behind: bool,
-    },
+    /// It compares these ends of the archive with its log, last first.
+    Matching(Vec<Point>),
     /// Its log continues nothing in the archive, so it must begin with a snapshot. While the store refuses writes, it
     /// prunes at this time, because the store may be full.
     NeedsSnapshot {
@@ -153,27 +149,34 @@ impl Backup {
                 self.stage = Stage::Listing;
                 self.entries.hurry();
             }
-            Stage::Matching { ends, is_behind } => {
-                let (ends, is_behind) = (std::mem::take(ends), *is_behind);
-                self.match_ends(node, ends, is_behind);
+            Stage::Matching(ends) => {
+                let ends = std::mem::take(ends);
+                self.match_ends(node, ends);
             }
             _ => {}
         }
         self.collect(node);
     }
 
+    /// The Unix time at which this member's state was last known to be current. It dates snapshots and decides what is old.
+    ///
+    /// For a deposed leader, this time stops at its last entry. A successor may be uploading, and must neither lose its
+    /// objects nor have them hidden by a stale snapshot with a later time.
+    fn current_ms(&self, node: &Node) -> u64 {
+        let (index, applied_ms) = self.applied;
+        let may_be_stale = !node.raft.is_leader() && index == node.applier.applied_index();
+        let age_ms = if may_be_stale { node.now_ms.saturating_sub(applied_ms) } else { 0 };
+        node.unix_ms().saturating_sub(age_ms)
+    }
+
     /// Continues at the last of `ends` that this member's log has.
-    fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>, is_behind: bool) {
+    fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
         while let Some(&end) = ends.last() {
             match self.log_has(node, end) {
                 Some(true) => return self.resume(node, end),
                 Some(false) => ends.pop(),
-                None => return self.stage = Stage::Matching { ends, is_behind },
+                None => return self.stage = Stage::Matching(ends),
             };
-        }
-        // A deposed leader that is cut off has found the uploads of its successor. That is no gap.
-        if is_behind && !node.raft.is_leader() {
-            return self.follow(node);
         }
         self.record_gap(node);
     }
@@ -233,7 +236,7 @@ impl Backup {
             }
             Stage::Listing => Some(tail),
             Stage::Uploading(upload) => upload.next_segment().map(Task::Upload),
-            Stage::Matching { .. } | Stage::NeedsSnapshot { .. } => None,
+            Stage::Matching(_) | Stage::NeedsSnapshot { .. } => None,
         }
     }
 
@@ -262,10 +265,7 @@ impl Backup {
             // This listing was for a follower, and may be older than the last upload of the previous leader.
             (Stage::Listing, _) if self.entries.is_hurried() => {}
             (Stage::Listing, _) if is_empty => self.lose_track(node),
-            (Stage::Listing, _) => {
-                let is_behind = ends.iter().any(|end| end.index > node.applier.applied_index());
-                self.stage = Stage::Matching { ends, is_behind };
-            }
+            (Stage::Listing, _) => self.stage = Stage::Matching(ends),
             (Stage::Following { .. }, Some(end)) => {
                 self.marks.drop_to(end);
                 self.hold_log(node, end);

@@ -165,9 +165,9 @@ impl Backup {
     }
 
     fn seal(&mut self, node: &Node) {
+        let (applier, now_ms) = (&node.applier, self.current_ms(node));
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let (from, Some(to)) = (upload.sealed_to, upload.open.end()) else { return };
-        let (applier, now_ms) = (&node.applier, node.unix_ms());
         let mut marks = self.marks.seal(from.index, to.index);
         // Empty entries have no mark.
         if marks.is_empty() && to.index == applier.applied_index() {
@@ -212,7 +212,7 @@ impl Backup {
                 return Some(Task::Inventory {
                     timeline: self.timeline,
                     end,
-                    now_ms: node.unix_ms(),
+                    now_ms: self.current_ms(node),
                 });
             }
             if self.needs_probe {
@@ -249,8 +249,8 @@ impl Backup {
             Base::Unknown => false,
             Base::Missing => true,
             Base::Found(base, bytes) => {
-                let is_old =
-                    node.unix_ms().saturating_sub(base.ms) >= self.settings.snapshot_interval_ms();
+                let is_old = self.current_ms(node).saturating_sub(base.ms)
+                    >= self.settings.snapshot_interval_ms();
                 let since_base = base.at.index..node.applier.applied_index();
                 let distrusted_to = self.distrusted_to.max(node.applier.alarms.differed_until());
                 distrusted_to.is_some_and(|index| since_base.contains(&index))
@@ -282,13 +282,14 @@ impl Backup {
             }
             _ => return,
         }
+        // Each attempt of a deposed leader needs a name of its own.
+        self.applied.1 += 1;
+        let ms = self.current_ms(node);
         let Stage::Uploading(upload) = &mut self.stage else { return };
         upload.cut = upload.sealed_to;
-        let at = upload.cut;
-        let ms = self.snapshot_ms(node, at);
         let begun = node.applier.parent().map_err(Into::into).and_then(|parent| {
             let name = SnapshotName {
-                at,
+                at: upload.cut,
                 revision: node.applier.mvcc.current_revision(),
                 ms,
                 cluster: node.options.metadata.cluster_id,
@@ -305,18 +306,6 @@ impl Backup {
             Ok(it) => self.snapshot = Some(Snapshot { name: it.name, writer: Some(Box::new(it)) }),
             Err(error) => node.report_damage(error.into_corruption()),
         }
-    }
-
-    /// The Unix time for the name of a snapshot at `at`. A deposed leader's state may be out of date, so its snapshot gets
-    /// the time of its last entry. A restore would take a later first snapshot for that of a disk that was rolled back.
-    fn snapshot_ms(&mut self, node: &Node, at: Point) -> u64 {
-        let (index, applied_ms) = &mut self.applied;
-        if node.raft.is_leader() || !at.is_root() || *index != at.index {
-            return node.unix_ms();
-        }
-        // Each attempt needs a name of its own.
-        *applied_ms += 1;
-        node.unix_ms().saturating_sub(node.now_ms.saturating_sub(*applied_ms))
     }
 
     pub(super) fn handle_upload(&mut self, node: &mut Node, report: TaskResult) {
