@@ -397,9 +397,7 @@ fn with_deposed_leader(held: &[u64]) -> (World, u64) {
     (world.is_healed, world.archive.held) = (true, held.to_vec());
     world.run_until(5_000_000);
     let (_, old) = world.invariants.last_leader().expect("a leader");
-    for other in world.member_ids().into_iter().filter(|id| *id != old) {
-        world.net.cut.extend([(old, other), (other, old)]);
-    }
+    cut_off(&mut world, old);
     world.run_until(20_000_000);
     (world, old)
 }
@@ -412,14 +410,47 @@ fn deposed_leader_neither_hides_nor_prunes_the_uploads_of_its_successor() {
         world.clients_stop = true;
         world.run_until(35_000_000);
         world.archive.held.clear();
-        let (_, new) = world.invariants.last_leader().expect("a successor");
-        for second in 36..120 {
-            world.run_until(second * 1_000_000);
-            let restored = world.archive.latest().expect("a restore").mvcc.current_revision();
-            let node = world.process(new).server.node();
-            assert_eq!(restored, node.applier.mvcc.current_revision(), "at {second} s");
-            assert_eq!(node.backup_status().expect("it backs up").gaps, 0, "at {second} s");
-        }
+        expect_state_of_successor(&mut world);
+    }
+}
+
+#[test]
+fn deposed_leader_that_applies_an_entry_after_a_pause_hides_no_uploads() {
+    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
+    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+    world.is_healed = true;
+    world.run_until(5_000_000);
+    let (_, old) = world.invariants.last_leader().expect("a leader");
+    let applied = |world: &mut World| world.process(old).server.node().applier.applied_index();
+    while world.process(old).server.node().raft().last_index().0 == applied(&mut world) {
+        world.run_until(world.now_us + 100);
+    }
+    let before = applied(&mut world);
+    world.process(old).paused_until_us = 60_000_000;
+    world.run_until(world.now_us + 200_000);
+    cut_off(&mut world, old);
+    world.run_until(40_000_000);
+    world.clients_stop = true;
+    world.run_until(59_000_000);
+    expect_state_of_successor(&mut world);
+    assert!(applied(&mut world) > before, "no entry was in flight");
+}
+
+/// Expects for a while that the archive ends with the state of the idle leader, which never misses an object.
+fn expect_state_of_successor(world: &mut World) {
+    let (_, new) = world.invariants.last_leader().expect("a successor");
+    for second in 1..85 {
+        world.run_until(world.now_us + 1_000_000);
+        let restored = world.archive.latest().expect("a restore").mvcc.current_revision();
+        let node = world.process(new).server.node();
+        assert_eq!(restored, node.applier.mvcc.current_revision(), "after {second} s");
+        assert_eq!(node.backup_status().expect("it backs up").gaps, 0, "after {second} s");
+    }
+}
+
+fn cut_off(world: &mut World, id: u64) {
+    for other in world.member_ids().into_iter().filter(|other| *other != id) {
+        world.net.cut.extend([(id, other), (other, id)]);
     }
 }
 

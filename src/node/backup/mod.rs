@@ -124,7 +124,7 @@ impl Backup {
             Stage::Uploading(upload) => upload.uploaded.index,
             _ => 0,
         };
-        self.stage = Stage::Following { listed_ms: None };
+        (self.stage, self.pause.before) = (Stage::Following { listed_ms: None }, None);
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
         self.hold_log(node, end);
     }
@@ -134,6 +134,7 @@ impl Backup {
         if node.may_have_wrong_member() {
             self.distrusted_to = Some(node.applier.applied_index());
         }
+        self.notice_pause(node);
         if self.applied.0 != node.applier.applied_index() {
             self.applied = (node.applier.applied_index(), node.now_ms);
         }
@@ -158,15 +159,23 @@ impl Backup {
         self.collect(node);
     }
 
+    fn notice_pause(&mut self, node: &Node) {
+        let uploads = !matches!(self.stage, Stage::Following { .. });
+        self.pause.notice(node, uploads.then_some(self.applied.0));
+    }
+
     /// The Unix time at which this member's state was last known to be current. It dates snapshots and decides what is old.
     ///
     /// For a deposed leader, this time stops at its last entry. A successor may be uploading, and must neither lose its
     /// objects nor have them hidden by a stale snapshot with a later time.
     fn current_ms(&self, node: &Node) -> u64 {
         let (index, applied_ms) = self.applied;
-        let may_be_stale = !node.raft.is_leader() && index == node.applier.applied_index();
-        let age_ms = if may_be_stale { node.now_ms.saturating_sub(applied_ms) } else { 0 };
-        node.unix_ms().saturating_sub(age_ms)
+        let since_ms = match self.pause.before {
+            Some(before) => applied_ms.min(before.ms),
+            None if node.raft.is_leader() || index != node.applier.applied_index() => node.now_ms,
+            None => applied_ms,
+        };
+        node.unix_ms().saturating_sub(node.now_ms.saturating_sub(since_ms))
     }
 
     /// Continues at the last of `ends` that this member's log has.
@@ -375,6 +384,7 @@ impl Node {
 
     pub(super) fn poll_archive(&mut self) -> Option<Job> {
         self.with_backup(|backup, node| {
+            backup.notice_pause(node);
             if backup.pause.holds_uploads(node) && !backup.is_stopping {
                 return None;
             }

@@ -134,7 +134,8 @@ impl Backup {
         while let (Stage::Uploading(upload), Some((id, _))) = (&mut self.stage, self.consumer)
             && upload.sealed.len() < SEALED_MAX
         {
-            let entries = match node.poll_entries(id) {
+            let is_held = self.pause.has_undated_entries(node);
+            let entries = match if is_held { Ok(Vec::new()) } else { node.poll_entries(id) } {
                 Ok(entries) => entries,
                 Err(Compacted) => return self.record_gap(node),
             };
@@ -177,6 +178,8 @@ impl Backup {
         // After the last mark come only empty entries, unless the segment ends within a batch.
         let last_mark = marks.last().filter(|_| to.index == applier.applied_index());
         let (first, last) = (self.marks.of(from.index + 1), last_mark.or(self.marks.of(to.index)));
+        let is_dated = |mark: &&Mark| mark.ms <= now_ms || !self.pause.has_undated_entries(node);
+        let last = last.filter(is_dated);
         upload.revision = marks.last().map_or(upload.revision, |mark| mark.revision);
         let name = SegmentName {
             to,
@@ -265,7 +268,8 @@ impl Backup {
     /// Begins a snapshot if one is due, and a segment can end at the applied index.
     fn begin_snapshot(&mut self, node: &mut Node) {
         let (index, term) = (node.applier.applied_index(), node.applier.applied_term());
-        if node.background.is_damaged() || node.applier.store.has_uncommitted() {
+        let is_unfit = node.background.is_damaged() || self.pause.has_undated_entries(node);
+        if is_unfit || node.applier.store.has_uncommitted() {
             return;
         }
         match &self.stage {
