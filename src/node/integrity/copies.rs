@@ -203,7 +203,7 @@ impl Node {
         if began_empty && !is_known {
             tracing::error!(
                 remote_peer_id = %format_args!("{member:x}"),
-                remedy = "save what you need from its data directory or from member/aside there, and disarm the alarm",
+                remedy = "stop that member, save what you need from its data directory, and disarm the alarm",
                 "a retired, suspended or removed member has data from before this cluster was founded again"
             );
             self.note_fork();
