@@ -116,6 +116,8 @@ pub struct Replay {
     ms: u64,
     /// The time of the next mark, if that mark is late.
     late_ms: Option<u64>,
+    /// Whether the state is that of a snapshot whose last write was applied after the time in its name.
+    is_ahead: bool,
 }
 
 impl Replay {
@@ -161,7 +163,9 @@ impl Replay {
             Applier::open(store, cluster, 0, options, 0).map_err(|it| damaged(&it))?;
         applier.follow(&manifest.rules).map_err(|it| damaged(&it))?;
         applier.mvcc.set_compression(compresses);
-        Ok(Replay { applier, ms: name.ms, late_ms: None })
+        let (ms, is_ahead) =
+            (manifest.written_ms.unwrap_or(name.ms), manifest.written_ms.is_some());
+        Ok(Replay { applier, ms, late_ms: None, is_ahead })
     }
 
     /// The Unix time at which the cluster had this state, to a tenth of a second.
@@ -169,10 +173,10 @@ impl Replay {
         self.ms
     }
 
-    /// Whether the state at the Unix time `ms` may have had more entries than this one, because their times are unknown.
+    /// Whether the state at the Unix time `ms` may have had other entries than this one, because their times are unknown.
     /// If so, returns the next time whose state is known.
     pub fn doubt(&self, ms: u64) -> Option<u64> {
-        self.late_ms.filter(|_| ms > self.ms)
+        self.late_ms.filter(|_| ms > self.ms).or((self.is_ahead && ms < self.ms).then_some(self.ms))
     }
 
     /// Applies the segments of `plan` up to its target.
@@ -186,9 +190,11 @@ impl Replay {
         let Some(last) = plan.segments.last() else { return self.expect_reached(plan.target) };
         for planned in &plan.segments {
             let (name, content) = source.segment_or_merged(*planned)?;
+            // A deposed leader may have applied entries after the last time that its segment covers.
+            let written_ms = content.marks.last().map_or(0, |mark| mark.ms).max(last.last_ms);
             let end = match plan.target {
                 Target::Index(index) => index,
-                Target::Time(ms) if planned == last && ms < last.last_ms => {
+                Target::Time(ms) if planned == last && ms < written_ms => {
                     let end =
                         content.marks.iter().rfind(|mark| mark.ms <= ms).map_or(0, |it| it.index);
                     if let Some(next) = content.marks.iter().find(|mark| mark.index > end) {
@@ -233,6 +239,7 @@ impl Replay {
             let applied = self.applier.replay(index, *term, data);
             applied.map_err(|error| format!("entry {index} in the object {name}: {error}"))?;
             self.ms = marks.peek().map_or(name.last_ms, |mark| mark.ms);
+            self.is_ahead = false;
             while let Some(mark) = marks.next_if(|mark| mark.index == index) {
                 self.pass(mark).map_err(|what| {
                     format!("after entry {index} in the object {name}, {what} differs from the cluster's")

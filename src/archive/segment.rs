@@ -20,6 +20,8 @@ const LEASE_TTL_MIN: u8 = 3;
 const CONTENT_BYTES_MAX: u64 = 1 << 30;
 /// A segment of this size is compressed fast.
 const LARGE_BYTES: usize = 1 << 20;
+/// A leader usually applies an entry within this time after its last proof that it leads.
+const COMMIT_MS: u64 = 500;
 
 /// The state after the entry at `index`, and the Unix time by which the entry was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +32,17 @@ pub(crate) struct Mark {
     pub is_late: bool,
     pub revision: i64,
     pub checksum: Running,
+}
+
+impl Mark {
+    /// Notes that another member may have led since the Unix time `ms`, and applied these entries earlier.
+    pub fn doubt_after(&mut self, ms: u64) {
+        self.is_late |= is_long_after(self.ms, ms);
+    }
+}
+
+fn is_long_after(ms: u64, proven_ms: u64) -> bool {
+    ms > proven_ms.saturating_add(COMMIT_MS)
 }
 
 /// The records of a segment that is being collected.
@@ -64,29 +77,13 @@ impl Body {
     }
 
     /// Completes the segment. `lease_ttl_min_s` is the only setting of a member that changes the effect of an entry.
-    pub fn seal<'a>(
-        mut self,
-        name: SegmentName,
-        marks: impl Iterator<Item = &'a Mark>,
-        lease_ttl_min_s: i64,
-    ) -> Segment {
-        for Mark { index, ms, is_late, revision, checksum } in marks {
-            let numbers = [
-                *index,
-                *ms,
-                u64::from(*is_late),
-                *revision as u64,
-                checksum.base,
-                checksum.sum.into(),
-            ];
-            record(&mut self.records, MARK, &numbers);
-        }
+    pub fn seal(mut self, name: SegmentName, marks: Vec<Mark>, lease_ttl_min_s: i64) -> Segment {
         record(&mut self.records, LEASE_TTL_MIN, &[lease_ttl_min_s as u64]);
         if self.records.len() < LARGE_BYTES {
             // The buffer may be that of a large segment.
             self.records.shrink_to_fit();
         }
-        Segment { name, records: vec![self.records.into()] }
+        Segment { name, records: vec![self.records.into()], marks }
     }
 }
 
@@ -100,9 +97,17 @@ fn record(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
 pub(crate) struct Segment {
     pub name: SegmentName,
     records: Vec<Bytes>,
+    marks: Vec<Mark>,
 }
 
 impl Segment {
+    /// Limits the times that the segment covers to the Unix time `ms`, after which another member may have led.
+    pub fn end_at(&mut self, ms: u64) {
+        self.marks.iter_mut().for_each(|mark| mark.doubt_after(ms));
+        self.name.is_late |= is_long_after(self.name.first_ms, ms);
+        self.name.last_ms = self.name.last_ms.min(ms);
+    }
+
     pub fn bytes(&self) -> usize {
         self.records.iter().map(Bytes::len).sum()
     }
@@ -113,6 +118,7 @@ impl Segment {
         let SegmentName { from, first_ms, is_late, .. } = self.name;
         self.name = SegmentName { from, first_ms, is_late, ..next.name };
         self.records.extend(next.records);
+        self.marks.extend(next.marks);
     }
 
     /// Makes an empty body with the buffer of this segment. New memory would cost the event loop more than the copy.
@@ -130,6 +136,17 @@ impl Segment {
         let (name, mut head) = (self.name.to_string(), Vec::new());
         record(&mut head, NAME, &[name.len() as u64]);
         head.extend_from_slice(name.as_bytes());
+        for Mark { index, ms, is_late, revision, checksum } in &self.marks {
+            let numbers = [
+                *index,
+                *ms,
+                u64::from(*is_late),
+                *revision as u64,
+                checksum.base,
+                checksum.sum.into(),
+            ];
+            record(&mut head, MARK, &numbers);
+        }
         let level = if self.is_merged() || self.bytes() < LARGE_BYTES { LEVEL } else { FAST_LEVEL };
         let mut encoder = Encoder::new(recipients, &[], level)?;
         encoder.write(&head, bucket)?;

@@ -38,6 +38,9 @@ pub struct Manifest {
     pub(super) hash_kv: u32,
     pub(super) hash_users: u32,
     pub(super) rules: Rules,
+    /// The Unix time at which the uploader applied the last write, if that is after the time in the name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) written_ms: Option<u64>,
 }
 
 impl Manifest {
@@ -111,11 +114,19 @@ impl SnapshotWriter {
             hash_kv: 0,
             hash_users: applier.users()?.hash,
             rules: applier.rules()?,
+            written_ms: None,
         };
         let stage = Stage::Hashing(HashKv::begin(&applier.mvcc.reader(applier.store.view()), 0)?);
         let (cluster, downgrade) = (applier.cluster_version.clone(), applier.downgrade.clone());
         let export = Export::begin(applier, Versions { cluster, downgrade });
         Ok(SnapshotWriter { name, manifest, export, stage, ready: Vec::new(), upload: None })
+    }
+
+    /// Sets the Unix times of the snapshot and of its last write. Call it before the first step.
+    pub fn date(&mut self, ms: u64, written_ms: u64) {
+        self.name.ms = ms;
+        self.manifest.name = self.name.to_string();
+        self.manifest.written_ms = (written_ms > ms).then_some(written_ms);
     }
 
     /// The version of the store that [`SnapshotWriter::read`] needs.

@@ -2,6 +2,8 @@
 //!
 //! Whatever a member or the catalog reports as restorable must restore to the state of the reference model.
 
+mod deposed;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
@@ -322,7 +324,9 @@ impl World {
                 let due = earlier.map_or(0, |(index, _)| history.at(*index).current);
                 let is_complete =
                     at.current >= due || ms == replay.ms() || replay.doubt(ms).is_some();
-                applied_ms <= ms + SKEW_MS && is_complete
+                // The command refuses a time before the last write of a snapshot.
+                let is_refused = replay.ms() > ms && replay.doubt(ms).is_some();
+                is_refused || (applied_ms <= ms + SKEW_MS && is_complete)
             }
             Target::Revision(revision) => {
                 index == history.first_with(revision).max(chain.root().at.index)
@@ -372,97 +376,6 @@ impl World {
     }
 }
 
-#[test]
-fn leader_goes_on_with_its_uploads_right_after_a_pause_of_all_members() {
-    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
-    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
-    world.is_healed = true;
-    world.run_until(10_000_000);
-    for _ in 0..3 {
-        let until_us = world.now_us + 4_500_000;
-        let processes = world.members.values_mut().filter_map(|member| member.process.as_mut());
-        processes.for_each(|process| process.paused_until_us = until_us);
-        world.run_until(until_us);
-        let applied = world.nodes().map(|(_, node)| node.applier.applied_index()).max();
-        world.run_until(until_us + 1_500_000);
-        let archived = world.nodes().filter_map(|(_, node)| node.backup_status());
-        assert!(archived.map(|it| it.restorable_index).max() > applied);
-    }
-}
-
-/// Returns a cluster whose first leader was cut off at 5 s, and that leader. The requests of the `held` members wait.
-fn with_deposed_leader(held: &[u64]) -> (World, u64) {
-    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
-    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
-    (world.is_healed, world.archive.held) = (true, held.to_vec());
-    world.run_until(5_000_000);
-    let (_, old) = world.invariants.last_leader().expect("a leader");
-    cut_off(&mut world, old);
-    world.run_until(20_000_000);
-    (world, old)
-}
-
-#[test]
-fn deposed_leader_neither_hides_nor_prunes_the_uploads_of_its_successor() {
-    for has_uploaded in [true, false] {
-        let (mut world, old) = with_deposed_leader(if has_uploaded { &[] } else { &[1, 2, 3] });
-        world.archive.held.retain(|id| *id == old);
-        world.clients_stop = true;
-        world.run_until(35_000_000);
-        world.archive.held.clear();
-        expect_state_of_successor(&mut world);
-    }
-}
-
-#[test]
-fn deposed_leader_that_applies_an_entry_after_a_pause_hides_no_uploads() {
-    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
-    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
-    world.is_healed = true;
-    world.run_until(5_000_000);
-    let (_, old) = world.invariants.last_leader().expect("a leader");
-    let applied = |world: &mut World| world.process(old).server.node().applier.applied_index();
-    while world.process(old).server.node().raft().last_index().0 == applied(&mut world) {
-        world.run_until(world.now_us + 100);
-    }
-    let before = applied(&mut world);
-    world.process(old).paused_until_us = 60_000_000;
-    world.run_until(world.now_us + 200_000);
-    cut_off(&mut world, old);
-    world.run_until(40_000_000);
-    world.clients_stop = true;
-    world.run_until(59_000_000);
-    expect_state_of_successor(&mut world);
-    assert!(applied(&mut world) > before, "no entry was in flight");
-}
-
-/// Expects for a while that the archive ends with the state of the idle leader, which never misses an object.
-fn expect_state_of_successor(world: &mut World) {
-    let (_, new) = world.invariants.last_leader().expect("a successor");
-    for second in 1..85 {
-        world.run_until(world.now_us + 1_000_000);
-        let restored = world.archive.latest().expect("a restore").mvcc.current_revision();
-        let node = world.process(new).server.node();
-        assert_eq!(restored, node.applier.mvcc.current_revision(), "after {second} s");
-        assert_eq!(node.backup_status().expect("it backs up").gaps, 0, "after {second} s");
-    }
-}
-
-fn cut_off(world: &mut World, id: u64) {
-    for other in world.member_ids().into_iter().filter(|other| *other != id) {
-        world.net.cut.extend([(id, other), (other, id)]);
-    }
-}
-
-#[test]
-fn first_snapshot_of_a_deposed_leader_has_the_time_of_its_last_entry() {
-    let (mut world, old) = with_deposed_leader(&[1, 2, 3]);
-    world.archive.held.retain(|id| *id != old);
-    world.run_until(25_000_000);
-    let chains = world.archive.chains();
-    assert!(chains[0].root().ms <= wall_clock(old, 5_500_000), "{chains:#?}");
-}
-
 /// The members keep few entries in memory, so each new leader needs the log that it has held back for the archive.
 #[test]
 fn backup_has_no_gap_across_crashes_of_the_leader_and_keeps_its_window() {
@@ -479,8 +392,11 @@ fn backup_has_no_gap_across_crashes_of_the_leader_and_keeps_its_window() {
         world.is_healed = true;
         world.run_until(world.now_us + 10_000_000);
         let chains = world.archive.chains();
-        assert!(chains.iter().all(|it| it.root() == chains[0].root()), "seed {seed}: {chains:#?}");
-        let age_ms = world.unix_ms() - chains[0].root().ms;
+        // A crash can leave a snapshot without the entries before it, so other chains may lie within the last one.
+        let root = *chains.last().expect("a range").root();
+        let is_within = |it: &Chain| it.root().at.index >= root.at.index;
+        assert!(chains.iter().all(is_within), "seed {seed}: {chains:#?}");
+        let age_ms = world.unix_ms() - root.ms;
         assert!(
             (RETENTION_MS - SKEW_MS..3 * RETENTION_MS).contains(&age_ms),
             "seed {seed}: {age_ms} ms"

@@ -22,6 +22,7 @@ pub(super) struct Marks {
     marks: VecDeque<Mark>,
     /// Marks up to this index are part of a segment, and no longer change.
     sealed: u64,
+    written_ms: u64,
     /// When this member last heard from a leader, and until when it may be catching up, by the monotonic clock.
     heard_ms: Option<u64>,
     behind_until_ms: u64,
@@ -87,6 +88,17 @@ impl Marks {
         }
         let (revision, checksum) = (applier.mvcc.current_revision(), applier.checksum());
         self.marks.push_back(Mark { index, ms, is_late, revision, checksum });
+        self.written_ms = ms;
+    }
+
+    /// Notes that another member may have led since the Unix time `ms`.
+    pub fn doubt_after(&mut self, ms: u64) {
+        self.marks.iter_mut().for_each(|mark| mark.doubt_after(ms));
+    }
+
+    /// The time of the last mark, even if it was dropped.
+    pub fn written_ms(&self) -> u64 {
+        self.written_ms
     }
 
     /// The time of the oldest write that is not known to be in the archive.

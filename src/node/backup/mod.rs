@@ -7,8 +7,8 @@
 //! Clients never wait for the archive. If the store fails for too long, the log drops the entries (`consumers.rs`). That
 //! leaves a gap, and a new snapshot follows.
 
+mod leadership;
 mod marks;
-mod pause;
 mod retry;
 mod upload;
 
@@ -19,8 +19,8 @@ use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult
 use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
+use leadership::Leadership;
 use marks::Marks;
-use pause::Pause;
 use retry::Retry;
 use upload::{Snapshot, Upload};
 
@@ -78,10 +78,10 @@ pub(super) struct Backup {
     unlisted_bytes: u64,
     /// The Unix time since which nothing new can be restored until a snapshot is complete.
     broken_since_ms: Option<u64>,
-    /// The applied index, and the monotonic time at which this member reached it.
-    applied: (u64, u64),
     /// The snapshot that is being made. It outlasts the leadership, so that leader changes cannot starve snapshots.
     snapshot: Option<Snapshot>,
+    /// The time in the name of the last snapshot.
+    snapshot_ms: u64,
     /// A snapshot up to this index may have the data of a wrong member, so a later one must follow.
     distrusted_to: Option<u64>,
     entries: Retry,
@@ -89,7 +89,7 @@ pub(super) struct Backup {
     /// Whether a small write must succeed before anything expensive is tried.
     needs_probe: bool,
     is_stopping: bool,
-    pause: Pause,
+    leadership: Leadership,
     status: BackupStatus,
 }
 
@@ -124,20 +124,21 @@ impl Backup {
             Stage::Uploading(upload) => upload.uploaded.index,
             _ => 0,
         };
-        (self.stage, self.pause.before) = (Stage::Following { listed_ms: None }, None);
+        if !matches!(self.stage, Stage::Following { .. }) {
+            self.marks.doubt_after(self.leadership.unix_ms(node));
+        }
+        self.stage = Stage::Following { listed_ms: None };
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
         self.hold_log(node, end);
     }
 
-    fn turn(&mut self, node: &mut Node) {
+    /// Returns whether it has requested a read, which Raft must send.
+    fn turn(&mut self, node: &mut Node) -> bool {
         let timeline = node.applier.history().map_or(0, |record| record.id);
         if node.may_have_wrong_member() {
             self.distrusted_to = Some(node.applier.applied_index());
         }
-        self.notice_pause(node);
-        if self.applied.0 != node.applier.applied_index() {
-            self.applied = (node.applier.applied_index(), node.now_ms);
-        }
+        self.leadership.observe(node);
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
         let is_replaced = !node.raft.is_leader() && node.raft.leader().is_some();
@@ -157,25 +158,8 @@ impl Backup {
             _ => {}
         }
         self.collect(node);
-    }
-
-    fn notice_pause(&mut self, node: &Node) {
-        let uploads = !matches!(self.stage, Stage::Following { .. });
-        self.pause.notice(node, uploads.then_some(self.applied.0));
-    }
-
-    /// The Unix time at which this member's state was last known to be current. It dates snapshots and decides what is old.
-    ///
-    /// For a deposed leader, this time stops at its last entry. A successor may be uploading, and must neither lose its
-    /// objects nor have them hidden by a stale snapshot with a later time.
-    fn current_ms(&self, node: &Node) -> u64 {
-        let (index, applied_ms) = self.applied;
-        let since_ms = match self.pause.before {
-            Some(before) => applied_ms.min(before.ms),
-            None if node.raft.is_leader() || index != node.applier.applied_index() => node.now_ms,
-            None => applied_ms,
-        };
-        node.unix_ms().saturating_sub(node.now_ms.saturating_sub(since_ms))
+        let waits = self.date_objects(node);
+        self.leadership.renew(node, waits)
     }
 
     /// Continues at the last of `ends` that this member's log has.
@@ -302,14 +286,14 @@ impl Node {
             marks: Marks::default(),
             unlisted_bytes: 0,
             broken_since_ms: None,
-            applied: (self.applier.applied_index(), self.now_ms),
             snapshot: None,
+            snapshot_ms: 0,
             distrusted_to: None,
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,
             is_stopping: false,
-            pause: Pause::default(),
+            leadership: Leadership::default(),
             status: BackupStatus::default(),
         });
         if let Some(index) = self.raft.last_applied_request() {
@@ -379,15 +363,13 @@ impl Node {
     }
 
     pub(super) fn continue_backup(&mut self) {
-        self.with_backup(Backup::turn);
+        if self.with_backup(Backup::turn) == Some(true) {
+            self.advance_raft();
+        }
     }
 
     pub(super) fn poll_archive(&mut self) -> Option<Job> {
         self.with_backup(|backup, node| {
-            backup.notice_pause(node);
-            if backup.pause.holds_uploads(node) && !backup.is_stopping {
-                return None;
-            }
             [Lane::Entries, Lane::Upkeep].into_iter().find_map(|lane| {
                 let is_free = backup.lane(lane).is_free(node.now_ms);
                 let task = is_free.then(|| backup.next_task(node, lane))??;
@@ -399,7 +381,12 @@ impl Node {
 
     /// Returns false if the backup has not requested this read.
     pub(super) fn backup_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
-        self.backup.as_mut().is_some_and(|backup| backup.pause.read_done(read, is_confirmed))
+        let leadership = self.backup.as_mut().map(|backup| &mut backup.leadership);
+        let is_own = leadership.is_some_and(|it| it.read_done(read, is_confirmed));
+        if is_own {
+            self.with_backup(|backup, node| backup.date_objects(node));
+        }
+        is_own
     }
 
     pub(super) fn handle_archive(&mut self, outcome: Outcome) {

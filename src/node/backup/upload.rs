@@ -26,6 +26,8 @@ const REPLAY_BYTES_MIN: u64 = 1 << 30;
 const LISTING_MS_PER_OBJECT: u64 = 50;
 /// An archive that does not grow gets an inventory this many times less often.
 const IDLE_LISTING_FACTOR: u64 = 6;
+/// Attempts of a snapshot with the same time get this many names, each a millisecond later.
+const ATTEMPTS_MAX: u64 = 100;
 
 /// One gapless run of uploads.
 pub(super) struct Upload {
@@ -37,7 +39,8 @@ pub(super) struct Upload {
     open: Body,
     /// The next open segment, with the buffer of the last large one.
     spare: Body,
-    sealed: VecDeque<Segment>,
+    /// Complete segments. Those with a monotonic time wait until the leadership is proven for it.
+    sealed: VecDeque<(Segment, Option<u64>)>,
     next_seal_ms: u64,
     /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
     merging: Option<(Segment, u64)>,
@@ -62,6 +65,8 @@ pub(super) struct Snapshot {
     /// `None` while a job has it.
     writer: Option<Box<SnapshotWriter>>,
     name: SnapshotName,
+    /// While it waits for the proof of the leadership: the monotonic time of its state, and the Unix time of its last write.
+    undated: Option<(u64, u64)>,
 }
 
 impl Snapshot {
@@ -94,7 +99,7 @@ impl Upload {
     }
 
     pub fn next_segment(&self) -> Option<Segment> {
-        self.sealed.front().cloned()
+        self.sealed.front().filter(|(_, waits)| waits.is_none()).map(|(it, _)| it.clone())
     }
 
     /// Ends the merged segment. It is dropped if the previous one still waits: its parts are in the archive anyway.
@@ -134,8 +139,7 @@ impl Backup {
         while let (Stage::Uploading(upload), Some((id, _))) = (&mut self.stage, self.consumer)
             && upload.sealed.len() < SEALED_MAX
         {
-            let is_held = self.pause.has_undated_entries(node);
-            let entries = match if is_held { Ok(Vec::new()) } else { node.poll_entries(id) } {
+            let entries = match node.poll_entries(id) {
                 Ok(entries) => entries,
                 Err(Compacted) => return self.record_gap(node),
             };
@@ -166,7 +170,9 @@ impl Backup {
     }
 
     fn seal(&mut self, node: &Node) {
-        let (applier, now_ms) = (&node.applier, self.current_ms(node));
+        // The last time at which the applied state is known to have been the cluster's.
+        let now_ms = self.leadership.unix_ms(node).max(self.marks.written_ms());
+        let applier = &node.applier;
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let (from, Some(to)) = (upload.sealed_to, upload.open.end()) else { return };
         let mut marks = self.marks.seal(from.index, to.index);
@@ -178,8 +184,6 @@ impl Backup {
         // After the last mark come only empty entries, unless the segment ends within a batch.
         let last_mark = marks.last().filter(|_| to.index == applier.applied_index());
         let (first, last) = (self.marks.of(from.index + 1), last_mark.or(self.marks.of(to.index)));
-        let is_dated = |mark: &&Mark| mark.ms <= now_ms || !self.pause.has_undated_entries(node);
-        let last = last.filter(is_dated);
         upload.revision = marks.last().map_or(upload.revision, |mark| mark.revision);
         let name = SegmentName {
             to,
@@ -195,9 +199,39 @@ impl Backup {
             bytes: 0,
         };
         let body = std::mem::replace(&mut upload.open, std::mem::take(&mut upload.spare));
-        upload.sealed.push_back(body.seal(name, marks.iter(), applier.options().lease_ttl_min_s));
+        let segment = body.seal(name, marks, applier.options().lease_ttl_min_s);
+        upload.sealed.push_back((segment, Some(node.now_ms)));
         upload.sealed_to = to;
         upload.next_seal_ms = node.now_ms + self.settings.upload_interval_ms;
+    }
+
+    /// Releases new objects for the upload once the leadership is proven for their time. If no proof can come, they get the
+    /// last proven time. Returns whether one still waits.
+    pub(super) fn date_objects(&mut self, node: &Node) -> bool {
+        let may_wait = node.raft.is_leader() && !self.is_stopping;
+        let (proven_ms, mut waits) = (self.leadership.unix_ms(node), false);
+        if let Stage::Uploading(upload) = &mut self.stage {
+            for (segment, undated) in &mut upload.sealed {
+                match undated.take_if(|ms| self.leadership.proves(*ms) || !may_wait) {
+                    Some(ms) if !self.leadership.proves(ms) => segment.end_at(proven_ms),
+                    _ => waits |= undated.is_some(),
+                }
+            }
+        }
+        if let Some(Snapshot { writer: Some(writer), name, undated }) = &mut self.snapshot {
+            match undated.take_if(|(ms, _)| self.leadership.proves(*ms) || !may_wait) {
+                Some((ms, written_ms)) => {
+                    let ms = if self.leadership.proves(ms) { name.ms } else { proven_ms };
+                    // Each attempt needs a name of its own.
+                    let is_taken = (ms..ms + ATTEMPTS_MAX).contains(&self.snapshot_ms);
+                    name.ms = if is_taken { self.snapshot_ms + 1 } else { ms };
+                    self.snapshot_ms = name.ms;
+                    writer.date(name.ms, written_ms);
+                }
+                None => waits |= undated.is_some(),
+            }
+        }
+        waits
     }
 
     /// Chooses the next merged segment, inventory, test write or snapshot step.
@@ -215,15 +249,16 @@ impl Backup {
                 return Some(Task::Inventory {
                     timeline: self.timeline,
                     end,
-                    now_ms: self.current_ms(node),
+                    now_ms: self.leadership.unix_ms(node),
                 });
             }
             if self.needs_probe {
                 return Some(Task::Probe { member: node.options.metadata.member_id });
             }
             self.begin_snapshot(node);
+            self.date_objects(node);
         }
-        let writer = self.snapshot.as_mut()?.writer.take()?;
+        let writer = self.snapshot.as_mut().filter(|it| it.undated.is_none())?.writer.take()?;
         let ((view, revisions), applier) = (writer.read_view(), &node.applier);
         let reader = applier.mvcc.guarded_reader(applier.store.read_guard(view), revisions);
         Some(Task::Snapshot(writer, Box::new(reader)))
@@ -252,7 +287,7 @@ impl Backup {
             Base::Unknown => false,
             Base::Missing => true,
             Base::Found(base, bytes) => {
-                let is_old = self.current_ms(node).saturating_sub(base.ms)
+                let is_old = self.leadership.unix_ms(node).saturating_sub(base.ms)
                     >= self.settings.snapshot_interval_ms();
                 let since_base = base.at.index..node.applier.applied_index();
                 let distrusted_to = self.distrusted_to.max(node.applier.alarms.differed_until());
@@ -268,8 +303,7 @@ impl Backup {
     /// Begins a snapshot if one is due, and a segment can end at the applied index.
     fn begin_snapshot(&mut self, node: &mut Node) {
         let (index, term) = (node.applier.applied_index(), node.applier.applied_term());
-        let is_unfit = node.background.is_damaged() || self.pause.has_undated_entries(node);
-        if is_unfit || node.applier.store.has_uncommitted() {
+        if node.background.is_damaged() || node.applier.store.has_uncommitted() {
             return;
         }
         match &self.stage {
@@ -286,16 +320,13 @@ impl Backup {
             }
             _ => return,
         }
-        // Each attempt of a deposed leader needs a name of its own.
-        self.applied.1 += 1;
-        let ms = self.current_ms(node);
         let Stage::Uploading(upload) = &mut self.stage else { return };
         upload.cut = upload.sealed_to;
         let begun = node.applier.parent().map_err(Into::into).and_then(|parent| {
             let name = SnapshotName {
                 at: upload.cut,
                 revision: node.applier.mvcc.current_revision(),
-                ms,
+                ms: node.unix_ms(),
                 cluster: node.options.metadata.cluster_id,
                 parent,
                 retention_s: self.settings.retention_s(),
@@ -307,7 +338,11 @@ impl Backup {
             SnapshotWriter::begin(&mut node.applier, name)
         });
         match begun {
-            Ok(it) => self.snapshot = Some(Snapshot { name: it.name, writer: Some(Box::new(it)) }),
+            Ok(it) => {
+                let undated = Some((node.now_ms, self.marks.written_ms()));
+                self.snapshot =
+                    Some(Snapshot { name: it.name, writer: Some(Box::new(it)), undated });
+            }
             Err(error) => node.report_damage(error.into_corruption()),
         }
     }
@@ -343,7 +378,7 @@ impl Backup {
         self.status.uploaded_bytes += bytes;
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The job may be from before a gap or a leader change.
-        if upload.sealed.pop_front_if(|first| first.name == segment.name).is_none() {
+        if upload.sealed.pop_front_if(|(first, _)| first.name == segment.name).is_none() {
             return;
         }
         let SegmentName { from, to, .. } = segment.name;

@@ -187,10 +187,16 @@ impl Archive {
             && let Some(known_ms) = replay.doubt(ms)
         {
             let (before, after) = (show(replay.ms()), show(known_ms));
+            let revision = replay.applier.mvcc.current_revision();
+            if replay.ms() > ms {
+                return Err(format!(
+                    "the times of the last writes before {after} are unknown, because a leader without a majority has \
+                     uploaded them; choose revision {revision}, which has these writes, or another time"
+                ));
+            }
             return Err(format!(
                 "the times of the writes between {before} and {after} are unknown, because a member that was down or \
-                 behind has uploaded them; choose one of these two times, or a revision above {}",
-                replay.applier.mvcc.current_revision()
+                 behind has uploaded them; choose one of these two times, or a revision above {revision}"
             ));
         }
         Ok((replay, output))

@@ -1,0 +1,70 @@
+//! Tracks the last time at which this member is proven to have led the cluster.
+//!
+//! A leader may be paused or cut off, and be replaced without knowing it. So no object claims a later time than the
+//! proven one, and pruning counts back from that time. Otherwise a stale state would hide the uploads of a successor.
+
+use crate::node::Node;
+
+/// The time between two proofs while the log grows, and while it does not.
+const BUSY_MS: u64 = 100;
+const IDLE_MS: u64 = 1_000;
+
+/// All times are monotonic.
+#[derive(Default)]
+pub(super) struct Leadership {
+    proven_ms: u64,
+    /// The last turn in which this member did not lead.
+    followed_ms: u64,
+    /// The linearizable read that is on its way. It proves the time of its request.
+    read: Option<u64>,
+    /// When the last read was requested, and the applied index at that time.
+    requested: (u64, u64),
+}
+
+impl Leadership {
+    /// Notes what is proven without a read.
+    pub fn observe(&mut self, node: &Node) {
+        if !node.raft.is_leader() {
+            self.followed_ms = node.now_ms;
+        } else if node.raft.configuration().is_sole_voter(node.raft.id()) {
+            self.proven_ms = node.now_ms;
+        } else if node.applier.applied_term() == node.raft.term().0 {
+            // A majority has accepted an entry that was sent after that turn.
+            self.proven_ms = self.proven_ms.max(self.followed_ms);
+        }
+    }
+
+    /// Requests a read if one is due, or if an object `waits` for it. Returns whether it has.
+    pub fn renew(&mut self, node: &mut Node, waits: bool) -> bool {
+        let (requested_ms, index) = self.requested;
+        let interval_ms = if node.raft.last_index().0 > index { BUSY_MS } else { IDLE_MS };
+        // A read that has failed is not repeated at once.
+        let is_due =
+            node.now_ms >= requested_ms + interval_ms || (waits && self.proves(requested_ms));
+        let asks =
+            is_due && self.read.is_none() && node.raft.is_leader() && !self.proves(node.now_ms);
+        if asks {
+            self.requested = (node.now_ms, node.applier.applied_index());
+            self.read = Some(node.read());
+        }
+        asks
+    }
+
+    /// Takes the result of a linearizable read. Returns false if another part has requested it.
+    pub fn read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
+        let is_own = self.read.take_if(|own| *own == read).is_some();
+        if is_own && is_confirmed {
+            self.proven_ms = self.proven_ms.max(self.requested.0);
+        }
+        is_own
+    }
+
+    pub fn proves(&self, ms: u64) -> bool {
+        ms <= self.proven_ms
+    }
+
+    /// The proven time as a Unix time.
+    pub fn unix_ms(&self, node: &Node) -> u64 {
+        node.unix_ms().saturating_sub(node.now_ms - self.proven_ms)
+    }
+}

@@ -1,0 +1,168 @@
+//! The backup of a leader that is paused or cut off.
+
+use ringd::archive::Target;
+
+use super::wall_clock;
+use crate::params::Params;
+use crate::runs::quiet_params;
+use crate::world::World;
+
+const SECOND_US: u64 = 1_000_000;
+
+/// Returns a cluster that has run for 5 s, and its leader. The requests of the `held` members to the store wait.
+fn cluster(held: &[u64]) -> (World, u64) {
+    let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
+    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+    (world.is_healed, world.archive.held) = (true, held.to_vec());
+    world.run_until(5 * SECOND_US);
+    let (_, leader) = world.invariants.last_leader().expect("a leader");
+    (world, leader)
+}
+
+fn cut_off(world: &mut World, id: u64) {
+    for other in world.member_ids().into_iter().filter(|other| *other != id) {
+        world.net.cut.extend([(id, other), (other, id)]);
+    }
+}
+
+fn revision(world: &mut World, id: u64) -> i64 {
+    world.process(id).server.node().applier.mvcc.current_revision()
+}
+
+fn applied(world: &mut World, id: u64) -> u64 {
+    world.process(id).server.node().applier.applied_index()
+}
+
+/// Pauses the leader `id` as soon as it has sent an entry, lets the responses arrive, and then cuts it off. Returns its
+/// applied index.
+fn pause_in_flight(world: &mut World, id: u64, pause_us: u64) -> u64 {
+    while world.process(id).server.node().raft().last_index().0 == applied(world, id) {
+        world.run_until(world.now_us + 100);
+    }
+    world.process(id).paused_until_us = world.now_us + pause_us;
+    world.run_until(world.now_us + 200_000);
+    cut_off(world, id);
+    applied(world, id)
+}
+
+/// Expects for a while that the archive ends with the state of the idle leader, which never misses an object.
+fn expect_state_of_successor(world: &mut World) {
+    let (_, new) = world.invariants.last_leader().expect("a successor");
+    for second in 1..85 {
+        world.run_until(world.now_us + SECOND_US);
+        let restored = world.archive.latest().expect("a restore").mvcc.current_revision();
+        assert_eq!(restored, revision(world, new), "after {second} s");
+        let status = world.process(new).server.node().backup_status();
+        assert_eq!(status.expect("it backs up").gaps, 0, "after {second} s");
+    }
+}
+
+#[test]
+fn leader_goes_on_with_its_uploads_right_after_a_pause_of_all_members() {
+    let (mut world, _) = cluster(&[]);
+    for _ in 0..3 {
+        let until_us = world.now_us + 4_500_000;
+        let processes = world.members.values_mut().filter_map(|member| member.process.as_mut());
+        processes.for_each(|process| process.paused_until_us = until_us);
+        world.run_until(until_us);
+        let applied = world.nodes().map(|(_, node)| node.applier.applied_index()).max();
+        world.run_until(until_us + 1_500_000);
+        let archived = world.nodes().filter_map(|(_, node)| node.backup_status());
+        assert!(archived.map(|it| it.restorable_index).max() > applied);
+    }
+}
+
+#[test]
+fn deposed_leader_neither_hides_nor_prunes_the_uploads_of_its_successor() {
+    for held in [&[][..], &[1, 2, 3]] {
+        let (mut world, old) = cluster(held);
+        cut_off(&mut world, old);
+        world.run_until(20 * SECOND_US);
+        world.archive.held.retain(|id| *id == old);
+        world.clients_stop = true;
+        world.run_until(35 * SECOND_US);
+        world.archive.held.clear();
+        expect_state_of_successor(&mut world);
+    }
+}
+
+#[test]
+fn deposed_leader_that_applies_an_entry_after_a_pause_hides_no_uploads() {
+    for is_paused_again in [false, true] {
+        let (mut world, old) = cluster(&[]);
+        let before = pause_in_flight(&mut world, old, 75 * SECOND_US);
+        let thaw_us = world.process(old).paused_until_us;
+        world.run_until(40 * SECOND_US);
+        world.clients_stop = true;
+        world.run_until(thaw_us + 300_000);
+        if is_paused_again {
+            world.process(old).paused_until_us = world.now_us + 3_200_000;
+        }
+        expect_state_of_successor(&mut world);
+        assert!(applied(&mut world, old) > before, "no entry was in flight");
+    }
+}
+
+#[test]
+fn leader_that_is_paused_before_its_first_commit_hides_no_uploads() {
+    let (mut world, first) = cluster(&[]);
+    cut_off(&mut world, first);
+    let old = loop {
+        world.run_until(world.now_us + 100);
+        let leader = world.nodes().find(|(id, node)| *id != first && node.raft().is_leader());
+        if let Some((id, _)) = leader {
+            break id;
+        }
+    };
+    let before = pause_in_flight(&mut world, old, 75 * SECOND_US);
+    world.net.cut.retain(|(from, to)| [*from, *to].contains(&old));
+    world.run_until(40 * SECOND_US);
+    world.clients_stop = true;
+    world.run_until(75 * SECOND_US);
+    expect_state_of_successor(&mut world);
+    assert!(applied(&mut world, old) > before, "it has committed nothing");
+}
+
+#[test]
+fn uploads_of_a_leader_cover_no_time_of_a_short_pause() {
+    let (mut world, old) = cluster(&[]);
+    let before = pause_in_flight(&mut world, old, 3_700_000);
+    let paused_ms = wall_clock(old, world.now_us);
+    world.archive.held = world.member_ids().into_iter().filter(|id| *id != old).collect();
+    world.run_until(20 * SECOND_US);
+    let chain = world.archive.chains().pop().expect("a range");
+    assert!(chain.last_index() > before, "the entry that was in flight is missing");
+    assert!(chain.last_ms() <= paused_ms, "{chain:#?}");
+    assert!(world.check_restore(Target::Time(chain.last_ms())).expect("a restore") <= before);
+}
+
+#[test]
+fn paused_leader_that_has_lost_its_majority_uploads_all_its_entries() {
+    for has_snapshot in [true, false] {
+        let (mut world, old) = cluster(if has_snapshot { &[] } else { &[1, 2, 3] });
+        world.archive.held = vec![1, 2, 3];
+        world.run_until(7 * SECOND_US);
+        let before = pause_in_flight(&mut world, old, 6 * SECOND_US);
+        let paused_ms = wall_clock(old, world.now_us);
+        world.member_ids().into_iter().for_each(|id| cut_off(&mut world, id));
+        world.run_until(20 * SECOND_US);
+        world.archive.held.clear();
+        world.run_until(30 * SECOND_US);
+        assert!(applied(&mut world, old) > before, "no entry was in flight");
+        assert_eq!(world.check_restore(Target::Latest), Ok(applied(&mut world, old)));
+        let last_ms = world.archive.chains().pop().expect("a range").last_ms();
+        assert!(last_ms <= paused_ms, "the range covers the pause");
+        world.check_restore(Target::Time(last_ms)).expect("no write from after that time");
+    }
+}
+
+#[test]
+fn first_snapshot_of_a_deposed_leader_has_the_time_of_its_last_majority() {
+    let (mut world, old) = cluster(&[1, 2, 3]);
+    cut_off(&mut world, old);
+    world.run_until(20 * SECOND_US);
+    world.archive.held.retain(|id| *id != old);
+    world.run_until(25 * SECOND_US);
+    let chains = world.archive.chains();
+    assert!(chains[0].root().ms <= wall_clock(old, 5_500_000), "{chains:#?}");
+}
