@@ -9,7 +9,7 @@ use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{self, Change, Cluster};
 use ringd::node::Node;
 use ringd::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
-use ringd::raft::NodeId;
+use ringd::raft::{EntryKind, NodeId};
 
 use crate::member::Member;
 use crate::world::{Event, World};
@@ -269,7 +269,8 @@ impl World {
         let Some(leader) = self.leading_host() else { return };
         let node = self.members[&leader].node().expect("it leads");
         // The operator acts on a member list that no entry is about to change.
-        if node.applier.applied_index() < node.raft().last_index().0 || !node.is_ready() {
+        let is_changing = node.raft().unapplied().any(|it| it.kind == EntryKind::ConfChange);
+        if is_changing || !node.is_ready() {
             return;
         }
         let cluster = node.applier.cluster.clone();
