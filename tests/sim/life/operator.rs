@@ -198,8 +198,10 @@ impl World {
         // The alarm holds up the replacement of a member that cannot run again.
         let lost = &self.life.injected.lost;
         let can_run = |it: &Member| it.process.is_some() || !lost.contains(&it.facts.id);
+        // A copy on another machine may have become the member that the alarm names.
+        let is_meant = |it: &Member| !it.is_stray || self.is_listed(it);
         let wrong =
-            self.members.values().find(|it| !it.is_stray && it.facts.is_wrong && can_run(it));
+            self.members.values().find(|it| is_meant(it) && it.facts.is_wrong && can_run(it));
         match (wrong.map(|it| (it.id, it.facts.id)), source) {
             // A member has set a store aside while the members differed.
             (None, _) if !is_alarmed && !self.life.injected.may_have_forked => {
@@ -211,6 +213,13 @@ impl World {
             (Some((_, id)), Some(_)) => _ = self.life.injected.lost.insert(id),
             (Some(_), None) => {}
         }
+    }
+
+    /// Whether the leader lists the running member on `host` at that address.
+    fn is_listed(&self, host: &Member) -> bool {
+        let leader = self.leading_host().and_then(|id| self.members[&id].node());
+        let listed = leader.and_then(|node| node.applier.cluster.member(host.facts.id));
+        host.node().is_some() && listed.is_some_and(|it| it.peer_urls.contains(&host.url))
     }
 
     /// Does what `ringd repair` does for the hosts `target` and `source`. It reaches only a member that has a store.
