@@ -19,6 +19,9 @@ const QUIET_MS: u64 = 2_000;
 const FORCED: &str = "the cluster was continued with --force-new-cluster, and may lack writes that this data \
                       directory has; to join it, stop this process and empty the directory";
 
+const GREETED: &str = ", because one has connected to this process; if that lasts, make --ringd-peers lead to it, or \
+                       stop it if its data is not needed";
+
 /// Why a member leaves its data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Cause {
@@ -63,6 +66,7 @@ pub struct Joiner {
     /// The ID of the process that may found a cluster with this one.
     first_founder: Option<u64>,
     quiet_from_ms: u64,
+    is_greeted: bool,
     leader_urls: Vec<String>,
     is_repair_begun: bool,
 }
@@ -77,6 +81,7 @@ impl Joiner {
             requesters: BTreeMap::new(),
             first_founder: None,
             quiet_from_ms: now_ms,
+            is_greeted: false,
             leader_urls: Vec::new(),
             is_repair_begun: false,
         }
@@ -113,7 +118,7 @@ impl Joiner {
 
     /// Records that a member has tried to open a Raft connection to this process.
     pub fn greeted(&mut self, now_ms: u64) {
-        self.quiet_from_ms = now_ms;
+        (self.quiet_from_ms, self.is_greeted) = (now_ms, true);
     }
 
     /// Handles the report in a peer's request.
@@ -310,8 +315,9 @@ impl Joiner {
             ));
         }
         if now_ms < self.quiet_from_ms + QUIET_MS {
+            let remedy = if self.is_greeted { GREETED } else { "" };
             return Err(format!(
-                "{all} are empty; waiting a moment for members of an existing cluster"
+                "{all} are empty; waiting a moment for members of an existing cluster{remedy}"
             ));
         }
         // The earlier first founder may have founded a cluster with this ID.

@@ -68,8 +68,9 @@ fn process_never_agrees_to_a_second_set_of_founders() {
 #[test]
 fn cluster_that_dns_hides_prevents_a_founding() {
     let mut joiner = Joiner::new(empty(1, 1, &[]), 0);
+    assert!(decide(&mut joiner, &[], 0).ends_with("members of an existing cluster"));
     joiner.greeted(9_000);
-    assert!(decide(&mut joiner, &[], 10_000).contains("members of an existing cluster"));
+    assert!(decide(&mut joiner, &[], 10_000).contains("make --ringd-peers lead to it"));
     let view = View { members: (1..=3).map(member).collect(), has_state: true, ..View::default() };
     joiner.receive(&Report { state: State::Member(view), ..empty(2, 3, &[]) }, 10_000);
     assert!(decide(&mut joiner, &[], 99_000).starts_with("waiting for m2, m3,"));

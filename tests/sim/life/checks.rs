@@ -32,7 +32,7 @@ const HEALTHY_S: u64 = 6;
 const NOTICED_US: u64 = 5_000_000;
 
 /// A message with one of these tells a person what to do.
-const REMEDIES: [&str; 8] = [
+const REMEDIES: [&str; 9] = [
     "restore a backup",
     "make room",
     "replace it with",
@@ -40,6 +40,7 @@ const REMEDIES: [&str; 8] = [
     "give --ringd-restore-backup",
     "its own --name",
     "waiting for exactly",
+    "make --ringd-peers lead to it",
     "to have the same --ringd-cluster-size",
 ];
 
