@@ -191,6 +191,12 @@ fn fork_between_members_that_only_exchange_reports_raises_the_alarm() {
     run(507_379);
 }
 
+/// Regression test. With this seed, the only voter was retired before it had found its last writes committed again.
+#[test]
+fn retired_sole_voter_with_later_writes_raises_the_alarm() {
+    run(5_001_715);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -134,7 +134,11 @@ impl Node {
     /// Returns the terms of all committed entries. A member may stop before it has applied them all.
     pub(crate) fn committed(&self) -> Committed {
         let mut committed = self.applier.committed();
-        let unapplied = committed.index + 1..=self.raft.commit_index().0;
+        let (commit, own) = (self.raft.commit_index().0, self.raft.id());
+        // A sole voter commits what it has written, but knows that after a restart only once it leads again.
+        let is_alone = committed.index == commit && self.raft.configuration().is_sole_voter(own);
+        let last = if is_alone { self.raft.persisted_index().0 } else { commit };
+        let unapplied = committed.index + 1..=last;
         let terms = unapplied.map_while(|index| self.raft.term_at(LogIndex(index)));
         terms.for_each(|term| committed.push(term.0));
         committed
