@@ -9,34 +9,46 @@ use crate::node::Node;
 const BUSY_MS: u64 = 100;
 const IDLE_MS: u64 = 1_000;
 
-/// All times are monotonic.
+/// A time by both clocks. The monotonic one stands still while the machine is suspended.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Moment {
+    ms: u64,
+    unix_ms: u64,
+}
+
+impl Moment {
+    fn now(node: &Node) -> Moment {
+        Moment { ms: node.now_ms, unix_ms: node.unix_ms() }
+    }
+}
+
 #[derive(Default)]
 pub(super) struct Leadership {
-    proven_ms: u64,
+    proven: Moment,
     /// The last turn in which this member did not lead.
-    followed_ms: u64,
+    followed: Moment,
     /// The linearizable read that is on its way. It proves the time of its request.
     read: Option<u64>,
     /// When the last read was requested, and the applied index at that time.
-    requested: (u64, u64),
+    requested: (Moment, u64),
 }
 
 impl Leadership {
     /// Notes what is proven without a read.
     pub fn observe(&mut self, node: &Node) {
         if !node.raft.is_leader() {
-            self.followed_ms = node.now_ms;
+            self.followed = Moment::now(node);
         } else if node.raft.configuration().is_sole_voter(node.raft.id()) {
-            self.proven_ms = node.now_ms;
+            self.proven = Moment::now(node);
         } else if node.applier.applied_term() == node.raft.term().0 {
             // A majority has accepted an entry that was sent after that turn.
-            self.proven_ms = self.proven_ms.max(self.followed_ms);
+            self.proven = self.proven.max(self.followed);
         }
     }
 
     /// Requests a read if one is due, or if an object `waits` for it. Returns whether it has.
     pub fn renew(&mut self, node: &mut Node, waits: bool) -> bool {
-        let (requested_ms, index) = self.requested;
+        let (Moment { ms: requested_ms, .. }, index) = self.requested;
         let interval_ms = if node.raft.last_index().0 > index { BUSY_MS } else { IDLE_MS };
         // A read that has failed is not repeated at once.
         let is_due =
@@ -44,7 +56,7 @@ impl Leadership {
         let asks =
             is_due && self.read.is_none() && node.raft.is_leader() && !self.proves(node.now_ms);
         if asks {
-            self.requested = (node.now_ms, node.applier.applied_index());
+            self.requested = (Moment::now(node), node.applier.applied_index());
             self.read = Some(node.read());
         }
         asks
@@ -54,17 +66,18 @@ impl Leadership {
     pub fn read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
         let is_own = self.read.take_if(|own| *own == read).is_some();
         if is_own && is_confirmed {
-            self.proven_ms = self.proven_ms.max(self.requested.0);
+            self.proven = self.proven.max(self.requested.0);
         }
         is_own
     }
 
+    /// Whether the monotonic time `ms` is proven.
     pub fn proves(&self, ms: u64) -> bool {
-        ms <= self.proven_ms
+        ms <= self.proven.ms
     }
 
-    /// The proven time as a Unix time.
+    /// The proven time as a Unix time. It follows a wall clock that is set back, but not one that jumps ahead.
     pub fn unix_ms(&self, node: &Node) -> u64 {
-        node.unix_ms().saturating_sub(node.now_ms - self.proven_ms)
+        self.proven.unix_ms.min(node.unix_ms().saturating_sub(node.now_ms - self.proven.ms))
     }
 }

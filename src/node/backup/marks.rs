@@ -62,6 +62,11 @@ impl Marks {
         self.lacked.take_if(|(index, _)| *index <= own);
     }
 
+    /// Notes that the wall clock has gained `ms` on the monotonic one, as it does while the machine is suspended.
+    pub fn jumped(&mut self, ms: u64) {
+        self.heard_ms.take_if(|_| ms > LAG_MS);
+    }
+
     fn is_silent(&self, now_ms: u64) -> bool {
         self.heard_ms.is_none_or(|heard_ms| now_ms > heard_ms + SILENCE_MS)
     }
@@ -141,5 +146,18 @@ mod tests {
             marks.applied(9, applied_ms);
             assert_eq!(marks.may_be_behind(applied_ms), is_late);
         }
+    }
+
+    #[test]
+    fn follower_that_was_suspended_knows_that_its_times_are_late() {
+        let mut marks = Marks::default();
+        for now_ms in (0..=5_000).step_by(100) {
+            marks.heard(&Body::Heartbeat { commit: LogIndex(3), round: 0 }, now_ms);
+        }
+        marks.jumped(1);
+        assert!(!marks.may_be_behind(5_000));
+        marks.jumped(60_000);
+        marks.heard(&Body::Heartbeat { commit: LogIndex(9), round: 0 }, 5_001);
+        assert!(marks.may_be_behind(5_002));
     }
 }

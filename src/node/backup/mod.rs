@@ -315,7 +315,10 @@ impl Node {
 
     /// Sets the Unix time in milliseconds at which the monotonic clock was 0.
     pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64) {
-        self.unix_ms_at_zero = unix_ms_at_zero;
+        let before = std::mem::replace(&mut self.unix_ms_at_zero, unix_ms_at_zero);
+        if let Some(backup) = &mut self.backup {
+            backup.marks.jumped(unix_ms_at_zero.saturating_sub(before));
+        }
     }
 
     pub(crate) fn unix_ms(&self) -> u64 {

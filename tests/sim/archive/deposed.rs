@@ -123,6 +123,18 @@ fn leader_that_is_paused_before_its_first_commit_hides_no_uploads() {
     assert!(applied(&mut world, old) > before, "it has committed nothing");
 }
 
+/// The monotonic clock of a suspended machine stands still, so only its wall clock shows the time that has passed.
+#[test]
+fn suspended_leader_hides_no_uploads() {
+    let (mut world, old) = cluster(&[]);
+    pause_in_flight(&mut world, old, 25 * SECOND_US);
+    world.run_until(15 * SECOND_US);
+    world.clients_stop = true;
+    world.run_until(29 * SECOND_US);
+    world.members.values_mut().for_each(|member| member.wall_jump_ms = 3_600_000);
+    expect_state_of_successor(&mut world);
+}
+
 #[test]
 fn uploads_of_a_leader_cover_no_time_of_a_short_pause() {
     let (mut world, old) = cluster(&[]);
