@@ -212,10 +212,17 @@ impl Backup {
         let (proven_ms, mut waits) = (self.leadership.unix_ms(node), false);
         if let Stage::Uploading(upload) = &mut self.stage {
             for (segment, undated) in &mut upload.sealed {
-                match undated.take_if(|ms| self.leadership.proves(*ms) || !may_wait) {
-                    Some(ms) if !self.leadership.proves(ms) => segment.end_at(proven_ms),
-                    _ => waits |= undated.is_some(),
+                let Some(ms) = *undated else { continue };
+                // A lost majority must not hold up acknowledged writes, unless a late proof would give their times back.
+                let is_overdue = node.now_ms >= ms + self.settings.upload_interval_ms / 2
+                    && !segment.is_long_after(proven_ms);
+                if self.leadership.proves(ms) {
+                    *undated = None;
+                } else if !may_wait || is_overdue || segment.name.last_ms <= proven_ms {
+                    segment.end_at(proven_ms);
+                    *undated = None;
                 }
+                waits |= undated.is_some();
             }
         }
         if let Some(Snapshot { writer: Some(writer), name, undated }) = &mut self.snapshot {

@@ -136,6 +136,18 @@ fn suspended_leader_hides_no_uploads() {
 }
 
 #[test]
+fn leader_that_has_lost_its_majority_uploads_its_last_entries_before_it_steps_down() {
+    let (mut world, old) = cluster(&[]);
+    let before = applied(&mut world, old);
+    while applied(&mut world, old) == before {
+        world.run_until(world.now_us + 100);
+    }
+    cut_off(&mut world, old);
+    world.run_until(world.now_us + 900_000);
+    assert_eq!(world.check_restore(Target::Latest), Ok(applied(&mut world, old)));
+}
+
+#[test]
 fn uploads_of_a_leader_cover_no_time_of_a_short_pause() {
     let (mut world, old) = cluster(&[]);
     let before = pause_in_flight(&mut world, old, 3_700_000);
