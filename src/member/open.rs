@@ -133,7 +133,9 @@ fn recover_on_outline(
         let options = applier_options(settings, false);
         let Ok(applier) = node::open_outline(&outline, options, moment.now_ms) else { continue };
         match recover(settings, (applier, Basis::Certain), data, moment) {
-            Err(Failure { kind: Kind::Store | Kind::Log | Kind::Refused, .. }) => {}
+            Err(Failure { kind: Kind::Store | Kind::Log | Kind::Refused, line }) => {
+                tracing::info!(?file, error = line, "an outline of the store does not fit the log");
+            }
             result => return result.map(Some),
         }
     }
