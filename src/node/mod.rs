@@ -206,7 +206,7 @@ impl Node {
             recovered.expect_end()?;
         }
         let mut hard_state = recovered.hard_state();
-        let has_stale_entries = recovered.has_stale_entries();
+        let restarts_log = recovered.has_stale_entries() || recovered.has_no_entry();
         let dropped = recovered.take_dropped();
         let (start, entries) = recovered.into_log()?;
         let applied = applier.applied_index();
@@ -221,8 +221,9 @@ impl Node {
         // The log does not remember its preambles across restarts.
         log.set_preamble(METADATA, 0, &record::encode_metadata(options.metadata));
         log.set_preamble(HARD_STATE, 0, &record::encode_hard_state(&hard_state));
-        if has_stale_entries {
-            // The old entries do not lead to the store's state. This record makes the next recovery skip them.
+        if restarts_log {
+            // No entries lead to the store's state. This record makes the next recovery skip the old ones, and shows that
+            // the log reaches an outline.
             log.append(SNAPSHOT, 0, &[&record::encode_snapshot(start)]);
         }
 

@@ -197,6 +197,12 @@ fn retired_sole_voter_with_later_writes_raises_the_alarm() {
     run(5_001_715);
 }
 
+/// Regression test. With this seed, a member in a crash loop had lost the record with which its log reached its outline.
+#[test]
+fn outline_fits_after_restarts_that_follow_a_snapshot() {
+    run(5_002_197);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
