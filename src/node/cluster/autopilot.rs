@@ -189,7 +189,9 @@ impl Node {
             State::Member(view)
                 if view.cluster == self.applier.cluster.id && self.is_self_managed() =>
             {
-                self.cluster.is_removal_confirmed |= view.removed.contains(&own);
+                if view.removed.contains(&own) && !self.believes_removal(id, view) {
+                    return;
+                }
                 if id == own && report.peer_urls != self.cluster.autopilot.peer_urls {
                     return self.meet_own_copy(view, &report.peer_urls);
                 }
@@ -218,6 +220,21 @@ impl Node {
             return;
         }
         self.change_reports(|reports| drop(reports.insert(id, (report, now_ms))));
+    }
+
+    /// Handles the word of `sender` that this member was removed. Two members that were both forced have removed each
+    /// other, and either may have the data that a person wants. Returns whether this member leaves.
+    fn believes_removal(&mut self, sender: u64, view: &View) -> bool {
+        let (cluster, history) = (&self.applier.cluster, self.history_id());
+        let is_other = view.history != history && view.history != 0 && history != 0;
+        if is_other && view.members.iter().any(|member| cluster.is_removed(member.id)) {
+            self.meet_other_cluster(view);
+            return false;
+        }
+        // A forced member gets its new history ID only after its first election.
+        let is_believed = !cluster.is_removed(sender);
+        self.cluster.is_removal_confirmed |= is_believed;
+        is_believed
     }
 
     /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.

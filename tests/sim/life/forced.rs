@@ -69,6 +69,10 @@ impl World {
         let lost = &(&writes - &forced) - &self.dropped_writes();
         self.require_that(lost.is_empty(), format_args!("the forced start has lost {lost:?}"));
 
+        let rival = usable.into_iter().find(|it| *it != id && others.contains(it));
+        if let Some(rival) = rival.filter(|_| self.disasters.one_in(3)) {
+            self.force_rival(id, rival);
+        }
         for other in others {
             self.member(other).is_kept_down = false;
             self.plan(self.now_us + 1, other, Event::Start);
@@ -84,6 +88,18 @@ impl World {
         );
         self.expect_writes_kept();
         self.count("forced starts");
+    }
+
+    /// Forces `rival` too while the forced member `id` is down, and then starts `id` beside it.
+    fn force_rival(&mut self, id: u64, rival: u64) {
+        self.stop(id);
+        self.member(id).is_kept_down = true;
+        (self.member(rival).is_forced, self.member(rival).is_kept_down) = (true, false);
+        self.restart_for(rival, 5_000_000);
+        self.member(rival).is_forced = false;
+        self.member(id).is_kept_down = false;
+        self.restart_for(id, 1);
+        self.count("second forced starts");
     }
 
     fn writes_of(&self, id: u64) -> Option<BTreeSet<u64>> {
