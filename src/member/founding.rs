@@ -81,10 +81,22 @@ fn latest(timelines: &[Timeline]) -> Result<u64, String> {
         ended_ms <= began_ms && child.origin().and_then(|(_, parent)| parent) == Some(parent.id())
     });
     match spans.last() {
-        Some((_, newest)) if is_one_line => Ok(newest.id()),
+        Some(((began_ms, _), newest)) if is_one_line => {
+            for skipped in timelines.iter().filter(|it| has_later_entries_only(it, *began_ms)) {
+                tracing::error!(
+                    timeline = format!("{:016x}", skipped.id()),
+                    "a later timeline of the backup has no snapshot, so its writes cannot be restored"
+                );
+            }
+            Ok(newest.id())
+        }
         Some(_) => Err("it has timelines that do not follow each other; choose one from `ringd backup list`, and give \
                         its ID in --ringd-restore-backup"
             .to_owned()),
         None => Err("it has no complete snapshot".to_owned()),
     }
+}
+
+fn has_later_entries_only(timeline: &Timeline, ms: u64) -> bool {
+    timeline.origin().is_none() && timeline.stranded(&[]).iter().any(|run| run.last.last_ms > ms)
 }
