@@ -101,10 +101,6 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    pub fn is_long_after(&self, ms: u64) -> bool {
-        is_long_after(self.name.last_ms, ms)
-    }
-
     /// Limits the times that the segment covers to the Unix time `ms`, after which another member may have led.
     pub fn end_at(&mut self, ms: u64) {
         self.marks.iter_mut().for_each(|mark| mark.doubt_after(ms));

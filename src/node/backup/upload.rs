@@ -215,7 +215,7 @@ impl Backup {
                 let Some(ms) = *undated else { continue };
                 // A lost majority must not hold up acknowledged writes, unless a late proof would give their times back.
                 let is_overdue = node.now_ms >= ms + self.settings.upload_interval_ms / 2
-                    && !segment.is_long_after(proven_ms);
+                    && segment.name.last_ms <= proven_ms + node.options.election_ms / 2;
                 if self.leadership.proves(ms) {
                     *undated = None;
                 } else if !may_wait || is_overdue || segment.name.last_ms <= proven_ms {
