@@ -203,6 +203,12 @@ fn outline_fits_after_restarts_that_follow_a_snapshot() {
     run(5_002_197);
 }
 
+/// Regression test. With this seed, a forced member left on the word of another forced member.
+#[test]
+fn forced_member_stays_beside_another_one() {
+    run(500_074);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -237,6 +237,14 @@ impl Node {
         is_believed
     }
 
+    /// Handles the refusal of a connection because this member was removed. Two forced members may have added the same
+    /// waiting process, which has then joined the other one. So only a report counts from a peer that has never served here.
+    pub(super) fn handle_gone(&mut self, from: NodeId) {
+        let is_new =
+            self.applier.cluster.member(from.0).is_some_and(|it| it.client_urls.is_empty());
+        self.cluster.is_removal_confirmed |= !(is_new && self.is_self_managed());
+    }
+
     /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.
     fn meet_own_copy(&mut self, other: &View, peer_urls: &[String]) {
         let own = self.raft.id();

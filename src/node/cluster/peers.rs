@@ -53,7 +53,7 @@ impl Node {
                 self.handle_propose(from, Forwarded { id, attempt, term, kind, entry });
             }
             PeerMessage::Refused { id, attempt, refusal } => self.refused(id, attempt, refusal),
-            PeerMessage::Gone => self.cluster.is_removal_confirmed = true,
+            PeerMessage::Gone => self.handle_gone(from),
             PeerMessage::Supports { level } => self.handle_supports(from, level),
             PeerMessage::IsEtcd { release } => self.handle_is_etcd(from, release),
             PeerMessage::EtcdOmits(bits) => self.handle_etcd_omits(from, Omitted(bits)),

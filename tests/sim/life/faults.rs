@@ -481,7 +481,7 @@ impl World {
             return;
         };
         let original = self.members.values_mut().find(|it| !it.is_stray && it.name == name);
-        let Some(original) = original else { return };
+        let Some(original) = original.filter(|_| !self.life.is_given_up) else { return };
         original.is_stray = true;
         let original = original.id;
         self.member(id).is_stray = false;
