@@ -228,7 +228,13 @@ impl Node {
         let (cluster, history) = (&self.applier.cluster, self.history_id());
         let is_other = view.history != history && view.history != 0 && history != 0;
         if is_other && view.members.iter().any(|member| cluster.is_removed(member.id)) {
-            self.meet_other_cluster(view);
+            if self.raise_warning_alarm(SPLIT_ALARM) {
+                tracing::error!(
+                    remote_peer_id = %format_args!("{sender:x}"),
+                    remedy = "both keep their data; stop all members of the wrong side, and empty their directories",
+                    "met another side of this cluster, which was continued with --force-new-cluster"
+                );
+            }
             return false;
         }
         // A forced member gets its new history ID only after its first election.
