@@ -20,8 +20,6 @@ const LEASE_TTL_MIN: u8 = 3;
 const CONTENT_BYTES_MAX: u64 = 1 << 30;
 /// A segment of this size is compressed fast.
 const LARGE_BYTES: usize = 1 << 20;
-/// A leader usually applies an entry within this time after its last proof that it leads.
-const COMMIT_MS: u64 = 500;
 
 /// The state after the entry at `index`, and the Unix time by which the entry was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,17 +30,6 @@ pub(crate) struct Mark {
     pub is_late: bool,
     pub revision: i64,
     pub checksum: Running,
-}
-
-impl Mark {
-    /// Notes that another member may have led since the Unix time `ms`, and applied these entries earlier.
-    pub fn doubt_after(&mut self, ms: u64) {
-        self.is_late |= is_long_after(self.ms, ms);
-    }
-}
-
-fn is_long_after(ms: u64, proven_ms: u64) -> bool {
-    ms > proven_ms.saturating_add(COMMIT_MS)
 }
 
 /// The records of a segment that is being collected.
@@ -101,10 +88,11 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// Limits the times that the segment covers to the Unix time `ms`, after which another member may have led.
-    pub fn end_at(&mut self, ms: u64) {
-        self.marks.iter_mut().for_each(|mark| mark.doubt_after(ms));
-        self.name.is_late |= is_long_after(self.name.first_ms, ms);
+    /// Limits the times that the segment covers to the Unix time `ms`. After `rival_ms`, another member may have led, and
+    /// applied the entries earlier.
+    pub fn end_at(&mut self, ms: u64, rival_ms: u64) {
+        self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > rival_ms);
+        self.name.is_late |= self.name.first_ms > rival_ms;
         self.name.last_ms = self.name.last_ms.min(ms);
     }
 

@@ -80,4 +80,9 @@ impl Leadership {
     pub fn unix_ms(&self, node: &Node) -> u64 {
         self.proven.unix_ms.min(node.unix_ms().saturating_sub(node.now_ms - self.proven.ms))
     }
+
+    /// The Unix time after which another member may have led. An election takes longer, unless the leader has ended.
+    pub fn rival_ms(&self, node: &Node) -> u64 {
+        self.unix_ms(node) + node.options.election_ms / 2
+    }
 }

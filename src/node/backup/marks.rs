@@ -98,7 +98,7 @@ impl Marks {
 
     /// Notes that another member may have led since the Unix time `ms`.
     pub fn doubt_after(&mut self, ms: u64) {
-        self.marks.iter_mut().for_each(|mark| mark.doubt_after(ms));
+        self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > ms);
     }
 
     /// The time of the last mark, even if it was dropped.
