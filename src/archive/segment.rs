@@ -88,11 +88,11 @@ pub(crate) struct Segment {
 }
 
 impl Segment {
-    /// Limits the times that the segment covers to the Unix time `ms`. After `rival_ms`, another member may have led, and
+    /// Limits the times that the segment covers to the Unix time `ms`. After `successor_ms`, a successor may have led, and
     /// applied the entries earlier.
-    pub fn end_at(&mut self, ms: u64, rival_ms: u64) {
-        self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > rival_ms);
-        self.name.is_late |= self.name.first_ms > rival_ms;
+    pub fn end_at(&mut self, ms: u64, successor_ms: u64) {
+        self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > successor_ms);
+        self.name.is_late |= self.name.first_ms > successor_ms;
         self.name.last_ms = self.name.last_ms.min(ms);
     }
 

@@ -82,7 +82,7 @@ impl Leadership {
     }
 
     /// The Unix time after which another member may have led. An election takes longer, unless the leader has ended.
-    pub fn rival_ms(&self, node: &Node) -> u64 {
+    pub fn successor_ms(&self, node: &Node) -> u64 {
         self.unix_ms(node) + node.options.election_ms / 2
     }
 }

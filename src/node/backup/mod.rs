@@ -125,7 +125,7 @@ impl Backup {
             _ => 0,
         };
         if !matches!(self.stage, Stage::Following { .. }) {
-            self.marks.doubt_after(self.leadership.rival_ms(node));
+            self.marks.doubt_after(self.leadership.successor_ms(node));
         }
         self.stage = Stage::Following { listed_ms: None };
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);

@@ -209,18 +209,19 @@ impl Backup {
     /// last proven time. Returns whether one still waits.
     pub(super) fn date_objects(&mut self, node: &Node) -> bool {
         let may_wait = node.raft.is_leader() && !self.is_stopping;
-        let (proven_ms, rival_ms) = (self.leadership.unix_ms(node), self.leadership.rival_ms(node));
+        let (proven_ms, successor_ms) =
+            (self.leadership.unix_ms(node), self.leadership.successor_ms(node));
         let mut waits = false;
         if let Stage::Uploading(upload) = &mut self.stage {
             for (segment, undated) in &mut upload.sealed {
                 let Some(ms) = *undated else { continue };
                 // A lost majority must not hold up acknowledged writes, unless a late proof would give their times back.
                 let is_overdue = node.now_ms >= ms + self.settings.upload_interval_ms / 2
-                    && segment.name.last_ms <= rival_ms;
+                    && segment.name.last_ms <= successor_ms;
                 if self.leadership.proves(ms) {
                     *undated = None;
                 } else if !may_wait || is_overdue || segment.name.last_ms <= proven_ms {
-                    segment.end_at(proven_ms, rival_ms);
+                    segment.end_at(proven_ms, successor_ms);
                     *undated = None;
                 }
                 waits |= undated.is_some();

@@ -69,9 +69,9 @@ impl World {
         let lost = &(&writes - &forced) - &self.dropped_writes();
         self.require_that(lost.is_empty(), format_args!("the forced start has lost {lost:?}"));
 
-        let rival = usable.into_iter().find(|it| *it != id && others.contains(it));
-        if let Some(rival) = rival.filter(|_| self.disasters.one_in(3)) {
-            self.force_rival(id, rival);
+        let second = usable.into_iter().find(|it| *it != id && others.contains(it));
+        if let Some(second) = second.filter(|_| self.disasters.one_in(3)) {
+            self.force_second(id, second);
         }
         for other in others {
             self.member(other).is_kept_down = false;
@@ -90,13 +90,13 @@ impl World {
         self.count("forced starts");
     }
 
-    /// Forces `rival` too while the forced member `id` is down, and then starts `id` beside it.
-    fn force_rival(&mut self, id: u64, rival: u64) {
+    /// Forces `second` too while the forced member `id` is down, and then starts `id` beside it.
+    fn force_second(&mut self, id: u64, second: u64) {
         self.stop(id);
         self.member(id).is_kept_down = true;
-        (self.member(rival).is_forced, self.member(rival).is_kept_down) = (true, false);
-        self.restart_for(rival, 5_000_000);
-        self.member(rival).is_forced = false;
+        (self.member(second).is_forced, self.member(second).is_kept_down) = (true, false);
+        self.restart_for(second, 5_000_000);
+        self.member(second).is_forced = false;
         self.member(id).is_kept_down = false;
         self.restart_for(id, 1);
         self.count("second forced starts");
