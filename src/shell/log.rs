@@ -440,7 +440,10 @@ mod tests {
         let memory = Memory::default();
         let logger = Logger::new(level, format, vec![Box::new(memory.clone())], || THEN_US);
         let logger = logger.unwrap();
+        let outputs = logger.outputs.clone();
         tracing::subscriber::with_default(logger, log);
+        // Dropping the logger would flush too, but `tracing` may still hold it on another test's thread.
+        assert!(all_flushed(&outputs, Instant::now() + Duration::from_secs(60)));
         let text = String::from_utf8(memory.0.lock().unwrap().clone()).unwrap();
         assert!(text.is_empty() || text.ends_with('\n'));
         text.lines().map(str::to_owned).collect()
