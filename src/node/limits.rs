@@ -174,6 +174,9 @@ pub const CONFLICTS_MAX: usize = 64;
 /// cluster.
 pub const CONFLICT_LOG_MS: u64 = 10_000;
 
+/// How long a member waits for a second sign that another history has a leader. It spans many rounds of reports.
+pub(super) const OTHER_LEADER_KEPT_MS: u64 = 60_000;
+
 /// Maximum number of proposal IDs that a leader remembers per member, to detect duplicates of forwarded proposals. It
 /// exceeds the number of proposals that a member may have pending (`Options::pending_max` is 10,000).
 pub const DEDUP_IDS_MAX: usize = 16_384;

@@ -152,6 +152,7 @@ impl Report {
             "retired members that asked for a successor",
             "runs that need a person",
             "runs that recovered",
+            "second forced starts",
             "stale lookups",
             "stores replaced in place",
             "suspended members",

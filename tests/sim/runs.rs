@@ -191,6 +191,12 @@ fn fork_between_members_that_only_exchange_reports_raises_the_alarm() {
     run(507_379);
 }
 
+/// Regression test. With this seed, early copies of a restored cluster formed a second majority.
+#[test]
+fn two_histories_from_one_backup_raise_the_alarm() {
+    run(500_065);
+}
+
 /// Regression test. With this seed, the only voter was retired before it had found its last writes committed again.
 #[test]
 fn retired_sole_voter_with_later_writes_raises_the_alarm() {

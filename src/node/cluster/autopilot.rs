@@ -163,6 +163,9 @@ impl Node {
             let successor = former.and_then(|id| view.spec.repair_of(id)).map(|repair| repair.new);
             let asked = former.into_iter().chain(successor).chain([request.id]);
             view.removed = asked.filter(|id| self.applier.cluster.is_removed(*id)).collect();
+            let history = request.view().map(|it| it.history).filter(|id| *id != 0);
+            view.removed
+                .extend(history.filter(|id| self.applier.parent().is_ok_and(|it| it == *id)));
         }
         self.receive_report(request, now_ms);
         response
@@ -189,6 +192,9 @@ impl Node {
             State::Member(view)
                 if view.cluster == self.applier.cluster.id && self.is_self_managed() =>
             {
+                if view.leader.is_some() && self.is_other_history(view) {
+                    self.meet_other_leader(NodeId(id));
+                }
                 if view.removed.contains(&own) && !self.believes_removal(id, view) {
                     return;
                 }
@@ -222,13 +228,27 @@ impl Node {
         self.change_reports(|reports| drop(reports.insert(id, (report, now_ms))));
     }
 
-    /// Handles the word of `sender` that this member was removed. Two members that were both forced have removed each
-    /// other, and either may have the data that a person wants. Returns whether this member leaves.
+    fn is_other_history(&self, view: &View) -> bool {
+        let history = self.history_id();
+        view.history != history && view.history != 0 && history != 0
+    }
+
+    /// Handles the word of `sender` that this member was removed. Returns whether this member leaves.
+    ///
+    /// A forced start removes all other members, and begins another history. This member gives way to that history only
+    /// if nothing says that its own is the wanted one: a leader, a forced start that the other has not followed, or the
+    /// removal of the other's members.
     fn believes_removal(&mut self, sender: u64, view: &View) -> bool {
-        let (cluster, history) = (&self.applier.cluster, self.history_id());
-        let is_other = view.history != history && view.history != 0 && history != 0;
-        if is_other && view.members.iter().any(|member| cluster.is_removed(member.id)) {
-            if self.raise_warning_alarm(SPLIT_ALARM) {
+        let cluster = &self.applier.cluster;
+        let may_be_wanted = self.hears_leader()
+            || self.integrity.histories.is_forced()
+            || (self.has_forced_history() && !view.removed.contains(&self.history_id()))
+            || view.members.iter().any(|member| cluster.is_removed(member.id));
+        if self.is_other_history(view) && may_be_wanted {
+            // Without a leader there is no alarm, so the line is repeated.
+            let is_due = !self.hears_leader() && self.cluster.autopilot.next_log_ms <= self.now_ms;
+            if self.raise_warning_alarm(SPLIT_ALARM) || is_due {
+                self.cluster.autopilot.next_log_ms = self.now_ms + OBSTACLE_LOG_MS;
                 tracing::error!(
                     remote_peer_id = %format_args!("{sender:x}"),
                     remedy = "both keep their data; stop all members of the wrong side, and empty their directories",
@@ -243,12 +263,12 @@ impl Node {
         is_believed
     }
 
-    /// Handles the refusal of a connection because this member was removed. Two forced members may have added the same
-    /// waiting process, which has then joined the other one. So only a report counts from a peer that has never served here.
+    /// Handles the refusal of a connection because this member was removed. The refusal names no history, and may come
+    /// from a forced member or one that has joined it. In doubt, a self-managed member waits for a report.
     pub(super) fn handle_gone(&mut self, from: NodeId) {
-        let is_new =
-            self.applier.cluster.member(from.0).is_some_and(|it| it.client_urls.is_empty());
-        self.cluster.is_removal_confirmed |= !(is_new && self.is_self_managed());
+        let has_other_leader = self.hears_leader() && self.raft.leader() != Some(from);
+        let is_doubted = self.is_self_managed() && (has_other_leader || self.has_forced_history());
+        self.cluster.is_removal_confirmed |= !is_doubted;
     }
 
     /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.

@@ -18,8 +18,8 @@ use std::collections::BTreeMap;
 
 use crate::apply::checksum;
 use crate::apply::history::{EMPTY_ORIGIN, Mark};
-use crate::mutants::{self, Mutant};
-use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX};
+use crate::mutants::{self, Mutant, OldRule};
+use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX, OTHER_LEADER_KEPT_MS};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
 use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
@@ -119,11 +119,19 @@ pub(in crate::node) struct Histories {
     /// This member was started with `--force-new-cluster`, and has yet to append the entry that replaces the cluster's
     /// random ID.
     is_forced: bool,
+    /// When this member, while it had a leader, first saw that another history has one too.
+    other_leader_ms: Option<u64>,
 }
 
 impl Histories {
     pub fn new(is_forced: bool) -> Histories {
-        Histories { refused: BTreeMap::new(), contradicted: None, may_need_mark: true, is_forced }
+        Histories {
+            refused: BTreeMap::new(),
+            contradicted: None,
+            may_need_mark: true,
+            is_forced,
+            other_leader_ms: None,
+        }
     }
 
     /// Whether this member has left its history by force, and has not yet appended the ID of the new one.
@@ -215,6 +223,9 @@ impl Node {
             {
                 self.note_fork();
             }
+            if matches!(claim.history, History::Bound { .. }) && shows_leader(message) {
+                self.meet_other_leader(from);
+            }
             return false;
         }
         self.integrity.histories.refused.remove(&from);
@@ -238,6 +249,34 @@ impl Node {
             }
             _ => true,
         }
+    }
+
+    /// Handles a member of another history that has a leader. If this history has one too, both take writes, however
+    /// they came about. During a restore of one member after the other, the old leader steps down within two election
+    /// timeouts. So the alarm needs a second contact after that time.
+    pub(in crate::node) fn meet_other_leader(&mut self, from: NodeId) {
+        let is_bound = matches!(self.history(), History::Bound { .. });
+        if !is_bound || !self.hears_leader() || mutants::follows(OldRule::OtherClusterIgnored) {
+            return;
+        }
+        let (now_ms, wait_ms) = (self.now_ms, 3 * self.options.election_ms);
+        let first_ms = &mut self.integrity.histories.other_leader_ms;
+        first_ms.take_if(|ms| now_ms > *ms + wait_ms + OTHER_LEADER_KEPT_MS);
+        if now_ms >= *first_ms.get_or_insert(now_ms) + wait_ms && !self.is_fork_known() {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", from.0),
+                remedy = "both keep their data; stop all members of the wrong side, and empty their directories",
+                "another history of this cluster has a leader too; it was founded, restored or forced separately"
+            );
+            self.note_fork();
+        }
+    }
+
+    /// Whether this member's history began with `--force-new-cluster`.
+    pub(in crate::node) fn has_forced_history(&self) -> bool {
+        // Data from etcd or an earlier release also has its ID as its origin, but no parent.
+        matches!(self.history(), History::Bound { origin, id } if origin == id)
+            && self.applier.parent().is_ok_and(|parent| parent != 0)
     }
 
     /// Whether `message` implies that the sender's log has the same random cluster ID as this member's. The ID is in an
@@ -368,6 +407,18 @@ impl Node {
                 && self.raft.persisted_index() >= LogIndex(first_request)
         })
     }
+}
+
+/// Whether the sender of `message` leads, or has just heard its leader.
+fn shows_leader(message: &PeerMessage) -> bool {
+    let PeerMessage::Raft(message) = message else { return false };
+    matches!(
+        message.body,
+        Body::Append { .. }
+            | Body::AppendAccepted { .. }
+            | Body::Heartbeat { .. }
+            | Body::HeartbeatResponse { .. }
+    )
 }
 
 fn claims_leadership(message: &PeerMessage) -> bool {

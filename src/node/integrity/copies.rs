@@ -112,6 +112,12 @@ impl Node {
         self.integrity.copies.has_met_fork = true;
     }
 
+    /// Whether the alarm of type 4 is active or due.
+    pub(super) fn is_fork_known(&self) -> bool {
+        self.integrity.copies.has_met_fork
+            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+    }
+
     /// Runs whenever the alarms change, because a person may disarm the alarm before the next heartbeat.
     pub(in crate::node) fn forget_reported_fork(&mut self) {
         self.integrity.copies.has_met_fork &=
@@ -167,9 +173,7 @@ impl Node {
                 && it.committed.contradicts(&self.applier)
         };
         let Some(theirs) = theirs.filter(is_forked) else { return };
-        let is_known = self.integrity.copies.has_met_fork
-            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
-        if !is_known && !mutants::follows(OldRule::ForksMix) {
+        if !self.is_fork_known() && !mutants::follows(OldRule::ForksMix) {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", theirs.member),
                 remedy = "both keep their data; stop the members of the wrong side",
@@ -202,9 +206,7 @@ impl Node {
     fn meet_former_history(&mut self, member: u64) {
         let began_empty = matches!(self.history(), History::Bound { origin: EMPTY_ORIGIN, .. })
             && self.applier.parent().is_ok_and(|parent| parent == 0);
-        let is_known = self.integrity.copies.has_met_fork
-            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
-        if began_empty && !is_known {
+        if began_empty && !self.is_fork_known() {
             tracing::error!(
                 remote_peer_id = %format_args!("{member:x}"),
                 remedy = "stop that member, save what you need from its data directory, and disarm the alarm",

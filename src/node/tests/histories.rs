@@ -158,3 +158,19 @@ fn cluster_that_began_empty_raises_an_alarm_if_it_meets_another_one_that_has_ser
         assert_eq!(!alarms.is_empty(), is_alarmed, "{history:?}");
     }
 }
+
+#[test]
+fn forced_cluster_raises_an_alarm_only_if_another_history_keeps_its_leader() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    super::disasters::force(&mut net, leader);
+    net.put_now(leader, "k", "alone");
+    let claim = Claim { history: History::Bound { origin: 7, id: 8 }, ..Claim::default() };
+    let last = LogPosition::default();
+    let (led, unled) = (append_from(9, leader, last), PeerMessage::History(claim));
+    for (message, is_alarmed) in [(&led, false), (&unled, false), (&led, true)] {
+        assert!(!net.node(leader).admits(NodeId(9), claim, message));
+        net.run(5_000);
+        let alarms = net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms;
+        assert_eq!(!alarms.is_empty(), is_alarmed);
+    }
+}

@@ -2,12 +2,14 @@
 
 use super::checksums::corrupt_members;
 use super::cluster::{Net, member};
+use super::disasters::force;
 use super::*;
 use crate::apply::envelope::Cause;
-use crate::autopilot::{FRESH_MS, Report, State, Waiting};
+use crate::autopilot::{FRESH_MS, Report, SPLIT_ALARM, State, View, Waiting};
 use crate::membership::{Change, Member};
 use crate::node::limits::GONE_MS;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
+use crate::raft::NodeId;
 
 /// Returns how long a new member waits for its first snapshot, while an empty process with the name of its only peer
 /// reports from `url`.
@@ -47,5 +49,91 @@ fn alarm_of_a_removed_member_ends_only_if_a_checksum_has_raised_it() {
         net.change(leader, Change::Remove(follower)).unwrap();
         net.run(2_000);
         assert_eq!(corrupt_members(&mut net, leader).is_empty(), cause.is_some());
+    }
+}
+
+/// The response of a member of `history` that `own` has never heard of, and that has removed the IDs `removed`.
+fn stranger(own: &Node, history: u64, removed: Vec<u64>) -> Report {
+    let (cluster, members) = (own.applier.cluster.id, vec![member(9)]);
+    let view = View {
+        cluster,
+        history,
+        members,
+        leader: Some(9),
+        has_state: true,
+        removed,
+        ..View::default()
+    };
+    Report {
+        name: "m9".to_owned(),
+        id: 9,
+        peer_urls: member(9).peer_urls,
+        size: 3,
+        state: State::Member(view),
+    }
+}
+
+fn has_split_alarm(net: &mut Net, id: u64) -> bool {
+    net.run(500);
+    !net.node(id).applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+}
+
+#[test]
+fn member_with_a_leader_stays_if_another_history_has_removed_it() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let node = net.node(follower);
+    node.manage_members(3, member(follower).peer_urls);
+    let history = node.history_id();
+    node.receive(NodeId(6 - leader - follower), PeerMessage::Gone, 0);
+    node.receive_report(stranger(node, 7, vec![follower, history]), 0);
+    assert!(node.stop_reason().is_none());
+    assert!(has_split_alarm(&mut net, leader));
+
+    let node = net.node(follower);
+    node.receive_report(stranger(node, history, vec![follower]), 0);
+    assert!(matches!(node.stop_reason(), Some(StopReason::Removed)));
+}
+
+#[test]
+fn forced_member_without_a_leader_gives_way_only_to_a_history_that_has_replaced_its_own() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    force(&mut net, leader);
+    // The second voter never starts.
+    net.change(leader, Change::Add(member(4))).unwrap();
+    net.run(5_000);
+    let node = net.node(leader);
+    node.manage_members(3, member(leader).peer_urls);
+    assert!(!node.hears_leader());
+    node.receive(NodeId(4), PeerMessage::Gone, 0);
+    node.receive_report(stranger(node, 7, vec![leader]), 0);
+    assert!(node.stop_reason().is_none());
+    node.receive_report(stranger(node, 7, vec![leader, node.history_id()]), 0);
+    assert!(matches!(node.stop_reason(), Some(StopReason::Removed)));
+}
+
+#[test]
+fn forced_member_tells_its_old_history_that_it_was_replaced() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let (old, history) = (net.node(follower).report(), net.node(follower).history_id());
+    force(&mut net, leader);
+    net.run(6_000);
+    let node = net.node(leader);
+    let sibling = Report { id: follower, ..stranger(node, 7, Vec::new()) };
+    for (request, removed) in [(old, vec![follower, history]), (sibling, vec![follower])] {
+        assert_eq!(node.respond_to_report(request, 0).view().unwrap().removed, removed);
+    }
+}
+
+#[test]
+fn report_of_another_history_raises_the_alarm_if_that_history_keeps_its_leader() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    net.node(leader).manage_members(3, member(leader).peer_urls);
+    let led = stranger(net.node(leader), 7, Vec::new());
+    let view = View { leader: None, ..led.view().unwrap().clone() };
+    let unled = Report { state: State::Member(view), ..led.clone() };
+    for (report, is_alarmed) in [(&led, false), (&unled, false), (&led, true)] {
+        net.node(leader).receive_report(report.clone(), 0);
+        assert_eq!(has_split_alarm(&mut net, leader), is_alarmed);
+        net.run(5_000);
     }
 }

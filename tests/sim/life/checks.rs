@@ -48,7 +48,7 @@ fn has_remedy(message: &str) -> bool {
     REMEDIES.iter().any(|remedy| message.contains(remedy))
 }
 
-fn is_alarmed(node: &Node) -> bool {
+pub(super) fn is_alarmed(node: &Node) -> bool {
     let alarms = &node.applier.alarms;
     alarms.active(AlarmType::Corrupt) || !alarms.get(SPLIT_ALARM).alarms.is_empty()
 }

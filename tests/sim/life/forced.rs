@@ -7,6 +7,7 @@ use ringd::internals::life::Life;
 use ringd::internals::serving::{allow_force, round_before_force};
 use ringd::proto::etcdserverpb::AlarmType;
 
+use super::checks::is_alarmed;
 use super::ledger::keys_of;
 use crate::member::Member;
 use crate::world::{Event, World};
@@ -69,8 +70,16 @@ impl World {
         let lost = &(&writes - &forced) - &self.dropped_writes();
         self.require_that(lost.is_empty(), format_args!("the forced start has lost {lost:?}"));
 
+        // A member that has missed a replacement does not know the forced one, and so cannot remove it.
+        let lags = |it: &u64| {
+            let Member { is_stray, known_members: known, .. } = &self.members[it];
+            let is_unaware = !known.is_empty() && known.iter().all(|(other, _)| *other != own);
+            is_unaware && !is_stray && !self.members[it].has_had_damage()
+        };
+        let lagging = others.iter().copied().filter(|it| self.members.get(it).is_some()).find(lags);
         let second = usable.into_iter().find(|it| *it != id && others.contains(it));
-        if let Some(second) = second.filter(|_| self.disasters.one_in(3)) {
+        let second = lagging.or(second.filter(|_| self.disasters.one_in(3)));
+        if let Some(second) = second {
             self.force_second(id, second);
         }
         for other in others {
@@ -87,7 +96,24 @@ impl World {
             format_args!("the old members have harmed the forced member {id}"),
         );
         self.expect_writes_kept();
+        if let Some(second) =
+            second.filter(|_| self.params.life.as_ref().is_some_and(|it| it.is_managed))
+        {
+            self.run_until_passed(30_000_000, |world| world.check_both_alarmed([id, second]));
+        }
         self.count("forced starts");
+    }
+
+    /// Two forced members that both have a leader must both have an alarm.
+    fn check_both_alarmed(&self, ids: [u64; 2]) -> Result<(), String> {
+        let nodes = ids.map(|id| self.members.get(&id).and_then(Member::node));
+        let [Some(first), Some(second)] = nodes.map(|it| it.filter(|node| node.is_ready())) else {
+            return Ok(());
+        };
+        let is_one = first.history_id() == second.history_id();
+        (is_one || (is_alarmed(first) && is_alarmed(second)))
+            .then_some(())
+            .ok_or(format!("the forced members {ids:?} serve, and one has no alarm"))
     }
 
     /// Forces `second` too while the forced member `id` is down, and then starts `id` beside it.
