@@ -104,8 +104,10 @@ fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
 
 pub(in crate::node) struct Histories {
     /// The peers whose messages this member refuses, because they belong to another bootstrap or restore of the cluster
-    /// or one side has lost its data. Each value is (reason, time in ms at which to log the error again).
-    refused: BTreeMap<NodeId, (Conflict, u64)>,
+    /// or one side has lost its data.
+    refused: BTreeMap<NodeId, Conflict>,
+    /// When to log each refusal again. This outlasts `refused`, which another process of that member can reset.
+    next_log_ms: BTreeMap<NodeId, u64>,
     /// A peer that is suspected of belonging to another bootstrap of this cluster, as (peer ID, this member's cluster
     /// identity when the suspicion arose). It is only reported to operators.
     ///
@@ -127,6 +129,7 @@ impl Histories {
     pub fn new(is_forced: bool) -> Histories {
         Histories {
             refused: BTreeMap::new(),
+            next_log_ms: BTreeMap::new(),
             contradicted: None,
             may_need_mark: true,
             is_forced,
@@ -177,7 +180,7 @@ impl Node {
     /// each with the reason. This member rejects their messages.
     pub fn other_histories(&self) -> impl Iterator<Item = (NodeId, Conflict)> + '_ {
         let refused =
-            self.integrity.histories.refused.iter().map(|(id, (conflict, _))| (*id, *conflict));
+            self.integrity.histories.refused.iter().map(|(id, conflict)| (*id, *conflict));
         let contradicted = self.integrity.histories.contradicted.filter(|(id, own)| {
             *own == self.history() && !self.integrity.histories.refused.contains_key(id)
         });
@@ -193,7 +196,7 @@ impl Node {
             knows_receiver: member.is_some_and(|member| !member.client_urls.is_empty()),
             has_lost_data: matches!(
                 self.integrity.histories.refused.get(&to),
-                Some((Conflict::OwnDataLost, _))
+                Some(Conflict::OwnDataLost)
             ),
         }
     }
@@ -305,14 +308,14 @@ impl Node {
     }
 
     fn refuse(&mut self, id: NodeId, conflict: Conflict) {
-        let refused = &mut self.integrity.histories.refused;
+        let Histories { refused, next_log_ms, .. } = &mut self.integrity.histories;
         if refused.len() >= CONFLICTS_MAX && !refused.contains_key(&id) {
             return;
         }
-        let (known, log_ms) = refused.entry(id).or_insert((conflict, 0));
-        *known = conflict;
-        if *log_ms <= self.now_ms {
-            *log_ms = self.now_ms + CONFLICT_LOG_MS;
+        refused.insert(id, conflict);
+        next_log_ms.retain(|_, ms| *ms > self.now_ms);
+        if next_log_ms.len() < CONFLICTS_MAX && !next_log_ms.contains_key(&id) {
+            next_log_ms.insert(id, self.now_ms + CONFLICT_LOG_MS);
             self.log_conflict(id, conflict);
         }
     }
