@@ -67,6 +67,8 @@ pub struct Joiner {
     first_founder: Option<u64>,
     quiet_from_ms: u64,
     is_greeted: bool,
+    /// Whether a member has connected to this process, which is therefore at an address that the cluster knows.
+    is_reached: bool,
     leader_urls: Vec<String>,
     is_repair_begun: bool,
 }
@@ -82,6 +84,7 @@ impl Joiner {
             first_founder: None,
             quiet_from_ms: now_ms,
             is_greeted: false,
+            is_reached: false,
             leader_urls: Vec::new(),
             is_repair_begun: false,
         }
@@ -118,14 +121,17 @@ impl Joiner {
 
     /// Records that a member has tried to open a Raft connection to this process.
     pub fn greeted(&mut self, now_ms: u64) {
-        (self.quiet_from_ms, self.is_greeted) = (now_ms, true);
+        (self.quiet_from_ms, self.is_greeted, self.is_reached) = (now_ms, true, true);
     }
 
     /// Handles the report in a peer's request.
     pub fn receive(&mut self, report: &Report, now_ms: u64) {
         self.requesters.retain(|_, at_ms| now_ms < *at_ms + FRESH_MS);
         match &report.state {
-            State::Member(view) => self.saw_cluster(view, now_ms),
+            State::Member(view) => {
+                self.is_reached = true;
+                self.saw_cluster(view, now_ms);
+            }
             State::Waiting(_) if self.requesters.len() < REPORTS_MAX => {
                 self.requesters.insert(report.name.clone(), now_ms);
             }
@@ -134,7 +140,7 @@ impl Joiner {
     }
 
     fn saw_cluster(&mut self, view: &View, now_ms: u64) {
-        self.greeted(now_ms);
+        (self.quiet_from_ms, self.is_greeted) = (now_ms, true);
         if view.has_state {
             self.last_members = view.members.iter().map(|member| member.name.clone()).collect();
         }
@@ -192,7 +198,14 @@ impl Joiner {
         {
             return Decision::NewId;
         }
-        if let Some(view) = views.iter().rfind(|view| view.member(id).is_some()) {
+        if let Some((view, listed)) = views.iter().rev().find_map(|it| Some((it, it.member(id)?))) {
+            // A copy has the ID that its original has drawn. The flags alone prove nothing, because they may be outdated.
+            if !is_managed && !self.is_reached && !self.is_at_address_of(listed) {
+                return Decision::Wait(format!(
+                    "waiting for a member to reach this process at {}; stop it if it runs on a copy of a data directory",
+                    listed.peer_urls.join(",")
+                ));
+            }
             return Decision::Join(Cluster::restore(view.cluster, view.members.iter().cloned()));
         }
         let is_repaired = |view: &&View| view.spec.repair_of(former.id).is_some();
@@ -211,9 +224,12 @@ impl Joiner {
     /// Whether `member`, which has this process's ID, has run before or is elsewhere. This directory is then a copy, or was
     /// rolled back.
     fn is_other(&self, member: &Member) -> bool {
-        let is_here = member.peer_urls.iter().any(|url| self.own.peer_urls.contains(url));
         // A founder whose address has changed keeps its ID, because the first election may need it.
-        !member.client_urls.is_empty() || (member.is_learner && !is_here)
+        !member.client_urls.is_empty() || (member.is_learner && !self.is_at_address_of(member))
+    }
+
+    fn is_at_address_of(&self, member: &Member) -> bool {
+        member.peer_urls.iter().any(|url| self.own.peer_urls.contains(url))
     }
 
     fn explain(&self, view: &View, reports: &[&Report]) -> String {

@@ -142,6 +142,22 @@ fn data_from_before_a_finished_repair_counts_as_removed() {
 }
 
 #[test]
+fn successor_with_other_urls_joins_only_after_a_member_has_reached_it() {
+    let leader = [running(1, &[1, 2, 103])];
+    let own = Report { peer_urls: member(4).peer_urls, ..former(0, 9, 5, true).report() };
+    let contacts: [fn(&mut Joiner); 2] =
+        [|it| it.greeted(0), |it| it.receive(&running(1, &[1, 2, 103]), 0)];
+    for contact in contacts {
+        let mut joiner = Joiner::new(own.clone(), 0);
+        for _ in 0..2 {
+            assert!(decide(&mut joiner, &leader, 0).contains("stop it if it runs on a copy"));
+        }
+        contact(&mut joiner);
+        assert!(decide(&mut joiner, &leader, 0).starts_with("Join"));
+    }
+}
+
+#[test]
 fn majority_counts_the_asking_member_and_the_voters_that_respond() {
     let [m2, m3] = [2, 3].map(|id| running(id, &[1, 2, 3, 4, 5]));
     assert_eq!(running_majority(9, 1, &[&m2, &m3]).as_deref(), Some("m2, m3"));
