@@ -16,7 +16,7 @@ use crate::apply::terms::{Committed, KeptTerms};
 use crate::autopilot::SPLIT_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
-use crate::raft::{LogIndex, NodeId};
+use crate::raft::{EntryKind, LogIndex, NodeId};
 
 /// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
 /// lost acknowledged entries.
@@ -142,7 +142,9 @@ impl Node {
         let mut committed = self.applier.committed();
         let (commit, own) = (self.raft.commit_index().0, self.raft.id());
         // A sole voter commits what it has written, but knows that after a restart only once it leads again.
-        let is_alone = committed.index == commit && self.raft.configuration().is_sole_voter(own);
+        let mut unapplied = self.raft.unapplied().take_while(|entry| entry.index.0 <= commit);
+        let is_alone = self.raft.configuration().is_sole_voter(own)
+            && unapplied.all(|entry| entry.kind != EntryKind::ConfChange);
         let last = if is_alone { self.raft.persisted_index().0 } else { commit };
         let unapplied = committed.index + 1..=last;
         let terms = unapplied.map_while(|index| self.raft.term_at(LogIndex(index)));

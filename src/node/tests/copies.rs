@@ -212,3 +212,16 @@ fn former_member_that_is_too_old_for_a_comparison_raises_the_alarm() {
         assert_eq!(net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.len(), alarms);
     }
 }
+
+#[test]
+fn sole_voter_counts_its_last_write_as_committed_before_its_replay() {
+    let mut net = Net::of(1);
+    let id = net.leader();
+    ["1", "2", "3"].into_iter().for_each(|value| net.put_now(id, "k", value));
+    let last = net.node(id).applier.applied_index();
+    net.stop(id);
+    net.start(id);
+    let node = net.node(id);
+    assert!(node.applier.applied_index() < node.raft().commit_index().0);
+    assert!(node.committed().index >= last);
+}
