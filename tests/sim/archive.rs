@@ -312,9 +312,13 @@ impl World {
                 "at index {index} the state is {found:?}, not {wanted:?}, or keys differ"
             ));
         }
-        // A segment may end with a new leader's empty entry, which has no time of its own and changes nothing.
-        let same =
-            (1..=index).rev().take_while(|it| history.summary(*it).as_ref() == Some(&wanted));
+        // A segment may end with a new leader's empty entry or a change of members. These have no time of their own, and
+        // change nothing that a backup has.
+        let archived =
+            |it: Summary| Summary { members: wanted.members, warnings: wanted.warnings, ..it };
+        let same = (1..=index)
+            .rev()
+            .take_while(|it| history.summary(*it).map(archived).as_ref() == Some(&wanted));
         let since = same.last().unwrap_or(index);
         let applied_ms = self.archive.applied_ms.range(since..).next().map_or(0, |(_, ms)| *ms);
         let is_right = match target {
