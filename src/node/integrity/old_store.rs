@@ -88,7 +88,7 @@ impl Node {
         let first = (self.applier.mvcc.current_revision() - CHECKSUM_ENTRIES_MAX as i64).max(0);
         let is_due = !incoming.is_requested()
             && self.applier.applied_index() > 0
-            && !self.has_older_members();
+            && self.etcd_members() == 0;
         is_due
             .then(|| incoming.comparisons.latest.unwrap_or(Comparison::At(Revision::new(first, 0))))
     }

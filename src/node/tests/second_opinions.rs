@@ -66,6 +66,24 @@ fn lagging_member_raises_an_alarm_if_its_store_contradicts_the_snapshot() {
     }
 }
 
+#[test]
+fn lagging_member_compares_its_store_also_beside_an_earlier_release() {
+    let (mut net, leader, follower, other) = cluster();
+    plant(&mut net, follower, ("k", "wrong"), ("k", "right"));
+    net.isolate(follower);
+    link(&mut net, follower);
+    net.node(follower).note_release(NodeId(other), true);
+    net.run(11_000);
+    fill(&mut net, leader, 60);
+    assert!(
+        !is_alarmed_by_snapshot(&mut net, leader, follower),
+        "an earlier release knows no such alarm"
+    );
+    net.node(follower).note_release(NodeId(other), false);
+    net.run(3_000);
+    assert_eq!(net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms.len(), 1);
+}
+
 /// Lets the isolated `follower` get a snapshot, and returns whether it has raised the alarm of type 4. No checksum shows a
 /// difference, as after a restart of the others.
 fn is_alarmed_by_snapshot(net: &mut Net, leader: u64, follower: u64) -> bool {
