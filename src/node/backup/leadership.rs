@@ -8,6 +8,8 @@ use crate::node::Node;
 /// The time between two proofs while the log grows, and while it does not.
 const BUSY_MS: u64 = 100;
 const IDLE_MS: u64 = 1_000;
+/// The longest time after a proof for which this member's times are trusted.
+const SUCCESSOR_MS: u64 = 500;
 
 /// A time by both clocks. The monotonic one stands still while the machine is suspended.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -81,8 +83,9 @@ impl Leadership {
         self.proven.unix_ms.min(node.unix_ms().saturating_sub(node.now_ms - self.proven.ms))
     }
 
-    /// The Unix time after which another member may have led. An election takes longer, unless the leader has ended.
+    /// The Unix time after which another member may have led. A refused connection starts an election at once, so a
+    /// long election timeout gives no more time.
     pub fn successor_ms(&self, node: &Node) -> u64 {
-        self.unix_ms(node) + node.options.election_ms / 2
+        self.unix_ms(node) + (node.options.election_ms / 2).min(SUCCESSOR_MS)
     }
 }
