@@ -167,6 +167,11 @@ impl Joiner {
         };
         let mut views: Vec<(u64, &View)> =
             reports.iter().filter_map(|it| Some((it.id, it.view().filter(is_relevant)?))).collect();
+        // A forced member must not take a process away from a history that still has a leader.
+        let is_own = |view: &View| former.history != 0 && view.history == former.history;
+        if views.iter().any(|(_, view)| is_own(view) && view.leader.is_some()) {
+            views.retain(|(_, view)| is_own(view) || view.history == 0);
+        }
         // The best informed member comes last.
         views.sort_by_key(|(id, view)| {
             (view.leader == Some(*id), view.leader.is_some(), view.has_state)

@@ -127,6 +127,15 @@ fn old_data_is_given_up_only_for_its_own_cluster_and_history() {
 }
 
 #[test]
+fn former_member_prefers_its_own_history_while_that_has_a_leader() {
+    let mut forced = running(4, &[4]);
+    let State::Member(view) = &mut forced.state else { unreachable!() };
+    (view.history, view.leader) = (6, Some(4));
+    let decision = decide(&mut former(3, 9, 5, false), &[running(1, &[1, 2, 103]), forced], 0);
+    assert!(decision.starts_with("Join"), "{decision}");
+}
+
+#[test]
 fn data_from_before_a_finished_repair_counts_as_removed() {
     for (members, removed, expected) in [
         (&[1, 2][..], vec![3], "waiting for the leader m1 to add this member"),
