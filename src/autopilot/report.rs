@@ -72,8 +72,7 @@ pub struct View {
     pub has_state: bool,
     /// Whether this member knows durably of all removals that it has applied.
     pub is_settled: bool,
-    /// Those IDs in the request, and of their successors, that were removed for good. The ID of the request's history
-    /// is among them if this history has replaced it.
+    /// Those IDs in the request, and of their successors, that were removed for good.
     pub removed: Vec<u64>,
     pub spec: Spec,
     /// On the leader: what keeps it from reaching the wanted members.

@@ -204,6 +204,7 @@ impl Serving {
     /// Returns a round if one is due. The driver must call [`Serving::end_round`] before it asks again.
     pub fn next_round(&mut self, node: &Node, now_ms: u64) -> Option<Round> {
         let mut urls = node.urls_to_verify();
+        urls.extend_from_slice(node.urls_of_remover());
         let interval_ms = match (urls.is_empty(), self.life.settings.is_self_managed()) {
             (false, _) => VERIFY_INTERVAL_MS,
             (true, true) => node.report_interval_ms(),

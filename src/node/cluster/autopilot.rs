@@ -28,6 +28,8 @@ pub(in crate::node) struct Autopilot {
     reports: BTreeMap<u64, (Report, u64)>,
     /// On the leader: the ID of the process that was last reached at each URL of a member, and when.
     reached: BTreeMap<String, (u64, u64)>,
+    /// The member whose refusal of a connection was last doubted, and when.
+    doubted_removal: Option<(NodeId, u64)>,
     /// Whether this member, as the leader, finishes repairs that it would not begin.
     finishes_repairs: bool,
     /// The earliest time at which to propose an alarm that stops no request again.
@@ -163,9 +165,6 @@ impl Node {
             let successor = former.and_then(|id| view.spec.repair_of(id)).map(|repair| repair.new);
             let asked = former.into_iter().chain(successor).chain([request.id]);
             view.removed = asked.filter(|id| self.applier.cluster.is_removed(*id)).collect();
-            let history = request.view().map(|it| it.history).filter(|id| *id != 0);
-            view.removed
-                .extend(history.filter(|id| self.applier.parent().is_ok_and(|it| it == *id)));
         }
         self.receive_report(request, now_ms);
         response
@@ -233,18 +232,20 @@ impl Node {
         view.history != history && view.history != 0 && history != 0
     }
 
+    /// Whether this member stays if a forced member says that it was removed. It stays if it goes on serving, or if its
+    /// side has already raised the alarm for a second side. Otherwise it gives way, as in etcd.
+    fn resists_forced_member(&self) -> bool {
+        self.hears_leader()
+            || self.raft.configuration().is_sole_voter(self.raft.id())
+            || self.integrity.histories.is_forced()
+            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+    }
+
     /// Handles the word of `sender` that this member was removed. Returns whether this member leaves.
-    ///
-    /// A forced start removes all other members, and begins another history. This member gives way to that history only
-    /// if nothing says that its own is the wanted one: a leader, a forced start that the other has not followed, or the
-    /// removal of the other's members.
     fn believes_removal(&mut self, sender: u64, view: &View) -> bool {
         let cluster = &self.applier.cluster;
-        let may_be_wanted = self.hears_leader()
-            || self.integrity.histories.is_forced()
-            || (self.has_forced_history() && !view.removed.contains(&self.history_id()))
-            || view.members.iter().any(|member| cluster.is_removed(member.id));
-        if self.is_other_history(view) && may_be_wanted {
+        let is_outdated = view.members.iter().any(|member| cluster.is_removed(member.id));
+        if self.is_other_history(view) && (is_outdated || self.resists_forced_member()) {
             // Without a leader there is no alarm, so the line is repeated.
             let is_due = !self.hears_leader() && self.cluster.autopilot.next_log_ms <= self.now_ms;
             if self.raise_warning_alarm(SPLIT_ALARM) || is_due {
@@ -264,11 +265,21 @@ impl Node {
     }
 
     /// Handles the refusal of a connection because this member was removed. The refusal names no history, and may come
-    /// from a forced member or one that has joined it. In doubt, a self-managed member waits for a report.
+    /// from a forced member or one that has joined it. In doubt, a self-managed member asks the sender for a report.
     pub(super) fn handle_gone(&mut self, from: NodeId) {
-        let has_other_leader = self.hears_leader() && self.raft.leader() != Some(from);
-        let is_doubted = self.is_self_managed() && (has_other_leader || self.has_forced_history());
-        self.cluster.is_removal_confirmed |= !is_doubted;
+        let is_leader = self.raft.leader() == Some(from);
+        if self.is_self_managed() && !is_leader && self.resists_forced_member() {
+            self.cluster.autopilot.doubted_removal = Some((from, self.now_ms));
+        } else {
+            self.cluster.is_removal_confirmed = true;
+        }
+    }
+
+    /// The URLs of a member whose word of a removal is in doubt. `--ringd-peers` may not lead to it.
+    pub(crate) fn urls_of_remover(&self) -> &[String] {
+        let doubted = self.cluster.autopilot.doubted_removal;
+        let remover = doubted.filter(|(_, ms)| self.now_ms < ms + FRESH_MS).map(|(id, _)| id);
+        self.peers().find(|(id, _)| Some(*id) == remover).map_or(&[], |(_, urls)| urls)
     }
 
     /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.

@@ -276,7 +276,7 @@ impl Node {
     }
 
     /// Whether this member's history began with `--force-new-cluster`.
-    pub(in crate::node) fn has_forced_history(&self) -> bool {
+    pub(super) fn has_forced_history(&self) -> bool {
         // Data from etcd or an earlier release also has its ID as its origin, but no parent.
         matches!(self.history(), History::Bound { origin, id } if origin == id)
             && self.applier.parent().is_ok_and(|parent| parent != 0)

@@ -194,7 +194,7 @@ impl Node {
         let (cluster, histories) = (self.applier.cluster.id, [self.history_id(), 0]);
         let Some(kept) = kept.filter(|it| it.cluster == cluster) else { return };
         if !histories.contains(&kept.history) {
-            return self.meet_former_history(kept.member);
+            return self.meet_former_history(kept);
         }
         let pending = &mut self.integrity.copies.kept;
         pending.retain(|it| it != kept);
@@ -203,16 +203,25 @@ impl Node {
         self.check_kept_terms();
     }
 
-    /// Handles a former `member` of another history. If this cluster began empty with the same flags, that member may have
-    /// the last copy of the old data. A restore or a forced start is deliberate, and raises no alarm.
-    fn meet_former_history(&mut self, member: u64) {
+    /// Handles a former member of another history, which may have the last copy of some writes. That is so if this cluster
+    /// began empty with the same flags, or was forced and lacks entries of that member. A restore raises no alarm.
+    fn meet_former_history(&mut self, kept: &KeptTerms) {
         let began_empty = matches!(self.history(), History::Bound { origin: EMPTY_ORIGIN, .. })
             && self.applier.parent().is_ok_and(|parent| parent == 0);
-        if began_empty && !self.is_fork_known() {
+        let has_more = kept.committed.contradicts(&self.applier)
+            || self.applier.history().is_some_and(|record| kept.committed.index >= record.index);
+        let finding = match (began_empty, has_more && self.has_forced_history()) {
+            (true, _) => "has data from before this cluster was founded again",
+            (_, true) => {
+                "has committed entries that this cluster has lacked since --force-new-cluster"
+            }
+            _ => return,
+        };
+        if !self.is_fork_known() {
             tracing::error!(
-                remote_peer_id = %format_args!("{member:x}"),
+                remote_peer_id = %format_args!("{:x}", kept.member),
                 remedy = "stop that member, save what you need from its data directory, and disarm the alarm",
-                "a retired, suspended or removed member has data from before this cluster was founded again"
+                "a retired, suspended or removed member {finding}"
             );
             self.note_fork();
         }

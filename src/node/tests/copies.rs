@@ -128,6 +128,27 @@ fn retired_member_of_an_earlier_founding_raises_the_alarm_unless_the_cluster_was
 }
 
 #[test]
+fn forced_cluster_raises_the_alarm_if_a_former_member_has_committed_more() {
+    for has_more in [false, true] {
+        let (mut net, leader, follower) = Net::with_value("k", "v");
+        net.run(6_000);
+        net.isolate(follower);
+        if has_more {
+            net.put_now(leader, "k", "later");
+        }
+        let kept = kept_terms(&mut net, leader);
+        super::disasters::force(&mut net, follower);
+        net.put_now(follower, "k", "alone");
+        net.node(follower).compare_kept_terms(Some(&kept));
+        net.run(500);
+        assert_eq!(
+            net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.len(),
+            usize::from(has_more)
+        );
+    }
+}
+
+#[test]
 fn report_of_a_running_member_with_other_entries_raises_the_alarm() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let same = net.node(follower).running_terms();

@@ -2,7 +2,6 @@
 
 use super::checksums::corrupt_members;
 use super::cluster::{Net, member};
-use super::disasters::force;
 use super::*;
 use crate::apply::envelope::Cause;
 use crate::autopilot::{FRESH_MS, Report, SPLIT_ALARM, State, View, Waiting};
@@ -85,7 +84,7 @@ fn member_with_a_leader_stays_if_another_history_has_removed_it() {
     node.manage_members(3, member(follower).peer_urls);
     let history = node.history_id();
     node.receive(NodeId(6 - leader - follower), PeerMessage::Gone, 0);
-    node.receive_report(stranger(node, 7, vec![follower, history]), 0);
+    node.receive_report(stranger(node, 7, vec![follower]), 0);
     assert!(node.stop_reason().is_none());
     assert!(has_split_alarm(&mut net, leader));
 
@@ -95,32 +94,23 @@ fn member_with_a_leader_stays_if_another_history_has_removed_it() {
 }
 
 #[test]
-fn forced_member_without_a_leader_gives_way_only_to_a_history_that_has_replaced_its_own() {
-    let (mut net, leader, _) = Net::with_value("k", "v");
-    force(&mut net, leader);
-    // The second voter never starts.
-    net.change(leader, Change::Add(member(4))).unwrap();
-    net.run(5_000);
-    let node = net.node(leader);
-    node.manage_members(3, member(leader).peer_urls);
-    assert!(!node.hears_leader());
-    node.receive(NodeId(4), PeerMessage::Gone, 0);
-    node.receive_report(stranger(node, 7, vec![leader]), 0);
-    assert!(node.stop_reason().is_none());
-    node.receive_report(stranger(node, 7, vec![leader, node.history_id()]), 0);
-    assert!(matches!(node.stop_reason(), Some(StopReason::Removed)));
-}
-
-#[test]
-fn forced_member_tells_its_old_history_that_it_was_replaced() {
-    let (mut net, leader, follower) = Net::with_value("k", "v");
-    let (old, history) = (net.node(follower).report(), net.node(follower).history_id());
-    force(&mut net, leader);
-    net.run(6_000);
-    let node = net.node(leader);
-    let sibling = Report { id: follower, ..stranger(node, 7, Vec::new()) };
-    for (request, removed) in [(old, vec![follower, history]), (sibling, vec![follower])] {
-        assert_eq!(node.respond_to_report(request, 0).view().unwrap().removed, removed);
+fn member_without_a_leader_gives_way_to_another_history_unless_it_has_the_alarm() {
+    for (is_alarmed, is_report) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut net, leader, follower) = Net::with_value("k", "v");
+        if is_alarmed {
+            net.node(leader).raise_own_alarm(SPLIT_ALARM);
+        }
+        net.run(500);
+        net.isolate(follower);
+        net.run(5_000);
+        let node = net.node(follower);
+        node.manage_members(3, member(follower).peer_urls);
+        match is_report {
+            true => node.receive_report(stranger(node, 7, vec![follower]), 0),
+            false => node.receive(NodeId(leader), PeerMessage::Gone, 0),
+        }
+        assert_eq!(node.stop_reason().is_none(), is_alarmed);
+        assert_eq!(node.urls_of_remover() == member(leader).peer_urls, is_alarmed && !is_report);
     }
 }
 
