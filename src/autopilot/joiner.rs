@@ -16,8 +16,9 @@ use crate::membership::{self, Cluster, Member};
 /// missing member more often than that, so a cluster is noticed even if DNS hides it.
 const QUIET_MS: u64 = 2_000;
 
-const FORCED: &str = "the cluster was continued with --force-new-cluster, and may lack writes that this data \
-                      directory has; to join it, stop this process and empty the directory";
+pub(crate) const FORCED: &str = "the cluster was continued with --force-new-cluster, and may lack writes that this data \
+                      directory has; to join it, stop this process and empty the directory; to keep the old cluster \
+                      instead, stop the forced one, delete the file member/joining, and start this member again";
 
 const GREETED: &str = ", because one has connected to this process; if that lasts, make --ringd-peers lead to it, or \
                        stop it if its data is not needed";
@@ -71,6 +72,7 @@ pub struct Joiner {
     is_reached: bool,
     leader_urls: Vec<String>,
     is_repair_begun: bool,
+    has_met_forced: bool,
 }
 
 impl Joiner {
@@ -87,6 +89,7 @@ impl Joiner {
             is_reached: false,
             leader_urls: Vec::new(),
             is_repair_begun: false,
+            has_met_forced: false,
         }
     }
 
@@ -112,6 +115,11 @@ impl Joiner {
     /// Whether the cluster has agreed to replace the member that this process was.
     pub fn is_repair_begun(&self) -> bool {
         self.is_repair_begun
+    }
+
+    /// Whether the last round has shown that a forced cluster has replaced the one that this process's data is from.
+    pub(crate) fn has_met_forced(&self) -> bool {
+        self.has_met_forced
     }
 
     /// Makes the other founders stop with `reason`.
@@ -151,6 +159,7 @@ impl Joiner {
 
     /// Decides from the responses of one round.
     pub fn decide(&mut self, responses: &[Response], now_ms: u64) -> Decision {
+        self.has_met_forced = false;
         let own = self.report();
         let mut reports: Vec<&Report> =
             responses.iter().filter_map(|it| it.report.as_ref().ok()).chain([&own]).collect();
@@ -197,6 +206,7 @@ impl Joiner {
         }
         let view = views[views.len() - 1];
         if !former.may_join(view.cluster, view.history) {
+            self.has_met_forced = is_managed;
             return if is_managed { Decision::Wait(FORCED.to_owned()) } else { Decision::Removed };
         }
         if is_managed && views.iter().filter_map(|view| view.member(id)).any(|it| self.is_other(it))

@@ -21,6 +21,7 @@ mod spec;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use joiner::FORCED;
 pub use joiner::{Cause, Decision, Joiner, Response};
 pub(crate) use reconcile::{Health, Situation, Step};
 pub(crate) use report::lost_majority;

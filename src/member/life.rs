@@ -164,6 +164,7 @@ impl Life {
             Some(Cause::Removed(_)) => Begin::Wait(Reason::Removed),
             // The real volume may have been mounted since, or the configuration may name another directory.
             Some(Cause::Orphaned) if volume.has_stateless_store() => Begin::Wait(Reason::Orphaned),
+            _ if contents.has_data && self.has_given_way(volume) => Begin::Wait(Reason::Removed),
             _ if !contents.has_data && is_joining => Begin::Wait(Reason::Empty),
             _ => Begin::Open,
         })
@@ -259,6 +260,14 @@ impl Life {
         let former = read_json::<Joining>(volume, File::Joining).and_then(|it| it.former);
         let known: Option<KnownPeers> = read_json(volume, File::Peers);
         former.zip(known).is_some_and(|(former, known)| former.id == known.id)
+    }
+
+    /// Whether the member whose data is on `volume` has given way to a forced cluster, and is not forced itself.
+    fn has_given_way(&self, volume: &dyn Volume) -> bool {
+        self.settings.is_self_managed()
+            && !self.settings.force_new_cluster
+            && read_json::<Joining>(volume, File::Joining).is_some_and(|it| it.has_met_forced)
+            && self.has_asked_to_join(volume)
     }
 
     pub(super) fn waited_ms(&self) -> u64 {

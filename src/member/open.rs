@@ -71,6 +71,8 @@ impl Life {
             self.retire_until_forced(&mut node, volume)?;
             // The store may know of a later start, which must not count against the new cluster's only member.
             volume.remove(File::Starts)?;
+            // The member may have given way to another forced one.
+            volume.remove(File::Joining)?;
         }
         let chain = record_start(&node, volume, moment.random, settings.force_new_cluster)?;
         if let Some(outline) = node.first_outline() {

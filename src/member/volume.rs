@@ -147,6 +147,9 @@ pub struct Joining {
     pub is_discarding: bool,
     /// The URLs of the former member's peers.
     pub urls: Vec<String>,
+    /// Whether the former member has given way to a forced cluster. It must then not serve its old data again.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_met_forced: bool,
 }
 
 /// Reads a file of JSON. One that is missing or cannot be read gives `None`.

@@ -12,7 +12,7 @@ use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_json, to_json};
 use crate::apply::terms::KeptTerms;
 use crate::apply::{self, Applier};
-use crate::autopilot::{self, Decision, Former, Joiner, Report, Response, State};
+use crate::autopilot::{self, Decision, FORCED, Former, Joiner, Report, Response, State};
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
 use crate::node::StopReason;
@@ -63,6 +63,7 @@ enum Action {
     Join(Cluster),
     Found(Cluster),
     NewId,
+    RecordForced,
 }
 
 /// The result of a [`Plan`].
@@ -73,6 +74,7 @@ pub struct Outcome(Result<Done, Failure>);
 enum Done {
     Created,
     NewId(u64),
+    RecordedForced,
     Postponed(String),
     Refused(String),
 }
@@ -181,7 +183,12 @@ impl Waiting {
             Some(obstacle) => Decision::Wait(obstacle.clone()),
             None => self.joiner.decide(responses, now_ms),
         };
+        let has_met_forced = (self.joining.has_met_forced, self.joiner.has_met_forced());
         let action = match decision {
+            Decision::Wait(_) if has_met_forced == (false, true) => Action::RecordForced,
+            Decision::Wait(status) if has_met_forced == (true, false) => {
+                return self.wait(format!("{status} (earlier, {FORCED})"), now_ms);
+            }
             Decision::Wait(status) => return self.wait(status, now_ms),
             Decision::Join(cluster) => Action::Join(cluster),
             Decision::Found(cluster) => {
@@ -239,6 +246,7 @@ impl Waiting {
                 self.joining.id = id;
                 self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
             }
+            Ok(Done::RecordedForced) => self.joining.has_met_forced = true,
             // Peers and anonymous clients see these texts, and they may quote a flag.
             Ok(Done::Postponed(why)) => self.status = redact::message(&why),
             Ok(Done::Refused(why)) => {
@@ -265,6 +273,12 @@ impl Plan {
                 let id = volume.new_member_id()?;
                 volume.write(File::Joining, &to_json(&Joining { id, ..joining }))?;
                 return Ok(Done::NewId(id));
+            }
+            Action::RecordForced => {
+                // On a full disk, the process waits all the same.
+                let _ = volume
+                    .write(File::Joining, &to_json(&Joining { has_met_forced: true, ..joining }));
+                return Ok(Done::RecordedForced);
             }
             Action::Join(cluster) => (cluster, true),
             Action::Found(cluster) => (cluster, false),

@@ -158,7 +158,23 @@ fn members_keep_their_data_if_another_was_forced_while_they_were_down() {
     managed.wait_for_reason(2, "was continued with --force-new-cluster");
     assert_eq!(member_list(&managed.cluster, 0).len(), 1);
     assert!(!managed.cluster.data_dir(1).join("member/aside").exists());
+    managed.cluster.wait_for_line(0, "has committed entries that this cluster has lacked");
+
+    // The old majority does not come back by itself, even without the forced member.
+    (0..3).for_each(|at| managed.cluster.kill(at));
+    (1..3).for_each(|at| managed.launch(at));
+    (1..3).for_each(|at| managed.wait_for_reason(at, "(earlier, the cluster was continued"));
+    for at in 1..3 {
+        managed.cluster.kill(at);
+        std::fs::remove_file(managed.cluster.data_dir(at).join("member/joining")).expect("removed");
+        managed.launch(at);
+    }
+    eventually("the old data", || {
+        ctl(&managed.cluster, 1, "get a").ok().filter(|it| it == "a\n1\n")
+    });
+
     (1..3).for_each(|at| managed.wipe(at));
+    managed.launch(0);
     (1..3).for_each(|at| managed.launch(at));
     managed.wait_for_voters(&[0, 1, 2]);
 }
