@@ -237,7 +237,8 @@ impl World {
 
     /// Whether a host has a sound store without the key of [`LifeFault::Diverge`], whose hash can show that key.
     pub(super) fn is_witness(&self, host: &Member) -> bool {
-        let is_right = host.has_data && host.facts.applied > 0 && !host.facts.is_wrong;
+        // A store that has applied only the founding has nothing to compare.
+        let is_right = host.has_data && host.facts.applied > 1 && !host.facts.is_wrong;
         is_right && !host.is_stray && self.is_sound(host.facts.id)
     }
 
