@@ -8,7 +8,7 @@ use prost::Message;
 use crate::apply::envelope::Kind;
 use crate::apply::terms::KeptTerms;
 use crate::apply::{Notice, spec};
-use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX, SPLIT_ALARM};
+use crate::autopilot::{self, FRESH_MS, REPAIRS_ALARM, REPORTS_MAX};
 use crate::autopilot::{Cause, Health, Report, Resize, Situation, State, Step, View, Waiting};
 use crate::membership::{Change, ProposedChange};
 use crate::mutants::{self, OldRule};
@@ -238,7 +238,7 @@ impl Node {
         self.hears_leader()
             || self.raft.configuration().is_sole_voter(self.raft.id())
             || self.integrity.histories.is_forced()
-            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+            || self.has_split_alarm()
     }
 
     /// Handles the word of `sender` that this member was removed. Returns whether this member leaves.
@@ -248,7 +248,7 @@ impl Node {
         if self.is_other_history(view) && (is_outdated || self.resists_forced_member()) {
             // Without a leader there is no alarm, so the line is repeated.
             let is_due = !self.hears_leader() && self.cluster.autopilot.next_log_ms <= self.now_ms;
-            if self.raise_warning_alarm(SPLIT_ALARM) || is_due {
+            if self.raise_warning_alarm(self.split_alarm()) || is_due {
                 self.cluster.autopilot.next_log_ms = self.now_ms + OBSTACLE_LOG_MS;
                 tracing::error!(
                     remote_peer_id = %format_args!("{sender:x}"),
@@ -287,7 +287,7 @@ impl Node {
         let own = self.raft.id();
         let is_alone = self.raft.configuration().is_sole_voter(own)
             || other.members.iter().all(|it| it.is_learner || it.id == own.0);
-        if is_alone && self.raise_warning_alarm(SPLIT_ALARM) {
+        if is_alone && self.raise_warning_alarm(self.split_alarm()) {
             tracing::error!(
                 peer_urls = peer_urls.join(","),
                 remedy = "both keep their data; stop the wrong one",
@@ -306,7 +306,7 @@ impl Node {
         let is_duplicate = other.leader.is_some()
             && other.members.iter().filter(|it| !it.is_learner).count() > own.voters().count()
             && other.members.iter().any(|it| own.by_name(&it.name).is_some());
-        if self.raise_warning_alarm(SPLIT_ALARM) {
+        if self.raise_warning_alarm(self.split_alarm()) {
             tracing::error!(
                 other_cluster_id = format!("{:x}", other.cluster),
                 remedy = "both keep their data; stop the members of the wrong one, and empty their directories",
@@ -563,7 +563,7 @@ impl Node {
                         remedy = "compare member/aside in its data directory with the cluster, and disarm the alarm",
                         "{doubt}; raising the alarm of type 4"
                     );
-                    self.propose_alarm(AlarmAction::Activate, id, SPLIT_ALARM);
+                    self.propose_alarm(AlarmAction::Activate, id, self.split_alarm());
                 }
                 let _ = self.raft.propose(spec::entry(&new).into());
                 if is_repeated {

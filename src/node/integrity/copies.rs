@@ -13,7 +13,6 @@ use super::status::Status;
 use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::starts::{self, Chain, Start, Starts};
 use crate::apply::terms::{Committed, KeptTerms};
-use crate::autopilot::SPLIT_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::raft::{EntryKind, LogIndex, NodeId};
@@ -114,14 +113,12 @@ impl Node {
 
     /// Whether the alarm of type 4 is active or due.
     pub(super) fn is_fork_known(&self) -> bool {
-        self.integrity.copies.has_met_fork
-            || !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty()
+        self.integrity.copies.has_met_fork || self.has_split_alarm()
     }
 
     /// Runs whenever the alarms change, because a person may disarm the alarm before the next heartbeat.
     pub(in crate::node) fn forget_reported_fork(&mut self) {
-        self.integrity.copies.has_met_fork &=
-            self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        self.integrity.copies.has_met_fork &= !self.has_split_alarm();
     }
 
     /// Handles a sender that is not in the member list. It may have joined after this directory was copied.
@@ -229,13 +226,13 @@ impl Node {
 
     /// Makes the alarm for a fork due if a former member has committed other entries, or is too old to show that it has not.
     fn check_kept_terms(&mut self) {
+        let is_known = self.is_fork_known();
         let (Copies { kept, has_met_fork, .. }, applier) =
             (&mut self.integrity.copies, &self.applier);
         let is_too_old = |it: &KeptTerms| !it.was_compared && it.committed.is_forgotten_by(applier);
         let forked = kept.iter().find(|it| it.committed.contradicts(applier) || is_too_old(it));
         let forked = forked.map(|it| it.member);
         kept.retain(|it| it.committed.index > applier.applied_index() && Some(it.member) != forked);
-        let is_known = *has_met_fork || !applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
         if let Some(member) = forked.filter(|_| !is_known && !mutants::follows(OldRule::ForksMix)) {
             tracing::error!(
                 remote_peer_id = %format_args!("{member:x}"),
@@ -367,7 +364,7 @@ impl Node {
         refusing.retain(is_member);
         self.forget_reported_fork();
         if self.integrity.copies.has_met_fork || self.forked_members().next().is_some() {
-            self.raise_warning_alarm(SPLIT_ALARM);
+            self.raise_warning_alarm(self.split_alarm());
         }
         let is_informed = self.applier.applied_term() == self.raft.term().0
             && self.applier.applied_index() >= self.integrity.copies.proposed_index;

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
+use crate::autopilot::REPAIRS_ALARM;
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
 use crate::node::limits::{
@@ -265,10 +265,10 @@ impl Node {
     }
 
     fn report_store_aside(&mut self) {
-        if !self.applier.alarms.get(SPLIT_ALARM).alarms.is_empty() {
+        if self.has_split_alarm() {
             self.integrity.replacement.has_unreported_aside = false;
         } else {
-            self.raise_warning_alarm(SPLIT_ALARM);
+            self.raise_warning_alarm(self.split_alarm());
         }
     }
 

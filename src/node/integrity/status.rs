@@ -1,7 +1,7 @@
 //! What a member tells its peers about its own data. The transport sends the status ahead of all messages on each
 //! connection, and again whenever it changes. So, unlike a message, it is never lost.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::copies::StartStatus;
 use super::replacement::StoreStatus;
 use crate::apply::terms::Terms;
+use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
 use crate::node::Node;
 use crate::raft::NodeId;
 
@@ -29,6 +30,8 @@ pub(super) struct Statuses {
     own: Arc<Status>,
     /// The latest status of each member that sends one. Releases before 0.4.0 and etcd do not.
     peers: BTreeMap<NodeId, Arc<Status>>,
+    /// The members that have last connected without a status.
+    earlier: BTreeSet<NodeId>,
 }
 
 impl Node {
@@ -67,9 +70,27 @@ impl Node {
         self.is_heard(id) || self.is_connected_since(id, self.now_ms)
     }
 
+    /// The alarm for a second side of the cluster. Release 0.3.0 takes type 4 for bad health, but ignores type 3.
+    pub(in crate::node) fn split_alarm(&self) -> i32 {
+        let is_member = |id: &NodeId| self.applier.cluster.member(id.0).is_some();
+        if self.integrity.statuses.earlier.iter().any(is_member) {
+            REPAIRS_ALARM
+        } else {
+            SPLIT_ALARM
+        }
+    }
+
+    pub(in crate::node) fn has_split_alarm(&self) -> bool {
+        let types = [SPLIT_ALARM, self.split_alarm()];
+        self.applier.alarms.all().iter().any(|raised| types.contains(&raised.alarm))
+    }
+
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.
     pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
-        let (peers, cluster) = (&mut self.integrity.statuses.peers, &self.applier.cluster);
+        let (Statuses { peers, earlier, .. }, cluster) =
+            (&mut self.integrity.statuses, &self.applier.cluster);
+        earlier.insert(from);
+        earlier.retain(|id| cluster.member(id.0).is_some() && (*id != from || status.is_none()));
         let is_known = |(new, old): (&Arc<Status>, &Arc<Status>)| {
             new.process == old.process && new.number <= old.number
         };

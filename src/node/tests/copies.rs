@@ -246,3 +246,15 @@ fn sole_voter_counts_its_last_write_as_committed_before_its_replay() {
     assert!(node.applier.applied_index() < node.raft().commit_index().0);
     assert!(node.committed().index >= last);
 }
+
+#[test]
+fn fork_raises_the_alarm_of_type_3_beside_release_0_3() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    net.stop(follower);
+    net.node(leader).note_status(NodeId(follower), None);
+    let same = kept_terms(&mut net, leader);
+    net.node(leader).compare_kept_terms(Some(&KeptTerms { history: same.history ^ 1, ..same }));
+    net.run(10_000);
+    let alarms = net.node(leader).applier.alarms.all().iter().map(|it| it.alarm);
+    assert_eq!(alarms.collect::<Vec<_>>(), [crate::autopilot::REPAIRS_ALARM]);
+}
