@@ -241,8 +241,16 @@ impl Node {
             || self.has_split_alarm()
     }
 
+    /// Whether committed entries wait to be applied. They may have an alarm or a removal that decides about giving way.
+    fn has_unapplied_commits(&self) -> bool {
+        self.applier.applied_index() < self.raft.commit_index().0
+    }
+
     /// Handles the word of `sender` that this member was removed. Returns whether this member leaves.
     fn believes_removal(&mut self, sender: u64, view: &View) -> bool {
+        if self.is_other_history(view) && self.has_unapplied_commits() && !self.hears_leader() {
+            return false;
+        }
         let cluster = &self.applier.cluster;
         let is_outdated = view.members.iter().any(|member| cluster.is_removed(member.id));
         if self.is_other_history(view) && (is_outdated || self.resists_forced_member()) {
@@ -268,7 +276,8 @@ impl Node {
     /// from a forced member or one that has joined it. In doubt, a self-managed member asks the sender for a report.
     pub(super) fn handle_gone(&mut self, from: NodeId) {
         let is_leader = self.raft.leader() == Some(from);
-        if self.is_self_managed() && !is_leader && self.resists_forced_member() {
+        let may_stay = self.resists_forced_member() || self.has_unapplied_commits();
+        if self.is_self_managed() && !is_leader && may_stay {
             self.cluster.autopilot.doubted_removal = Some((from, self.now_ms));
         } else {
             self.cluster.is_removal_confirmed = true;

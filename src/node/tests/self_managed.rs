@@ -127,3 +127,21 @@ fn report_of_another_history_raises_the_alarm_if_that_history_keeps_its_leader()
         net.run(5_000);
     }
 }
+
+#[test]
+fn member_gives_way_only_after_its_replay() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    super::disasters::checkpoint(&mut net, follower);
+    ["1", "2", "3"].into_iter().for_each(|value| net.put_now(leader, "k", value));
+    net.isolate(follower);
+    net.stop(follower);
+    net.start(follower);
+    for is_replayed in [false, true] {
+        let node = net.node(follower);
+        node.manage_members(3, member(follower).peer_urls);
+        node.receive(NodeId(leader), PeerMessage::Gone, 0);
+        node.receive_report(stranger(node, 7, vec![follower]), 0);
+        assert_eq!(node.stop_reason().is_some(), is_replayed);
+        net.run(500);
+    }
+}
