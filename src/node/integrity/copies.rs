@@ -166,6 +166,10 @@ impl Node {
     /// nothing but reports.
     pub(in crate::node) fn compare_running_terms(&mut self, theirs: Option<&KeptTerms>) {
         let own = (self.applier.cluster.id, self.history_id());
+        let is_other = |it: &&KeptTerms| it.cluster == own.0 && ![own.1, 0].contains(&it.history);
+        if let Some(theirs) = theirs.filter(is_other) {
+            return self.compare_after_force(theirs);
+        }
         let is_forked = |it: &&KeptTerms| {
             (it.cluster, it.history) == own
                 && it.history != 0
@@ -200,25 +204,31 @@ impl Node {
         self.check_kept_terms();
     }
 
-    /// Handles a former member of another history, which may have the last copy of some writes. That is so if this cluster
-    /// began empty with the same flags, or was forced and lacks entries of that member. A restore raises no alarm.
+    /// Handles a former member of another history. If this cluster began empty with the same flags, that member may have
+    /// the last copy of the old data. A restore is deliberate, and raises no alarm.
     fn meet_former_history(&mut self, kept: &KeptTerms) {
         let began_empty = matches!(self.history(), History::Bound { origin: EMPTY_ORIGIN, .. })
             && self.applier.parent().is_ok_and(|parent| parent == 0);
-        let has_more = kept.committed.contradicts(&self.applier)
-            || self.applier.history().is_some_and(|record| kept.committed.index >= record.index);
-        let finding = match (began_empty, has_more && self.has_forced_history()) {
-            (true, _) => "has data from before this cluster was founded again",
-            (_, true) => {
-                "has committed entries that this cluster has lacked since --force-new-cluster"
-            }
-            _ => return,
-        };
-        if !self.is_fork_known() {
+        if began_empty && !self.is_fork_known() {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", kept.member),
                 remedy = "stop that member, save what you need from its data directory, and disarm the alarm",
-                "a retired, suspended or removed member {finding}"
+                "a retired, suspended or removed member has data from before this cluster was founded again"
+            );
+            self.note_fork();
+        }
+        self.compare_after_force(kept);
+    }
+
+    /// Makes the alarm due if this cluster was forced, and lacks entries that a member of another history has committed.
+    fn compare_after_force(&mut self, kept: &KeptTerms) {
+        let has_more = kept.committed.contradicts(&self.applier)
+            || self.applier.history().is_some_and(|record| kept.committed.index >= record.index);
+        if has_more && self.has_forced_history() && !self.is_fork_known() {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", kept.member),
+                remedy = "stop that member, save what you need from its data directory, and disarm the alarm",
+                "a member has committed entries that this cluster has lacked since --force-new-cluster"
             );
             self.note_fork();
         }

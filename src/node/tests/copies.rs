@@ -129,7 +129,7 @@ fn retired_member_of_an_earlier_founding_raises_the_alarm_unless_the_cluster_was
 
 #[test]
 fn forced_cluster_raises_the_alarm_if_a_former_member_has_committed_more() {
-    for has_more in [false, true] {
+    for (has_more, is_running) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut net, leader, follower) = Net::with_value("k", "v");
         net.run(6_000);
         net.isolate(follower);
@@ -139,7 +139,10 @@ fn forced_cluster_raises_the_alarm_if_a_former_member_has_committed_more() {
         let kept = kept_terms(&mut net, leader);
         super::disasters::force(&mut net, follower);
         net.put_now(follower, "k", "alone");
-        net.node(follower).compare_kept_terms(Some(&kept));
+        match is_running {
+            true => net.node(follower).compare_running_terms(Some(&kept)),
+            false => net.node(follower).compare_kept_terms(Some(&kept)),
+        }
         net.run(500);
         assert_eq!(
             net.node(follower).applier.alarms.get(SPLIT_ALARM).alarms.len(),
