@@ -164,7 +164,9 @@ impl Life {
             Some(Cause::Removed(_)) => Begin::Wait(Reason::Removed),
             // The real volume may have been mounted since, or the configuration may name another directory.
             Some(Cause::Orphaned) if volume.has_stateless_store() => Begin::Wait(Reason::Orphaned),
-            _ if contents.has_data && self.has_given_way(volume) => Begin::Wait(Reason::Removed),
+            _ if contents.has_data && self.given_way(volume).is_some() => {
+                Begin::Wait(Reason::Removed)
+            }
             _ if !contents.has_data && is_joining => Begin::Wait(Reason::Empty),
             _ => Begin::Open,
         })
@@ -262,12 +264,11 @@ impl Life {
         former.zip(known).is_some_and(|(former, known)| former.id == known.id)
     }
 
-    /// Whether the member whose data is on `volume` has given way to a forced cluster, and is not forced itself.
-    fn has_given_way(&self, volume: &dyn Volume) -> bool {
-        self.settings.is_self_managed()
-            && !self.settings.force_new_cluster
-            && read_json::<Joining>(volume, File::Joining).is_some_and(|it| it.has_met_forced)
-            && self.has_asked_to_join(volume)
+    /// The entries of the member whose data is on `volume`, if it has given way to a forced cluster and is not forced itself.
+    pub(super) fn given_way(&self, volume: &dyn Volume) -> Option<Committed> {
+        let committed = read_json::<Joining>(volume, File::Joining)?.given_way?;
+        let applies = self.settings.is_self_managed() && !self.settings.force_new_cluster;
+        (applies && self.has_asked_to_join(volume)).then_some(committed)
     }
 
     pub(super) fn waited_ms(&self) -> u64 {

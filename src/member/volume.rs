@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::bootstrap::InitialMembership;
 use super::failure::Failure;
 use crate::apply;
+use crate::apply::terms::Committed;
 use crate::archive::Catalog;
 use crate::autopilot::Former;
 use crate::membership::Cluster;
@@ -147,9 +148,9 @@ pub struct Joining {
     pub is_discarding: bool,
     /// The URLs of the former member's peers.
     pub urls: Vec<String>,
-    /// Whether the former member has given way to a forced cluster. It must then not serve its old data again.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_met_forced: bool,
+    /// The entries of a former member that has given way to a forced cluster. It must not serve its old data again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) given_way: Option<Committed>,
 }
 
 /// Reads a file of JSON. One that is missing or cannot be read gives `None`.

@@ -10,7 +10,7 @@ use super::open;
 use super::serving::Round;
 use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_json, to_json};
-use crate::apply::terms::KeptTerms;
+use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
 use crate::autopilot::{self, Decision, FORCED, Former, Joiner, Report, Response, State};
 use crate::membership::Cluster;
@@ -63,7 +63,7 @@ enum Action {
     Join(Cluster),
     Found(Cluster),
     NewId,
-    RecordForced,
+    GiveWay(Committed),
 }
 
 /// The result of a [`Plan`].
@@ -74,7 +74,7 @@ pub struct Outcome(Result<Done, Failure>);
 enum Done {
     Created,
     NewId(u64),
-    RecordedForced,
+    GaveWay(Committed),
     Postponed(String),
     Refused(String),
 }
@@ -183,9 +183,11 @@ impl Waiting {
             Some(obstacle) => Decision::Wait(obstacle.clone()),
             None => self.joiner.decide(responses, now_ms),
         };
-        let has_met_forced = (self.joining.has_met_forced, self.joiner.has_met_forced());
+        let has_met_forced = (self.joining.given_way.is_some(), self.joiner.has_met_forced());
         let action = match decision {
-            Decision::Wait(_) if has_met_forced == (false, true) => Action::RecordForced,
+            Decision::Wait(_) if has_met_forced == (false, true) => Action::GiveWay(
+                self.kept.as_ref().map(|kept| kept.committed.clone()).unwrap_or_default(),
+            ),
             Decision::Wait(status) if has_met_forced == (true, false) => {
                 return self.wait(format!("{status} (earlier, {FORCED})"), now_ms);
             }
@@ -246,7 +248,7 @@ impl Waiting {
                 self.joining.id = id;
                 self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
             }
-            Ok(Done::RecordedForced) => self.joining.has_met_forced = true,
+            Ok(Done::GaveWay(committed)) => self.joining.given_way = Some(committed),
             // Peers and anonymous clients see these texts, and they may quote a flag.
             Ok(Done::Postponed(why)) => self.status = redact::message(&why),
             Ok(Done::Refused(why)) => {
@@ -274,11 +276,11 @@ impl Plan {
                 volume.write(File::Joining, &to_json(&Joining { id, ..joining }))?;
                 return Ok(Done::NewId(id));
             }
-            Action::RecordForced => {
+            Action::GiveWay(committed) => {
+                let joining = Joining { given_way: Some(committed.clone()), ..joining };
                 // On a full disk, the process waits all the same.
-                let _ = volume
-                    .write(File::Joining, &to_json(&Joining { has_met_forced: true, ..joining }));
-                return Ok(Done::RecordedForced);
+                let _ = volume.write(File::Joining, &to_json(&joining));
+                return Ok(Done::GaveWay(committed));
             }
             Action::Join(cluster) => (cluster, true),
             Action::Found(cluster) => (cluster, false),
@@ -317,7 +319,7 @@ fn kept_terms(life: &Life, volume: &dyn Volume) -> Option<KeptTerms> {
         (_, Some(Cause::Suspended { committed, .. } | Cause::Removed(committed))) => {
             committed.clone()
         }
-        _ => return None,
+        _ => life.given_way(volume)?,
     };
     let outlined = open::committed_in_outline(&life.settings, volume);
     let committed = outlined.filter(|it| it.index > known.index).unwrap_or(known);

@@ -164,6 +164,12 @@ fn members_keep_their_data_if_another_was_forced_while_they_were_down() {
     (0..3).for_each(|at| managed.cluster.kill(at));
     (1..3).for_each(|at| managed.launch(at));
     (1..3).for_each(|at| managed.wait_for_reason(at, "(earlier, the cluster was continued"));
+    managed.launch(0);
+    eventually("the alarm is disarmed", || ctl(&managed.cluster, 0, "alarm disarm").ok());
+    eventually("the alarm again", || {
+        ctl(&managed.cluster, 0, "alarm list").ok().filter(|it| !it.is_empty())
+    });
+    managed.cluster.kill(0);
     for at in 1..3 {
         managed.cluster.kill(at);
         std::fs::remove_file(managed.cluster.data_dir(at).join("member/joining")).expect("removed");
