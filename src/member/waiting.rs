@@ -140,7 +140,9 @@ impl Waiting {
 
     /// Returns the request for the next round.
     pub fn request(&self) -> Round {
-        let former_peers = self.joining.urls.iter().filter(|_| self.own.size == 0);
+        // `--ringd-peers` may not lead to the forced member that has removed this one.
+        let asks_former_peers = self.own.size == 0 || self.reason == Reason::Removed;
+        let former_peers = self.joining.urls.iter().filter(|_| asks_former_peers);
         let urls = self.joiner.leader_urls().iter().chain(former_peers).cloned().collect();
         Round { report: self.report(), urls, kept: self.kept.clone() }
     }
