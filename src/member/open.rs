@@ -57,8 +57,12 @@ impl Life {
             false => expect_whole_log(&node, volume, data)?,
         }
         configure(&mut node, settings);
-        let known = read_json::<KnownPeers>(volume, File::Peers).and_then(|it| it.store);
-        let is_other = known.zip(node.independent_store_id()).is_some_and(|(old, new)| old != new);
+        let known: KnownPeers = read_json(volume, File::Peers).unwrap_or_default();
+        if known.has_unreported_aside {
+            node.note_unreported_aside();
+        }
+        let is_other =
+            known.store.zip(node.independent_store_id()).is_some_and(|(old, new)| old != new);
         if is_other || self.cause == Some(Cause::StoreReplaced) {
             node.note_received_store();
         }

@@ -169,8 +169,17 @@ impl Serving {
         };
         let saved_store = self.saved_peers.as_ref().and_then(|saved| saved.store);
         let store = Some(node.independent_store_id().or(saved_store).unwrap_or(0));
-        let peers = KnownPeers { cluster, id, history, urls, store, ..KnownPeers::default() }
-            .with_segment(node.durable_segment());
+        let has_unreported_aside = node.has_unreported_aside();
+        let peers = KnownPeers {
+            cluster,
+            id,
+            history,
+            urls,
+            store,
+            has_unreported_aside,
+            ..KnownPeers::default()
+        }
+        .with_segment(node.durable_segment());
         if self
             .saved_peers
             .as_ref()

@@ -119,6 +119,9 @@ pub struct KnownPeers {
     /// The ID of the last store that was no uncompared copy, or 0. Earlier releases do not write it.
     #[serde(default)]
     pub store: Option<u64>,
+    /// Whether a store that may have been right was set aside, and no alarm says so yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unreported_aside: bool,
 }
 
 impl KnownPeers {

@@ -264,6 +264,15 @@ impl Node {
         self.report_store_aside();
     }
 
+    pub(crate) fn has_unreported_aside(&self) -> bool {
+        self.integrity.replacement.has_unreported_aside
+    }
+
+    /// Takes over the alarm that an earlier process could not raise.
+    pub(crate) fn note_unreported_aside(&mut self) {
+        self.integrity.replacement.has_unreported_aside = true;
+    }
+
     fn report_store_aside(&mut self) {
         if self.has_split_alarm() {
             self.integrity.replacement.has_unreported_aside = false;
