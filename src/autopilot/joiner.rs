@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{FRESH_MS, REPORTS_MAX, Report, State, View, Waiting};
+use super::{FRESH_MS, Former, REPORTS_MAX, Report, State, View, Waiting};
 use super::{join_names, lost_majority, name_order};
 use crate::membership::{self, Cluster, Member};
 
@@ -73,6 +73,7 @@ pub struct Joiner {
     leader_urls: Vec<String>,
     is_repair_begun: bool,
     has_met_forced: bool,
+    joins_other_history: bool,
 }
 
 impl Joiner {
@@ -90,6 +91,7 @@ impl Joiner {
             leader_urls: Vec::new(),
             is_repair_begun: false,
             has_met_forced: false,
+            joins_other_history: false,
         }
     }
 
@@ -120,6 +122,11 @@ impl Joiner {
     /// Whether the last round has shown that a forced cluster has replaced the one that this process's data is from.
     pub(crate) fn has_met_forced(&self) -> bool {
         self.has_met_forced
+    }
+
+    /// Whether the last decision to join gives up damaged data for that of a forced cluster.
+    pub(crate) fn joins_other_history(&self) -> bool {
+        self.joins_other_history
     }
 
     /// Makes the other founders stop with `reason`.
@@ -221,6 +228,8 @@ impl Joiner {
                     listed.peer_urls.join(",")
                 ));
             }
+            let sound = Former { is_damaged: false, ..former };
+            self.joins_other_history = !sound.may_join(view.cluster, view.history);
             return Decision::Join(Cluster::restore(view.cluster, view.members.iter().cloned()));
         }
         let is_repaired = |view: &&View| view.spec.repair_of(former.id).is_some();

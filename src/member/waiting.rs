@@ -24,6 +24,8 @@ const REPAIR_TIMEOUT_MS: u64 = 30_000;
 const COMPARISON_TIMEOUT_MS: u64 = 5_000;
 /// The least and the greatest pause before a suspended member reads its data again. In between, the pauses double.
 const READ_AGAIN_MS: (u64, u64) = (2_000, 60_000);
+/// How long a suspended member reads its data again before it joins a forced cluster. Its old cluster may still need it.
+const PASSING_DAMAGE_MS: u64 = 30_000;
 /// A founder that refuses to found the cluster waits this long, so that the others hear its reason.
 const REFUSAL_SHOWN_MS: u64 = 2_000;
 
@@ -194,6 +196,12 @@ impl Waiting {
                 return self.wait(format!("{status} (earlier, {FORCED})"), now_ms);
             }
             Decision::Wait(status) => return self.wait(status, now_ms),
+            Decision::Join(_)
+                if self.joiner.joins_other_history() && self.may_resume_soon(now_ms) =>
+            {
+                let status = "reading the data again before this member joins a forced cluster";
+                return self.wait(status.to_owned(), now_ms);
+            }
             Decision::Join(cluster) => Action::Join(cluster),
             Decision::Found(cluster) => {
                 "founding the cluster".clone_into(&mut self.status);
@@ -204,6 +212,11 @@ impl Waiting {
             Decision::Refused(reason) => return Step::End(End::Failed(reason)),
         };
         Step::CarryOut(Plan { action, joining: self.joining.clone() })
+    }
+
+    fn may_resume_soon(&self, now_ms: u64) -> bool {
+        matches!(self.reason, Reason::Suspended { waited_ms, .. }
+            if waited_ms + (now_ms - self.began_ms) < PASSING_DAMAGE_MS)
     }
 
     fn has_reached_leader(&self, responses: &[Response]) -> bool {
