@@ -206,7 +206,8 @@ fn member_whose_log_files_were_deleted_is_suspended_until_they_are_back() {
         output(ringd().arg("check").arg(&dir)),
         output(ringd().arg("export").arg(&dir).arg(target)),
     ] {
-        assert!(result.unwrap_err().contains("0000000000000001.log is missing"));
+        let error = result.unwrap_err();
+        assert!(error.contains("0000000000000001.log is missing"), "{error}");
     }
     cluster.launch(2);
     cluster.wait_for_line(2, "0000000000000001.log is missing");
