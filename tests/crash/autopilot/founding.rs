@@ -61,14 +61,15 @@ fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
     let url = format!("file://{}", managed.path("archive").display());
     managed.flags = vec![format!("--ringd-backup-url={url}")];
     let write_and_destroy = |managed: &mut Managed, key: &str| {
+        let list = || output(ringd().args(["backup", "list", &url])).unwrap_or_default();
+        // An earlier timeline may end at the same revision.
+        let earlier = list();
         managed.launch_first();
         managed.wait_for_voters(&[0, 1, 2]);
         let put = ctl_ok(&managed.cluster, 1, &format!("put {key} 1 -w json"));
         let revision = &serde_json::from_str::<Value>(&put).unwrap()["header"]["revision"];
-        let list = || output(ringd().args(["backup", "list", &url])).ok();
-        eventually("the write is archived", || {
-            list().filter(|it| it.contains(&format!(" to {revision}\n")))
-        });
+        let ends = |list: &str| list.matches(&format!(" to {revision}\n")).count();
+        eventually("the write is archived", || (ends(&list()) > ends(&earlier)).then_some(()));
         let keys = ctl_ok(&managed.cluster, 2, "get --prefix k --keys-only");
         (0..3).for_each(|at| managed.wipe(at));
         keys.split_whitespace().collect::<String>()
