@@ -351,6 +351,7 @@ impl Node {
     /// the disk and the peers need not wait while entries are applied.
     pub fn begin_turn(&mut self, now_ms: u64, messages: &mut Vec<(NodeId, PeerMessage)>) {
         self.now_ms = self.now_ms.max(now_ms);
+        self.cluster.first_turn_ms.get_or_insert(self.now_ms);
         self.tick(now_ms);
         self.continue_failover();
         self.advance_raft();

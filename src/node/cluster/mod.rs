@@ -52,6 +52,8 @@ pub(super) struct ClusterState {
     pub is_retired: bool,
     /// Another member has reported that this member was removed from the cluster.
     pub is_removal_confirmed: bool,
+    /// The time of the first turn. Until then the member has read its log, and could hear no leader.
+    pub first_turn_ms: Option<u64>,
     /// The earliest time at which to propose this member's name and client URLs again.
     publish_retry_ms: u64,
     /// A peer has sent entries that this release cannot decode, and the error has been logged.
@@ -77,6 +79,7 @@ impl ClusterState {
             forced_to: LogIndex(0),
             is_retired: false,
             is_removal_confirmed: false,
+            first_turn_ms: None,
             publish_retry_ms: 0,
             logged_undecodable_entries: false,
         }

@@ -253,8 +253,10 @@ impl Node {
 
     /// Whether there has been no leader for three election timeouts, so that streams that require a leader must end.
     pub fn is_leaderless(&self) -> bool {
+        let first_turn_ms = self.cluster.first_turn_ms.unwrap_or(self.now_ms);
         self.cluster.leadership.leader.is_none()
-            && self.cluster.leadership.since_ms + 3 * self.options.election_ms <= self.now_ms
+            && self.cluster.leadership.since_ms.max(first_turn_ms) + 3 * self.options.election_ms
+                <= self.now_ms
     }
 
     /// The likely cause of the timeout of a request that arrived at `since_ms`.

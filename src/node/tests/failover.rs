@@ -176,3 +176,14 @@ fn cancelling_a_local_proposal_does_not_drop_proposals_relayed_for_etcd() {
     });
     assert_eq!(proposals.collect::<Vec<_>>(), [(leader, 77)]);
 }
+
+#[test]
+fn slow_start_does_not_count_as_time_without_a_leader() {
+    let mut net = Net::of(3);
+    let fixture = net.fixture(1);
+    for is_leaderless in [false, true] {
+        fixture.now_ms += 5_000;
+        fixture.turn();
+        assert_eq!(fixture.node().is_leaderless(), is_leaderless);
+    }
+}
