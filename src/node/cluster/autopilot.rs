@@ -239,6 +239,8 @@ impl Node {
             || self.raft.configuration().is_sole_voter(self.raft.id())
             || self.integrity.histories.is_forced()
             || self.has_split_alarm()
+            // Beside release 0.3.0, this type stands in for it.
+            || !self.applier.alarms.get(REPAIRS_ALARM).alarms.is_empty()
     }
 
     /// Whether committed entries wait to be applied. They may have an alarm or a removal that decides about giving way.

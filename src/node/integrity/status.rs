@@ -80,9 +80,9 @@ impl Node {
         }
     }
 
+    /// Type 3 does not count, because it has other causes too. So type 4 stays due until the upgrade ends.
     pub(in crate::node) fn has_split_alarm(&self) -> bool {
-        let types = [SPLIT_ALARM, self.split_alarm()];
-        self.applier.alarms.all().iter().any(|raised| types.contains(&raised.alarm))
+        self.applier.alarms.all().iter().any(|raised| raised.alarm == SPLIT_ALARM)
     }
 
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.

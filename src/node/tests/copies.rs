@@ -260,4 +260,6 @@ fn fork_raises_the_alarm_of_type_3_beside_release_0_3() {
     net.run(10_000);
     let alarms = net.node(leader).applier.alarms.all().iter().map(|it| it.alarm);
     assert_eq!(alarms.collect::<Vec<_>>(), [crate::autopilot::REPAIRS_ALARM]);
+    net.start(follower);
+    net.until("type 4", |net| !net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.is_empty());
 }
