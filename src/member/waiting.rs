@@ -196,9 +196,7 @@ impl Waiting {
                 return self.wait(format!("{status} (earlier, {FORCED})"), now_ms);
             }
             Decision::Wait(status) => return self.wait(status, now_ms),
-            Decision::Join(_)
-                if self.joiner.joins_other_history() && self.may_resume_soon(now_ms) =>
-            {
+            Decision::Join(_) if self.joiner.joins_other_history() && self.may_resume_soon() => {
                 let status = "reading the data again before this member joins a forced cluster";
                 return self.wait(status.to_owned(), now_ms);
             }
@@ -214,9 +212,9 @@ impl Waiting {
         Step::CarryOut(Plan { action, joining: self.joining.clone() })
     }
 
-    fn may_resume_soon(&self, now_ms: u64) -> bool {
-        matches!(self.reason, Reason::Suspended { waited_ms, .. }
-            if waited_ms + (now_ms - self.began_ms) < PASSING_DAMAGE_MS)
+    /// Whether the last read failed so soon after the first that the damage may pass.
+    fn may_resume_soon(&self) -> bool {
+        matches!(self.reason, Reason::Suspended { waited_ms, .. } if waited_ms < PASSING_DAMAGE_MS)
     }
 
     fn has_reached_leader(&self, responses: &[Response]) -> bool {
