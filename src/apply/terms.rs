@@ -70,7 +70,11 @@ impl Terms {
 
     /// The term of the applied entry `index`, unless it is older than this list.
     pub fn term_at(&self, index: u64) -> Option<u64> {
-        self.0.iter().rfind(|start| start.index <= index).map(|start| start.term)
+        self.start_of(index).map(|start| start.term)
+    }
+
+    fn start_of(&self, index: u64) -> Option<&TermStart> {
+        self.0.iter().rfind(|start| start.index <= index)
     }
 
     /// Whether `other` begins too late to be compared with this list, which is complete up to the index `applied`.
@@ -93,7 +97,7 @@ impl Terms {
     fn lacks_one_of(&self, other: &Terms, known_to: u64) -> bool {
         let Some(first) = self.0.first() else { return false };
         other.0.iter().filter(|theirs| theirs.index <= known_to).any(|theirs| {
-            let Some(own) = self.0.iter().rfind(|own| own.index <= theirs.index) else {
+            let Some(own) = self.start_of(theirs.index) else {
                 // Terms never fall.
                 return theirs.term > first.term;
             };
@@ -111,13 +115,21 @@ pub struct Committed {
     terms: Terms,
     /// The index up to which `terms` is complete.
     pub(crate) index: u64,
+    /// The index and the term of the last write in the log that is not applied. It may have been acknowledged, because a
+    /// member can miss or forget a commit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) last_write: Option<(u64, u64)>,
 }
 
 impl Committed {
     /// Returns `None` if the records cannot be read.
     pub(crate) fn in_store(store: &Store) -> Option<Committed> {
         let applied = super::state::applied(store).ok()?;
-        Some(Committed { terms: Terms::load(store, applied).ok()?, index: applied.0 })
+        Some(Committed {
+            terms: Terms::load(store, applied).ok()?,
+            index: applied.0,
+            last_write: None,
+        })
     }
 
     /// Adds the next entry, which has not been applied.
@@ -132,6 +144,17 @@ impl Committed {
     pub(crate) fn contradicts(&self, applier: &Applier) -> bool {
         applier.terms.contradicts(applier.applied_index, &self.terms)
             || self.terms.contradicts(self.index, &applier.terms)
+    }
+
+    /// Whether this member has a committed entry or a write that `applier` lacks. The histories of the two have parted
+    /// before the index `parted`.
+    pub(crate) fn has_more_than(&self, applier: &Applier, parted: u64) -> bool {
+        // A forced start may reuse a term of the old cluster, but its entries are no proposals.
+        let is_lacking = |(index, term): (u64, u64)| {
+            let start = applier.terms.start_of(index);
+            index >= parted || start.is_some_and(|it| it.term != term || index <= it.empty_to)
+        };
+        self.index >= parted || self.contradicts(applier) || self.last_write.is_some_and(is_lacking)
     }
 
     /// Whether `applier` has forgotten the terms that would show other entries.
@@ -162,7 +185,7 @@ impl Applier {
     }
 
     pub(crate) fn committed(&self) -> Committed {
-        Committed { terms: self.terms.clone(), index: self.applied_index }
+        Committed { terms: self.terms.clone(), index: self.applied_index, last_write: None }
     }
 
     /// Records the entry that was just applied. `term_before` is that of its predecessor, and `proposal` its ID or 0.

@@ -15,6 +15,7 @@ use crate::apply::starts::{self, Chain, Start, Starts};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::mutants::{self, OldRule};
 use crate::node::Node;
+use crate::node::log::dropped::is_write;
 use crate::raft::{EntryKind, LogIndex, NodeId};
 
 /// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
@@ -136,7 +137,7 @@ impl Node {
 
     /// Returns the terms of all committed entries. A member may stop before it has applied them all.
     pub(crate) fn committed(&self) -> Committed {
-        let mut committed = self.applier.committed();
+        let mut committed = self.applied_terms();
         let (commit, own) = (self.raft.commit_index().0, self.raft.id());
         // A sole voter commits what it has written, but knows that after a restart only once it leads again.
         let mut unapplied = self.raft.unapplied().take_while(|entry| entry.index.0 <= commit);
@@ -149,17 +150,18 @@ impl Node {
         committed
     }
 
+    fn applied_terms(&self) -> Committed {
+        let mut applied = self.applier.committed();
+        let writes = self.raft.unapplied().filter(|entry| is_write(entry));
+        applied.last_write = writes.last().map(|entry| (entry.index.0, entry.term.0));
+        applied
+    }
+
     /// The terms that a running member sends with its reports.
     pub(crate) fn running_terms(&self) -> KeptTerms {
         let (cluster, history, member) =
             (self.applier.cluster.id, self.history_id(), self.raft.id().0);
-        KeptTerms {
-            cluster,
-            history,
-            member,
-            was_compared: true,
-            committed: self.applier.committed(),
-        }
+        KeptTerms { cluster, history, member, was_compared: true, committed: self.applied_terms() }
     }
 
     /// Takes the terms of a running member. Two sides of a fork that have changed their members' addresses exchange
@@ -220,15 +222,17 @@ impl Node {
         self.compare_after_force(kept);
     }
 
-    /// Makes the alarm due if this cluster was forced, and lacks entries that a member of another history has committed.
+    /// Makes the alarm due if this cluster was forced, and lacks entries that a member of another history may have
+    /// acknowledged.
     fn compare_after_force(&mut self, kept: &KeptTerms) {
-        let has_more = kept.committed.contradicts(&self.applier)
-            || self.applier.history().is_some_and(|record| kept.committed.index >= record.index);
+        let record = self.applier.history();
+        let has_more =
+            record.is_some_and(|it| kept.committed.has_more_than(&self.applier, it.index));
         if has_more && self.has_forced_history() && !self.is_fork_known() {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", kept.member),
                 remedy = "stop that member, save what you need from its data directory, and disarm the alarm",
-                "a member has committed entries that this cluster has lacked since --force-new-cluster"
+                "a member has entries that this cluster has lacked since --force-new-cluster"
             );
             self.note_fork();
         }

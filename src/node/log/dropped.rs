@@ -23,12 +23,15 @@ pub(in crate::node) struct Dropped {
     retry_ms: u64,
 }
 
+pub(in crate::node) fn is_write(entry: &Entry) -> bool {
+    entry.kind == EntryKind::Normal && envelope::changes_data(&entry.data)
+}
+
 impl Dropped {
     /// Beyond the limit, the earlier entries win, because commits happen in order.
     pub fn add(&mut self, entries: impl IntoIterator<Item = Entry>) {
         for entry in entries {
-            let is_write = entry.kind == EntryKind::Normal && envelope::changes_data(&entry.data);
-            if is_write && self.bytes < DROPPED_BYTES_MAX {
+            if is_write(&entry) && self.bytes < DROPPED_BYTES_MAX {
                 self.bytes += entry.size_bytes();
                 self.waiting.push(entry);
             }

@@ -152,6 +152,36 @@ fn forced_cluster_raises_the_alarm_if_a_former_member_has_committed_more() {
 }
 
 #[test]
+fn forced_cluster_raises_the_alarm_for_a_write_whose_commit_was_forgotten() {
+    for (is_lacking, is_running) in [(false, false), (false, true), (true, false), (true, true)] {
+        let (mut net, leader, forced) = Net::with_value("k", "v");
+        let old = 6 - leader - forced;
+        net.run(6_000);
+        if is_lacking {
+            net.isolate(forced);
+        }
+        net.put_now(leader, "k", "last");
+        let index = net.node(leader).applier.applied_index();
+        net.isolate(old);
+        net.stop(old);
+        net.start(old);
+        net.run(500);
+        let kept =
+            if is_running { net.node(old).running_terms() } else { kept_terms(&mut net, old) };
+        assert!(kept.committed.index < index, "the commit is forgotten");
+        super::disasters::force(&mut net, forced);
+        net.put_now(forced, "other", "alone");
+        assert_eq!(net.fixture(forced).get("k", 0).as_deref() == Some("v"), is_lacking);
+        match is_running {
+            true => net.node(forced).compare_running_terms(Some(&kept)),
+            false => net.node(forced).compare_kept_terms(Some(&kept)),
+        }
+        net.run(500);
+        assert_eq!(net.node(forced).has_split_alarm(), is_lacking);
+    }
+}
+
+#[test]
 fn report_of_a_running_member_with_other_entries_raises_the_alarm() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let same = net.node(follower).running_terms();

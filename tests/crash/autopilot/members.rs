@@ -158,7 +158,7 @@ fn members_keep_their_data_if_another_was_forced_while_they_were_down() {
     managed.wait_for_reason(2, "was continued with --force-new-cluster");
     assert_eq!(member_list(&managed.cluster, 0).len(), 1);
     assert!(!managed.cluster.data_dir(1).join("member/aside").exists());
-    managed.cluster.wait_for_line(0, "has committed entries that this cluster has lacked");
+    managed.cluster.wait_for_line(0, "has entries that this cluster has lacked");
 
     // The old majority does not come back by itself, even without the forced member.
     (0..3).for_each(|at| managed.cluster.kill(at));
