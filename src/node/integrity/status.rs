@@ -10,6 +10,7 @@ use super::copies::StartStatus;
 use super::replacement::StoreStatus;
 use crate::apply::terms::Terms;
 use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
+use crate::membership::Member;
 use crate::node::Node;
 use crate::raft::NodeId;
 
@@ -72,12 +73,21 @@ impl Node {
 
     /// The alarm for a second side of the cluster. Release 0.3.0 takes type 4 for bad health, but ignores type 3.
     pub(in crate::node) fn split_alarm(&self) -> i32 {
-        let is_member = |id: &NodeId| self.applier.cluster.member(id.0).is_some();
-        if self.integrity.statuses.earlier.iter().any(is_member) {
-            REPAIRS_ALARM
-        } else {
-            SPLIT_ALARM
+        match self.applier.cluster.members().any(|member| self.may_run_earlier_release(member)) {
+            true => REPAIRS_ALARM,
+            false => SPLIT_ALARM,
         }
+    }
+
+    /// In an upgraded cluster, a member that has served is taken for old until it has sent a status or stored a start.
+    fn may_run_earlier_release(&self, member: &Member) -> bool {
+        let id = NodeId(member.id);
+        let is_known_new = id == self.raft.id()
+            || self.status_of(id).is_some()
+            || self.applier.starts().of(member.id).is_some();
+        let has_served = !member.client_urls.is_empty();
+        self.integrity.statuses.earlier.contains(&id)
+            || (self.applier.terms().is_partial() && has_served && !is_known_new)
     }
 
     /// Type 3 does not count, because it has other causes too. So type 4 stays due until the upgrade ends.

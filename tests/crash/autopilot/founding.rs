@@ -126,3 +126,34 @@ fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_
     assert_eq!(ctl_ok(&managed.cluster, 2, "get a"), "a\n1\n");
     assert!(ctl(&managed.cluster, 0, "put b 1").is_err());
 }
+
+#[test]
+fn member_of_release_0_3_that_was_down_during_the_upgrade_stays_healthy_beside_a_second_cluster() {
+    let Some(old) = crate::upgrade::binary_or_skip("a stopped 0.3.0", "b46aeed") else { return };
+    let mut managed = Managed::stopped(4, 3);
+    (0..3).for_each(|at| managed.cluster.members[at].own_binary = Some(old.clone()));
+    managed.launch_first();
+    managed.wait_for_voters(&[0, 1, 2]);
+    (0..3).for_each(|at| drop(ctl_ok(&managed.cluster, at, "put a 1")));
+    (0..3).for_each(|at| super::repair::stop(&mut managed.cluster, at));
+    (0..2).for_each(|at| managed.cluster.members[at].own_binary = None);
+    (0..2).for_each(|at| managed.launch(at));
+    (managed.size, managed.flags) = (1, vec![format!("--ringd-peers={}", managed.peer_url(3))]);
+    managed.launch(3);
+    managed.wait_for_voters(&[3]);
+    managed.cluster.kill(3);
+    (managed.size, managed.flags) = (3, Vec::new());
+    managed.launch(3);
+    let alarms = |managed: &Managed| ctl(&managed.cluster, 0, "alarm list").unwrap_or_default();
+    let first = eventually("an alarm", || Some(alarms(&managed)).filter(|it| !it.is_empty()));
+    assert!(first.contains("alarm:3") && !first.contains("alarm:4"), "{first}");
+    managed.launch(2);
+    eventually("0.3.0 is healthy", || {
+        get(&managed.cluster, 2, "/health").contains(" 200 ").then_some(())
+    });
+
+    managed.cluster.kill(2);
+    managed.cluster.members[2].own_binary = None;
+    managed.launch(2);
+    eventually("type 4 after the upgrade", || alarms(&managed).contains("alarm:4").then_some(()));
+}

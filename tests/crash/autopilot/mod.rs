@@ -84,7 +84,8 @@ impl Managed {
     }
 
     fn command(&self, at: usize) -> Command {
-        let (member, mut command) = (&self.cluster.members[at], ringd());
+        let member = &self.cluster.members[at];
+        let mut command = member.own_binary.as_ref().map_or_else(ringd, Command::new);
         command
             .args(["--name", &member.name, "--data-dir"])
             .arg(self.cluster.data_dir(at))
