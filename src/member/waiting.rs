@@ -26,6 +26,10 @@ const COMPARISON_TIMEOUT_MS: u64 = 5_000;
 const READ_AGAIN_MS: (u64, u64) = (2_000, 60_000);
 /// How long a suspended member reads its data again before it joins a forced cluster. Its old cluster may still need it.
 const PASSING_DAMAGE_MS: u64 = 30_000;
+/// A removed member asks its former peers for this long in each period. It pauses, because its requests hold up a founding
+/// at their addresses.
+const FORMER_PEERS_MS: u64 = 5_000;
+const FORMER_PEERS_PERIOD_MS: u64 = 20_000;
 /// A founder that refuses to found the cluster waits this long, so that the others hear its reason.
 const REFUSAL_SHOWN_MS: u64 = 2_000;
 
@@ -94,6 +98,8 @@ pub struct Waiting {
     obstacle: Option<String>,
     may_ask_for_successor: bool,
     began_ms: u64,
+    /// The time from `began_ms` to the last decision.
+    elapsed_ms: u64,
     /// When and with which error a founder exits that has refused to found the cluster.
     refusal: Option<(u64, String)>,
     status: String,
@@ -130,6 +136,7 @@ impl Waiting {
             obstacle,
             may_ask_for_successor: life.may_ask_for_successor(volume),
             began_ms: now_ms,
+            elapsed_ms: 0,
             refusal: None,
             status: "asking the peers".to_owned(),
         })
@@ -143,7 +150,9 @@ impl Waiting {
     /// Returns the request for the next round.
     pub fn request(&self) -> Round {
         // `--ringd-peers` may not lead to the forced member that has removed this one.
-        let asks_former_peers = self.own.size == 0 || self.reason == Reason::Removed;
+        let is_due = self.elapsed_ms % FORMER_PEERS_PERIOD_MS < FORMER_PEERS_MS
+            || self.joining.given_way.is_some();
+        let asks_former_peers = self.own.size == 0 || (self.reason == Reason::Removed && is_due);
         let former_peers = self.joining.urls.iter().filter(|_| asks_former_peers);
         let urls = self.joiner.leader_urls().iter().chain(former_peers).cloned().collect();
         Round { report: self.report(), urls, kept: self.kept.clone() }
@@ -173,13 +182,14 @@ impl Waiting {
 
     /// Decides from the responses of one round.
     pub fn decide(&mut self, responses: &[Response], now_ms: u64) -> Step {
+        self.elapsed_ms = now_ms - self.began_ms;
         if let Some((at_ms, line)) = &self.refusal {
             return if now_ms < *at_ms { Step::Wait } else { Step::End(End::Failed(line.clone())) };
         }
         let has_reached_leader = self.has_reached_leader(responses);
         self.kept.iter_mut().for_each(|kept| kept.was_compared |= has_reached_leader);
         if let (Reason::Retired(line), false) = (&self.reason, self.may_ask_for_successor)
-            && (has_reached_leader || now_ms - self.began_ms >= COMPARISON_TIMEOUT_MS)
+            && (has_reached_leader || self.elapsed_ms >= COMPARISON_TIMEOUT_MS)
         {
             return Step::End(End::Failed(line.clone()));
         }
@@ -438,6 +448,41 @@ fn create(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A self-managed process whose former peer is not in `--ringd-peers`.
+    fn waiting(reason: Reason, given_way: Option<Committed>) -> Waiting {
+        let own = Report { name: "m1".to_owned(), size: 3, ..Report::of_command(0, None) };
+        let former = Some(Former { cluster: 1, id: 1, history: 1, is_damaged: false });
+        let urls = vec!["https://m2".to_owned()];
+        let joining = Joining { id: 2, former, urls, given_way, ..Joining::default() };
+        Waiting {
+            joiner: joiner(&own, &joining, true, 0),
+            reason,
+            own,
+            joining,
+            has_data: true,
+            kept: None,
+            obstacle: None,
+            may_ask_for_successor: true,
+            began_ms: 0,
+            elapsed_ms: 0,
+            refusal: None,
+            status: String::new(),
+        }
+    }
+
+    #[test]
+    fn removed_member_pauses_its_requests_to_former_peers_unless_it_has_given_way() {
+        for has_given_way in [false, true] {
+            let mut waiting = waiting(Reason::Removed, has_given_way.then(Committed::default));
+            assert_eq!(waiting.request().urls, ["https://m2"]);
+            for (now_ms, asks) in [(6_000, has_given_way), (19_000, has_given_way), (21_000, true)]
+            {
+                assert!(matches!(waiting.decide(&[], now_ms), Step::Wait));
+                assert_eq!(!waiting.request().urls.is_empty(), asks);
+            }
+        }
+    }
 
     #[test]
     fn successor_needs_room_for_its_store_and_its_log() {
