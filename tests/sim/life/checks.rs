@@ -239,7 +239,8 @@ impl World {
                 return Err(format!("member {} is short of space", listed.id));
             }
             let is_sound = !host.store_disk.is_damaged() || node.applier.store.check().is_ok();
-            if !is_sound || host.facts.is_wrong || host.log_disk.is_damaged() || is_alarmed(node) {
+            let is_wrong = host.facts.is_wrong && !self.is_difference_hidden();
+            if !is_sound || is_wrong || host.log_disk.is_damaged() || is_alarmed(node) {
                 return Err(format!("member {} is damaged, or has an alarm", listed.id));
             }
         }
@@ -267,8 +268,8 @@ impl World {
         let injected = &self.life.injected;
         let is_excused = injected.may_be_stopped
             || injected.may_have_forked
-            || self.is_difference_hidden()
-            || (injected.has_overtaken_witness && self.nodes().any(|(_, node)| is_alarmed(node)));
+            || ((injected.has_overtaken_witness || self.is_difference_hidden())
+                && self.nodes().any(|(_, node)| is_alarmed(node)));
         self.require_that(is_excused, format_args!("the cluster does not recover: {verdict:?}"));
         self.require_that(
             self.is_need_said(),
