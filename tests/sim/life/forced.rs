@@ -30,8 +30,14 @@ impl World {
         let writes = self.writes_of(id).expect("it runs");
         self.stop(id);
         self.member(id).is_forced = true;
+        self.life.is_given_up = true;
+        let mut lacks_write = false;
         if has_recovered && self.life.size >= 3 && !self.life.injected.may_have_forked {
             self.expect_force_refused(id);
+            lacks_write = self.disasters.one_in(2);
+        }
+        if lacks_write {
+            self.write_without(id);
         }
         let injected = &mut self.life.injected;
         let own = self.members[&id].facts.id;
@@ -39,7 +45,6 @@ impl World {
         (injected.may_have_forked, injected.may_be_stopped) = (true, true);
         let known = self.members.values().flat_map(|it| &it.known_members);
         injected.unwanted.extend(known.map(|(id, _)| *id));
-        self.life.is_given_up = true;
         let others: Vec<u64> = self.member_ids().into_iter().filter(|it| *it != id).collect();
         for other in &others {
             self.stop(*other);
@@ -96,12 +101,29 @@ impl World {
             format_args!("the old members have harmed the forced member {id}"),
         );
         self.expect_writes_kept();
-        if let Some(second) =
-            second.filter(|_| self.params.life.as_ref().is_some_and(|it| it.is_managed))
-        {
-            self.run_until_passed(30_000_000, |world| world.check_both_alarmed([id, second]));
+        if let Some(second) = second.filter(|_| self.params.is_managed()) {
+            self.run_until(self.now_us + 30_000_000);
+            self.require(self.check_both_alarmed([id, second]));
+        }
+        if lacks_write && self.params.is_managed() {
+            self.run_until_passed(30_000_000, |world| {
+                let has_alarm = world.members[&id].node().is_some_and(is_alarmed);
+                has_alarm.then_some(()).ok_or(format!("the forced member {id} hides a lost write"))
+            });
+            self.count("forced starts without a write");
         }
         self.count("forced starts");
+    }
+
+    /// Runs until the other members have acknowledged a write that the stopped member `id` lacks.
+    fn write_without(&mut self, id: u64) {
+        let before = self.life.ledger.acknowledged.len();
+        (self.member(id).is_kept_down, self.clients_stop) = (true, false);
+        self.run_until_passed(20_000_000, |world| {
+            let has_written = world.life.ledger.acknowledged.len() > before;
+            has_written.then_some(()).ok_or("no write succeeds".to_owned())
+        });
+        (self.member(id).is_kept_down, self.clients_stop) = (false, true);
     }
 
     /// Two forced members that both have a leader must both have an alarm.
