@@ -165,7 +165,9 @@ fn members_keep_their_data_if_another_was_forced_while_they_were_down() {
     (1..3).for_each(|at| managed.launch(at));
     (1..3).for_each(|at| managed.wait_for_reason(at, "(earlier, the cluster was continued"));
     managed.launch(0);
-    eventually("the alarm is disarmed", || ctl(&managed.cluster, 0, "alarm disarm").ok());
+    eventually("an alarm is disarmed", || {
+        ctl(&managed.cluster, 0, "alarm disarm").ok().filter(|it| it.contains("alarm:4"))
+    });
     eventually("the alarm again", || {
         ctl(&managed.cluster, 0, "alarm list").ok().filter(|it| !it.is_empty())
     });
