@@ -4,7 +4,7 @@ use super::checksums::corrupt_members;
 use super::cluster::{Net, member};
 use super::*;
 use crate::apply::envelope::Cause;
-use crate::autopilot::{FRESH_MS, Report, SPLIT_ALARM, State, View, Waiting};
+use crate::autopilot::{FRESH_MS, REPAIRS_ALARM, Report, SPLIT_ALARM, State, View, Waiting};
 use crate::membership::{Change, Member};
 use crate::node::limits::GONE_MS;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
@@ -95,10 +95,12 @@ fn member_with_a_leader_stays_if_another_history_has_removed_it() {
 
 #[test]
 fn member_without_a_leader_gives_way_to_another_history_unless_it_has_the_alarm() {
-    for (is_alarmed, is_report) in [(false, false), (false, true), (true, false), (true, true)] {
+    let alarms = [None, Some(SPLIT_ALARM), Some(REPAIRS_ALARM)];
+    for (alarm, is_report) in alarms.into_iter().flat_map(|it| [(it, false), (it, true)]) {
         let (mut net, leader, follower) = Net::with_value("k", "v");
-        if is_alarmed {
-            net.node(leader).raise_own_alarm(SPLIT_ALARM);
+        let is_alarmed = alarm.is_some();
+        if let Some(alarm) = alarm {
+            net.node(leader).raise_own_alarm(alarm);
         }
         net.run(500);
         net.isolate(follower);
