@@ -146,15 +146,20 @@ impl Committed {
             || self.terms.contradicts(self.index, &applier.terms)
     }
 
-    /// Whether this member has a committed entry or a write that `applier` lacks. The histories of the two have parted
-    /// before the index `parted`.
-    pub(crate) fn has_more_than(&self, applier: &Applier, parted: u64) -> bool {
+    /// Whether this member may have a committed entry or a write that `applier` lacks. The histories of the two have
+    /// parted before the index `parted`.
+    pub(crate) fn may_have_more_than(&self, applier: &Applier, parted: u64) -> bool {
         // A forced start may reuse a term of the old cluster, but its entries are no proposals.
         let is_lacking = |(index, term): (u64, u64)| {
             let start = applier.terms.start_of(index);
             index >= parted || start.is_some_and(|it| it.term != term || index <= it.empty_to)
         };
-        self.index >= parted || self.contradicts(applier) || self.last_write.is_some_and(is_lacking)
+        let is_too_old =
+            self.index > FOUNDING_INDEX && applier.terms.start_of(self.index).is_none();
+        self.index >= parted
+            || is_too_old
+            || self.contradicts(applier)
+            || self.last_write.is_some_and(is_lacking)
     }
 
     /// Whether `applier` has forgotten the terms that would show other entries.

@@ -227,12 +227,12 @@ impl Node {
     fn compare_after_force(&mut self, kept: &KeptTerms) {
         let record = self.applier.history();
         let has_more =
-            record.is_some_and(|it| kept.committed.has_more_than(&self.applier, it.index));
+            record.is_some_and(|it| kept.committed.may_have_more_than(&self.applier, it.index));
         if has_more && self.has_forced_history() && !self.is_fork_known() {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", kept.member),
                 remedy = "stop that member, save what you need from its data directory, and disarm the alarm",
-                "a member has entries that this cluster has lacked since --force-new-cluster"
+                "a member has entries that this cluster has lacked since --force-new-cluster, or is too old for a comparison"
             );
             self.note_fork();
         }

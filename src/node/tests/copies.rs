@@ -152,6 +152,25 @@ fn forced_cluster_raises_the_alarm_if_a_former_member_has_committed_more() {
 }
 
 #[test]
+fn forced_cluster_raises_the_alarm_after_it_has_forgotten_the_old_terms() {
+    let (mut net, leader, forced) = Net::with_value("k", "v");
+    net.run(6_000);
+    net.isolate(forced);
+    net.put_now(leader, "k", "later");
+    let kept = kept_terms(&mut net, leader);
+    super::disasters::force(&mut net, forced);
+    for _ in 0..70 {
+        net.put_now(forced, "k", "alone");
+        net.stop(forced);
+        net.start(forced);
+        net.until("an election", |net| net.node(forced).is_ready());
+    }
+    net.node(forced).compare_kept_terms(Some(&kept));
+    net.run(500);
+    assert!(net.node(forced).has_split_alarm());
+}
+
+#[test]
 fn forced_cluster_raises_the_alarm_for_a_write_whose_commit_was_forgotten() {
     for (is_lacking, is_running) in [(false, false), (false, true), (true, false), (true, true)] {
         let (mut net, leader, forced) = Net::with_value("k", "v");
