@@ -383,9 +383,10 @@ impl Node {
         self.cluster.is_retired = is_retired;
     }
 
-    /// Whether the data directory is marked as retired, although the log durably has the forced cluster.
+    /// Whether the data directory is marked as retired, although the log durably has the forced cluster and its new ID.
     pub(crate) fn can_end_retirement(&self) -> bool {
         self.cluster.is_retired
+            && !self.needs_forced_history()
             && self.cluster.forced_to <= self.raft.persisted_index()
             && self.settled_removal().is_some()
     }

@@ -44,9 +44,8 @@ pub(super) struct ClusterState {
     autopilot: Autopilot,
     /// Index of the last member removal that was applied since startup.
     last_removal: LogIndex,
-    /// Index of the last entry that `--force-new-cluster` committed without a quorum. No store checkpoint is written
-    /// until this entry is durable in the WAL. Otherwise, after a crash, the store would contain an entry that no log
-    /// ever had.
+    /// Index of the last entry that `--force-new-cluster` has appended. No store checkpoint is written until this entry
+    /// is durable in the WAL. Otherwise, after a crash, the store would contain an entry that no log ever had.
     pub forced_to: LogIndex,
     /// See `Node::set_retired`.
     pub is_retired: bool,

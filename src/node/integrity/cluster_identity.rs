@@ -275,6 +275,12 @@ impl Node {
         }
     }
 
+    /// Whether this forced member has yet to append the entry that replaces its history's ID.
+    pub(in crate::node) fn needs_forced_history(&self) -> bool {
+        let Histories { is_forced, may_need_mark, .. } = self.integrity.histories;
+        is_forced && may_need_mark && self.history() != History::Unknown
+    }
+
     /// Whether this member's history began with `--force-new-cluster`.
     pub(super) fn has_forced_history(&self) -> bool {
         // Data from etcd or an earlier release also has its ID as its origin, but no parent.
@@ -342,6 +348,7 @@ impl Node {
             History::Bound { id: replaces, .. } if self.integrity.histories.is_forced => {
                 self.integrity.histories.is_forced =
                     !self.append_mark(Mark { id, origin: id, replaces });
+                self.cluster.forced_to = self.raft.last_index();
             }
             History::Founding { origin, candidate: 0 } => {
                 self.append_mark(Mark { id, origin, replaces: 0 });

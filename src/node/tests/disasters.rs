@@ -294,6 +294,23 @@ fn force_new_cluster_can_be_repeated_after_a_crash() {
 }
 
 #[test]
+fn forced_member_stays_retired_until_its_new_history_is_durable() {
+    let (mut net, leader, _) = Net::with_value("k", "v");
+    let old = net.node(leader).history_id();
+    (1..=3).for_each(|id| lose_power(&mut net, id));
+    net.fixture(leader).forces_new_cluster = true;
+    net.start(leader);
+    net.fixture(leader).forces_new_cluster = false;
+    net.node(leader).set_retired(true);
+    net.slow.insert(leader, 100);
+    net.until("the end of the retirement", |net| net.node(leader).can_end_retirement());
+    lose_power(&mut net, leader);
+    net.start(leader);
+    net.put_now(leader, "k", "alone");
+    assert_ne!(net.node(leader).history_id(), old);
+}
+
+#[test]
 fn force_new_cluster_changes_nothing_on_a_removed_member() {
     let (mut net, leader, _) = Net::with_value("k", "v");
     net.run(6_000);
