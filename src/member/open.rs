@@ -100,7 +100,7 @@ impl Life {
                 evidence,
                 may_be_replaced: true,
                 is_forced: true,
-                committed: Committed::default(),
+                committed: node.committed_before_force().clone(),
             };
             volume.write(File::Retired, &to_json(&retirement))?;
         }

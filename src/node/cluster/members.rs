@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use smallvec::smallvec;
 
+use crate::apply::terms::Committed;
 use crate::apply::{Applier, Outcome, envelope};
 use crate::membership::{Change, ChangeError, Cluster, ProposedChange};
 use crate::node::integrity::replacement::Condition;
@@ -345,6 +346,7 @@ impl Node {
             // This member was removed, or has not applied the entry that adds it. `Life::open` refuses this start.
             return Ok(());
         }
+        self.cluster.before_force = self.committed();
         let discarded = self.raft.discard_uncommitted();
         // The lost members may have committed some of them.
         self.log.dropped.add(self.raft.take_dropped());
@@ -375,6 +377,11 @@ impl Node {
         self.cluster.forced_to = self.raft.commit_index();
         self.raft.campaign();
         Ok(())
+    }
+
+    /// The entries that this forced member had in its old cluster.
+    pub(crate) fn committed_before_force(&self) -> &Committed {
+        &self.cluster.before_force
     }
 
     /// Records whether the data directory of this forced member is marked as retired. A marked member serves no client,

@@ -14,6 +14,7 @@ pub(super) mod versions;
 
 use std::collections::BTreeSet;
 
+use crate::apply::terms::Committed;
 use crate::raft::{LogIndex, NodeId};
 use autopilot::Autopilot;
 use etcd_interop::EtcdInterop;
@@ -47,6 +48,7 @@ pub(super) struct ClusterState {
     /// Index of the last entry that `--force-new-cluster` has appended. No store checkpoint is written until this entry
     /// is durable in the WAL. Otherwise, after a crash, the store would contain an entry that no log ever had.
     pub forced_to: LogIndex,
+    before_force: Committed,
     /// See `Node::set_retired`.
     pub is_retired: bool,
     /// Another member has reported that this member was removed from the cluster.
@@ -76,6 +78,7 @@ impl ClusterState {
             autopilot: Autopilot::default(),
             last_removal: LogIndex(0),
             forced_to: LogIndex(0),
+            before_force: Committed::default(),
             is_retired: false,
             is_removal_confirmed: false,
             first_turn_ms: None,

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use ringd::autopilot::Response;
 use ringd::internals::life::Life;
 use ringd::internals::serving::{allow_force, round_before_force};
+use ringd::internals::volume::File;
 use ringd::proto::etcdserverpb::AlarmType;
 
 use super::checks::is_alarmed;
@@ -55,6 +56,15 @@ impl World {
         self.member(id).steps_until_crash = Some(1 + self.disasters.below(14));
         let interrupted_us = self.disasters.pick(&[1, 5_000, 300_000]);
         self.restart_for(id, interrupted_us);
+        if let Some(retired) = self.members[&id].files.get(&File::Retired).filter(|_| has_recovered)
+        {
+            let retired: serde_json::Value = serde_json::from_slice(retired).expect("JSON");
+            let has_entries = retired["index"].as_u64() > Some(1);
+            self.require_that(
+                has_entries,
+                "an interrupted forced start hides the member's entries",
+            );
+        }
         (self.member(id).is_forced, self.member(id).steps_until_crash) = (false, None);
         self.restart_for(id, 1_000_000);
         self.member(id).is_forced = true;
