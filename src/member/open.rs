@@ -61,6 +61,8 @@ impl Life {
         if known.has_unreported_aside {
             node.note_unreported_aside();
         }
+        let was_upgraded = known.was_upgraded || (known.id != 0 && known.store.is_none());
+        node.set_releases(known.earlier_members, was_upgraded);
         let is_other =
             known.store.zip(node.independent_store_id()).is_some_and(|(old, new)| old != new);
         if is_other || self.cause == Some(Cause::StoreReplaced) {

@@ -177,6 +177,8 @@ impl Serving {
             urls,
             store,
             has_unreported_aside,
+            earlier_members: node.earlier_members().clone(),
+            was_upgraded: node.was_upgraded(),
             ..KnownPeers::default()
         }
         .with_segment(node.durable_segment());

@@ -1,5 +1,7 @@
 //! The durable steps of a member's life, and the small files beside its store and log.
 
+use std::collections::BTreeSet;
+
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -122,6 +124,12 @@ pub struct KnownPeers {
     /// Whether a store that may have been right was set aside, and no alarm says so yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_unreported_aside: bool,
+    /// The members that have last connected with release 0.3.0 or an earlier one.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub earlier_members: BTreeSet<u64>,
+    /// Whether release 0.3.0 has written an earlier version of this file.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub was_upgraded: bool,
 }
 
 impl KnownPeers {

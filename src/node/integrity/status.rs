@@ -32,7 +32,9 @@ pub(super) struct Statuses {
     /// The latest status of each member that sends one. Releases before 0.4.0 and etcd do not.
     peers: BTreeMap<NodeId, Arc<Status>>,
     /// The members that have last connected without a status.
-    earlier: BTreeSet<NodeId>,
+    earlier: BTreeSet<u64>,
+    /// Whether an earlier release has run on this data directory.
+    was_upgraded: bool,
 }
 
 impl Node {
@@ -86,8 +88,24 @@ impl Node {
             || self.status_of(id).is_some()
             || self.applier.starts().of(member.id).is_some();
         let has_served = !member.client_urls.is_empty();
-        self.integrity.statuses.earlier.contains(&id)
-            || (self.applier.terms().is_partial() && has_served && !is_known_new)
+        let Statuses { earlier, was_upgraded, .. } = &self.integrity.statuses;
+        let is_upgraded = *was_upgraded || self.applier.terms().is_partial();
+        earlier.contains(&member.id) || (is_upgraded && has_served && !is_known_new)
+    }
+
+    /// The members that have last connected with an earlier release. The driver keeps them across restarts.
+    pub(crate) fn earlier_members(&self) -> &BTreeSet<u64> {
+        &self.integrity.statuses.earlier
+    }
+
+    pub(crate) fn was_upgraded(&self) -> bool {
+        self.integrity.statuses.was_upgraded
+    }
+
+    /// Takes over what earlier processes of this member knew about releases.
+    pub(crate) fn set_releases(&mut self, earlier: BTreeSet<u64>, was_upgraded: bool) {
+        let statuses = &mut self.integrity.statuses;
+        (statuses.earlier, statuses.was_upgraded) = (earlier, was_upgraded);
     }
 
     /// Type 3 does not count, because it has other causes too. So type 4 stays due until the upgrade ends.
@@ -99,8 +117,9 @@ impl Node {
     pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
         let (Statuses { peers, earlier, .. }, cluster) =
             (&mut self.integrity.statuses, &self.applier.cluster);
-        earlier.insert(from);
-        earlier.retain(|id| cluster.member(id.0).is_some() && (*id != from || status.is_none()));
+        // During the replay, the list may still lack members.
+        earlier.retain(|id| *id != from.0 && !cluster.is_removed(*id));
+        earlier.extend((status.is_none() && cluster.member(from.0).is_some()).then_some(from.0));
         let is_known = |(new, old): (&Arc<Status>, &Arc<Status>)| {
             new.process == old.process && new.number <= old.number
         };

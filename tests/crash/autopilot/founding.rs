@@ -127,33 +127,60 @@ fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_
     assert!(ctl(&managed.cluster, 0, "put b 1").is_err());
 }
 
-#[test]
-fn member_of_release_0_3_that_was_down_during_the_upgrade_stays_healthy_beside_a_second_cluster() {
+/// The third member runs release 0.3.0, and is down while the others meet a second cluster. With `is_rolled_back`, it has
+/// run this release in between.
+fn meet_second_cluster_during_upgrade(is_rolled_back: bool) {
     let Some(old) = crate::upgrade::binary_or_skip("a stopped 0.3.0", "b46aeed") else { return };
     let mut managed = Managed::stopped(4, 3);
-    (0..3).for_each(|at| managed.cluster.members[at].own_binary = Some(old.clone()));
-    managed.launch_first();
-    managed.wait_for_voters(&[0, 1, 2]);
-    (0..3).for_each(|at| drop(ctl_ok(&managed.cluster, at, "put a 1")));
-    (0..3).for_each(|at| super::repair::stop(&mut managed.cluster, at));
-    (0..2).for_each(|at| managed.cluster.members[at].own_binary = None);
-    (0..2).for_each(|at| managed.launch(at));
+    let restart = |managed: &mut Managed, at: usize, binary: Option<&PathBuf>| {
+        if managed.cluster.runs(at) {
+            managed.cluster.kill(at);
+        }
+        managed.cluster.members[at].own_binary = binary.cloned();
+        managed.launch(at);
+    };
+    let write = |managed: &Managed, at: usize| {
+        eventually("a write", || ctl(&managed.cluster, at, "put a 1").ok());
+    };
+    let wait_for_peers = |managed: &Managed, at: usize, text: &str| {
+        let path = managed.cluster.data_dir(at).join("member/ringd/peers");
+        eventually(text, || std::fs::read_to_string(&path).ok().filter(|it| it.contains(text)));
+    };
+    let first = Some(&old).filter(|_| !is_rolled_back);
+    (0..3).for_each(|at| restart(&mut managed, at, first));
+    (0..3).for_each(|at| write(&managed, at));
+    (0..2).for_each(|at| wait_for_peers(&managed, at, "urls"));
+    if is_rolled_back {
+        restart(&mut managed, 2, Some(&old));
+        (0..2).for_each(|at| wait_for_peers(&managed, at, "earlier_members"));
+    }
+    (0..3).for_each(|at| managed.cluster.kill(at));
+    (0..2).for_each(|at| restart(&mut managed, at, None));
+    write(&managed, 0);
+
     (managed.size, managed.flags) = (1, vec![format!("--ringd-peers={}", managed.peer_url(3))]);
     managed.launch(3);
     managed.wait_for_voters(&[3]);
-    managed.cluster.kill(3);
     (managed.size, managed.flags) = (3, Vec::new());
-    managed.launch(3);
+    restart(&mut managed, 3, None);
     let alarms = |managed: &Managed| ctl(&managed.cluster, 0, "alarm list").unwrap_or_default();
-    let first = eventually("an alarm", || Some(alarms(&managed)).filter(|it| !it.is_empty()));
-    assert!(first.contains("alarm:3") && !first.contains("alarm:4"), "{first}");
+    let raised = eventually("an alarm", || Some(alarms(&managed)).filter(|it| !it.is_empty()));
+    assert!(raised.contains("alarm:3") && !raised.contains("alarm:4"), "{raised}");
     managed.launch(2);
     eventually("0.3.0 is healthy", || {
         get(&managed.cluster, 2, "/health").contains(" 200 ").then_some(())
     });
 
-    managed.cluster.kill(2);
-    managed.cluster.members[2].own_binary = None;
-    managed.launch(2);
+    restart(&mut managed, 2, None);
     eventually("type 4 after the upgrade", || alarms(&managed).contains("alarm:4").then_some(()));
+}
+
+#[test]
+fn member_that_has_missed_the_upgrade_stays_healthy_beside_a_second_cluster() {
+    meet_second_cluster_during_upgrade(false);
+}
+
+#[test]
+fn member_that_was_rolled_back_to_release_0_3_stays_healthy_beside_a_second_cluster() {
+    meet_second_cluster_during_upgrade(true);
 }
