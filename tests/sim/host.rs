@@ -181,6 +181,11 @@ impl World {
         let member = self.members.get_mut(&id).expect("it has run");
         match end {
             End::Restart(cause) => {
+                // Release 0.1.0 asks for no successor. The level may rise while this member is removed.
+                if matches!(cause, Cause::Suspended { .. } | Cause::Retired(_) | Cause::Removed(_))
+                {
+                    member.level_max = ringd::version::LEVEL;
+                }
                 let what = match cause {
                     Cause::StoreDamaged { .. } => "restarts without a store",
                     Cause::Suspended { .. } => "suspended members",
