@@ -324,7 +324,8 @@ impl World {
         let is_gone = |id: &u64| injected.lost.contains(id) || self.life.removed.contains(id);
         let in_logs = injected.only_in_damaged_log.iter().filter(|(id, _)| is_gone(id));
         let dropped = &injected.forgotten_commits & &self.dropped_writes();
-        in_logs.flat_map(|(_, writes)| writes).copied().chain(dropped).collect()
+        let in_logs = in_logs.flat_map(|(_, writes)| writes);
+        in_logs.chain(&injected.on_no_host).copied().chain(dropped).collect()
     }
 
     /// The last checks of a reckless run.

@@ -331,6 +331,7 @@ impl World {
         self.stop(id);
         self.expect_writes_kept();
         self.forget_commits(id, 0);
+        let writes = self.writes_on(id);
         let starts_unnoticed = !self.params.has_model() && self.disasters.one_in(4);
         let member = self.members.get_mut(&id).expect("a member");
         self.life.injected.lost.insert(member.facts.id);
@@ -340,6 +341,7 @@ impl World {
         (member.has_data, member.files, member.asides, member.aside_stores) = Default::default();
         (member.known_members, member.cause) = Default::default();
         (member.is_emptied, member.starts_unnoticed) = (true, starts_unnoticed);
+        self.note_taken_writes(writes);
         self.forget_unkept_writes();
         true
     }
@@ -413,10 +415,12 @@ impl World {
         self.crash(id);
         self.stop(id);
         self.expect_writes_kept();
+        let writes = self.writes_on(id);
         match self.disasters.one_in(3) {
             true => self.member(id).load_log(image),
             false => self.member(id).load(image),
         }
+        self.note_taken_writes(writes);
         self.hide_leader_from(id);
         self.forget_unkept_writes();
         true

@@ -237,6 +237,24 @@ impl World {
         lines.filter_map(|line| number(line.expect("a line of JSON"))).collect()
     }
 
+    /// The writes in the data directory of `host`, if the ledger follows them.
+    pub(super) fn writes_on(&mut self, host: u64) -> BTreeSet<u64> {
+        let member =
+            Some(&self.members[&host]).filter(|it| it.has_data && !self.params.has_model());
+        let image = member.map(|member| member.image(&mut Random::new(0)));
+        image.map(|image| self.writes_in(image)).unwrap_or_default()
+    }
+
+    /// Records which of the writes `taken` by a fault no host has any more. Only a person can find those.
+    pub(super) fn note_taken_writes(&mut self, mut taken: BTreeSet<u64>) {
+        for host in self.member_ids() {
+            if !taken.is_empty() {
+                taken = &taken - &self.writes_on(host);
+            }
+        }
+        self.life.injected.on_no_host.extend(taken);
+    }
+
     /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy of a
     /// write that the cluster has made. Call [`World::expect_writes_kept`] before the fault, so that this forgets no
     /// write that a member has deleted.

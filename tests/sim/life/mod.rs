@@ -155,6 +155,8 @@ pub struct Injected {
     only_in_damaged_log: BTreeMap<u64, BTreeSet<u64>>,
     /// The writes whose commit the acknowledging host has forgotten, because of a crash, a rollback or a lost volume.
     forgotten_commits: BTreeSet<u64>,
+    /// The writes that a rollback or a lost volume has left only on hosts that are gone, or in data that was set aside.
+    on_no_host: BTreeSet<u64>,
     /// The members that the operator has removed.
     unwanted: BTreeSet<u64>,
 }
