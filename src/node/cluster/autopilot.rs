@@ -118,7 +118,7 @@ impl Node {
             members: self.applier.cluster.members().cloned().collect(),
             leader: self.raft.leader().filter(|_| self.hears_leader()).map(|id| id.0),
             has_state: self.has_state(),
-            is_settled: self.settled_removal().is_some(),
+            is_settled: self.settled_removal().is_some() && !self.is_leaving_history(),
             removed: Vec::new(),
             spec: self.applier.spec().clone(),
             obstacle: self.cluster.autopilot.obstacle.clone(),
@@ -182,7 +182,8 @@ impl Node {
                 return;
             }
             State::Waiting(Waiting { former: Some(former), .. })
-                if !former.may_join(self.applier.cluster.id, self.history_id()) =>
+                if !former.may_join(self.applier.cluster.id, self.history_id())
+                    || self.is_leaving_history() =>
             {
                 return;
             }

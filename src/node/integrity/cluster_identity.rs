@@ -281,6 +281,14 @@ impl Node {
         is_forced && may_need_mark && self.history() != History::Unknown
     }
 
+    /// Whether this member was forced, and still reports the old history's ID. Old members would take its removals for
+    /// ordinary ones.
+    pub(in crate::node) fn is_leaving_history(&self) -> bool {
+        let is_forced =
+            |entry: &Entry| Mark::of(&entry.data).is_some_and(|mark| mark.replaces != 0);
+        self.needs_forced_history() || self.raft.unapplied().any(is_forced)
+    }
+
     /// Whether this member's history began with `--force-new-cluster`.
     pub(super) fn has_forced_history(&self) -> bool {
         // Data from etcd or an earlier release also has its ID as its origin, but no parent.

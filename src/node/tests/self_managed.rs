@@ -131,6 +131,25 @@ fn report_of_another_history_raises_the_alarm_if_that_history_keeps_its_leader()
 }
 
 #[test]
+fn forced_member_reports_no_removal_under_the_old_history_id() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let (old, request) = (net.node(leader).history_id(), net.node(follower).report());
+    (1..=3).for_each(|id| net.stop(id));
+    net.slow.insert(leader, 100);
+    for is_forced in [true, false] {
+        net.fixture(leader).forces_new_cluster = is_forced;
+        net.start(leader);
+        net.until("a removal", |net| {
+            let response = net.node(leader).respond_to_report(request.clone(), 0);
+            let view = response.view().unwrap();
+            assert!(view.removed.is_empty() || view.history != old);
+            !view.removed.is_empty()
+        });
+        net.stop(leader);
+    }
+}
+
+#[test]
 fn member_gives_way_only_after_its_replay() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     super::disasters::checkpoint(&mut net, follower);
