@@ -251,12 +251,16 @@ impl Node {
 
     /// Handles the word of `sender` that this member was removed. Returns whether this member leaves.
     fn believes_removal(&mut self, sender: u64, view: &View) -> bool {
-        if self.is_other_history(view) && self.has_unapplied_commits() && !self.hears_leader() {
+        // Data from etcd or release 0.2.0 gets no ID while a member is missing. Then only a common leader shows one side.
+        let shares_leader = view.leader.is_some_and(|id| self.raft.leader() == Some(NodeId(id)));
+        let is_other = self.is_other_history(view)
+            || (self.history_id() == 0 && self.has_state() && !shares_leader);
+        if is_other && self.has_unapplied_commits() && !self.hears_leader() {
             return false;
         }
         let cluster = &self.applier.cluster;
         let is_outdated = view.members.iter().any(|member| cluster.is_removed(member.id));
-        if self.is_other_history(view) && (is_outdated || self.resists_forced_member()) {
+        if is_other && (is_outdated || self.resists_forced_member()) {
             // Without a leader there is no alarm, so the line is repeated.
             let is_due = !self.hears_leader() && self.cluster.autopilot.next_log_ms <= self.now_ms;
             if self.raise_warning_alarm(self.split_alarm()) || is_due {

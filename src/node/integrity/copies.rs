@@ -173,9 +173,11 @@ impl Node {
             return self.compare_after_force(theirs);
         }
         let is_forked = |it: &&KeptTerms| {
-            (it.cluster, it.history) == own
-                && it.history != 0
-                && it.committed.contradicts(&self.applier)
+            let is_comparable = match it.history {
+                0 => self.applier.cluster.is_removed(it.member),
+                history => history == own.1,
+            };
+            it.cluster == own.0 && is_comparable && it.committed.contradicts(&self.applier)
         };
         let Some(theirs) = theirs.filter(is_forked) else { return };
         if !self.is_fork_known() && !mutants::follows(OldRule::ForksMix) {

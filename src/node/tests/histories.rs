@@ -174,3 +174,31 @@ fn forced_cluster_raises_an_alarm_only_if_another_history_keeps_its_leader() {
         assert_eq!(!alarms.is_empty(), is_alarmed);
     }
 }
+
+#[test]
+fn majority_without_a_history_id_goes_on_beside_a_forced_member() {
+    let (mut net, ..) = Net::with_value("k", "v");
+    for id in 1..=3 {
+        net.node(id).applier.store.delete(store::Tree(2), b"history").unwrap();
+    }
+    net.put_now(1, "k", "w");
+    net.settle();
+    (1..=3).for_each(|id| checkpoint(&mut net, id));
+    net.isolate(3);
+    super::disasters::force(&mut net, 3);
+    net.put_now(3, "k", "alone");
+    (1..=2).for_each(|id| net.start(id));
+    net.run(5_000);
+    net.put_now(1, "k", "majority");
+    for id in 1..=3 {
+        net.node(id).manage_members(3, super::cluster::member(id).peer_urls);
+    }
+    assert_eq!(net.node(1).history(), History::Unknown);
+    let (request, terms) = (net.node(1).report(), net.node(1).running_terms());
+    let response = net.node(3).respond_to_round(request, Some(&terms), 0);
+    assert_eq!(response.view().unwrap().removed, [1]);
+    net.node(1).receive_report(response, 0);
+    assert!(net.node(1).stop_reason().is_none());
+    net.run(500);
+    assert!(net.node(1).has_split_alarm() && net.node(3).has_split_alarm());
+}
