@@ -182,11 +182,10 @@ impl Serving {
             ..KnownPeers::default()
         }
         .with_segment(node.durable_segment());
-        if self
-            .saved_peers
-            .as_ref()
-            .map_or(!peers.urls.is_empty() || peers.segment > 0, |saved| *saved != peers)
-        {
+        let is_new = (self.saved_peers.as_ref())
+            .map_or(!peers.urls.is_empty() || peers.segment > 0, |saved| *saved != peers);
+        // If a forced start is interrupted, the retired member needs its old peers to report its entries.
+        if is_new && !node.is_retired() {
             let content = Content::Whole(to_json(self.saving_peers.insert(peers)));
             return Some(Save { file: File::Peers, content });
         }

@@ -390,6 +390,10 @@ impl Node {
         self.cluster.is_retired = is_retired;
     }
 
+    pub(crate) fn is_retired(&self) -> bool {
+        self.cluster.is_retired
+    }
+
     /// Whether the data directory is marked as retired, although the log durably has the forced cluster and its new ID.
     pub(crate) fn can_end_retirement(&self) -> bool {
         self.cluster.is_retired

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ringd::autopilot::Response;
 use ringd::internals::life::Life;
 use ringd::internals::serving::{allow_force, round_before_force};
-use ringd::internals::volume::File;
+use ringd::internals::volume::{File, KnownPeers, read_json};
 use ringd::proto::etcdserverpb::AlarmType;
 
 use super::checks::is_alarmed;
@@ -60,8 +60,10 @@ impl World {
         {
             let retired: serde_json::Value = serde_json::from_slice(retired).expect("JSON");
             let has_entries = retired["index"].as_u64() > Some(1);
+            let known: Option<KnownPeers> = read_json(&self.mounted(id), File::Peers);
+            let has_peers = known.is_some_and(|known| !known.urls.is_empty());
             self.require_that(
-                has_entries,
+                has_entries && has_peers,
                 "an interrupted forced start hides the member's entries",
             );
         }
