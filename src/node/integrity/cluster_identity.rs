@@ -277,8 +277,7 @@ impl Node {
 
     /// Whether this forced member has yet to append the entry that replaces its history's ID.
     pub(in crate::node) fn needs_forced_history(&self) -> bool {
-        let Histories { is_forced, may_need_mark, .. } = self.integrity.histories;
-        is_forced && may_need_mark && self.history() != History::Unknown
+        self.integrity.histories.is_forced && self.applier.applied_index() > 0
     }
 
     /// Whether this member was forced, and still reports the old history's ID. Old members would take its removals for
@@ -352,8 +351,14 @@ impl Node {
             return;
         }
         let id = self.random_history_id();
-        match self.history() {
-            History::Bound { id: replaces, .. } if self.integrity.histories.is_forced => {
+        let history = self.history();
+        match history {
+            History::Bound { .. } | History::Unknown if self.integrity.histories.is_forced => {
+                let replaces = match history {
+                    History::Bound { id, .. } => id,
+                    // The marker must show the forced start, so the old history gets an ID that nobody has.
+                    _ => checksum::mix(id, 0).max(1),
+                };
                 self.integrity.histories.is_forced =
                     !self.append_mark(Mark { id, origin: id, replaces });
                 self.cluster.forced_to = self.raft.last_index();

@@ -168,16 +168,17 @@ impl Node {
     /// nothing but reports.
     pub(in crate::node) fn compare_running_terms(&mut self, theirs: Option<&KeptTerms>) {
         let own = (self.applier.cluster.id, self.history_id());
-        let is_other = |it: &&KeptTerms| it.cluster == own.0 && ![own.1, 0].contains(&it.history);
+        let is_other = |it: &&KeptTerms| {
+            it.cluster == own.0
+                && (![own.1, 0].contains(&it.history) || self.is_removed_without_history(it))
+        };
         if let Some(theirs) = theirs.filter(is_other) {
             return self.compare_after_force(theirs);
         }
         let is_forked = |it: &&KeptTerms| {
-            let is_comparable = match it.history {
-                0 => self.applier.cluster.is_removed(it.member),
-                history => history == own.1,
-            };
-            it.cluster == own.0 && is_comparable && it.committed.contradicts(&self.applier)
+            (it.cluster, it.history) == own
+                && it.history != 0
+                && it.committed.contradicts(&self.applier)
         };
         let Some(theirs) = theirs.filter(is_forked) else { return };
         if !self.is_fork_known() && !mutants::follows(OldRule::ForksMix) {
@@ -201,11 +202,19 @@ impl Node {
         if !histories.contains(&kept.history) {
             return self.meet_former_history(kept);
         }
+        if self.is_removed_without_history(kept) {
+            self.compare_after_force(kept);
+        }
         let pending = &mut self.integrity.copies.kept;
         pending.retain(|it| it != kept);
         pending.truncate(KEPT_MAX - 1);
         pending.insert(0, kept.clone());
         self.check_kept_terms();
+    }
+
+    /// Whether the sender was removed before its data from etcd or release 0.2.0 got a history ID.
+    fn is_removed_without_history(&self, kept: &KeptTerms) -> bool {
+        kept.history == 0 && self.applier.cluster.is_removed(kept.member)
     }
 
     /// Handles a former member of another history. If this cluster began empty with the same flags, that member may have

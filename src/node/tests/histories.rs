@@ -175,18 +175,48 @@ fn forced_cluster_raises_an_alarm_only_if_another_history_keeps_its_leader() {
     }
 }
 
-#[test]
-fn majority_without_a_history_id_goes_on_beside_a_forced_member() {
+/// Returns stopped members whose data has no history ID.
+fn stopped_without_history() -> Net {
     let (mut net, ..) = Net::with_value("k", "v");
     for id in 1..=3 {
         net.node(id).applier.store.delete(store::Tree(2), b"history").unwrap();
     }
     net.put_now(1, "k", "w");
-    net.settle();
+    net.run(6_000);
     (1..=3).for_each(|id| checkpoint(&mut net, id));
+    (1..=3).for_each(|id| net.stop(id));
     net.isolate(3);
-    super::disasters::force(&mut net, 3);
+    net
+}
+
+fn force_third(net: &mut Net) {
+    net.fixture(3).forces_new_cluster = true;
+    net.start(3);
+    net.until("it leads", |net| net.node(3).is_ready());
     net.put_now(3, "k", "alone");
+}
+
+#[test]
+fn forced_cluster_without_a_history_id_compares_the_writes_of_old_members() {
+    for has_write in [false, true] {
+        let mut net = stopped_without_history();
+        force_third(&mut net);
+        net.start(1);
+        let mut kept = net.node(1).running_terms();
+        kept.committed = net.node(1).committed();
+        let (index, term) = (kept.committed.index, net.node(1).raft().term().0);
+        kept.committed.last_write = has_write.then_some((index + 1, term));
+        assert_eq!(kept.history, 0);
+        net.node(3).compare_kept_terms(Some(&kept));
+        net.run(500);
+        assert_eq!(net.node(3).has_split_alarm(), has_write);
+    }
+}
+
+#[test]
+fn majority_without_a_history_id_goes_on_beside_a_forced_member() {
+    let mut net = stopped_without_history();
+    force_third(&mut net);
     (1..=2).for_each(|id| net.start(id));
     net.run(5_000);
     net.put_now(1, "k", "majority");
