@@ -168,16 +168,22 @@ impl World {
 
     /// The writes that a person can get from `image`, had no bit flipped. A removed member refuses `--force-new-cluster`, but
     /// `ringd snapshot restore` reads its committed entries, as a plain start does.
-    fn writes_in(&mut self, mut image: Image) -> BTreeSet<u64> {
+    fn writes_in(&mut self, mut image: Image, counts_txns: bool) -> BTreeSet<u64> {
         image.log.undo_rot();
         image.store.undo_rot();
         (image.log.is_full, image.store.is_full) = (false, false);
-        let forced = self.writes_after_start(image.clone(), true);
-        forced.or_else(|| self.writes_after_start(image, false)).unwrap_or_default()
+        let forced = self.writes_after_start(image.clone(), true, counts_txns);
+        forced.or_else(|| self.writes_after_start(image, false, counts_txns)).unwrap_or_default()
     }
 
-    /// The writes that a start on `image` would apply or save. Returns `None` if the start is refused.
-    fn writes_after_start(&mut self, image: Image, is_forced: bool) -> Option<BTreeSet<u64>> {
+    /// The writes that a start on `image` would apply or save. Returns `None` if the start is refused. With
+    /// `counts_txns`, a saved transaction counts as the write that it makes on a wrong store.
+    fn writes_after_start(
+        &mut self,
+        image: Image,
+        is_forced: bool,
+        counts_txns: bool,
+    ) -> Option<BTreeSet<u64>> {
         let mut member = Member::new(1, self.seed, &self.params, false);
         member.load(image);
         member.level_max = ringd::version::LEVEL;
@@ -197,10 +203,12 @@ impl World {
             if node.unapplied() == 0 {
                 let number = |entry| match envelope::unwrap(entry).ok()?.request {
                     Request::Put(put) => number_of(&put.key, &put.value),
-                    Request::Txn(txn) => match txn.success.first()?.request.as_ref()? {
-                        request_op::Request::RequestPut(put) => number_of(&put.key, &put.value),
-                        _ => None,
-                    },
+                    Request::Txn(txn) if counts_txns => {
+                        match txn.success.first()?.request.as_ref()? {
+                            request_op::Request::RequestPut(put) => number_of(&put.key, &put.value),
+                            _ => None,
+                        }
+                    }
                     _ => None,
                 };
                 let unsaved = internals::unsaved_entries(&node).into_iter().filter_map(number);
@@ -211,14 +219,18 @@ impl World {
     }
 
     /// The writes in all data directories.
-    fn kept_writes(&mut self) -> BTreeSet<u64> {
+    fn kept_writes(&mut self, counts_txns: bool) -> BTreeSet<u64> {
         let current = self.members.values().filter(|member| member.has_data);
         let mut images: Vec<Image> =
             current.map(|member| member.image(&mut Random::new(0))).collect();
         images.extend(self.members.values().flat_map(|member| member.all_asides().cloned()));
         images.extend(self.life.shelved.iter().cloned());
         let dropped = self.dropped_writes();
-        images.into_iter().flat_map(|image| self.writes_in(image)).chain(dropped).collect()
+        images
+            .into_iter()
+            .flat_map(|image| self.writes_in(image, counts_txns))
+            .chain(dropped)
+            .collect()
     }
 
     /// The writes that members have saved after a leader replaced them. Such a member cannot know of their commit.
@@ -242,7 +254,7 @@ impl World {
         let member =
             Some(&self.members[&host]).filter(|it| it.has_data && !self.params.has_model());
         let image = member.map(|member| member.image(&mut Random::new(0)));
-        image.map(|image| self.writes_in(image)).unwrap_or_default()
+        image.map(|image| self.writes_in(image, false)).unwrap_or_default()
     }
 
     /// Records which of the writes `taken` by a fault no host has any more. Only a person can find those.
@@ -261,7 +273,8 @@ impl World {
     pub(super) fn forget_unkept_writes(&mut self) {
         let is_beyond = self.life.injected.may_be_stopped || self.life.injected.may_have_forked;
         if is_beyond || !self.life.ledger.wrongly_decided.is_empty() {
-            let (kept, ledger) = (self.kept_writes(), &mut self.life.ledger);
+            // A right store that has yet to apply the transaction will not make the wrongly decided write.
+            let (kept, ledger) = (self.kept_writes(false), &mut self.life.ledger);
             ledger.acknowledged.retain(|number, _| !is_beyond || kept.contains(number));
             ledger.wrongly_decided.retain(|number| kept.contains(number));
         }
@@ -284,7 +297,7 @@ impl World {
         let mut kept: BTreeSet<u64> =
             stores.filter_map(|(_, it)| keys_of(&it.applier)).flat_map(|it| it.writes).collect();
         if !self.life.ledger.due().all(|number| kept.contains(&number)) {
-            kept.extend(self.kept_writes());
+            kept.extend(self.kept_writes(true));
         }
         self.life.ledger.due().filter(|it| !kept.contains(it)).collect()
     }
