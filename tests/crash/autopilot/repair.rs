@@ -199,8 +199,11 @@ fn member_whose_log_files_were_deleted_is_suspended_until_they_are_back() {
         (peers["segment"] != 0).then_some(())
     });
     stop(&mut cluster, 2);
-    let (log, moved) = (root.join("wal/0000000000000001.log"), cluster.data_dir(2).join("moved"));
-    std::fs::rename(&log, &moved).expect("moved");
+    // The member may have prepared its next segment.
+    let files = std::fs::read_dir(root.join("wal")).expect("the log").map(|it| it.unwrap().path());
+    let logs: Vec<PathBuf> = files.filter(|it| it.extension() == Some("log".as_ref())).collect();
+    let moved = |log: &PathBuf| root.with_file_name(log.file_name().expect("a name"));
+    logs.iter().for_each(|log| std::fs::rename(log, moved(log)).expect("moved"));
     let (dir, target) = (cluster.data_dir(2), cluster.data_dir(2).join("etcd"));
     for result in [
         output(ringd().arg("check").arg(&dir)),
@@ -211,7 +214,7 @@ fn member_whose_log_files_were_deleted_is_suspended_until_they_are_back() {
     }
     cluster.launch(2);
     cluster.wait_for_line(2, "0000000000000001.log is missing");
-    std::fs::rename(&moved, &log).expect("moved back");
+    logs.iter().for_each(|log| std::fs::rename(moved(log), log).expect("moved back"));
     wait_for_voters(&cluster, &[0, 1, 2]);
 }
 
