@@ -231,6 +231,14 @@ impl Node {
             }
             return false;
         }
+        if claim.history == History::Unknown
+            && claims_leadership(message)
+            && self.is_from_before_force(from)
+        {
+            self.refuse(from, Conflict::Id);
+            self.note_fork();
+            return false;
+        }
         self.integrity.histories.refused.remove(&from);
         match (own, claim.history) {
             // In this history the sender lacks a committed entry, so it can neither lead nor be elected.
@@ -252,6 +260,15 @@ impl Node {
             }
             _ => true,
         }
+    }
+
+    /// Whether a sender without a history ID has joined the cluster that this one was forced from. The forced start could
+    /// not remove it. With etcd's flags, a grown cluster may also have a new member that runs etcd or release 0.2.0.
+    fn is_from_before_force(&self, from: NodeId) -> bool {
+        self.applier.cluster.member(from.0).is_none()
+            && !self.applier.cluster.is_removed(from.0)
+            && (self.is_self_managed() || self.raft.configuration().is_sole_voter(self.raft.id()))
+            && (self.has_forced_history() || self.is_leaving_history())
     }
 
     /// Handles a member of another history that has a leader. If this history has one too, both take writes, however

@@ -232,3 +232,13 @@ fn majority_without_a_history_id_goes_on_beside_a_forced_member() {
     net.run(500);
     assert!(net.node(1).has_split_alarm() && net.node(3).has_split_alarm());
 }
+
+#[test]
+fn forced_member_follows_no_unknown_leader_without_a_history_id() {
+    let mut net = stopped_without_history();
+    force_third(&mut net);
+    let append = append_from(9, 3, LogPosition::default());
+    assert!(!net.node(3).admits(NodeId(9), Claim::default(), &append));
+    net.run(500);
+    assert!(net.node(3).has_split_alarm());
+}
