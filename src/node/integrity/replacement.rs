@@ -236,22 +236,27 @@ impl Node {
             || self.snapshots.incoming.as_ref().is_some_and(|incoming| incoming.keeps_old_store)
     }
 
-    /// Whether this member's store may have data that the member `source` lacks: members differ, or the source has
-    /// forgotten the terms that would show a fork. Even a store that does not open may have such data.
+    /// Whether this member's store may have data that `source` lacks: members differ, or no terms can show a fork. Even a
+    /// store that does not open may have such data.
     pub(in crate::node) fn may_have_more_than(&self, source: NodeId) -> bool {
         let (applied, terms) = (self.applier.applied_index(), self.applier.terms());
-        let is_too_old =
-            self.status_of(source).is_some_and(|it| terms.is_forgotten_by(applied, &it.terms));
+        let is_uncompared = match self.status_of(source) {
+            Some(status) => terms.is_forgotten_by(applied, &status.terms),
+            None => self.applier.cluster.member(source.0).is_none(),
+        };
         // A source of an earlier release sends no status, and may be on the other side of a known fork.
         let knows_fork = self.forked_members().next().is_some();
-        applied > 0 && (is_too_old || knows_fork || self.may_differ(source))
+        applied > 0 && (is_uncompared || knows_fork || self.may_differ(source))
     }
 
     /// Records that a snapshot from `source` is about to displace a store that is kept, and asks a person to look at it.
     pub(in crate::node) fn note_store_aside(&mut self, source: NodeId) {
-        // Members that were upgraded or adopted at different indexes often cannot compare their terms.
-        let is_usual = self.applier.terms().is_partial()
-            && self.status_of(source).is_some_and(|status| status.terms.is_partial());
+        let is_usual = match self.status_of(source) {
+            // Members that were upgraded or adopted at different indexes often cannot compare their terms.
+            Some(status) => self.applier.terms().is_partial() && status.terms.is_partial(),
+            // A member of etcd or an earlier release has joined meanwhile, unless it is from before a forced start.
+            None => !self.has_forced_history(),
+        };
         if is_usual && self.forked_members().next().is_none() && !self.may_differ(source) {
             return;
         }

@@ -12,6 +12,7 @@ use crate::apply::terms::Terms;
 use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
 use crate::membership::Member;
 use crate::node::Node;
+use crate::node::snapshot::Incoming;
 use crate::raft::NodeId;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,7 +30,8 @@ pub(crate) struct Status {
 #[derive(Default)]
 pub(super) struct Statuses {
     own: Arc<Status>,
-    /// The latest status of each member that sends one. Releases before 0.4.0 and etcd do not.
+    /// The latest status of each member that sends one. Releases before 0.4.0 and etcd do not. A lagging list may lack
+    /// the leader, the source of a snapshot and the last sender, so their statuses are kept too.
     peers: BTreeMap<NodeId, Arc<Status>>,
     /// The members that have last connected without a status.
     earlier: BTreeSet<u64>,
@@ -65,7 +67,8 @@ impl Node {
     /// The statuses of the members that are running.
     pub(in crate::node) fn peer_statuses(&self) -> impl Iterator<Item = &Status> {
         let peers = self.integrity.statuses.peers.iter();
-        peers.filter(|(id, _)| self.is_running(**id)).map(|(_, status)| &**status)
+        let members = peers.filter(|(id, _)| self.applier.cluster.member(id.0).is_some());
+        members.filter(|(id, _)| self.is_running(**id)).map(|(_, status)| &**status)
     }
 
     /// Whether the member `id` is running. Followers exchange no messages, so an open connection counts too.
@@ -129,9 +132,9 @@ impl Node {
         if status.zip(peers.get(&from)).is_some_and(|(new, old)| new.process != old.process) {
             self.integrity.checksums.forget(from);
         }
-        peers.retain(|id, _| *id != from && cluster.member(id.0).is_some());
-        if let Some(status) = status.filter(|_| cluster.member(from.0).is_some()) {
-            peers.insert(from, status.clone());
-        }
+        let senders = [self.raft.leader(), self.snapshots.incoming.as_ref().map(Incoming::from)];
+        let is_needed = |id: NodeId| cluster.member(id.0).is_some() || senders.contains(&Some(id));
+        peers.retain(|id, _| *id != from && is_needed(*id));
+        peers.extend(status.map(|status| (from, status.clone())));
     }
 }

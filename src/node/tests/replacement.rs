@@ -457,6 +457,36 @@ fn snapshot_from_raft_sets_a_store_aside_that_may_be_the_right_one() {
 }
 
 #[test]
+fn snapshot_of_a_leader_that_has_joined_meanwhile_is_compared_too() {
+    for (terms, is_kept) in [(1, false), (35, true)] {
+        let (mut net, leader, follower, _) = cluster();
+        net.run(6_000);
+        net.isolate(follower);
+        net.change(leader, Change::Add(newcomer(4, false))).unwrap();
+        net.join(4);
+        net.isolate(follower);
+        net.until("it has joined", |net| net.node(4).is_ready());
+        for (from, to) in [(leader, 4), (4, leader)].into_iter().cycle().take(2 * terms + 1) {
+            net.node(from).raft.transfer_leadership(NodeId(to)).unwrap();
+            net.until("a new leader", |net| net.find_leader() == Some(to));
+        }
+        net.run(11_000);
+        fill(&mut net, 4, 60);
+        checkpoint(&mut net, 4);
+        assert!(net.node(follower).may_have_more_than(NodeId(4)), "it has sent no status");
+        net.heal();
+        let mut has_kept = false;
+        net.until("a snapshot", |net| {
+            net.fixture(follower).turn();
+            has_kept |= net.node(follower).keeps_replaced_store();
+            net.node(follower).snapshot_counts().received == 1
+        });
+        net.run(8_000);
+        assert_eq!([has_kept, net.node(4).has_split_alarm()], [is_kept; 2]);
+    }
+}
+
+#[test]
 fn snapshot_from_raft_replaces_a_damaged_or_missing_store() {
     for has_store in [true, false] {
         let (mut net, leader, follower, _) = cluster();
