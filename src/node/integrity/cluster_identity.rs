@@ -233,10 +233,8 @@ impl Node {
         }
         if claim.history == History::Unknown
             && claims_leadership(message)
-            && self.is_from_before_force(from)
+            && !self.admits_leader_without_history(from)
         {
-            self.refuse(from, Conflict::Id);
-            self.note_fork();
             return false;
         }
         self.integrity.histories.refused.remove(&from);
@@ -262,13 +260,28 @@ impl Node {
         }
     }
 
-    /// Whether a sender without a history ID has joined the cluster that this one was forced from. The forced start could
-    /// not remove it. With etcd's flags, a grown cluster may also have a new member that runs etcd or release 0.2.0.
-    fn is_from_before_force(&self, from: NodeId) -> bool {
-        self.applier.cluster.member(from.0).is_none()
-            && !self.applier.cluster.is_removed(from.0)
-            && (self.is_self_managed() || self.raft.configuration().is_sole_voter(self.raft.id()))
-            && (self.has_forced_history() || self.is_leaving_history())
+    /// A forced history follows no stranger without a history ID. That is a member of the old cluster, which the forced
+    /// start could not remove because it joined later.
+    fn admits_leader_without_history(&mut self, from: NodeId) -> bool {
+        let cluster = &self.applier.cluster;
+        let is_known = cluster.member(from.0).is_some() || cluster.is_removed(from.0);
+        if is_known || !(self.has_forced_history() || self.is_leaving_history()) {
+            return true;
+        }
+        // With etcd's flags, this member may have missed the addition of one whose release stores no ID.
+        let may_be_new = !self.is_self_managed()
+            && !self.raft.configuration().is_sole_voter(self.raft.id())
+            && self.status_of(from).is_none();
+        if !may_be_new {
+            self.refuse(from, Conflict::Id);
+            self.note_fork();
+            return false;
+        }
+        if self.raft.leader() == Some(from) || !self.hears_leader() {
+            return true;
+        }
+        self.meet_other_leader(from);
+        false
     }
 
     /// Handles a member of another history that has a leader. If this history has one too, both take writes, however

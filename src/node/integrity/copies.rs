@@ -170,7 +170,7 @@ impl Node {
         let own = (self.applier.cluster.id, self.history_id());
         let is_other = |it: &&KeptTerms| {
             it.cluster == own.0
-                && (![own.1, 0].contains(&it.history) || self.is_removed_without_history(it))
+                && (![own.1, 0].contains(&it.history) || self.is_outside_without_history(it))
         };
         if let Some(theirs) = theirs.filter(is_other) {
             return self.compare_after_force(theirs);
@@ -202,7 +202,7 @@ impl Node {
         if !histories.contains(&kept.history) {
             return self.meet_former_history(kept);
         }
-        if self.is_removed_without_history(kept) {
+        if self.is_outside_without_history(kept) {
             self.compare_after_force(kept);
         }
         let pending = &mut self.integrity.copies.kept;
@@ -212,9 +212,12 @@ impl Node {
         self.check_kept_terms();
     }
 
-    /// Whether the sender was removed before its data from etcd or release 0.2.0 got a history ID.
-    fn is_removed_without_history(&self, kept: &KeptTerms) -> bool {
-        kept.history == 0 && self.applier.cluster.is_removed(kept.member)
+    /// Whether the sender is no member, and its data from etcd or release 0.2.0 has no history ID. With etcd's flags, an
+    /// unknown sender may also be a new member that replays the log.
+    fn is_outside_without_history(&self, kept: &KeptTerms) -> bool {
+        let cluster = &self.applier.cluster;
+        let is_stranger = self.is_self_managed() && cluster.member(kept.member).is_none();
+        kept.history == 0 && (is_stranger || cluster.is_removed(kept.member))
     }
 
     /// Handles a former member of another history. If this cluster began empty with the same flags, that member may have

@@ -1,8 +1,10 @@
 //! How a cluster gets its history ID. `tests/sim/` and `tests/crash/histories.rs` test members that reject each other.
 
-use super::cluster::Net;
+use super::cluster::{Net, newcomer};
 use super::disasters::checkpoint;
 use super::*;
+use crate::apply::terms::KeptTerms;
+use crate::membership::Change;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::{Body, LogPosition, Message as RaftMessage};
 use crate::store;
@@ -241,4 +243,56 @@ fn forced_member_follows_no_unknown_leader_without_a_history_id() {
     assert!(!net.node(3).admits(NodeId(9), Claim::default(), &append));
     net.run(500);
     assert!(net.node(3).has_split_alarm());
+}
+
+/// Returns a forced cluster with etcd's flags that has grown to the members 3 and 4. Member 4 leads.
+fn grown_after_force() -> Net {
+    let mut net = stopped_without_history();
+    force_third(&mut net);
+    net.heal();
+    net.change(3, Change::Add(newcomer(4, false))).unwrap();
+    let mut fixture = Fixture::stopped(4, net.node(3).applier.cluster.clone(), true);
+    fixture.start();
+    net.members.push(fixture);
+    net.until("it has joined", |net| net.node(4).is_ready());
+    net.node(3).transfer_leadership(NodeId(4)).unwrap();
+    net.until("it leads", |net| net.find_leader() == Some(4));
+    net.run(500);
+    net
+}
+
+#[test]
+fn grown_forced_cluster_follows_an_unknown_leader_only_if_that_may_be_a_new_member() {
+    let append = append_from(9, 3, LogPosition::default());
+    for (has_leader, has_status) in [(true, false), (false, true), (false, false)] {
+        let mut net = grown_after_force();
+        if !has_leader {
+            net.isolate(3);
+        }
+        for _ in 0..2 {
+            net.run(4_000);
+            net.node(3).note_status(NodeId(9), has_status.then(Default::default).as_ref());
+            let is_admitted = net.node(3).admits(NodeId(9), Claim::default(), &append);
+            assert_eq!(is_admitted, !has_leader && !has_status);
+        }
+        net.heal();
+        net.run(8_000);
+        assert_eq!(net.node(3).has_split_alarm(), has_leader || has_status);
+    }
+}
+
+#[test]
+fn forced_cluster_compares_the_writes_of_an_unknown_member_without_a_history_id() {
+    let mut net = stopped_without_history();
+    force_third(&mut net);
+    net.node(3).manage_members(3, super::cluster::member(3).peer_urls);
+    net.start(1);
+    let mut terms = KeptTerms { member: 9, ..net.node(1).running_terms() };
+    terms.committed = net.node(1).committed();
+    for has_more in [false, true] {
+        terms.committed.index += 100 * u64::from(has_more);
+        net.node(3).compare_running_terms(Some(&terms));
+        net.run(500);
+        assert_eq!(net.node(3).has_split_alarm(), has_more);
+    }
 }
