@@ -251,10 +251,12 @@ impl Node {
 
     /// Handles the word of `sender` that this member was removed. Returns whether this member leaves.
     fn believes_removal(&mut self, sender: u64, view: &View) -> bool {
-        // Data from etcd or release 0.2.0 gets no ID while a member is missing. Then only a common leader shows one side.
-        let shares_leader = view.leader.is_some_and(|id| self.raft.leader() == Some(NodeId(id)));
+        // Data from etcd or release 0.2.0 gets no ID while a member is missing. Then only a common leader shows one side,
+        // or a removal that this member has applied itself.
+        let is_one_side = view.leader.is_some_and(|id| self.raft.leader() == Some(NodeId(id)))
+            || self.applier.cluster.is_removed(self.raft.id().0);
         let is_other = self.is_other_history(view)
-            || (self.history_id() == 0 && self.has_state() && !shares_leader);
+            || (self.history_id() == 0 && self.has_state() && !is_one_side);
         if is_other && self.has_unapplied_commits() && !self.hears_leader() {
             return false;
         }

@@ -4,9 +4,11 @@ use super::cluster::{Net, newcomer};
 use super::disasters::checkpoint;
 use super::*;
 use crate::apply::terms::KeptTerms;
-use crate::membership::Change;
+use crate::autopilot::State;
+use crate::membership::{Change, ProposedChange};
+use crate::node::cluster::members::change_entry;
 use crate::proto::etcdserverpb::AlarmType;
-use crate::raft::{Body, LogPosition, Message as RaftMessage};
+use crate::raft::{Body, ConfChange, LogPosition, Message as RaftMessage};
 use crate::store;
 
 /// Asserts that members 1 to 3 have committed the same random ID for this bootstrap of the cluster, and returns their
@@ -295,4 +297,23 @@ fn forced_cluster_compares_the_writes_of_an_unknown_member_without_a_history_id(
         net.run(500);
         assert_eq!(net.node(3).has_split_alarm(), has_more);
     }
+}
+
+#[test]
+fn leader_without_a_history_id_takes_its_own_removal_for_no_forced_start() {
+    let mut net = stopped_without_history();
+    (1..=2).for_each(|id| net.start(id));
+    let (leader, other) = (net.leader(), net.follower());
+    let entry = ProposedChange { proposal: 0, change: Change::Remove(leader) };
+    let entry = change_entry(&net.node(leader).applier.cluster, &entry);
+    net.node(leader).raft.propose_conf_change(&ConfChange::decode(&entry).unwrap()).unwrap();
+    net.until("the removal", |net| net.node(leader).applier.cluster.is_removed(leader));
+    let mut response = net.node(other).report();
+    let State::Member(view) = &mut response.state else { unreachable!() };
+    (view.leader, view.removed) = (Some(other), vec![leader]);
+    let node = net.node(leader);
+    node.manage_members(3, super::cluster::member(leader).peer_urls);
+    assert!(node.hears_leader() && node.history_id() == 0);
+    node.receive_report(response, 0);
+    assert!(matches!(node.stop_reason(), Some(StopReason::Removed)));
 }
