@@ -5,7 +5,7 @@ use prost::Message;
 
 use super::envelope::{self, Kind};
 use super::state::META;
-use super::{Applier, FOUNDING_INDEX};
+use super::{Applier, FOUNDING_INDEX, checksum};
 use crate::mvcc::MvccError;
 use crate::store::{Corruption, Store};
 
@@ -29,6 +29,11 @@ pub(crate) struct Mark {
     /// cluster's first random ID.
     #[prost(fixed64, tag = "3")]
     pub replaces: u64,
+}
+
+/// The ID that a forced history with the ID `id` replaces if the old data had none. No history has ever had it.
+pub(crate) fn stand_in_for_parent(id: u64) -> u64 {
+    checksum::mix(id, 0).max(1)
 }
 
 impl Mark {
@@ -93,6 +98,12 @@ impl Applier {
     pub(crate) fn parent(&self) -> Result<u64, Corruption> {
         let record = self.store.view().get(META, PARENT)?;
         Ok(record.and_then(|id| id.try_into().ok()).map_or(0, u64::from_be_bytes))
+    }
+
+    /// Like [`Applier::parent`], but 0 if the forced data had no ID.
+    pub(crate) fn parent_timeline(&self) -> Result<u64, Corruption> {
+        let stand_in = self.history.map(|record| stand_in_for_parent(record.id));
+        self.parent().map(|parent| if Some(parent) == stand_in { 0 } else { parent })
     }
 
     /// Records the digest of the backup that this state was restored from. No entry may have been applied since.

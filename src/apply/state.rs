@@ -19,7 +19,7 @@
 //!             "history"                origin ++ history id ++ index of its marker, u64 BE each. With id 0:
 //!                                      the index up to which only empty entries were applied
 //!             "history/parent"         the history id before a restore from an archive or --force-new-cluster, u64 BE;
-//!                                      random if the forced data had none
+//!                                      a hash of the new id if the forced data had none
 //!             "checksum"               base index ++ applied index ++ sum, u64 BE each
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "starts"                 the latest start of each member, JSON (starts.rs)

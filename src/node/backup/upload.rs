@@ -331,7 +331,7 @@ impl Backup {
         }
         let Stage::Uploading(upload) = &mut self.stage else { return };
         upload.cut = upload.sealed_to;
-        let begun = node.applier.parent().map_err(Into::into).and_then(|parent| {
+        let begun = node.applier.parent_timeline().map_err(Into::into).and_then(|parent| {
             let name = SnapshotName {
                 at: upload.cut,
                 revision: node.applier.mvcc.current_revision(),

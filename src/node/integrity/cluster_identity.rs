@@ -17,7 +17,7 @@
 use std::collections::BTreeMap;
 
 use crate::apply::checksum;
-use crate::apply::history::{EMPTY_ORIGIN, Mark};
+use crate::apply::history::{EMPTY_ORIGIN, Mark, stand_in_for_parent};
 use crate::mutants::{self, Mutant, OldRule};
 use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX, OTHER_LEADER_KEPT_MS};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
@@ -386,8 +386,8 @@ impl Node {
             History::Bound { .. } | History::Unknown if self.integrity.histories.is_forced => {
                 let replaces = match history {
                     History::Bound { id, .. } => id,
-                    // The marker must show the forced start, so the old history gets an ID that nobody has.
-                    _ => checksum::mix(id, 0).max(1),
+                    // The marker must show the forced start.
+                    _ => stand_in_for_parent(id),
                 };
                 self.integrity.histories.is_forced =
                     !self.append_mark(Mark { id, origin: id, replaces });

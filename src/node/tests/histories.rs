@@ -108,6 +108,9 @@ fn force_new_cluster_assigns_a_new_random_cluster_identity() {
     assert!(matches!(after, History::Bound { .. }) && after != before, "{after:?}");
     let applier = &net.node(follower).applier;
     assert!(
+        matches!(before, History::Bound { id, .. } if id == applier.parent_timeline().unwrap())
+    );
+    assert!(
         applier.store.durable_mark() >= applier.history().unwrap().index,
         "a checkpoint has it"
     );
@@ -316,4 +319,11 @@ fn leader_without_a_history_id_takes_its_own_removal_for_no_forced_start() {
     assert!(node.hears_leader() && node.history_id() == 0);
     node.receive_report(response, 0);
     assert!(matches!(node.stop_reason(), Some(StopReason::Removed)));
+}
+
+#[test]
+fn forced_data_without_a_history_id_has_no_parent_timeline() {
+    let mut net = stopped_without_history();
+    force_third(&mut net);
+    assert_eq!(net.node(3).applier.parent_timeline().unwrap(), 0);
 }
