@@ -172,6 +172,10 @@ impl Reactor {
             || server.node().forked_members().next().is_some()
     }
 
+    pub(crate) fn needs_store(&self) -> bool {
+        self.server.borrow().node().needs_store()
+    }
+
     /// Turns status-only mode on or off. In this mode, a member that is not ready yet already accepts clients, but only
     /// reports its status and catch-up progress.
     pub fn serve_early(&self, is_early: bool) {

@@ -62,7 +62,7 @@ impl Drop for Load {
     }
 }
 
-fn get(address: SocketAddr, path: &str) -> Option<String> {
+pub fn get(address: SocketAddr, path: &str) -> Option<String> {
     let mut tcp = TcpStream::connect(address).ok()?;
     tcp.set_read_timeout(Some(TIMEOUT)).ok()?;
     write!(tcp, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").ok()?;

@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use ringd::proto::etcdserverpb as pb;
 use ringd::store::{MemoryDisk, Store, Tree};
 
+use crate::busy_join::get;
 use crate::client::Client;
 use crate::cluster::Cluster;
 use crate::server::Kind;
@@ -264,6 +265,10 @@ fn repair_reaches_a_member_without_a_store_through_the_source() {
     std::fs::write(files.join("store"), [0xff; 1 << 16]).unwrap();
     cluster.launch(2);
     block_on(cluster.leader());
+    for (path, status) in [("/livez", "HTTP/1.1 200 "), ("/readyz", "HTTP/1.1 503 ")] {
+        let response = eventually("a response", || get(cluster.members[2].client, path));
+        assert!(response.starts_with(status) && response.contains("is damaged"), "{response}");
+    }
     let said = [&format!("{c} was not compared"), "Disarmed the alarm CORRUPT"];
     expect(&cluster, &format!("repair {c} --from {a} --yes --wait 60s"), 0, &said);
     assert!(cluster.data_dir(2).join("member/aside-store-1").exists());

@@ -154,7 +154,7 @@ impl Core {
     pub(crate) fn catch_up_status(&self) -> Option<String> {
         match self.node.arriving() {
             Some(arriving) => Some(arriving.to_string()),
-            None if !self.node.has_store() => {
+            None if !self.node.has_store() || (self.is_early && self.node.needs_store()) => {
                 Some("the store is damaged; waiting for a copy from another member".to_owned())
             }
             None if self.is_early && self.other_histories().next().is_none() => {
