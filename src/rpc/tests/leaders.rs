@@ -3,6 +3,7 @@
 use super::fixture::{Fixture, MEMBER, Peer, REQUEST_TIMEOUT_MS, frame};
 use crate::membership::Member;
 use crate::node::PeerMessage;
+use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{
     AlarmRequest, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
     LeaseKeepAliveResponse, LeaseTimeToLiveRequest, MemberAddRequest, MemberAddResponse,
@@ -463,5 +464,19 @@ fn replace_store_is_refused_unless_it_names_this_member_and_another_one() {
         fixture.settle();
         peer.take(&mut fixture);
         assert_eq!(peer.status(stream), expected);
+    }
+}
+
+#[test]
+fn alarm_that_etcd_does_not_know_can_be_disarmed_but_not_raised_beside_etcd() {
+    let mut fixture = one_of_three();
+    fixture.hear(OTHER, PeerMessage::IsEtcd { release: (3, 5) });
+    let mut peer = fixture.connect();
+    for (action, is_refused) in [(AlarmAction::Activate, true), (AlarmAction::Deactivate, false)] {
+        let request = AlarmRequest { action: action as i32, member_id: MEMBER, alarm: 4 };
+        let stream = peer.call(&mut fixture, path(Method::Alarm), &request);
+        pass(&mut fixture, 8_000);
+        peer.take(&mut fixture);
+        assert_eq!(peer.status(stream) == (Some("3"), "unknown alarm type"), is_refused);
     }
 }

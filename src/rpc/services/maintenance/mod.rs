@@ -272,8 +272,10 @@ impl Core {
         let request: AlarmRequest = attempt!(decode(message.clone()));
         // An unknown action is treated as GET. As a log entry, it would crash etcd members.
         if request.action() != AlarmAction::Get {
-            if self.node.etcd_members() > 0 && AlarmType::try_from(request.alarm).is_err() {
-                // An unknown alarm type would crash etcd 3.5 members.
+            // Raising an unknown alarm type would crash etcd 3.5 members. Disarming one does not.
+            let is_unknown = AlarmType::try_from(request.alarm).is_err();
+            let is_raised = request.action() == AlarmAction::Activate;
+            if is_raised && is_unknown && self.node.etcd_members() > 0 {
                 return RpcError::new(Code::InvalidArgument, "unknown alarm type").into();
             }
             return self.propose(credentials, caller, Kind::Alarm, &message, AfterApply::Reply);
