@@ -129,6 +129,13 @@ impl Node {
             return !differs;
         }
         if differs || self.is_called_forked(status) {
+            if !self.is_fork_known() {
+                tracing::error!(
+                    remote_peer_id = %format_args!("{:x}", from.0),
+                    remedy = "both keep their data; stop the members of the wrong side",
+                    "refusing an unknown member that has committed other entries"
+                );
+            }
             self.integrity.copies.has_met_fork = !mutants::follows(OldRule::ForksMix);
             return false;
         }
