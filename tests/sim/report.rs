@@ -162,6 +162,17 @@ impl Report {
         assert!(missing.is_empty(), "never seen: {missing:?}");
     }
 
+    pub fn expect_forced_coverage(&self) {
+        let events = [
+            "forced clusters that have met",
+            "forced starts without a write",
+            "members replaced before a forced start",
+            "old leaders without a history ID",
+        ];
+        let missing: Vec<&str> = events.into_iter().filter(|what| self.count(what) == 0).collect();
+        assert!(missing.is_empty(), "never seen: {missing:?}");
+    }
+
     fn count(&self, what: &str) -> u64 {
         self.counts.get(what).copied().unwrap_or_default()
     }

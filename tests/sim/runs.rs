@@ -33,7 +33,17 @@ pub const LIFE: u64 = 500_000;
 /// Number of such seeds that a normal test run simulates.
 const LIFE_SEEDS: u64 = 60;
 
+/// The seeds from this one up to [`LIFE`] end with `--force-new-cluster` on a member of a sound cluster.
+const FORCED: u64 = 400_000;
+/// Number of such seeds that a normal test run simulates.
+const FORCED_SEEDS: u64 = 60;
+
 fn params_of(seed: u64) -> Params {
+    if (FORCED..LIFE).contains(&seed) {
+        let mut params = Params::of(seed, 3_000_000);
+        params.add_forced_start(&mut Concern::Life.random(seed, 0));
+        return params;
+    }
     let mut params = Params::of(seed, if seed < LIFE { 15_000_000 } else { 60_000_000 });
     if (LIFE..LONG).contains(&seed) || (seed >= LONG && !seed.is_multiple_of(2)) {
         params.add_life(&mut Concern::Life.random(seed, 0));
@@ -149,6 +159,15 @@ fn members_are_repaired_and_replaced_safely_under_random_faults() {
     let report = search(first, cores(), |seed, _| seed < end);
     if report.seeds >= LIFE_SEEDS {
         report.expect_life_coverage();
+    }
+}
+
+#[test]
+fn forced_starts_keep_all_writes_and_raise_their_alarms() {
+    let end = FORCED + setting("SIM_SEEDS").unwrap_or(FORCED_SEEDS);
+    let report = search(FORCED, cores(), |seed, _| seed < end);
+    if report.seeds >= FORCED_SEEDS {
+        report.expect_forced_coverage();
     }
 }
 

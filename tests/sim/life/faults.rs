@@ -326,7 +326,7 @@ impl World {
         known.map(|(id, _)| *id)
     }
 
-    fn lose_volume(&mut self, id: u64) -> bool {
+    pub(super) fn lose_volume(&mut self, id: u64) -> bool {
         self.crash(id);
         self.stop(id);
         self.expect_writes_kept();

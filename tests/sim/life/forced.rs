@@ -6,11 +6,13 @@ use ringd::autopilot::Response;
 use ringd::internals::life::Life;
 use ringd::internals::serving::{allow_force, round_before_force};
 use ringd::internals::volume::{File, KnownPeers, read_json};
+use ringd::node::Node;
 use ringd::proto::etcdserverpb::AlarmType;
 
 use super::checks::is_alarmed;
 use super::ledger::keys_of;
 use crate::member::Member;
+use crate::random::Concern;
 use crate::world::{Event, World};
 
 impl World {
@@ -18,24 +20,31 @@ impl World {
     /// them when the old members come back.
     pub fn expect_forced_cluster(&mut self, has_recovered: bool) {
         let is_usable = |it: &&Member| {
-            let has_keys = |node: &ringd::node::Node| {
-                ringd::internals::has_store(node) && node.applier.applied_index() > 0
-            };
+            let has_keys =
+                |node: &Node| ringd::internals::has_store(node) && node.applier.applied_index() > 0;
             !it.is_stray && !it.has_had_damage() && it.node().is_some_and(has_keys)
         };
         let usable: Vec<u64> = self.members.values().filter(is_usable).map(|it| it.id).collect();
-        if usable.is_empty() || !self.disasters.one_in(3) {
+        if usable.is_empty() || !(self.disasters.one_in(3) || self.life_params().ends_forced) {
             return;
         }
         let id = self.disasters.pick(&usable);
+        let is_sound = has_recovered && self.life.size >= 3 && !self.life.injected.may_have_forked;
+        let mut random = Concern::Life.random(self.seed, 1);
+        let lacks_history = is_sound && random.one_in(2);
+        if lacks_history {
+            self.checkpoint_all();
+        }
         let writes = self.writes_of(id).expect("it runs");
         self.stop(id);
         self.member(id).is_forced = true;
         self.life.is_given_up = true;
-        let mut lacks_write = false;
-        if has_recovered && self.life.size >= 3 && !self.life.injected.may_have_forked {
+        if is_sound {
             self.expect_force_refused(id);
-            lacks_write = self.disasters.one_in(2);
+        }
+        let lacks_write = is_sound && self.disasters.one_in(2);
+        if is_sound && self.params.is_managed() && self.life.size >= 5 {
+            self.replace_without(id, random.pick(&[0, 1, 3, 3]));
         }
         if lacks_write {
             self.write_without(id);
@@ -51,7 +60,11 @@ impl World {
             self.stop(*other);
             self.member(*other).is_kept_down = true;
         }
+        if lacks_history {
+            self.forget_histories();
+        }
 
+        let had_peers = self.members[&id].files.contains_key(&File::Peers);
         // `World::open` fails if the member then runs although its directory says that it has retired.
         self.member(id).steps_until_crash = Some(1 + self.disasters.below(14));
         let interrupted_us = self.disasters.pick(&[1, 5_000, 300_000]);
@@ -63,7 +76,7 @@ impl World {
             let known: Option<KnownPeers> = read_json(&self.mounted(id), File::Peers);
             let has_peers = known.is_some_and(|known| !known.urls.is_empty());
             self.require_that(
-                has_entries && has_peers,
+                has_entries && (has_peers || !had_peers),
                 "an interrupted forced start hides the member's entries",
             );
         }
@@ -99,9 +112,18 @@ impl World {
         if let Some(second) = second {
             self.force_second(id, second);
         }
-        for other in others {
-            self.member(other).is_kept_down = false;
-            self.plan(self.now_us + 1, other, Event::Start);
+        for other in &others {
+            self.member(*other).is_kept_down = false;
+            self.plan(self.now_us + 1, *other, Event::Start);
+        }
+        // The old members may have a leader by the time they meet the forced one.
+        if is_sound && random.one_in(2) {
+            self.net.cut.extend(others.iter().flat_map(|other| [(id, *other), (*other, id)]));
+            self.run_until(self.now_us + 6_000_000);
+            self.net.cut.clear();
+            if self.nodes().any(|(_, node)| node.raft().is_leader() && node.history_id() == 0) {
+                self.count("old leaders without a history ID");
+            }
         }
         self.run_until(self.now_us + 10_000_000);
         let node = self.members.get(&id).and_then(Member::node);
@@ -115,7 +137,7 @@ impl World {
         self.expect_writes_kept();
         if let Some(second) = second.filter(|_| self.params.is_managed()) {
             self.run_until(self.now_us + 30_000_000);
-            self.require(self.check_both_alarmed([id, second]));
+            self.expect_both_alarmed([id, second]);
         }
         if lacks_write && self.params.is_managed() {
             self.run_until_passed(30_000_000, |world| {
@@ -127,27 +149,20 @@ impl World {
         self.count("forced starts");
     }
 
-    /// Runs until the other members have acknowledged a write that the stopped member `id` lacks.
-    fn write_without(&mut self, id: u64) {
-        let before = self.life.ledger.acknowledged.len();
-        (self.member(id).is_kept_down, self.clients_stop) = (true, false);
-        self.run_until_passed(20_000_000, |world| {
-            let has_written = world.life.ledger.acknowledged.len() > before;
-            has_written.then_some(()).ok_or("no write succeeds".to_owned())
-        });
-        (self.member(id).is_kept_down, self.clients_stop) = (false, true);
-    }
-
-    /// Two forced members that both have a leader must both have an alarm.
-    fn check_both_alarmed(&self, ids: [u64; 2]) -> Result<(), String> {
-        let nodes = ids.map(|id| self.members.get(&id).and_then(Member::node));
-        let [Some(first), Some(second)] = nodes.map(|it| it.filter(|node| node.is_ready())) else {
-            return Ok(());
-        };
-        let is_one = first.history_id() == second.history_id();
-        (is_one || (is_alarmed(first) && is_alarmed(second)))
-            .then_some(())
-            .ok_or(format!("the forced members {ids:?} serve, and one has no alarm"))
+    /// Two forced members that both have a leader must both have an alarm. The second forced start may have been refused.
+    fn expect_both_alarmed(&mut self, ids: [u64; 2]) {
+        let [first, second] = ids.map(|id| self.members.get(&id).and_then(Member::node));
+        let leads = |node: &&Node| node.raft().leader().is_some();
+        let first = first.filter(leads);
+        self.require_that(first.is_some(), format_args!("the forced member {} is out", ids[0]));
+        let Some((first, second)) = first.zip(second.filter(leads)) else { return };
+        if first.history_id() != second.history_id() {
+            self.require_that(
+                is_alarmed(first) && is_alarmed(second),
+                format_args!("the forced members {ids:?} serve, and one has no alarm"),
+            );
+            self.count("forced clusters that have met");
+        }
     }
 
     /// Forces `second` too while the forced member `id` is down, and then starts `id` beside it.

@@ -6,6 +6,7 @@
 //! first_start.rs  empty hosts with etcd's flags
 //! operator.rs     a person who resizes the cluster, and repairs it by hand
 //! forced.rs       a person who forces a new cluster
+//! before_force.rs what the other members do before that
 //! ledger.rs       writes that are followed into every data directory
 //! checks.rs       what must hold at all times, and at the end
 //! ```
@@ -14,6 +15,7 @@
 //! copies that every member can recognise. It has all clients and all checks of the other runs. A reckless run may fork
 //! the history or lose the majority, so no single model describes it, and the ledger takes the clients' place.
 
+mod before_force;
 mod checks;
 mod diverge;
 mod faults;
@@ -56,6 +58,8 @@ pub struct LifeParams {
     pub forks_often: bool,
     /// Whether the scrubber finds damage within seconds. Otherwise mostly requests do, until the faults end.
     pub scrubs_soon: bool,
+    /// Whether a person always forces a new cluster at the end.
+    ends_forced: bool,
 }
 
 impl Params {
@@ -76,6 +80,7 @@ impl Params {
             crash_loop_us: None,
             forks_often: false,
             scrubs_soon: false,
+            ends_forced: false,
         };
         self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
         (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
@@ -100,6 +105,16 @@ impl Params {
                 _ => {}
             }
         }
+    }
+
+    /// Turns the parameters of an ordinary run into those of a run in which a sound cluster is given up.
+    pub fn add_forced_start(&mut self, random: &mut Random) {
+        self.add_life(random);
+        let life = self.life.as_mut().expect("it was just added");
+        (life.is_managed, life.is_reckless, life.ends_forced) = (!random.one_in(4), true, true);
+        (life.grows_from_one, life.fault_every_us) = (false, u64::MAX / 100);
+        (self.members, self.older) = (random.pick(&[3, 5]), 0);
+        (self.clients, self.lockers, self.candidates, self.observers) = (0, 0, 0, 0);
     }
 
     /// Whether one model describes all members.
