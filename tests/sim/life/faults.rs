@@ -420,6 +420,7 @@ impl World {
             true => self.member(id).load_log(image),
             false => self.member(id).load(image),
         }
+        self.note_returned_writes(id);
         self.note_taken_writes(writes);
         self.hide_leader_from(id);
         self.forget_unkept_writes();
@@ -464,6 +465,7 @@ impl World {
             self.life.injected.doubtful.insert(image.facts.id);
         }
         self.member(stray).load(image);
+        self.note_returned_writes(stray);
         self.restart_slowly(id);
         self.hide_leader_from(id);
         true

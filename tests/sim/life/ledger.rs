@@ -267,6 +267,14 @@ impl World {
         self.life.injected.on_no_host.extend(taken);
     }
 
+    /// Withdraws that excuse for the writes that an old copy on `host` has brought back.
+    pub(super) fn note_returned_writes(&mut self, host: u64) {
+        if !self.life.injected.on_no_host.is_empty() {
+            let returned = self.writes_on(host);
+            self.life.injected.on_no_host.retain(|number| !returned.contains(number));
+        }
+    }
+
     /// Called after a fault has destroyed a volume. Only faults beyond a minority can have destroyed the last copy of a
     /// write that the cluster has made. Call [`World::expect_writes_kept`] before the fault, so that this forgets no
     /// write that a member has deleted.
