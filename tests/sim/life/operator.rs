@@ -215,11 +215,13 @@ impl World {
         }
     }
 
-    /// Whether the leader lists the running member on `host` at that address.
+    /// Whether the leader lists the running member on `host` at that address, or that process serves under this leader.
     fn is_listed(&self, host: &Member) -> bool {
         let leader = self.leading_host().and_then(|id| self.members[&id].node());
         let listed = leader.and_then(|node| node.applier.cluster.member(host.facts.id));
-        host.node().is_some() && listed.is_some_and(|it| it.peer_urls.contains(&host.url))
+        let Some((node, listed)) = host.node().zip(listed) else { return false };
+        let follows = node.is_ready() && node.raft().leader() == leader.map(|it| it.raft().id());
+        follows || listed.peer_urls.contains(&host.url)
     }
 
     /// Does what `ringd repair` does for the hosts `target` and `source`. It reaches only a member that has a store.
