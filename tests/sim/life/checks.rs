@@ -317,15 +317,16 @@ impl World {
         })
     }
 
-    /// The writes whose commit no readable record shows, so that no member can raise an alarm for them.
-    fn unprovable_writes(&self) -> BTreeSet<u64> {
+    /// The writes whose commit no record within reach shows, so that no member can raise an alarm for them.
+    fn unprovable_writes(&mut self) -> BTreeSet<u64> {
+        let apart = self.writes_without_contact();
         let injected = &self.life.injected;
         // After a passing error, a member that is still there can show what it has committed.
         let is_gone = |id: &u64| injected.lost.contains(id) || self.life.removed.contains(id);
         let in_logs = injected.only_in_damaged_log.iter().filter(|(id, _)| is_gone(id));
         let dropped = &injected.forgotten_commits & &self.dropped_writes();
         let in_logs = in_logs.flat_map(|(_, writes)| writes);
-        in_logs.chain(&injected.on_no_host).copied().chain(dropped).collect()
+        in_logs.chain(&injected.on_no_host).copied().chain(dropped).chain(apart).collect()
     }
 
     /// The last checks of a reckless run.

@@ -10,8 +10,8 @@ use ringd::internals::life::Life;
 use ringd::internals::open::Moment;
 use ringd::internals::volume::File;
 use ringd::internals::{self, settings::Repair};
-use ringd::node::Output;
 use ringd::node::io::{Done, Io, Now, Queue, Work};
+use ringd::node::{Node, Output};
 use ringd::proto::etcdserverpb::{PutRequest, RangeRequest, RangeResponse, request_op};
 
 use crate::member::Member;
@@ -267,7 +267,28 @@ impl World {
         self.life.injected.on_no_host.extend(taken);
     }
 
-    /// Withdraws that excuse for the writes that an old copy on `host` has brought back.
+    /// The writes that only copies have which no serving member can meet. With etcd's flags, nobody dials a copy, and it
+    /// dials only the addresses of the other members.
+    pub(super) fn writes_without_contact(&mut self) -> BTreeSet<u64> {
+        let is_dialled = |by: &Member, it: &Member| {
+            !it.is_stray && it.facts.id != by.facts.id && it.node().is_some_and(Node::is_ready)
+        };
+        let is_apart = |id: &u64| {
+            let host = &self.members[id];
+            host.is_stray && !self.members.values().any(|it| is_dialled(host, it))
+        };
+        let (apart, others): (Vec<u64>, Vec<u64>) =
+            self.member_ids().into_iter().partition(is_apart);
+        if self.params.is_managed() || apart.is_empty() {
+            return BTreeSet::new();
+        }
+        let [apart, others] = [apart, others].map(|hosts| -> BTreeSet<u64> {
+            hosts.into_iter().flat_map(|host| self.writes_on(host)).collect()
+        });
+        &apart - &others
+    }
+
+    /// Records that an old copy on `host` has brought writes back that no host had.
     pub(super) fn note_returned_writes(&mut self, host: u64) {
         if !self.life.injected.on_no_host.is_empty() {
             let returned = self.writes_on(host);
