@@ -163,6 +163,8 @@ pub struct Client {
     was_repeated: bool,
     /// The most recent failure, reported as the cause if the deadline passes.
     cause: Option<String>,
+    /// If set, no attempt begins later than this after the start of its call.
+    retry_time_max: Option<Duration>,
 }
 
 impl Client {
@@ -179,7 +181,13 @@ impl Client {
             last_attempt: Instant::now(),
             was_repeated: false,
             cause: None,
+            retry_time_max: None,
         }
+    }
+
+    /// Makes a call with a long deadline fail after `time` if no member accepts it.
+    pub(crate) fn retrying_for(self, time: Duration) -> Client {
+        Client { retry_time_max: Some(time), ..self }
     }
 
     pub fn settings(&self) -> &Settings {
@@ -274,8 +282,10 @@ impl Client {
         let stop = self.settings.stop.clone();
         let (mut failures, mut has_new_token) = (0, false);
         let (mut pause, mut attempt_max) = (BACKOFF_MIN, ATTEMPT_TIMEOUT_MIN);
+        let last_retry = self.retry_time_max.map(|time| Instant::now() + time);
+        let retry_until = until.into_iter().chain(last_retry).min();
         loop {
-            let mut link = self.connect(until)?;
+            let mut link = self.connect(retry_until)?;
             // With this header, a partitioned member rejects the request at once. After all members have failed, the
             // header is left out, so the request waits for a leader.
             if endpoints > 1 && failures < endpoints {
@@ -333,7 +343,7 @@ impl Client {
             }
             // Pause only after a whole round, so that a failover is immediate.
             if failures.is_multiple_of(endpoints) {
-                self.back_off(&mut pause, until)?;
+                self.back_off(&mut pause, retry_until)?;
             }
         }
     }

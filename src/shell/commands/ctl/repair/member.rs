@@ -77,7 +77,7 @@ impl Member {
             if global.max_recv_bytes == 0 {
                 settings.response_bytes_max = RESPONSE_BYTES_MAX;
             }
-            client = Some(Client::new(settings));
+            client = Some(Client::new(settings).retrying_for(global.command_timeout()));
         }
         let name = match listed.name.as_bytes() {
             [] => format!("{:x}", listed.id),
