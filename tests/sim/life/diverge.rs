@@ -48,6 +48,9 @@ impl World {
             node.start_defragment();
             self.life.wrong_key = Some(WrongKey { host: id, incarnation, key, index, write: None });
         }
+        if !self.life.injected.has_diverged {
+            self.life.injected.first_wrong_index = index;
+        }
         (member.facts.is_wrong, self.life.injected.has_diverged) = (true, true);
         self.wake_member(id);
         true

@@ -252,8 +252,12 @@ impl World {
         self.life.injected.has_lost_witnesses |= self.is_last_witness(host);
     }
 
-    /// Records that a snapshot replaces the store of `host`. That is the member's own step, so it excuses no missing alarm.
+    /// Records that a snapshot replaces the store of `host`. That is the member's own step, so it excuses no missing alarm,
+    /// unless that store is older than the wrong key and has nothing to compare.
     pub fn overtake_witness(&mut self, host: u64) {
+        if self.members[&host].facts.applied <= self.life.injected.first_wrong_index {
+            return self.lose_witness(host);
+        }
         self.life.injected.has_overtaken_witness |= self.is_last_witness(host);
     }
 

@@ -159,6 +159,8 @@ pub struct Injected {
     /// Whether a majority may be damaged or lost at once.
     may_be_stopped: bool,
     has_diverged: bool,
+    /// The applied index at which a store has first got a wrong key.
+    first_wrong_index: u64,
     /// Whether a fault or the operator has hit the last right store after that.
     has_lost_witnesses: bool,
     /// A snapshot has replaced the last right store, so only a person can bring the right data back.
