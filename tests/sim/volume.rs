@@ -163,6 +163,7 @@ impl Volume for Mounted<'_> {
         self.perform(|member| {
             member.files.insert(file, content.to_vec());
             member.facts.is_retired |= file == File::Retired;
+            member.has_stale_outline &= file != File::Outline;
             if file == File::Joining {
                 member.used_ids += std::mem::take(&mut member.has_drawn_id) as u64;
             }
