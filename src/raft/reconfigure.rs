@@ -26,7 +26,10 @@ use super::error::{ConfChangeError, ProposeConfChangeError};
 use super::message::Body;
 use super::progress::Progress;
 use super::status::Mark;
-use super::types::{EntryKind, LogIndex, Role};
+use super::types::{EntryKind, LogIndex, Role, Term};
+
+/// The number of terms between two forced starts. One election per second would need 30 years for them.
+const EPOCH_TERMS: u64 = 1_000_000_000;
 
 impl Raft {
     /// Appends a configuration change on the leader.
@@ -90,6 +93,17 @@ impl Raft {
     pub fn enter_next_term(&mut self) {
         let term = self.term.next();
         self.become_follower(term, None);
+    }
+
+    /// Like [`Self::enter_next_term`], but moves to a term that the lost members cannot reach by elections. Their leaders
+    /// are then stale for this member and for all that join it.
+    pub(crate) fn enter_next_epoch(&mut self) {
+        self.become_follower(Term((self.term.0 / EPOCH_TERMS + 1) * EPOCH_TERMS), None);
+    }
+
+    /// Whether `term` is from before an [`Self::enter_next_epoch`] in this member's cluster.
+    pub(crate) fn is_of_earlier_epoch(&self, term: Term) -> bool {
+        term.0 / EPOCH_TERMS < self.term.0 / EPOCH_TERMS
     }
 
     /// Applies the configuration change at `index`, which must be the last entry that `ready` returned. This also marks

@@ -12,7 +12,8 @@
 //! it.
 //!
 //! Data from earlier releases or from etcd has neither value, and such a member accepts all peers. The leader gives it
-//! an ID after `checksum` has compared it with the other members.
+//! an ID after `checksum` has compared it with the other members. A forced start therefore also begins a new *epoch* of
+//! Raft terms, which members of every release take over.
 
 use std::collections::BTreeMap;
 
@@ -231,10 +232,9 @@ impl Node {
             }
             return false;
         }
-        if claim.history == History::Unknown
-            && claims_leadership(message)
-            && !self.admits_leader_without_history(from)
-        {
+        if self.is_from_before_force(from, message) {
+            self.refuse(from, Conflict::Id);
+            self.note_fork();
             return false;
         }
         self.integrity.histories.refused.remove(&from);
@@ -260,28 +260,22 @@ impl Node {
         }
     }
 
-    /// A forced history follows no stranger without a history ID. That is a member of the old cluster, which the forced
-    /// start could not remove because it joined later.
-    fn admits_leader_without_history(&mut self, from: NodeId) -> bool {
+    /// Whether the sender leads or campaigns in the cluster that this one was forced from. It has joined that too late
+    /// for the forced start to remove it. Terms show this without a history ID. A response would give the sender this
+    /// cluster's term, and end that evidence.
+    fn is_from_before_force(&self, from: NodeId, message: &PeerMessage) -> bool {
+        let term = match message {
+            PeerMessage::Raft(message) => message.term,
+            PeerMessage::Snapshot(
+                SnapshotMessage::Offer { meta, .. } | SnapshotMessage::Database { meta, .. },
+            ) => meta.position.term,
+            _ => return false,
+        };
         let cluster = &self.applier.cluster;
-        let is_known = cluster.member(from.0).is_some() || cluster.is_removed(from.0);
-        if is_known || !(self.has_forced_history() || self.is_leaving_history()) {
-            return true;
-        }
-        // With etcd's flags, this member may have missed the addition of one whose release stores no ID.
-        let may_be_new = !self.is_self_managed()
-            && !self.raft.configuration().is_sole_voter(self.raft.id())
-            && self.status_of(from).is_none();
-        if !may_be_new {
-            self.refuse(from, Conflict::Id);
-            self.note_fork();
-            return false;
-        }
-        if self.raft.leader() == Some(from) || !self.hears_leader() {
-            return true;
-        }
-        self.meet_other_leader(from);
-        false
+        self.raft.is_of_earlier_epoch(term)
+            && claims_leadership(message)
+            && cluster.member(from.0).is_none()
+            && !cluster.is_removed(from.0)
     }
 
     /// Handles a member of another history that has a leader. If this history has one too, both take writes, however
@@ -484,7 +478,9 @@ fn claims_leadership(message: &PeerMessage) -> bool {
                 | Body::Heartbeat { .. }
                 | Body::TimeoutNow
         ),
-        PeerMessage::Snapshot(message) => matches!(message, SnapshotMessage::Offer { .. }),
+        PeerMessage::Snapshot(message) => {
+            matches!(message, SnapshotMessage::Offer { .. } | SnapshotMessage::Database { .. })
+        }
         _ => false,
     }
 }

@@ -251,12 +251,10 @@ impl Node {
 
     /// Records that a snapshot from `source` is about to displace a store that is kept, and asks a person to look at it.
     pub(in crate::node) fn note_store_aside(&mut self, source: NodeId) {
-        let is_usual = match self.status_of(source) {
-            // Members that were upgraded or adopted at different indexes often cannot compare their terms.
-            Some(status) => self.applier.terms().is_partial() && status.terms.is_partial(),
-            // A member of etcd or an earlier release has joined meanwhile, unless it is from before a forced start.
-            None => !self.has_forced_history(),
-        };
+        // Members that were upgraded or adopted at different indexes often cannot compare their terms, and members of
+        // etcd or an earlier release never can.
+        let is_usual = (self.status_of(source))
+            .is_none_or(|status| self.applier.terms().is_partial() && status.terms.is_partial());
         if is_usual && self.forked_members().next().is_none() && !self.may_differ(source) {
             return;
         }

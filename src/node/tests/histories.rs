@@ -267,22 +267,21 @@ fn grown_after_force() -> Net {
 }
 
 #[test]
-fn grown_forced_cluster_follows_an_unknown_leader_only_if_that_may_be_a_new_member() {
-    let append = append_from(9, 3, LogPosition::default());
-    for (has_leader, has_status) in [(true, false), (false, true), (false, false)] {
+fn grown_forced_cluster_tells_an_old_leader_from_a_new_one_by_its_term() {
+    for (has_leader, is_old) in [(true, true), (false, true), (true, false), (false, false)] {
         let mut net = grown_after_force();
         if !has_leader {
             net.isolate(3);
-        }
-        for _ in 0..2 {
             net.run(4_000);
-            net.node(3).note_status(NodeId(9), has_status.then(Default::default).as_ref());
-            let is_admitted = net.node(3).admits(NodeId(9), Claim::default(), &append);
-            assert_eq!(is_admitted, !has_leader && !has_status);
         }
+        let mut append = append_from(9, 3, LogPosition::default());
+        let PeerMessage::Raft(message) = &mut append else { unreachable!() };
+        message.term = if is_old { Term(1_000_000) } else { net.node(3).raft().term().next() };
+        net.node(3).note_status(NodeId(9), Some(&Default::default()));
+        assert_eq!(net.node(3).admits(NodeId(9), Claim::default(), &append), !is_old);
         net.heal();
         net.run(8_000);
-        assert_eq!(net.node(3).has_split_alarm(), has_leader || has_status);
+        assert_eq!(net.node(3).has_split_alarm(), is_old);
     }
 }
 
