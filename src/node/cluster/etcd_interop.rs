@@ -141,7 +141,23 @@ impl Node {
 
     /// The number of members that run etcd.
     pub fn etcd_members(&self) -> usize {
-        self.cluster.interop.releases.len()
+        self.etcd_releases().count()
+    }
+
+    fn etcd_releases(&self) -> impl Iterator<Item = Release> {
+        let releases = self.cluster.interop.releases.iter();
+        releases.filter(|(id, _)| self.may_be_member(**id)).map(|(_, release)| *release)
+    }
+
+    /// An unknown peer may be a new member while the list lags. Otherwise it is left over from before a forced start.
+    fn may_be_member(&self, id: NodeId) -> bool {
+        let is_listed = |id: NodeId| self.applier.cluster.member(id.0).is_some();
+        let is_current = || {
+            self.raft.leader().is_some_and(is_listed)
+                && self.applier.applied_index() >= self.raft.commit_index().0
+                && self.snapshots.incoming.as_ref().is_none_or(|it| it.is_requested())
+        };
+        is_listed(id) || !(self.is_refused_peer(id) || is_current())
     }
 
     /// Whether a peer is not known to run ringd. After a restart, nothing is known of a peer that is down.
@@ -153,7 +169,7 @@ impl Node {
 
     /// Whether any member runs etcd 3.6 or older.
     pub fn has_older_etcd(&self) -> bool {
-        self.cluster.interop.releases.values().any(|release| *release < (3, 7))
+        self.etcd_releases().any(|release| release < (3, 7))
     }
 
     /// The keys attached to a lease, or `None` if the store is corrupt. An etcd follower expects them in the leader's
@@ -170,7 +186,8 @@ impl Node {
     pub(in crate::node) fn handle_is_etcd(&mut self, from: NodeId, release: Release) {
         let cluster = &self.applier.cluster;
         // A joining or lagging member may not have its leader in the member list yet.
-        let may_be = !cluster.is_removed(from.0) && self.etcd_members() < MEMBERS_MAX;
+        let may_be =
+            !cluster.is_removed(from.0) && self.cluster.interop.releases.len() < MEMBERS_MAX;
         if cluster.member(from.0).is_none() && !may_be {
             return;
         }
@@ -197,7 +214,9 @@ impl Node {
     /// Returns the permission and quota checks that at least one member is known to skip when it applies a request,
     /// because it runs an older etcd release.
     pub(crate) fn omitted_by_etcd(&self) -> Omitted {
-        Omitted(self.cluster.interop.omitted.values().fold(0, |all, omitted| all | omitted.0))
+        let members =
+            self.cluster.interop.omitted.iter().filter(|(id, _)| self.may_be_member(**id));
+        Omitted(members.fold(0, |all, (_, omitted)| all | omitted.0))
     }
 
     /// Returns the permission and quota checks that some member may skip when it applies a request, because it runs an
@@ -253,7 +272,7 @@ impl Node {
 
     /// The lowest version among the etcd members.
     pub(in crate::node) fn lowest_etcd(&self) -> Option<Release> {
-        self.cluster.interop.releases.values().min().copied()
+        self.etcd_releases().min()
     }
 
     /// Converts a Raft message from an etcd member to the form that ringd members send. Returns `None` for an

@@ -189,6 +189,10 @@ impl Node {
         all.filter(|(id, _)| !self.applier.cluster.is_removed(id.0))
     }
 
+    pub(in crate::node) fn is_refused_peer(&self, id: NodeId) -> bool {
+        self.integrity.histories.refused.contains_key(&id)
+    }
+
     pub(crate) fn claim_for(&self, to: NodeId) -> Claim {
         let member = self.applier.cluster.member(to.0);
         Claim {

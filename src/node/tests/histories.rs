@@ -326,3 +326,18 @@ fn forced_data_without_a_history_id_has_no_parent_timeline() {
     force_third(&mut net);
     assert_eq!(net.node(3).applier.parent_timeline().unwrap(), 0);
 }
+
+#[test]
+fn unknown_etcd_counts_as_a_member_only_while_the_list_may_lag() {
+    let mut net = grown_after_force();
+    net.node(3).receive(NodeId(9), PeerMessage::IsEtcd { release: (3, 5) }, 0);
+    assert!(!net.node(3).has_older_members() && !net.node(3).has_older_etcd());
+    net.isolate(3);
+    net.run(4_000);
+    assert!(net.node(3).has_older_members());
+    let append = append_from(9, 3, LogPosition::default());
+    assert!(!net.node(3).admits(NodeId(9), Claim::default(), &append));
+    assert!(!net.node(3).has_older_members());
+    net.heal();
+    net.until("the alarm", |net| net.node(3).has_split_alarm());
+}
