@@ -78,7 +78,11 @@ impl World {
             End::Failed(_) => {
                 let is_joining =
                     self.params.life.is_some() && (member.store_disk.is_full || is_removed);
-                has_bad_data || is_joining || injected.may_be_stopped
+                // A founder without room for the restore makes the others exit too.
+                let is_founding = injected.has_lost_everything
+                    && !member.has_data
+                    && self.members.values().any(|it| !it.has_data && it.has_stale_outline);
+                has_bad_data || is_joining || is_founding || injected.may_be_stopped
             }
         };
         self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
