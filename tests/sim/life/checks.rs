@@ -109,6 +109,7 @@ impl World {
         if !known().eq(member.known_members.iter().copied()) {
             (member.known_members, member.members_index) =
                 (known().collect(), applier.applied_index());
+            known().for_each(|(id, _)| _ = life.listed_us.entry(id).or_insert(self.now_us));
             removed.extend(applier.cluster.removed().filter(|id| life.removed.insert(*id)));
         }
         for (other, _) in known() {

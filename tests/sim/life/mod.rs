@@ -196,6 +196,8 @@ pub struct LifeState {
     pub has_copied_store: bool,
     /// The removals that were checked.
     removed: BTreeSet<u64>,
+    /// When each member was first seen in a list.
+    listed_us: BTreeMap<u64, u64>,
     /// The time of the last turn of each member.
     served_us: BTreeMap<u64, u64>,
     /// For each host, the term and the index up to which its own changes of members were checked.

@@ -296,8 +296,17 @@ impl World {
             self.life.injected.unwanted.insert(old);
             return;
         }
+        let listed_us = |id: u64| self.life.listed_us.get(&id).copied();
         let change = match (cluster.member(old), new.and_then(|id| cluster.member(id))) {
             (Some(_), _) => Change::Remove(old),
+            // The cluster has added a successor while the person's request was on its way.
+            (_, Some(added))
+                if cluster.members().len() > self.life.size
+                    && cluster.members().all(|it| listed_us(it.id) <= listed_us(added.id)) =>
+            {
+                self.life.injected.unwanted.insert(added.id);
+                Change::Remove(added.id)
+            }
             (_, Some(added))
                 if added.is_learner && !self.life.injected.lost.contains(&added.id) =>
             {
