@@ -28,8 +28,10 @@ use super::progress::Progress;
 use super::status::Mark;
 use super::types::{EntryKind, LogIndex, Role, Term};
 
-/// The number of terms between two forced starts. One election per second would need 30 years for them.
+/// The number of terms in an epoch. One election per second would need 30 years for them.
 const EPOCH_TERMS: u64 = 1_000_000_000;
+/// A forced start chooses among this many epochs. Millions of forced starts still keep the term below its limit.
+const EPOCH_CHOICES: u64 = 1_000;
 
 impl Raft {
     /// Appends a configuration change on the leader.
@@ -96,14 +98,15 @@ impl Raft {
     }
 
     /// Like [`Self::enter_next_term`], but moves to a term that the lost members cannot reach by elections. Their leaders
-    /// are then stale for this member and for all that join it.
-    pub(crate) fn enter_next_epoch(&mut self) {
-        self.become_follower(Term((self.term.0 / EPOCH_TERMS + 1) * EPOCH_TERMS), None);
+    /// are then stale for this member and for all that join it. `random` keeps two forced starts on copies apart.
+    pub(crate) fn enter_new_epoch(&mut self, random: u64) {
+        let epoch = self.term.0 / EPOCH_TERMS + 1 + random % EPOCH_CHOICES;
+        self.become_follower(Term(epoch * EPOCH_TERMS), None);
     }
 
-    /// Whether `term` is from before an [`Self::enter_next_epoch`] in this member's cluster.
-    pub(crate) fn is_of_earlier_epoch(&self, term: Term) -> bool {
-        term.0 / EPOCH_TERMS < self.term.0 / EPOCH_TERMS
+    /// Whether an [`Self::enter_new_epoch`] lies between `term` and this member's term.
+    pub(crate) fn is_of_other_epoch(&self, term: Term) -> bool {
+        term.0 / EPOCH_TERMS != self.term.0 / EPOCH_TERMS
     }
 
     /// Applies the configuration change at `index`, which must be the last entry that `ready` returned. This also marks

@@ -351,7 +351,7 @@ impl Node {
         // The lost members may have committed some of them.
         self.log.dropped.add(self.raft.take_dropped());
         // The forced entries must not share an index and a term with entries that the lost members may have.
-        self.raft.enter_next_epoch();
+        self.raft.enter_new_epoch(self.options.seed);
         if self.raft.configuration().is_joint() {
             self.raft.force_conf_change(&ConfChange::leave());
             self.apply_all()?;

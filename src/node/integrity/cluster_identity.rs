@@ -17,12 +17,12 @@
 
 use std::collections::BTreeMap;
 
-use crate::apply::checksum;
 use crate::apply::history::{EMPTY_ORIGIN, Mark, stand_in_for_parent};
+use crate::apply::{FOUNDING_INDEX, checksum};
 use crate::mutants::{self, Mutant, OldRule};
 use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX, OTHER_LEADER_KEPT_MS};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
-use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
+use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, NodeId};
 
 /// Identifies the incarnation of the cluster that a member's data belongs to. Each bootstrap or restore starts a new
 /// incarnation, with a random ID, even if etcd's cluster ID stays the same.
@@ -236,7 +236,7 @@ impl Node {
             }
             return false;
         }
-        if self.is_from_before_force(from, message) {
+        if self.is_stranger_from_other_side(from, claim, message) {
             self.refuse(from, Conflict::Id);
             self.note_fork();
             return false;
@@ -264,10 +264,14 @@ impl Node {
         }
     }
 
-    /// Whether the sender leads or campaigns in the cluster that this one was forced from. It has joined that too late
-    /// for the forced start to remove it. Terms show this without a history ID. A response would give the sender this
-    /// cluster's term, and end that evidence.
-    fn is_from_before_force(&self, from: NodeId, message: &PeerMessage) -> bool {
+    /// Whether the sender leads or campaigns on the other side of a forced start, which could not remove it because it
+    /// joined later. This needs no history ID. A response would give the sender this member's term, and end the evidence.
+    fn is_stranger_from_other_side(
+        &self,
+        from: NodeId,
+        claim: Claim,
+        message: &PeerMessage,
+    ) -> bool {
         let term = match message {
             PeerMessage::Raft(message) => message.term,
             PeerMessage::Snapshot(
@@ -276,10 +280,18 @@ impl Node {
             _ => return false,
         };
         let cluster = &self.applier.cluster;
-        self.raft.is_of_earlier_epoch(term)
-            && claims_leadership(message)
-            && cluster.member(from.0).is_none()
+        // A forced start removes all others, so no member ever follows its cluster into another epoch.
+        let is_other_epoch =
+            self.raft.is_of_other_epoch(term) && self.applier.applied_index() > FOUNDING_INDEX;
+        // A forced start of etcd or an earlier release begins no epoch. But a sole voter cannot have missed an addition.
+        let is_alone = || {
+            self.raft.configuration().is_sole_voter(self.raft.id())
+                && self.raft.unapplied().all(|entry| entry.kind != EntryKind::ConfChange)
+        };
+        cluster.member(from.0).is_none()
             && !cluster.is_removed(from.0)
+            && claims_leadership(message)
+            && (is_other_epoch || (claim.history == History::Unknown && is_alone()))
     }
 
     /// Handles a member of another history that has a leader. If this history has one too, both take writes, however

@@ -341,3 +341,38 @@ fn unknown_etcd_counts_as_a_member_only_while_the_list_may_lag() {
     net.heal();
     net.until("the alarm", |net| net.node(3).has_split_alarm());
 }
+
+#[test]
+fn member_refuses_an_unknown_leader_from_a_later_epoch() {
+    let mut net = grown_after_force();
+    let mut append = append_from(9, 3, LogPosition::default());
+    let PeerMessage::Raft(message) = &mut append else { unreachable!() };
+    message.term = Term(net.node(3).raft().term().0 + 1_000_000_000);
+    assert!(!net.node(3).admits(NodeId(9), Claim::default(), &append));
+}
+
+#[test]
+fn forced_starts_on_equal_data_begin_different_epochs() {
+    let [first, second] = [0, 1].map(|starts| {
+        let mut net = stopped_without_history();
+        net.fixture(3).starts += starts;
+        force_third(&mut net);
+        net.node(3).raft().term().0 / 1_000_000_000
+    });
+    assert_ne!(first, second);
+}
+
+#[test]
+fn sole_voter_follows_no_unknown_leader_unless_it_is_adding_one() {
+    for is_adding in [false, true] {
+        let mut net = Net::of(1);
+        net.leader();
+        if is_adding {
+            let change = ProposedChange { proposal: 0, change: Change::Add(newcomer(9, false)) };
+            let entry = change_entry(&net.node(1).applier.cluster, &change);
+            net.node(1).raft.propose_conf_change(&ConfChange::decode(&entry).unwrap()).unwrap();
+        }
+        let append = append_from(9, 1, LogPosition::default());
+        assert_eq!(net.node(1).admits(NodeId(9), Claim::default(), &append), is_adding);
+    }
+}
