@@ -150,7 +150,7 @@ impl Node {
     }
 
     /// An unknown peer may be a new member while the list lags. Otherwise it is left over from before a forced start.
-    fn may_be_member(&self, id: NodeId) -> bool {
+    pub(super) fn may_be_member(&self, id: NodeId) -> bool {
         let is_listed = |id: NodeId| self.applier.cluster.member(id.0).is_some();
         let is_current = || {
             self.raft.leader().is_some_and(is_listed)

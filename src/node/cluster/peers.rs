@@ -7,7 +7,7 @@ use crate::node::message::{PeerMessage, SnapshotMessage};
 use crate::node::requests::proposals::Forwarded;
 use crate::node::snapshot::Response;
 use crate::node::{LeaseResponse, Node, StopReason};
-use crate::raft::{self, Body, NodeId};
+use crate::raft::{self, Body, MEMBERS_MAX, NodeId};
 
 /// The latest period during which messages from one member kept arriving, with no gap longer than an election timeout.
 pub(in crate::node) struct ContactPeriod {
@@ -114,7 +114,10 @@ impl Node {
     /// Records that the ringd member `id` has connected. `is_older` means that it runs a release before 0.3.0, which
     /// has neither random cluster IDs nor checksums of applied entries.
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
-        if is_older && self.applier.cluster.member(id.0).is_some() {
+        let cluster = &self.applier.cluster;
+        // A lagging member may not have its leader in the member list yet.
+        let may_be = !cluster.is_removed(id.0) && self.cluster.older.len() < MEMBERS_MAX;
+        if is_older && (may_be || cluster.member(id.0).is_some()) {
             self.cluster.older.insert(id);
             // Such a member has no checksums, so only a hash can show that its data differs.
             self.integrity.hash_check.expedite(self.now_ms);
@@ -127,7 +130,7 @@ impl Node {
 
     /// Whether any member runs etcd, or a ringd release before 0.3.0.
     pub(crate) fn has_older_members(&self) -> bool {
-        !self.cluster.older.is_empty() || self.etcd_members() > 0
+        self.cluster.older.iter().any(|id| self.may_be_member(*id)) || self.etcd_members() > 0
     }
 
     /// Whether member `id` has been connected continuously since `since_ms`. The leader judges by the messages that it
@@ -285,7 +288,7 @@ impl Node {
         let configuration = self.raft.configuration();
         self.cluster.heard.retain(|heard| configuration.contains(heard.id));
         self.cluster.unreached.retain(|id| configuration.contains(*id));
-        self.cluster.older.retain(|id| configuration.contains(*id));
+        self.cluster.older.retain(|id| !self.applier.cluster.is_removed(id.0));
         self.cluster.linked.retain(|(id, _)| !self.applier.cluster.is_removed(id.0));
         self.requests.dedup.forget_removed_members(|id| configuration.contains(id));
         self.forget_removed_etcd();

@@ -376,3 +376,15 @@ fn sole_voter_follows_no_unknown_leader_unless_it_is_adding_one() {
         assert_eq!(net.node(1).admits(NodeId(9), Claim::default(), &append), is_adding);
     }
 }
+
+#[test]
+fn unknown_leader_of_an_earlier_release_gets_no_alarm_of_type_4() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    net.node(follower).note_release(NodeId(9), true);
+    assert!(!net.node(follower).has_older_members(), "its list is current");
+    net.stop(leader);
+    let node = net.node(follower);
+    node.receive(NodeId(9), append_from(9, follower, LogPosition::default()), 0);
+    assert_eq!(node.raft().leader(), Some(NodeId(9)));
+    assert!(!node.raise_warning_alarm(node.split_alarm()));
+}
