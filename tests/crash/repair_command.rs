@@ -259,6 +259,12 @@ fn repair_reaches_a_member_without_a_store_through_the_source() {
     let mut cluster = filled();
     let [a, _, c] = names(&cluster);
     raise_corrupt(&cluster, 2);
+    // A member that does not know of the alarm yet would send its store unasked. It tells its peers within a heartbeat.
+    for at in 0..3 {
+        let errors = || Some(block_on(cluster.status(at))?.errors);
+        eventually("the alarm", || errors()?.into_iter().find(|it| it.contains("CORRUPT")));
+    }
+    std::thread::sleep(std::time::Duration::from_millis(500));
     let files = cluster.data_dir(2).join("member/ringd");
     eventually("an outline", || files.join("outline").exists().then_some(()));
     cluster.kill(2);
