@@ -31,7 +31,7 @@ pub(crate) struct Mark {
     pub replaces: u64,
 }
 
-/// The ID that a forced history with the ID `id` replaces if the old data had none. No history has ever had it.
+/// Returns a placeholder for the parent of the forced history `id`, if the old data had no history ID.
 pub(crate) fn stand_in_for_parent(id: u64) -> u64 {
     checksum::mix(id, 0).max(1)
 }

@@ -264,8 +264,8 @@ impl Node {
         }
     }
 
-    /// Whether the sender leads or campaigns on the other side of a forced start, which could not remove it because it
-    /// joined later. This needs no history ID. A response would give the sender this member's term, and end the evidence.
+    /// Whether the sender is an unlisted leader or candidate from the other side of a forced start. This check needs no
+    /// history ID. The sender must get no response, because it would adopt this member's term and then pass the check.
     fn is_stranger_from_other_side(
         &self,
         from: NodeId,

@@ -1,4 +1,5 @@
-//! What happens to the old cluster while the member that will be forced is down.
+//! These steps prepare a forced start. One member is down and misses writes and replacements. The data directories may
+//! also lose their history ID.
 
 use ringd::internals::volume::File;
 use ringd::store::{self, Store};
@@ -38,7 +39,7 @@ impl World {
         self.member(id).is_kept_down = false;
     }
 
-    /// Afterwards, no start replays the entry with the history's ID.
+    /// Makes all running members write a checkpoint, so that no restart replays the entry with the history ID.
     pub(super) fn checkpoint_all(&mut self) {
         for id in self.nodes().map(|(id, _)| id).collect::<Vec<u64>>() {
             self.process(id).server.node_mut().start_defragment();

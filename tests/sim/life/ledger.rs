@@ -267,8 +267,8 @@ impl World {
         self.life.injected.on_no_host.extend(taken);
     }
 
-    /// The writes that only copies have which no serving member can meet. With etcd's flags, nobody dials a copy, and it
-    /// dials only the addresses of the other members.
+    /// Returns the writes that exist only on isolated copies. A copy is isolated if it can reach no serving member. With
+    /// etcd's flags, no member dials a copy, and a copy dials only the addresses of the other members.
     pub(super) fn writes_without_contact(&mut self) -> BTreeSet<u64> {
         let is_dialled = |by: &Member, it: &Member| {
             !it.is_stray && it.facts.id != by.facts.id && it.node().is_some_and(Node::is_ready)

@@ -6,7 +6,7 @@
 //! first_start.rs  empty hosts with etcd's flags
 //! operator.rs     a person who resizes the cluster, and repairs it by hand
 //! forced.rs       a person who forces a new cluster
-//! before_force.rs what the other members do before that
+//! before_force.rs the steps that prepare a forced start
 //! ledger.rs       writes that are followed into every data directory
 //! checks.rs       what must hold at all times, and at the end
 //! ```
