@@ -170,6 +170,10 @@ pub const CHECKSUM_ENTRIES_MAX: usize = 1 << 18;
 /// the cluster. It is far above the size of a cluster.
 pub const CONFLICTS_MAX: usize = 64;
 
+/// For how many election timeouts a member waits for a listed leader, before it follows an unlisted one that it cannot
+/// compare. That is enough for an election with one split vote.
+pub(super) const STRANGER_WAIT_ELECTIONS: u64 = 5;
+
 /// Minimum time between two error messages about the same peer whose log comes from another bootstrap or restore of the
 /// cluster.
 pub const CONFLICT_LOG_MS: u64 = 10_000;

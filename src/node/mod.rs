@@ -475,6 +475,7 @@ impl Node {
         self.ask_whether_removed();
         self.log_missing_majority();
         self.check_copies();
+        self.check_strangers();
         self.settle_difference();
         self.compare_received_stores();
         self.recheck_damage();

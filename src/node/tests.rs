@@ -27,6 +27,7 @@ mod rot;
 mod second_opinions;
 mod self_managed;
 mod slow_disks;
+mod strangers;
 mod users;
 
 use seeded::Random;

@@ -260,6 +260,9 @@ impl Raft {
         let own_commit = self.log.commit();
         let mut prev = prev;
         if prev.index < own_commit {
+            if let Some(index) = self.contradicted_commit(prev, &entries) {
+                return Err(StepError::Diverged { leader: from, index, commit: own_commit });
+            }
             entries.retain(|entry| entry.index > own_commit);
             if entries.is_empty() {
                 // Still acknowledge, so that the leader continues after the commit index instead of probing below it.
@@ -309,6 +312,22 @@ impl Raft {
         self.is_ack_due |=
             !is_only_commit || is_response_wanted || self.acknowledged < self.matched;
         Ok(())
+    }
+
+    /// The first index at which `prev` or `entries` differ from the committed entries. No current leader sends those.
+    pub(crate) fn contradicted_commit(
+        &self,
+        prev: LogPosition,
+        entries: &[Entry],
+    ) -> Option<LogIndex> {
+        let commit = self.log.commit();
+        let last_term = self.log.term(commit)?;
+        let differs = |at: &LogPosition| match self.log.term_in_past(at.index) {
+            Some(own) => at.term != own,
+            None => at.term > last_term,
+        };
+        let positions = std::iter::once(prev).chain(entries.iter().map(Entry::position));
+        positions.take_while(|at| at.index <= commit).find(differs).map(|at| at.index)
     }
 
     /// Handles a heartbeat from the leader. The leader never sends a `commit` above the index that this member has

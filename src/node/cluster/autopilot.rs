@@ -341,8 +341,9 @@ impl Node {
     pub(in crate::node) fn raise_warning_alarm(&mut self, alarm: i32) -> bool {
         let is_active = self.applier.alarms.all().iter().any(|it| it.alarm == alarm);
         let is_due = self.cluster.autopilot.next_alarm_ms <= self.now_ms && !is_active;
-        // Earlier releases and etcd take an unknown alarm for bad health.
-        if !is_due || self.has_older_members() || self.raft.leader().is_none() {
+        // Earlier releases and etcd take an unknown alarm for bad health. An unlisted leader without a status runs one of them.
+        let is_known = |id| !self.is_stranger(id) || self.status_of(id).is_some();
+        if !is_due || self.has_older_members() || !self.raft.leader().is_some_and(is_known) {
             return false;
         }
         self.cluster.autopilot.next_alarm_ms = self.now_ms + self.options.patience_ms;

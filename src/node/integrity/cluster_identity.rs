@@ -12,17 +12,17 @@
 //! it.
 //!
 //! Data from earlier releases or from etcd has neither value, and such a member accepts all peers. The leader gives it
-//! an ID after `checksum` has compared it with the other members. A forced start therefore also begins a new *epoch* of
-//! Raft terms, which members of every release take over.
+//! an ID after `checksum` has compared it with the other members. `strangers` has the rules for peers that are not in
+//! the member list.
 
 use std::collections::BTreeMap;
 
+use crate::apply::checksum;
 use crate::apply::history::{EMPTY_ORIGIN, Mark, stand_in_for_parent};
-use crate::apply::{FOUNDING_INDEX, checksum};
 use crate::mutants::{self, Mutant, OldRule};
 use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX, OTHER_LEADER_KEPT_MS};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
-use crate::raft::{Body, Entry, EntryKind, LogIndex, LogPosition, NodeId};
+use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
 /// Identifies the incarnation of the cluster that a member's data belongs to. Each bootstrap or restore starts a new
 /// incarnation, with a random ID, even if etcd's cluster ID stays the same.
@@ -236,9 +236,7 @@ impl Node {
             }
             return false;
         }
-        if self.is_stranger_from_other_side(from, claim, message) {
-            self.refuse(from, Conflict::Id);
-            self.note_fork();
+        if self.is_stranger(from) && !self.admits_stranger_message(from, claim, message) {
             return false;
         }
         self.integrity.histories.refused.remove(&from);
@@ -262,36 +260,6 @@ impl Node {
             }
             _ => true,
         }
-    }
-
-    /// Whether the sender is an unlisted leader or candidate from the other side of a forced start. This check needs no
-    /// history ID. The sender must get no response, because it would adopt this member's term and then pass the check.
-    fn is_stranger_from_other_side(
-        &self,
-        from: NodeId,
-        claim: Claim,
-        message: &PeerMessage,
-    ) -> bool {
-        let term = match message {
-            PeerMessage::Raft(message) => message.term,
-            PeerMessage::Snapshot(
-                SnapshotMessage::Offer { meta, .. } | SnapshotMessage::Database { meta, .. },
-            ) => meta.position.term,
-            _ => return false,
-        };
-        let cluster = &self.applier.cluster;
-        // A forced start removes all others, so no member ever follows its cluster into another epoch.
-        let is_other_epoch =
-            self.raft.is_of_other_epoch(term) && self.applier.applied_index() > FOUNDING_INDEX;
-        // A forced start of etcd or an earlier release begins no epoch. But a sole voter cannot have missed an addition.
-        let is_alone = || {
-            self.raft.configuration().is_sole_voter(self.raft.id())
-                && self.raft.unapplied().all(|entry| entry.kind != EntryKind::ConfChange)
-        };
-        cluster.member(from.0).is_none()
-            && !cluster.is_removed(from.0)
-            && claims_leadership(message)
-            && (is_other_epoch || (claim.history == History::Unknown && is_alone()))
     }
 
     /// Handles a member of another history that has a leader. If this history has one too, both take writes, however
@@ -360,7 +328,7 @@ impl Node {
         }
     }
 
-    fn refuse(&mut self, id: NodeId, conflict: Conflict) {
+    pub(super) fn refuse(&mut self, id: NodeId, conflict: Conflict) {
         let Histories { refused, next_log_ms, .. } = &mut self.integrity.histories;
         if refused.len() >= CONFLICTS_MAX && !refused.contains_key(&id) {
             return;
@@ -484,7 +452,7 @@ fn shows_leader(message: &PeerMessage) -> bool {
     )
 }
 
-fn claims_leadership(message: &PeerMessage) -> bool {
+pub(super) fn claims_leadership(message: &PeerMessage) -> bool {
     match message {
         PeerMessage::Raft(message) => matches!(
             message.body,

@@ -14,6 +14,7 @@ pub(super) mod replacement;
 pub(super) mod scrub;
 mod settling;
 pub(super) mod status;
+mod strangers;
 
 use super::Options;
 use crate::apply::Applier;
@@ -30,6 +31,7 @@ use repair::Repairs;
 use replacement::Replacement;
 use settling::Settling;
 use status::Statuses;
+use strangers::Strangers;
 
 /// The state of these checks, and of the repairs that follow from them.
 pub(super) struct Integrity {
@@ -43,6 +45,7 @@ pub(super) struct Integrity {
     last_effects: LastEffects,
     pub outlines: Outlines,
     statuses: Statuses,
+    strangers: Strangers,
     copies: Copies,
     settling: Settling,
     received: Received,
@@ -61,6 +64,7 @@ impl Integrity {
             last_effects: LastEffects::default(),
             outlines: Outlines::default(),
             statuses: Statuses::default(),
+            strangers: Strangers::default(),
             copies: Copies::default(),
             settling: Settling::default(),
             received: Received::default(),

@@ -17,17 +17,23 @@ impl Node {
 
     pub(in crate::node) fn serve_reads(&mut self, output: &mut Output) {
         for read in std::mem::take(&mut self.requests.lost_reads) {
-            // Lease requests and the backup use read indexes too. Those results are consumed here, and never reach `rpc`.
-            if !self.lease_read_done(read, false) && !self.backup_read_done(read, false) {
+            if !self.own_read_done(read, false) {
                 output.lost_reads.push(read);
             }
         }
         let applied = LogIndex(self.applier.applied_index());
         while let Some((read, _)) = self.requests.reads.pop_front_if(|(_, index)| *index <= applied)
         {
-            if !self.lease_read_done(read, true) && !self.backup_read_done(read, true) {
+            if !self.own_read_done(read, true) {
                 output.reads.push(read);
             }
         }
+    }
+
+    /// Handles the result of a read that the node has requested for itself. Returns false for a client's read.
+    fn own_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
+        self.lease_read_done(read, is_confirmed)
+            || self.backup_read_done(read, is_confirmed)
+            || self.stranger_read_done(read, is_confirmed)
     }
 }

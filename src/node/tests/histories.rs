@@ -116,7 +116,7 @@ fn force_new_cluster_assigns_a_new_random_cluster_identity() {
     );
 }
 
-fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
+pub(super) fn append_from(from: u64, to: u64, prev: LogPosition) -> PeerMessage {
     let body = Body::Append { prev, commit: LogIndex(0), entries: Vec::new() };
     PeerMessage::Raft(RaftMessage { from: NodeId(from), to: NodeId(to), term: Term(9), body })
 }
@@ -144,6 +144,7 @@ fn new_member_rejects_appends_that_would_mix_logs_of_two_clusters() {
     let last = LogPosition { index: node.raft().last_index(), term: node.raft().term() };
     let claim = Claim { history: History::Bound { origin: 0, id: 1 }, ..Claim::default() };
     let start = LogPosition { index: LogIndex(1), term: Term(1) };
+    node.note_status(NodeId(9), Some(&Default::default()));
     assert!(node.admits(NodeId(9), claim, &append_from(9, id, start)));
     assert!(!node.admits(NodeId(9), claim, &append_from(9, id, last)));
 }
@@ -278,7 +279,8 @@ fn grown_forced_cluster_tells_an_old_leader_from_a_new_one_by_its_term() {
         let PeerMessage::Raft(message) = &mut append else { unreachable!() };
         message.term = if is_old { Term(1_000_000) } else { net.node(3).raft().term().next() };
         net.node(3).note_status(NodeId(9), Some(&Default::default()));
-        assert_eq!(net.node(3).admits(NodeId(9), Claim::default(), &append), !is_old);
+        let claim = Claim { history: net.node(3).history(), ..Claim::default() };
+        assert_eq!(net.node(3).admits(NodeId(9), claim, &append), !is_old);
         net.heal();
         net.run(8_000);
         assert_eq!(net.node(3).has_split_alarm(), is_old);
@@ -348,6 +350,8 @@ fn member_refuses_an_unknown_leader_from_a_later_epoch() {
     let mut append = append_from(9, 3, LogPosition::default());
     let PeerMessage::Raft(message) = &mut append else { unreachable!() };
     message.term = Term(net.node(3).raft().term().0 + 1_000_000_000);
+    net.isolate(3);
+    net.run(8_000);
     assert!(!net.node(3).admits(NodeId(9), Claim::default(), &append));
 }
 
@@ -363,7 +367,7 @@ fn forced_starts_on_equal_data_begin_different_epochs() {
 }
 
 #[test]
-fn sole_voter_follows_no_unknown_leader_unless_it_is_adding_one() {
+fn sole_voter_refuses_an_unknown_leader_unless_it_is_adding_one() {
     for is_adding in [false, true] {
         let mut net = Net::of(1);
         net.leader();
@@ -373,7 +377,10 @@ fn sole_voter_follows_no_unknown_leader_unless_it_is_adding_one() {
             net.node(1).raft.propose_conf_change(&ConfChange::decode(&entry).unwrap()).unwrap();
         }
         let append = append_from(9, 1, LogPosition::default());
-        assert_eq!(net.node(1).admits(NodeId(9), Claim::default(), &append), is_adding);
+        // Release 0.3.0 has a history ID, but no status.
+        let claim = Claim { history: net.node(1).history(), ..Claim::default() };
+        assert!(!net.node(1).admits(NodeId(9), claim, &append));
+        assert_eq!(net.node(1).is_refused_peer(NodeId(9)), !is_adding);
     }
 }
 

@@ -209,3 +209,41 @@ fn etcd_member_is_rejected_from_cluster_restored_by_ringd() {
     cluster.launch(2);
     cluster.wait_for_line(0, "an etcd member cannot be a founder");
 }
+
+#[test]
+fn rolled_back_members_refuse_an_unknown_etcd_leader_and_raise_the_alarm() {
+    let Some(etcd) = super::etcd(super::NEWEST) else { return };
+    let mut cluster = Cluster::stopped(2, &[NO_WAITING]).run_by(&etcd);
+    let copies = [0, 1].map(|at| cluster.data_dir(at).with_extension("copy"));
+    for (at, copy) in copies.iter().enumerate() {
+        cluster.shut_down(at);
+        let mut copying = std::process::Command::new("cp");
+        let copied = copying.arg("-r").arg(cluster.data_dir(at)).arg(copy).status();
+        assert!(copied.expect("cp").success());
+        cluster.run(at);
+    }
+    let later = [(); 3].map(|()| cluster.join(0, Some(&etcd)));
+    // etcd saves the commit of the last promotion only with a later entry.
+    for at in later {
+        eventually("a write", || cluster.try_ctl(at, &["put", "side", "grown"]));
+    }
+    cluster.running().into_iter().for_each(|at| cluster.kill(at));
+
+    for (at, copy) in copies.into_iter().enumerate() {
+        let member = &mut cluster.members[at];
+        (member.own_data_dir, member.own_binary) = (Some(copy), None);
+        member.own_args.push("--ringd-adopt-etcd-data".to_owned());
+        cluster.launch(at);
+    }
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    eventually("a write", || cluster.try_ctl(0, &["put", "side", "copy"]));
+    later.iter().for_each(|at| cluster.launch(*at));
+    eventually("a write of etcd", || cluster.try_ctl(later[0], &["put", "side", "etcd"]));
+    eventually("the alarm", || {
+        let alarms = cluster.alarms(0);
+        alarms.iter().any(|it| it.alarm == 4).then_some(()).ok_or(format!("{alarms:?}"))
+    });
+    for at in 0..2 {
+        assert_eq!(cluster.ctl(at, &["get", "side", "--print-value-only"]).trim(), "copy");
+    }
+}
