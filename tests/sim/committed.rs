@@ -129,8 +129,9 @@ impl CommittedHistory {
             let term = self.term_of(index).expect("it is committed");
             empty.apply(index, term, &self.entries[&(index, term)]).expect("it was applied before");
         }
-        // A backup does not record the cluster level.
+        // A backup records neither the cluster level nor the alarms that etcd does not know.
         empty.model.level = 1;
+        empty.model.alarms.retain(|(_, alarm)| *alarm <= 2);
         CommittedHistory::founded_with(empty.model)
     }
 
