@@ -108,7 +108,6 @@ impl World {
                 let Some(member) = self.members.get_mut(&id) else { return };
                 member.log_disk.is_full = true;
                 member.store_disk.is_full = true;
-                member.has_stale_outline = true;
                 self.plan(until_us, id, Event::DiskHasSpace);
                 true
             }

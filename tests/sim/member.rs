@@ -150,8 +150,10 @@ pub struct Member {
     /// The process crashes when this reaches 0. Each durable step counts twice: before and after.
     pub steps_until_crash: Option<u64>,
     pub nearly_full_since_us: Option<u64>,
-    /// Whether the disk has been full since the last outline was saved, so that the log may no longer reach that one.
+    /// Whether a full disk has refused a write since the last outline was saved. The log may no longer reach that one.
     pub has_stale_outline: bool,
+    /// Whether a full disk has refused the last restore of a backup.
+    pub has_failed_restore: bool,
     /// The time of the last turn.
     pub last_served_us: u64,
     /// Until then, clients could read bits that have flipped after they were verified. They stay away.
@@ -235,6 +237,7 @@ impl Member {
             steps_until_crash: None,
             nearly_full_since_us: None,
             has_stale_outline: false,
+            has_failed_restore: false,
             last_served_us: 0,
             trusts_until_us: 0,
             wall_jump_ms: 0,

@@ -156,6 +156,8 @@ impl Volume for Mounted<'_> {
     }
 
     fn write(&mut self, file: File, content: &[u8]) -> Result<(), Failure> {
+        let is_outline = [File::Outline, File::NextOutline].contains(&file);
+        self.member.has_stale_outline |= is_outline && self.expect_room().is_err();
         let content = match self.expect_room() {
             Err(_) if file == File::Retired => &[],
             room => room.map(|()| content)?,
@@ -219,6 +221,7 @@ impl Volume for Mounted<'_> {
     }
 
     fn restore(&mut self, _: &str, cluster: &Cluster, id: u64) -> Result<String, Failure> {
+        self.member.has_failed_restore = self.expect_room().is_err();
         self.expect_room()?;
         let backup = Backup::of(&mut self.archive.latest()?);
         self.perform(|member| {

@@ -712,6 +712,7 @@ impl World {
             }
         };
         if matches!(input, Input::Io(io::Done::LogNoSpace(_) | io::Done::StoreNoSpace(_))) {
+            self.member(id).has_stale_outline = true;
             self.count("operations without room on the disk");
         }
         self.input(id, input);

@@ -79,9 +79,8 @@ impl World {
                 let is_joining =
                     self.params.life.is_some() && (member.store_disk.is_full || is_removed);
                 // A founder without room for the restore makes the others exit too.
-                let is_founding = injected.has_lost_everything
-                    && !member.has_data
-                    && self.members.values().any(|it| !it.has_data && it.has_stale_outline);
+                let is_founding = !member.has_data
+                    && self.members.values().any(|it| !it.has_data && it.has_failed_restore);
                 has_bad_data || is_joining || is_founding || injected.may_be_stopped
             }
         };

@@ -269,7 +269,8 @@ impl World {
         member.store_disk.rot(&mut self.disasters, is_lasting);
         member.trusts_until_us = now_us + TRUSTED_US;
         // Without an outline that fits its log, a member can only be replaced as a whole.
-        if !member.files.contains_key(&File::Outline) || member.has_stale_outline {
+        let is_stale = member.has_stale_outline || member.store_disk.is_full;
+        if !member.files.contains_key(&File::Outline) || is_stale {
             self.life.injected.doubtful.insert(member.facts.id);
         }
         self.close_client_conns(id);
