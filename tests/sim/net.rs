@@ -129,7 +129,12 @@ impl World {
             socket.resend_us = RESEND_US.0;
             match socket.coming.pop_front().expect("it was looked at").1 {
                 Packet::Connect => self.accept(id, from, to),
-                packet if socket.is_open => self.input(to, Input::Peer(id, packet)),
+                packet if socket.is_open => {
+                    if matches!(packet, Packet::Bytes(_)) {
+                        self.note_contact(from, to);
+                    }
+                    self.input(to, Input::Peer(id, packet));
+                }
                 _ => self.transmit(id, Packet::Closed),
             }
         }

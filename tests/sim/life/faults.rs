@@ -336,6 +336,7 @@ impl World {
         self.stop(id);
         self.expect_writes_kept();
         self.forget_commits(id, 0);
+        self.forget_contacts(id);
         let writes = self.writes_on(id);
         let starts_unnoticed = !self.params.has_model() && self.disasters.one_in(4);
         let member = self.members.get_mut(&id).expect("a member");
@@ -420,6 +421,7 @@ impl World {
         self.crash(id);
         self.stop(id);
         self.expect_writes_kept();
+        self.forget_contacts(id);
         let writes = self.writes_on(id);
         match self.disasters.one_in(3) {
             true => self.member(id).load_log(image),

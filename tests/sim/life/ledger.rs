@@ -28,6 +28,8 @@ pub struct Ledger {
     pub(super) acknowledged: BTreeMap<u64, Acknowledged>,
     /// The writes that only a member with wrong data has made and acknowledged. The cluster lacks them.
     pub(super) wrongly_decided: BTreeSet<u64>,
+    /// For each host with a copy and each other host, when the copy has last reached a serving member there.
+    contacts_us: BTreeMap<(u64, u64), u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -36,6 +38,7 @@ pub(super) struct Acknowledged {
     host: u64,
     /// The member's applied index at the end of that turn.
     index: u64,
+    us: u64,
 }
 
 /// What a store has.
@@ -141,7 +144,7 @@ impl World {
         let (member, ledger) = (&self.members[&id], &mut self.life.ledger);
         let applier = &member.node().expect("it has a turn").applier;
         let (cluster, index) = (applier.cluster.id, applier.applied_index());
-        let by = Acknowledged { cluster, host: id, index };
+        let by = Acknowledged { cluster, host: id, index, us: self.now_us };
         ledger.pending.retain(|&(number, host, incarnation)| {
             let is_applied =
                 (host, incarnation) == (id, member.incarnation) && has_write(applier, number);
@@ -160,6 +163,7 @@ impl World {
     /// Keeps the data of a host that leaves the simulation or is emptied, as a careful person would.
     pub fn shelve(&mut self, id: u64) {
         self.forget_commits(id, 0);
+        self.forget_contacts(id);
         if let Some(member) = self.members.get(&id).filter(|_| !self.params.has_model()) {
             self.life.shelved.extend(member.all_asides().cloned());
             self.life.shelved.extend(member.has_data.then(|| member.image(&mut Random::new(0))));
@@ -267,8 +271,22 @@ impl World {
         self.life.injected.on_no_host.extend(taken);
     }
 
-    /// Returns the writes that exist only on isolated copies. A copy is isolated if it can reach no serving member. With
-    /// etcd's flags, no member dials a copy, and a copy dials only the addresses of the other members.
+    /// Records that bytes from the host `from` have reached the host `to`.
+    pub fn note_contact(&mut self, from: u64, to: u64) {
+        let is_copy = self.members.get(&from).is_some_and(|it| it.is_stray);
+        if is_copy && self.members.get(&to).and_then(Member::node).is_some_and(Node::is_ready) {
+            self.life.ledger.contacts_us.insert((from, to), self.now_us);
+        }
+    }
+
+    /// Forgets what `host` has heard from copies, because a fault or a person has taken its data.
+    pub(super) fn forget_contacts(&mut self, host: u64) {
+        self.life.ledger.contacts_us.retain(|(_, to), _| *to != host);
+    }
+
+    /// Returns the writes that exist only on isolated copies, and that have had no first contact: since the write, those
+    /// copies have reached no serving member. With etcd's flags, no member dials a copy, and a copy dials only the
+    /// addresses of the other members. So a copy is isolated if none of those serves.
     pub(super) fn writes_without_contact(&mut self) -> BTreeSet<u64> {
         let is_dialled = |by: &Member, it: &Member| {
             !it.is_stray && it.facts.id != by.facts.id && it.node().is_some_and(Node::is_ready)
@@ -282,10 +300,18 @@ impl World {
         if self.params.is_managed() || apart.is_empty() {
             return BTreeSet::new();
         }
-        let [apart, others] = [apart, others].map(|hosts| -> BTreeSet<u64> {
-            hosts.into_iter().flat_map(|host| self.writes_on(host)).collect()
-        });
-        &apart - &others
+        let (mut kept, mut shown) = (BTreeSet::new(), BTreeSet::new());
+        for host in apart {
+            let (writes, ledger) = (self.writes_on(host), &self.life.ledger);
+            let contacts = others.iter().filter_map(|to| ledger.contacts_us.get(&(host, *to)));
+            let last_us = contacts.max().copied().unwrap_or(0);
+            let is_shown =
+                |it: &&u64| ledger.acknowledged.get(it).is_some_and(|it| it.us < last_us);
+            shown.extend(writes.iter().filter(is_shown));
+            kept.extend(writes);
+        }
+        shown.extend(others.into_iter().flat_map(|host| self.writes_on(host)));
+        &kept - &shown
     }
 
     /// Records that an old copy on `host` has brought writes back that no host had.
