@@ -323,11 +323,7 @@ async fn run_until_stopped(
                 tracing::info!("ready to serve client requests");
                 systemd::ready();
             }
-            // Accept clients early while joining, rejected by peers or damaged, so that the status can be queried.
-            let is_early = !is_ready
-                && (reactor.is_sent_state()
-                    || reactor.has_met_other_history()
-                    || reactor.needs_store());
+            let is_early = !is_ready && reactor.shows_status_early();
             if !clients.is_empty() && (is_ready || is_early) {
                 reactor.serve_early(is_early);
                 for bound in clients.drain(..) {

@@ -164,16 +164,8 @@ impl Reactor {
         self.server.borrow().node().arriving().is_some()
     }
 
-    /// Whether this member has rejected a peer because the two members' data has diverged. Such members cannot
-    /// replicate the same Raft log.
-    pub(crate) fn has_met_other_history(&self) -> bool {
-        let server = self.server.borrow();
-        server.node().other_histories().next().is_some()
-            || server.node().forked_members().next().is_some()
-    }
-
-    pub(crate) fn needs_store(&self) -> bool {
-        self.server.borrow().node().needs_store()
+    pub(crate) fn shows_status_early(&self) -> bool {
+        self.server.borrow().node().shows_status_early()
     }
 
     /// Turns status-only mode on or off. In this mode, a member that is not ready yet already accepts clients, but only

@@ -45,6 +45,15 @@ impl Node {
         &self.integrity.statuses.own
     }
 
+    /// Whether to accept clients before this member is ready, so that they can ask why it is not. That is so while it
+    /// receives a snapshot, refuses a peer or is damaged.
+    pub(crate) fn shows_status_early(&self) -> bool {
+        self.arriving().is_some()
+            || self.other_histories().next().is_some()
+            || self.forked_members().next().is_some()
+            || self.needs_store()
+    }
+
     /// Runs once per heartbeat. Call it also if the peers must know of a change before the next message.
     pub(in crate::node) fn renew_status(&mut self) {
         let status = Status {
