@@ -48,6 +48,13 @@ fn has_remedy(message: &str) -> bool {
     REMEDIES.iter().any(|remedy| message.contains(remedy))
 }
 
+/// Verifies the whole store at once. The scrubber would take ten minutes for it.
+pub(super) fn scrub(node: &mut Node) {
+    if let Err(corruption) = node.applier.store.scrub_step(ringd::store::PageId(0), u32::MAX) {
+        node.report_damage(corruption);
+    }
+}
+
 pub(super) fn is_alarmed(node: &Node) -> bool {
     let alarms = &node.applier.alarms;
     alarms.active(AlarmType::Corrupt) || !alarms.get(SPLIT_ALARM).alarms.is_empty()
@@ -125,6 +132,7 @@ impl World {
         for other in removed {
             self.note(id, format_args!("member {other} is removed"));
             self.require(self.check_removal(other, remaining));
+            self.note_removed(other);
         }
     }
 
@@ -208,12 +216,8 @@ impl World {
         let is_wrong =
             has_ledger && keys_of(&node.applier).is_some_and(|keys| keys.has_wrong_value);
         let is_wrong = is_wrong && !is_alarmed(node);
-        // The scrubber would take ten minutes to come by.
-        if scrubs
-            && let Err(corruption) =
-                node.applier.store.scrub_step(ringd::store::PageId(0), u32::MAX)
-        {
-            node.report_damage(corruption);
+        if scrubs {
+            scrub(node);
         }
         self.require_that(
             !is_wrong,

@@ -3,7 +3,8 @@
 use ringd::internals;
 use ringd::internals::volume::{File, KnownPeers, Volume, read_json};
 
-use super::{LifeEvent, TICK_US};
+use super::checks::scrub;
+use super::{Focus, LifeEvent, TICK_US};
 use crate::member::{Member, url_of};
 use crate::volume::Image;
 use crate::world::{Event, World};
@@ -81,6 +82,10 @@ impl World {
         self.plan(next_us, 0, Event::Life(LifeEvent::Fault));
         let weights: Vec<u64> = life.weights.iter().map(|weight| 8 * weight + 1).collect();
         let fault = match LifeFault::ALL[self.disasters.weighted(&weights)] {
+            _ if life.focus.is_some() && !self.disasters.one_in(4) => match life.focus {
+                Some(Focus::PassingErrors) => LifeFault::PassingError,
+                _ => LifeFault::RotLog,
+            },
             _ if life.grows_from_one && self.life.size == 1 => LifeFault::Resize,
             _ if life.forks_often && !self.disasters.one_in(4) => LifeFault::SaveImage,
             _ if life.grows_from_one && self.disasters.one_in(3) => LifeFault::FirstBootsEmpty,
@@ -119,6 +124,28 @@ impl World {
         }
     }
 
+    /// Plans a second fault for the host of the member `id`, which the cluster has just removed.
+    pub(super) fn note_removed(&mut self, id: u64) {
+        let focus = self.params.life.as_ref().and_then(|life| life.focus);
+        let host = self.members.values().find(|it| it.facts.id == id && !it.is_stray);
+        if let Some(host) = host.filter(|_| focus == Some(Focus::InterruptedRepairs)) {
+            self.plan(self.now_us + 1, host.id, Event::Life(LifeEvent::ReplacedWhileDown));
+        }
+    }
+
+    pub(super) fn replace_while_down(&mut self, id: u64) {
+        if !self.is_healed && self.life.task.is_none() && self.members.get(&id).is_some() {
+            self.stop(id);
+            self.keep_down(id, 20_000_000);
+            // The leader would add the successor at once, on the machine's last report.
+            self.leading_host().into_iter().for_each(|leader| _ = self.crash(leader));
+            for after_us in [4_000_000, 8_000_000] {
+                let repair = LifeEvent::Again(LifeFault::RepairByHand);
+                self.plan(self.now_us + after_us, id, Event::Life(repair));
+            }
+        }
+    }
+
     pub(super) fn inflict_on(&mut self, id: u64, fault: LifeFault) {
         // Until then, the founder's volume may be the only one with a state.
         let has_begun = self.life.ledger.has_writes() || self.history.writes > 0;
@@ -132,6 +159,7 @@ impl World {
             LifeFault::RotLog => self.rot_log(id),
             LifeFault::PassingError => {
                 let (hosts, in_log) = (self.wanted_hosts(), self.disasters.one_in(2));
+                let in_log = in_log && self.life_params().focus != Some(Focus::PassingErrors);
                 let other = self.disasters.pick(&hosts);
                 self.passing_error(id, in_log) | self.passing_error(other, in_log)
             }
@@ -272,6 +300,14 @@ impl World {
         let is_stale = member.has_stale_outline || member.store_disk.is_full;
         if !member.files.contains_key(&File::Outline) || is_stale {
             self.life.injected.doubtful.insert(member.facts.id);
+        }
+        // Otherwise a write mostly finds the damage first, and the member exits without an alarm.
+        let focus = self.params.life.as_ref().and_then(|life| life.focus);
+        if let Some(process) = &mut member.process
+            && focus == Some(Focus::PassingErrors)
+        {
+            scrub(process.server.node_mut());
+            self.wake_member(id);
         }
         self.close_client_conns(id);
         if self.disasters.one_in(3) {

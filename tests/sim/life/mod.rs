@@ -60,6 +60,26 @@ pub struct LifeParams {
     pub scrubs_soon: bool,
     /// Whether a person always forces a new cluster at the end.
     ends_forced: bool,
+    focus: Option<Focus>,
+}
+
+/// A combination of settings and faults that random weights rarely give. A run with a focus has mostly these faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Focus {
+    /// Read errors of the store pass while no store is replaced, so CORRUPT must end by itself.
+    PassingErrors,
+    /// A machine fails in the middle of its member's replacement, and a person adds another one.
+    InterruptedRepairs,
+}
+
+impl LifeParams {
+    fn focus_on(&mut self, focus: Focus) {
+        self.focus = Some(focus);
+        match focus {
+            Focus::PassingErrors => self.repair = Some(false),
+            Focus::InterruptedRepairs => self.repair = Some(true),
+        }
+    }
 }
 
 impl Params {
@@ -81,6 +101,7 @@ impl Params {
             forks_often: false,
             scrubs_soon: false,
             ends_forced: false,
+            focus: None,
         };
         self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
         (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
@@ -89,6 +110,13 @@ impl Params {
         life.crash_loop_us = random.one_in(4).then(|| random.between(300_000, 4_000_000));
         life.forks_often = is_reckless && random.one_in(4);
         life.scrubs_soon = random.one_in(3);
+        if !is_reckless && random.one_in(6) {
+            life.focus_on(if is_managed {
+                Focus::PassingErrors
+            } else {
+                Focus::InterruptedRepairs
+            });
+        }
         self.life = Some(life);
         self.older = if is_managed { 0 } else { self.older };
         // The runs are long, so the load is light.
@@ -139,6 +167,8 @@ pub enum LifeEvent {
     },
     /// The member crashes, and stays down until it has fallen behind the leader.
     Outage,
+    /// The machine stays down while a person replaces its member.
+    ReplacedWhileDown,
     /// A passing read error ends.
     DiskRecovers,
     /// A person stops a process that should never have been started.
@@ -233,6 +263,7 @@ impl World {
                 self.continue_crash_loop(id, period_us, until_us)
             }
             LifeEvent::Outage => self.begin_outage(id),
+            LifeEvent::ReplacedWhileDown => self.replace_while_down(id),
             LifeEvent::DiskRecovers => {
                 if let Some(member) = self.members.get_mut(&id) {
                     member.log_disk.end_passing_errors();
