@@ -313,9 +313,11 @@ impl Client {
         now_us: u64,
     ) -> Ask {
         let is_probe = matches!(self.role, Role::Probe);
-        let no_space = !committed_history.model.alarms.is_empty();
-        if no_space && (is_probe || self.random.one_in(4)) {
-            return self.disarm(committed_history, now_us);
+        let mut alarms = committed_history.model.alarms.iter().copied();
+        if let Some(alarm) = alarms.find(|(_, alarm)| params.clients_disarm(*alarm))
+            && (is_probe || self.random.one_in(4))
+        {
+            return self.disarm(alarm, now_us);
         }
         if is_probe {
             let put = |client: &mut Client| {
@@ -633,8 +635,7 @@ impl Client {
         Ask::Renew(op, id)
     }
 
-    fn disarm(&mut self, committed_history: &CommittedHistory, now_us: u64) -> Ask {
-        let (member_id, alarm) = *committed_history.model.alarms.first().expect("an alarm");
+    fn disarm(&mut self, (member_id, alarm): (u64, i32), now_us: u64) -> Ask {
         let action = AlarmAction::Deactivate as i32;
         let request = AlarmRequest { action, member_id, alarm };
         self.propose(Method::Alarm.path(), |_| request.encode_to_vec(), now_us)

@@ -27,6 +27,7 @@ mod operator;
 use std::collections::{BTreeMap, BTreeSet};
 
 use ringd::node::Node;
+use ringd::proto::etcdserverpb::AlarmType;
 
 use crate::params::{Fault, Params};
 use crate::random::Random;
@@ -61,6 +62,8 @@ pub struct LifeParams {
     /// Whether a person always forces a new cluster at the end.
     ends_forced: bool,
     focus: Option<Focus>,
+    /// Whether clients disarm every alarm, as a tired person does. That hides the alarms that should end by themselves.
+    disarms_blindly: bool,
 }
 
 /// A combination of settings and faults that random weights rarely give. A run with a focus has mostly these faults.
@@ -102,6 +105,7 @@ impl Params {
             scrubs_soon: false,
             ends_forced: false,
             focus: None,
+            disarms_blindly: false,
         };
         self.members = if grows_from_one { 1 } else { random.pick(&[3, 3, 3, 3, 3, 5]) };
         (self.disaster, self.large_from_us, self.backs_up) = (None, None, random.one_in(3));
@@ -117,6 +121,7 @@ impl Params {
                 Focus::InterruptedRepairs
             });
         }
+        life.disarms_blindly = life.focus.is_none() && random.one_in(4);
         self.life = Some(life);
         self.older = if is_managed { 0 } else { self.older };
         // The runs are long, so the load is light.
@@ -148,6 +153,10 @@ impl Params {
     /// Whether one model describes all members.
     pub fn has_model(&self) -> bool {
         self.life.as_ref().is_none_or(|life| !life.is_reckless)
+    }
+
+    pub fn clients_disarm(&self, alarm: i32) -> bool {
+        alarm == AlarmType::Nospace as i32 || self.life.as_ref().is_none_or(|it| it.disarms_blindly)
     }
 
     pub fn is_managed(&self) -> bool {
