@@ -570,20 +570,6 @@ impl Node {
             Step::Repair { spec: new, id, is_repeated } => {
                 let member = format!("{id:x}");
                 tracing::warn!(member, "replacing a damaged member");
-                let doubt = match self.is_uncompared_since_difference(id) {
-                    true => Some("members have differed, and this one was not compared since"),
-                    false => self
-                        .has_last_second_opinion(id)
-                        .then_some("only this member could have confirmed a copied store"),
-                };
-                if let Some(doubt) = doubt {
-                    tracing::error!(
-                        member,
-                        remedy = "compare member/aside in its data directory with the cluster, and disarm the alarm",
-                        "{doubt}; raising the alarm of type 4"
-                    );
-                    self.propose_alarm(AlarmAction::Activate, id, self.split_alarm());
-                }
                 let _ = self.raft.propose(spec::entry(&new).into());
                 if is_repeated {
                     tracing::error!(
@@ -595,12 +581,39 @@ impl Node {
                     }
                 }
             }
-            Step::Change(change) => self.append_own_change(change),
+            Step::Change(change) => {
+                if let Change::Remove(id) = change
+                    && self.applier.spec().repair_of(id).is_some()
+                {
+                    self.warn_of_lost_second_opinion(id);
+                }
+                self.append_own_change(change);
+            }
             Step::Transfer(to) => drop(self.raft.transfer_leadership(NodeId(to))),
             Step::Wait(_) => {}
         }
         self.cluster.autopilot.obstacle.clear();
         self.cluster.autopilot.step_index = self.raft.last_index().0;
+    }
+
+    /// Raises the alarm if the damaged member `id`, which is about to be removed, may have the only right data.
+    fn warn_of_lost_second_opinion(&mut self, id: u64) {
+        // A new leader may not have looked at the received stores yet.
+        self.compare_received_stores();
+        let doubt = if self.is_uncompared_since_difference(id) {
+            "members have differed, and this one was not compared since"
+        } else if self.has_last_second_opinion(id) {
+            "only this member could have confirmed a copied store"
+        } else {
+            return;
+        };
+        tracing::error!(
+            member = format!("{id:x}"),
+            remedy =
+                "compare member/aside in its data directory with the cluster, and disarm the alarm",
+            "{doubt}; raising the alarm of type 4"
+        );
+        self.propose_alarm(AlarmAction::Activate, id, self.split_alarm());
     }
 
     /// Appends a change without etcd's strict check, which would refuse a learner while a voter is down.

@@ -296,6 +296,8 @@ fn replacing_the_member_with_the_last_second_opinion_raises_an_alarm() {
             Report { id: 7, peer_urls, state, ..Report::of_command(0, None) },
             now_ms,
         );
+        net.until("a repair", |net| net.node(leader).applier.spec().repair_of(follower).is_some());
+        assert!(!net.node(leader).has_split_alarm(), "the member may still come back");
         net.until("its removal", |net| net.node(leader).applier.cluster.is_removed(follower));
         let alarms = net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms;
         assert_eq!(!alarms.is_empty(), has_copy && !is_compared, "{has_copy} {is_compared}");
