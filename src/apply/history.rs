@@ -11,6 +11,8 @@ use crate::store::{Corruption, Store};
 
 pub(super) const RECORD: &[u8] = b"history";
 pub(super) const PARENT: &[u8] = b"history/parent";
+/// The ID of the store that a backup was restored into. A snapshot takes this record to a store with another ID.
+pub(super) const RESTORED_INTO: &[u8] = b"history/restored-into";
 
 /// The value that stands in for a backup's digest in a cluster that was bootstrapped empty. A cluster that was restored
 /// from a backup records that backup's digest as its `origin`.
@@ -85,6 +87,9 @@ impl Record {
 /// Stores what a new cluster is bootstrapped from. `origin` is the digest of a backup, or [`EMPTY_ORIGIN`] if the
 /// cluster starts without data.
 pub(crate) fn set_origin(store: &mut Store, origin: u64) -> Result<Record, Corruption> {
+    if origin != EMPTY_ORIGIN {
+        store.put(META, RESTORED_INTO, &store.id().to_be_bytes(), false)?;
+    }
     Record { origin, id: 0, index: FOUNDING_INDEX }.save(store)
 }
 
@@ -94,6 +99,12 @@ pub(super) fn set_parent(store: &mut Store, id: u64) -> Result<(), Corruption> {
 }
 
 impl Applier {
+    /// Whether a restore has created this very store file. Release 0.3.0 does not record that.
+    pub(crate) fn is_restored_file(&self) -> bool {
+        let record = self.store.view().get(META, RESTORED_INTO);
+        record.is_ok_and(|id| id.is_some_and(|id| id == self.store.id().to_be_bytes()))
+    }
+
     /// The history ID of the cluster that this one was restored or forced from; 0 if that is unknown.
     pub(crate) fn parent(&self) -> Result<u64, Corruption> {
         let record = self.store.view().get(META, PARENT)?;

@@ -20,6 +20,7 @@
 //!                                      the index up to which only empty entries were applied
 //!             "history/parent"         the history id before a restore from an archive or --force-new-cluster, u64 BE;
 //!                                      a hash of the new id if the forced data had none
+//!             "history/restored-into"  the id of the store file that a restore has created, u64 BE
 //!             "checksum"               base index ++ applied index ++ sum, u64 BE each
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "starts"                 the latest start of each member, JSON (starts.rs)
@@ -165,12 +166,13 @@ pub fn adopt(
 }
 
 /// Whether the stored record `key` is the same on all members at the same applied index. The exceptions are the
-/// member's own ID, the upper bound of its proposal IDs, its running checksum, its parent history, its compaction progress, and the flag
-/// that says etcd members are skipping permission checks.
+/// member's own ID, the upper bound of its proposal IDs, its running checksum, its parent history, the file that it was restored
+/// into, its compaction progress, and the flag that says etcd members are skipping permission checks.
 pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
         || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD, super::history::PARENT]
             .contains(&key)
+ && key != super::history::RESTORED_INTO
             // Earlier releases do not keep these.
             && ![super::starts::RECORD, super::terms::RECORD, super::alarm::DIFFERED].contains(&key)
             && !key.starts_with(b"mvcc/"))

@@ -8,11 +8,12 @@ use super::serving::Serving;
 use super::settings::{Repair, Settings};
 use super::volume::{Data, File, Joining, KnownPeers, Volume};
 use super::volume::{read_checked, read_json, to_json, with_checksum};
-use crate::apply::history::EMPTY_ORIGIN;
+use crate::apply::history::{EMPTY_ORIGIN, Mark, Record};
 use crate::apply::starts::Chain;
 use crate::apply::terms::Committed;
-use crate::apply::{self, Applier};
+use crate::apply::{self, Applier, FOUNDING_INDEX};
 use crate::node::{self, ClockId, Metadata, Node, Recovered};
+use crate::raft::{EntryKind, Term};
 
 pub(crate) const LOST_CHECKPOINT: &str = "its newest meta page is damaged, and the checkpoint before has only a part of the data or none";
 
@@ -157,6 +158,12 @@ enum Basis {
     Certain,
     /// The store is empty. Replaying the log gives the right state only if the cluster began empty too.
     Empty { may_have_lost_content: bool },
+    /// The store was restored, and has applied nothing since. Every log that begins at the start fits it by its indexes.
+    Restored { origin: u64 },
+    /// The store was restored and has its history ID, but is not known to have run in this directory.
+    Continued(Record),
+    /// The store was restored, and this directory has last run with another one.
+    Moved,
 }
 
 impl Basis {
@@ -164,6 +171,20 @@ impl Basis {
     fn is_incomplete(self, log: &Recovered) -> bool {
         let Basis::Empty { may_have_lost_content } = self else { return false };
         log.origin().map_or(may_have_lost_content, |origin| origin != EMPTY_ORIGIN)
+    }
+
+    /// Whether `log` is left over from before the restore.
+    fn is_foreign(self, log: &Recovered) -> bool {
+        match self {
+            Basis::Certain | Basis::Empty { .. } => false,
+            Basis::Restored { origin } => log.first_request().is_some_and(|first| {
+                // A forced start begins with removals. Only etcd's first entries have such changes in the first term.
+                let is_forced = first.kind == EntryKind::ConfChange && first.term > Term(1);
+                !is_forced && Mark::of(&first.data).is_none_or(|mark| mark.origin != origin)
+            }),
+            Basis::Continued(_) => log.has_other_mark(),
+            Basis::Moved => log.first_request().is_some(),
+        }
     }
 }
 
@@ -216,7 +237,27 @@ fn open_store(
         let applier = Applier::open(store, cluster.clone(), member_id, founding, now_ms);
         store = applier.map_err(in_store)?.store;
     }
-    Ok((Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)?, basis))
+    let applier = Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)?;
+    let restored = restored_basis(&applier, &read_json(volume, File::Peers).unwrap_or_default());
+    Ok((applier, restored.unwrap_or(basis)))
+}
+
+/// The basis of a restored store, unless this directory's log is known to continue it.
+fn restored_basis(applier: &Applier, known: &KnownPeers) -> Option<Basis> {
+    // A forced start gives a history its ID as its origin.
+    let record = applier.history().filter(|it| ![EMPTY_ORIGIN, it.id].contains(&it.origin))?;
+    let has_applied = applier.applied_index() > FOUNDING_INDEX;
+    if known.store == Some(applier.store.id()) {
+        None
+    } else if has_applied {
+        // A snapshot brings another store too, but never another history.
+        let is_other = ![0, record.id].contains(&known.history);
+        (record.id != 0).then_some(if is_other { Basis::Moved } else { Basis::Continued(record) })
+    } else if applier.is_restored_file() && (known.history != 0 || known.store.is_some()) {
+        Some(Basis::Moved)
+    } else {
+        Some(Basis::Restored { origin: record.origin })
+    }
 }
 
 /// The membership for a store that has none. A store whose newest meta page is damaged may open as it was before its first
@@ -256,10 +297,19 @@ fn recover(
     if settings.force_new_cluster {
         recovered = recovered.forcing_new_cluster();
     }
+    if let Basis::Continued(history) = basis {
+        recovered = recovered.expecting_mark(history);
+    }
     let mut visit = |it: wal::RecordRef<'_>| recovered.visit(it.kind, it.index, it.bytes());
     let log = wal::recover(data.log()?, &mut visit).map_err(|error| Failure::at(&name, &error))?;
     if basis.is_incomplete(&recovered) {
         return Err(incomplete(data));
+    }
+    if basis.is_foreign(&recovered) {
+        return Err(Failure::refused(format!(
+            "{name}: the log is older than the restored store; restore the backup into an empty directory, and copy \
+             nothing over old data"
+        )));
     }
     if let Some(torn) = &log.torn {
         tracing::warn!(

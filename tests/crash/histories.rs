@@ -296,3 +296,50 @@ fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding
         block_on(cluster.wait_status(0)).errors.into_iter().find(|it| it.ends_with("alarm:4"))
     });
 }
+
+#[test]
+fn restored_store_is_refused_beside_the_log_from_before_the_restore() {
+    let dir = TempDir::new().expect("a temporary directory");
+    let (mut cluster, backup) = cluster_with_backup(&dir);
+    (0..3).for_each(|at| cluster.kill(at));
+    let (old, new) = (cluster.data_dir(0), dir.path().join("restored"));
+    cluster.members[0].own_data_dir = Some(new.clone());
+    restore(&mut cluster, 0, &backup);
+    cluster.wait_for_line(0, "serving peer traffic");
+    cluster.kill(0);
+    cluster.members[0].own_data_dir = Some(old.clone());
+    let store = "member/ringd/store";
+    std::fs::copy(new.join(store), old.join(store)).expect("a store");
+    // Without that file, only the log's first request shows its history.
+    for has_peers in [true, false] {
+        if !has_peers {
+            std::fs::remove_file(old.join("member/ringd/peers")).expect("the peers");
+        }
+        cluster.launch(0);
+        cluster.wait_for_line(0, "the log is older than the restored store");
+        assert!(!cluster.wait_end(0).success());
+    }
+}
+
+#[test]
+fn store_of_a_restored_cluster_is_refused_beside_the_log_of_the_old_one() {
+    let mut cluster = Cluster::start_direct(1, FAST);
+    let dir = TempDir::new().expect("a temporary directory");
+    let (backup, old) = (dir.path().join("backup.db"), cluster.data_dir(0));
+    write(&cluster, 0, 20);
+    let endpoints = format!("--endpoints={}", cluster.members[0].client);
+    ringd(&["ctl", &endpoints, "snapshot", "save", &backup.to_string_lossy()]);
+    cluster.kill(0);
+    cluster.members[0].own_data_dir = Some(dir.path().join("restored"));
+    restore(&mut cluster, 0, &backup);
+    cluster.wait_ready(0);
+    cluster.signal(0, libc::SIGTERM);
+    cluster.wait_end(0);
+    let store = "member/ringd/store";
+    std::fs::copy(cluster.data_dir(0).join(store), old.join(store)).expect("a store");
+    // A member that is killed early has not written that file. Then only the log shows its history.
+    let _ = std::fs::remove_file(old.join("member/ringd/peers"));
+    cluster.members[0].own_data_dir = Some(old);
+    cluster.launch(0);
+    cluster.wait_for_line(0, "the log is older than the restored store");
+}

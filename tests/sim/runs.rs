@@ -234,6 +234,12 @@ fn forced_member_stays_beside_another_one() {
     run(500_074);
 }
 
+/// Regression test. With this seed, a member got the restored state in a snapshot, and took its own log for an old one.
+#[test]
+fn member_that_has_joined_a_restored_cluster_keeps_its_log() {
+    run(501_228);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::dropped::Dropped;
 use super::record::{self, ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
-use crate::apply::history::Mark;
+use crate::apply::history::{Mark, Record};
 use crate::apply::{Applier, FOUNDING_INDEX, envelope};
 use crate::mvcc::MvccError;
 use crate::node::{cluster::members, requests::ids};
@@ -60,6 +60,9 @@ pub struct Recovered {
     /// Whether the log contradicts the store: the log's entry at the store's applied index has a different term than
     /// the entry that the store applied.
     is_diverged: bool,
+    history: Option<Record>,
+    /// Whether the entry at the index of `history` is not the one that assigned its ID.
+    has_other_mark: bool,
     /// `--force-new-cluster`: the other members are permanently lost, and this member continues alone.
     pub(in crate::node) forces_new_cluster: bool,
     /// The Raft index of the last entry or snapshot record that was read from the WAL.
@@ -82,11 +85,18 @@ impl Recovered {
             hard_state: HardState::default(),
             entries: VecDeque::new(),
             is_diverged: false,
+            history: None,
+            has_other_mark: false,
             forces_new_cluster: false,
             last: 0,
             dropped: Dropped::default(),
             error: None,
         }
+    }
+
+    /// Compares the log with the store's `history`, for [`Recovered::has_other_mark`].
+    pub(crate) fn expecting_mark(self, history: Record) -> Recovered {
+        Recovered { history: Some(history), ..self }
     }
 
     /// Makes this member the only one in its cluster (`--force-new-cluster`).
@@ -124,6 +134,16 @@ impl Recovered {
     /// The data that the cluster began with, if an entry in the log names it.
     pub(crate) fn origin(&self) -> Option<u64> {
         self.entries.iter().find_map(|entry| Some(Mark::of(&entry.data)?.origin))
+    }
+
+    /// The first entry that is not empty.
+    pub(crate) fn first_request(&self) -> Option<&Entry> {
+        self.entries.iter().find(|entry| !entry.data.is_empty())
+    }
+
+    /// Whether the log seems to continue the store, but lacks the entry that gave the store its history ID.
+    pub(crate) fn has_other_mark(&self) -> bool {
+        self.has_other_mark && !self.has_stale_entries()
     }
 
     /// Fails if the store has applied entries beyond the end of the log, which means that the disk has lost
@@ -194,6 +214,7 @@ impl Recovered {
         self.dropped.add(self.entries.drain(..).filter(|entry| entry.index > commit));
         self.kept_bytes = 0;
         self.is_diverged = false;
+        self.has_other_mark = false;
     }
 
     /// Adds an entry. If its index is already present, it replaces that entry and all later ones.
@@ -220,6 +241,10 @@ impl Recovered {
             if entry.index == applied {
                 // Assign, do not accumulate: a later entry at this index may replace one with the wrong term.
                 self.is_diverged = entry.term != self.applied.term;
+            }
+            if let Some(history) = self.history.filter(|it| it.index == entry.index.0) {
+                self.has_other_mark =
+                    Mark::of(&entry.data).is_none_or(|mark| mark.id != history.id);
             }
             self.kept_bytes += entry.size_bytes();
             self.entries.push_back(entry);
@@ -381,6 +406,24 @@ mod tests {
         assert!(!sound.has_stale_entries());
         (1..=3).for_each(|index| visit(&mut sound, index, 1));
         assert!(!sound.has_stale_entries());
+    }
+
+    #[test]
+    fn log_with_another_mark_is_noticed_only_if_it_would_be_replayed() {
+        let has_other_mark = |id: u64, last: u64, term: u64| {
+            let history = Record { origin: 9, id: 7, index: 2 };
+            let mut recovered = Recovered::new((4, 1), 0, 0).expecting_mark(history);
+            let data = Mark { id, origin: 9, replaces: 0 }.entry().into();
+            let (index, kind) = (LogIndex(2), EntryKind::Normal);
+            recovered.entry(Entry { term: Term(1), index, kind, data });
+            (3..=last).for_each(|index| visit(&mut recovered, index, term));
+            recovered.has_other_mark()
+        };
+        assert!(has_other_mark(8, 5, 1));
+        assert!(!has_other_mark(7, 5, 1));
+        // A snapshot has overtaken these logs, whose marks were never committed.
+        assert!(!has_other_mark(8, 3, 1));
+        assert!(!has_other_mark(8, 5, 2));
     }
 
     #[test]
