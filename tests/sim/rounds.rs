@@ -99,6 +99,7 @@ impl World {
             }
             RoundEvent::Request(to, place, request) => {
                 let is_lost = !self.is_healed && self.network.permille(self.params.loss);
+                self.note_contact(id, to);
                 if let Some(response) = self.ask(to, *request).filter(|_| !is_lost) {
                     self.member(id).responses[place].report = Ok(response);
                 }

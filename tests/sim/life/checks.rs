@@ -302,6 +302,8 @@ impl World {
         };
         let others: Vec<u64> =
             self.members.values().filter(|it| !is_member(it)).map(|it| it.id).collect();
+        let apart = self.writes_without_contact();
+        self.life.injected.on_no_host.extend(apart);
         others.into_iter().for_each(|id| self.retire(id));
     }
 

@@ -271,10 +271,13 @@ impl World {
         self.life.injected.on_no_host.extend(taken);
     }
 
-    /// Records that bytes from the host `from` have reached the host `to`.
+    /// Records that bytes or a report from the host `from` have reached the host `to`.
     pub fn note_contact(&mut self, from: u64, to: u64) {
         let is_copy = self.members.get(&from).is_some_and(|it| it.is_stray);
-        if is_copy && self.members.get(&to).and_then(Member::node).is_some_and(Node::is_ready) {
+        if is_copy
+            && from != to
+            && self.members.get(&to).and_then(Member::node).is_some_and(Node::is_ready)
+        {
             self.life.ledger.contacts_us.insert((from, to), self.now_us);
         }
     }
@@ -285,11 +288,12 @@ impl World {
     }
 
     /// Returns the writes that exist only on isolated copies, and that have had no first contact: since the write, those
-    /// copies have reached no serving member. With etcd's flags, no member dials a copy, and a copy dials only the
-    /// addresses of the other members. So a copy is isolated if none of those serves.
+    /// copies have reached no serving member. No member dials a copy, and a copy dials only the addresses of the members.
+    /// So a copy is isolated if none of those serves. With etcd's flags, it does not dial its original either.
     pub(super) fn writes_without_contact(&mut self) -> BTreeSet<u64> {
         let is_dialled = |by: &Member, it: &Member| {
-            !it.is_stray && it.facts.id != by.facts.id && it.node().is_some_and(Node::is_ready)
+            let is_peer = self.params.is_managed() || it.facts.id != by.facts.id;
+            !it.is_stray && is_peer && it.node().is_some_and(Node::is_ready)
         };
         let is_apart = |id: &u64| {
             let host = &self.members[id];
@@ -297,14 +301,14 @@ impl World {
         };
         let (apart, others): (Vec<u64>, Vec<u64>) =
             self.member_ids().into_iter().partition(is_apart);
-        if self.params.is_managed() || apart.is_empty() {
+        if apart.is_empty() {
             return BTreeSet::new();
         }
         let (mut kept, mut shown) = (BTreeSet::new(), BTreeSet::new());
         for host in apart {
             let (writes, ledger) = (self.writes_on(host), &self.life.ledger);
-            let contacts = others.iter().filter_map(|to| ledger.contacts_us.get(&(host, *to)));
-            let last_us = contacts.max().copied().unwrap_or(0);
+            let contacts = ledger.contacts_us.iter().filter(|((from, _), _)| *from == host);
+            let last_us = contacts.map(|(_, us)| *us).max().unwrap_or(0);
             let is_shown =
                 |it: &&u64| ledger.acknowledged.get(it).is_some_and(|it| it.us < last_us);
             shown.extend(writes.iter().filter(is_shown));

@@ -212,6 +212,7 @@ pub struct Injected {
     /// The writes whose commit the acknowledging host has forgotten, because of a crash, a rollback or a lost volume.
     forgotten_commits: BTreeSet<u64>,
     /// The writes that a rollback or a lost volume has left only on hosts that are gone, or in data that was set aside.
+    /// Also those of copies that were taken away before their first contact.
     on_no_host: BTreeSet<u64>,
     /// The members that the operator has removed.
     unwanted: BTreeSet<u64>,
