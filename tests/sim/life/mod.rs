@@ -234,6 +234,8 @@ pub struct LifeState {
     pub shelved: Vec<Image>,
     /// Whether a member has received a store, which the leader then has to compare.
     pub has_copied_store: bool,
+    /// The peer URLs of the learners that a person has added, and that were lost before their promotion.
+    unpromoted: BTreeSet<Vec<String>>,
     /// The removals that were checked.
     removed: BTreeSet<u64>,
     /// When each member was first seen in a list.

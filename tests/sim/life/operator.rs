@@ -109,6 +109,7 @@ impl World {
         if !self.params.is_managed() {
             self.begin_repair_by_hand();
             self.disarm_after_repair_by_hand();
+            self.promote_replaced_learner();
         } else if !may_repair && !self.life.injected.may_be_stopped {
             let lost = &self.life.injected.lost;
             let broken =
@@ -142,6 +143,20 @@ impl World {
         let damaged = &self.life.injected.lost | &self.life.injected.doubtful;
         let replaced = &damaged & &self.life.removed;
         self.disarm_where(SPLIT_ALARM, |id| replaced.contains(&id));
+    }
+
+    /// A learner's successor is a learner too. So the person still has to promote it.
+    fn promote_replaced_learner(&mut self) {
+        let Some(leader) = self.leading_host().filter(|_| self.life.task.is_none()) else { return };
+        let mut members = self.members[&leader].node().expect("it leads").applier.cluster.members();
+        let learner =
+            members.find(|it| it.is_learner && self.life.unpromoted.contains(&it.peer_urls));
+        let learner = learner.map(|it| it.id);
+        drop(members);
+        if let Some(id) = learner {
+            let _ = self.process(leader).server.node_mut().propose_change(Change::Promote(id));
+            self.wake_member(leader);
+        }
     }
 
     /// The manual asks for this after a member with a damaged page was replaced by hand.
@@ -329,6 +344,8 @@ impl World {
                 })
             }
             (_, added) => {
+                let learner = added.filter(|it| it.is_learner);
+                self.life.unpromoted.extend(learner.map(|it| it.peer_urls.clone()));
                 new.filter(|_| added.is_none()).into_iter().for_each(|id| self.retire(id));
                 self.count("members replaced by hand");
                 self.life.task = None;
