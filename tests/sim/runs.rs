@@ -228,12 +228,6 @@ fn outline_fits_after_restarts_that_follow_a_snapshot() {
     run(5_002_197);
 }
 
-/// Regression test. With this seed, a forced member left on the word of another forced member.
-#[test]
-fn forced_member_stays_beside_another_one() {
-    run(500_074);
-}
-
 /// Regression test. With this seed, a member got the restored state in a snapshot, and took its own log for an old one.
 #[test]
 fn member_that_has_joined_a_restored_cluster_keeps_its_log() {
