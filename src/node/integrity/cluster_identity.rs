@@ -239,6 +239,11 @@ impl Node {
         if self.is_stranger(from) && !self.admits_stranger_message(from, claim, message) {
             return false;
         }
+        // `copies` finds this fork too, but only after the replay. Raft would stop this member before that.
+        if self.contradicts_commits(message) && self.status_of(from).is_some() {
+            self.report_contradicted_commits(from);
+            return false;
+        }
         self.integrity.histories.refused.remove(&from);
         match (own, claim.history) {
             // In this history the sender lacks a committed entry, so it can neither lead nor be elected.
@@ -259,6 +264,25 @@ impl Node {
                 false
             }
             _ => true,
+        }
+    }
+
+    /// Whether `message` has entries that differ from the committed ones. A deposed leader may have entries that were
+    /// replaced since, so only a current term counts.
+    pub(super) fn contradicts_commits(&self, message: &PeerMessage) -> bool {
+        let PeerMessage::Raft(message) = message else { return false };
+        let Body::Append { prev, entries, .. } = &message.body else { return false };
+        message.term >= self.raft.term() && self.raft.contradicted_commit(*prev, entries).is_some()
+    }
+
+    fn report_contradicted_commits(&mut self, from: NodeId) {
+        if !self.is_fork_known() && !mutants::follows(OldRule::ForksMix) {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", from.0),
+                remedy = "both keep their data; stop the members of the wrong side",
+                "the leader lacks entries that this member has committed; a data directory was copied or rolled back"
+            );
+            self.note_fork();
         }
     }
 

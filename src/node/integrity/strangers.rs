@@ -18,7 +18,7 @@ use super::cluster_identity::{Claim, Conflict, History, claims_leadership};
 use crate::apply::FOUNDING_INDEX;
 use crate::node::limits::{CONFLICTS_MAX, STRANGER_WAIT_ELECTIONS};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
-use crate::raft::{Body, EntryKind, NodeId, Term};
+use crate::raft::{EntryKind, NodeId, Term};
 
 #[derive(Default)]
 pub(super) struct Strangers {
@@ -78,13 +78,6 @@ impl Node {
         // A member without entries has no epoch yet.
         self.applier.applied_index() > FOUNDING_INDEX
             && term_of(message).is_some_and(|term| self.raft.is_of_other_epoch(term))
-    }
-
-    /// A deposed leader may have entries that were replaced since, so only a current term counts.
-    fn contradicts_commits(&self, message: &PeerMessage) -> bool {
-        let PeerMessage::Raft(message) = message else { return false };
-        let Body::Append { prev, entries, .. } = &message.body else { return false };
-        message.term >= self.raft.term() && self.raft.contradicted_commit(*prev, entries).is_some()
     }
 
     /// Whether this member is the only voter. It then cannot have missed an addition.

@@ -11,7 +11,7 @@ use crate::autopilot::SPLIT_ALARM;
 use crate::membership::Change;
 use crate::proto::etcdserverpb::AlarmRequest;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::raft::NodeId;
+use crate::raft::{LogIndex, NodeId, Term};
 
 #[test]
 fn copy_follows_no_leader_that_knows_of_a_later_start() {
@@ -311,4 +311,14 @@ fn fork_raises_the_alarm_of_type_3_beside_release_0_3() {
     assert_eq!(alarms.collect::<Vec<_>>(), [crate::autopilot::REPAIRS_ALARM]);
     net.start(follower);
     net.until("type 4", |net| !net.node(leader).applier.alarms.get(SPLIT_ALARM).alarms.is_empty());
+}
+
+#[test]
+fn leader_that_contradicts_a_committed_entry_raises_the_alarm_and_stops_nobody() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let prev = crate::raft::LogPosition { index: LogIndex(1), term: Term(8) };
+    let append = super::histories::append_from(leader, follower, prev);
+    let claim = net.node(leader).claim_for(NodeId(follower));
+    assert!(!net.node(follower).admits(NodeId(leader), claim, &append));
+    net.until("the alarm", |net| net.node(leader).has_split_alarm());
 }

@@ -131,7 +131,7 @@ fn leader_that_contradicts_a_committed_entry_is_never_followed() {
             node.admits(STRANGER, Claim::default(), &append_from(9, follower, prev)),
             !differs
         );
-        // A listed sender cannot be from another cluster, so one of the two has wrong data.
+        // Raft stops the member if a listed sender without a status does the same.
         node.receive(NodeId(leader), append_from(leader, follower, prev), 0);
         assert_eq!(matches!(node.stop_reason(), Some(StopReason::Contradiction(_))), differs);
     }
