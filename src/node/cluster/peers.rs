@@ -7,7 +7,7 @@ use crate::node::message::{PeerMessage, SnapshotMessage};
 use crate::node::requests::proposals::Forwarded;
 use crate::node::snapshot::Response;
 use crate::node::{LeaseResponse, Node, StopReason};
-use crate::raft::{self, Body, MEMBERS_MAX, NodeId};
+use crate::raft::{self, Body, MEMBERS_MAX, NodeId, StepError};
 
 /// The latest period during which messages from one member kept arriving, with no gap longer than an election timeout.
 pub(in crate::node) struct ContactPeriod {
@@ -179,6 +179,19 @@ impl Node {
         if let Body::Append { entries, .. } = &message.body
             && !self.can_append(from, entries)
         {
+            return;
+        }
+        if let Body::Append { prev, entries, .. } = &message.body
+            && let Some(index) = self.foreign_first_request(*prev, entries)
+        {
+            tracing::error!(
+                remote_peer_id = %format_args!("{:x}", from.0),
+                remedy = "restore all members with this release; or remove this one, empty it, and add it again",
+                "this member was restored, but the leader's log did not begin with that backup"
+            );
+            let error =
+                StepError::Diverged { leader: from, index, commit: self.raft.commit_index() };
+            self.stop_reason = Some(StopReason::Contradiction(error));
             return;
         }
         if matches!(message.body, Body::Snapshot { .. }) {

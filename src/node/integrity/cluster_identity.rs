@@ -17,8 +17,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::apply::checksum;
 use crate::apply::history::{EMPTY_ORIGIN, Mark, stand_in_for_parent};
+use crate::apply::{FOUNDING_INDEX, checksum};
 use crate::mutants::{self, Mutant, OldRule};
 use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX, OTHER_LEADER_KEPT_MS};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
@@ -305,6 +305,24 @@ impl Node {
             );
             self.note_fork();
         }
+    }
+
+    /// The index at which an `Append` would give this restored member a first request other than its marker. That log
+    /// began with other data. Only this shows it if the leader runs etcd or a release without history IDs.
+    pub(in crate::node) fn foreign_first_request(
+        &self,
+        prev: LogPosition,
+        entries: &[Entry],
+    ) -> Option<LogIndex> {
+        // This runs for each append, and most members have an ID.
+        self.applier.history().filter(|it| it.id == 0 && it.origin != EMPTY_ORIGIN)?;
+        let History::Founding { origin, .. } = self.history() else { return None };
+        let is_at_start = self.raft.term_at(prev.index) == Some(prev.term)
+            && self.first_request().is_none_or(|own| prev.index < own.index);
+        let mut requests =
+            entries.iter().filter(|it| it.index.0 > FOUNDING_INDEX && !it.data.is_empty());
+        let first = requests.next().filter(|_| is_at_start || prev.index.0 < FOUNDING_INDEX)?;
+        Mark::of(&first.data).is_none_or(|mark| mark.origin != origin).then_some(first.index)
     }
 
     /// Whether this forced member has yet to append the entry that replaces its history's ID.

@@ -395,3 +395,29 @@ fn unknown_leader_of_an_earlier_release_gets_no_alarm_of_type_4() {
     assert_eq!(node.raft().leader(), Some(NodeId(9)));
     assert!(!node.raise_warning_alarm(node.split_alarm()));
 }
+
+#[test]
+fn restored_member_takes_only_a_log_that_begins_with_its_marker() {
+    let marker = |origin| crate::apply::history::Mark { id: 5, origin, replaces: 0 }.entry();
+    let request = crate::apply::envelope::wrap(1, Kind::Put, &[]);
+    for (first, is_taken) in [(marker(77), true), (marker(78), false), (request, false)] {
+        let mut fixture = Fixture::stopped(1, Net::of(3).node(1).applier.cluster.clone(), false);
+        let (store, options) = (fixture.disks.store.open().unwrap(), fixture.apply_options());
+        let mut applier = Applier::open(store, fixture.founding.clone(), 1, options, 0).unwrap();
+        applier.set_origin(77).unwrap();
+        fixture.start_with(applier).unwrap();
+        let mut append = append_from(2, 1, LogPosition { index: LogIndex(1), term: Term(1) });
+        let PeerMessage::Raft(RaftMessage { body: Body::Append { entries, .. }, .. }) = &mut append
+        else {
+            unreachable!()
+        };
+        for (index, data) in [(2, Vec::new()), (3, first)] {
+            let (index, term, kind) = (LogIndex(index), Term(9), crate::raft::EntryKind::Normal);
+            entries.push(crate::raft::Entry { index, term, kind, data: data.into() });
+        }
+        let node = fixture.node();
+        node.receive(NodeId(2), append, 0);
+        assert_eq!(node.raft().last_index() == LogIndex(3), is_taken);
+        assert_eq!(node.stop_reason().is_none(), is_taken);
+    }
+}
