@@ -583,7 +583,7 @@ impl Node {
             }
             Step::Change(change) => {
                 if let Change::Remove(id) = change
-                    && self.applier.spec().repair_of(id).is_some()
+                    && self.is_replaced_with_data(id)
                 {
                     self.warn_of_lost_second_opinion(id);
                 }
@@ -594,6 +594,14 @@ impl Node {
         }
         self.cluster.autopilot.obstacle.clear();
         self.cluster.autopilot.step_index = self.raft.last_index().0;
+    }
+
+    /// Whether the member `id` leaves for a successor that has its old data. At a new address, that needs no stored repair.
+    fn is_replaced_with_data(&self, id: u64) -> bool {
+        let Some(member) = self.applier.cluster.member(id) else { return false };
+        let has_data = |report: &Report| report.waiting().is_some_and(|it| it.has_data);
+        self.applier.spec().repair_of(id).is_some()
+            || self.fresh_reports().any(|report| report.replaces(member) && has_data(report))
     }
 
     /// Raises the alarm if the damaged member `id`, which is about to be removed, may have the only right data.
