@@ -95,6 +95,11 @@ impl Starts {
         Ok(record.and_then(|json| serde_json::from_slice(json).ok()).unwrap_or_default())
     }
 
+    /// The starts that `entry` stores, if it is such an entry.
+    pub fn in_entry(entry: &[u8]) -> Option<Starts> {
+        serde_json::from_slice(envelope::field_of(entry, START_FIELD)?).ok()
+    }
+
     pub fn of(&self, member: u64) -> Option<Start> {
         self.0.get(&member).copied()
     }
@@ -115,10 +120,7 @@ impl Applier {
     }
 
     pub(super) fn apply_starts(&mut self, entry: &[u8]) -> Result<(), Corruption> {
-        let field = envelope::field_of(entry, START_FIELD);
-        let Some(Starts(new)) = field.and_then(|json| serde_json::from_slice(json).ok()) else {
-            return Ok(());
-        };
+        let Some(Starts(new)) = Starts::in_entry(entry) else { return Ok(()) };
         self.starts.0.extend(new);
         self.starts.0.retain(|id, _| self.cluster.member(*id).is_some());
         self.store.put(META, RECORD, &serde_json::to_vec(&self.starts).unwrap_or_default(), false)

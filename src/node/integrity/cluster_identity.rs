@@ -244,6 +244,9 @@ impl Node {
             self.report_contradicted_commits(from);
             return false;
         }
+        if is_about_votes(message) && self.will_refuse_process(from) {
+            return false;
+        }
         self.integrity.histories.refused.remove(&from);
         match (own, claim.history) {
             // In this history the sender lacks a committed entry, so it can neither lead nor be elected.
@@ -491,6 +494,17 @@ fn shows_leader(message: &PeerMessage) -> bool {
             | Body::AppendAccepted { .. }
             | Body::Heartbeat { .. }
             | Body::HeartbeatResponse { .. }
+    )
+}
+
+fn is_about_votes(message: &PeerMessage) -> bool {
+    let PeerMessage::Raft(message) = message else { return false };
+    matches!(
+        message.body,
+        Body::PreVoteRequest { .. }
+            | Body::PreVoteResponse { .. }
+            | Body::VoteRequest { .. }
+            | Body::VoteResponse { .. }
     )
 }
 

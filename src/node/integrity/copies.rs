@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::cluster_identity::History;
 use super::status::Status;
+use crate::apply::envelope;
 use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::starts::{self, Chain, Start, Starts};
 use crate::apply::terms::{Committed, KeptTerms};
@@ -350,6 +351,17 @@ impl Node {
             );
         }
         true
+    }
+
+    /// Whether a committed entry that is not applied yet shows the process of `from` to be a copy. This reads the whole
+    /// backlog, so only elections use it.
+    pub(super) fn will_refuse_process(&self, from: NodeId) -> bool {
+        let Some(status) = self.status_of(from) else { return false };
+        let committed = self.raft.unapplied().take_while(|it| it.index <= self.raft.commit_index());
+        let alarms = committed.filter(|it| envelope::is_alarm(&it.data));
+        let stored = alarms.filter_map(|it| Starts::in_entry(&it.data)?.of(from.0)).last();
+        stored.is_some_and(|stored| status.start.chain.has_missed(stored))
+            && !mutants::follows(OldRule::CopiesAccepted)
     }
 
     /// Describes the proof, if this member's data directory is a copy or was rolled back.

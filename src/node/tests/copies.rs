@@ -9,9 +9,10 @@ use crate::apply::starts::Chain;
 use crate::apply::terms::KeptTerms;
 use crate::autopilot::SPLIT_ALARM;
 use crate::membership::Change;
+use crate::node::PeerMessage;
 use crate::proto::etcdserverpb::AlarmRequest;
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::raft::{LogIndex, NodeId, Term};
+use crate::raft::{self, NodeId};
 
 #[test]
 fn copy_follows_no_leader_that_knows_of_a_later_start() {
@@ -316,9 +317,32 @@ fn fork_raises_the_alarm_of_type_3_beside_release_0_3() {
 #[test]
 fn leader_that_contradicts_a_committed_entry_raises_the_alarm_and_stops_nobody() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
-    let prev = crate::raft::LogPosition { index: LogIndex(1), term: Term(8) };
+    let prev = raft::LogPosition { index: raft::LogIndex(1), term: raft::Term(8) };
     let append = super::histories::append_from(leader, follower, prev);
     let claim = net.node(leader).claim_for(NodeId(follower));
     assert!(!net.node(follower).admits(NodeId(leader), claim, &append));
     net.until("the alarm", |net| net.node(leader).has_split_alarm());
+}
+
+#[test]
+fn member_takes_no_vote_from_a_copy_before_it_has_replayed_the_later_start() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let copy = Chain::default().extended(1, None);
+    let original = copy.extended(2, None);
+    net.node(follower).set_start(original.clone(), Vec::new());
+    net.until("a stored start", |net| net.node(leader).applier.starts().of(follower).is_some());
+    net.put_now(leader, "k", "w");
+    net.run(300);
+    net.stop(leader);
+    net.start(leader);
+    assert_eq!(net.node(leader).applier.starts().of(follower), None, "it has not replayed it");
+    for (chain, is_admitted) in [(original, true), (copy.extended(3, None), false)] {
+        net.node(follower).set_start(chain, Vec::new());
+        let (status, claim) = (net.node(follower).status().clone(), Default::default());
+        let (node, from) = (net.node(leader), NodeId(follower));
+        let body = raft::Body::VoteResponse { granted: true, committed: Default::default() };
+        let vote = raft::Message { from, to: NodeId(leader), term: node.raft().term(), body };
+        node.note_status(from, Some(&status));
+        assert_eq!(node.admits(from, claim, &PeerMessage::Raft(vote)), is_admitted);
+    }
 }
