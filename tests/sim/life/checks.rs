@@ -358,14 +358,13 @@ impl World {
             .collect();
         let may_have_forked = self.life.injected.may_have_forked;
         self.require_that(clusters.len() < 2 || may_have_forked, "there are two clusters");
-        let is_lost_for_good = self.life.injected.may_be_stopped && may_have_forked;
+        let may_be_lost = self.life.injected.may_be_stopped && may_have_forked;
         let unprovable = if may_have_forked { self.unprovable_writes() } else { BTreeSet::new() };
         for (id, node) in self.nodes().filter(|(_, it)| it.is_ready() && internals::has_store(it)) {
             let Some(keys) = keys_of(&node.applier) else { continue };
             let acknowledged = self.life.ledger.acknowledged.iter();
             // After the loss of a whole cluster, nobody is left to meet its successor.
-            let due = acknowledged
-                .filter(|(_, by)| !is_lost_for_good || by.cluster == node.applier.cluster.id);
+            let due = acknowledged.filter(|(_, by)| !may_be_lost || clusters.contains(&by.cluster));
             let is_missing = |it: &u64| !keys.writes.contains(it) && !unprovable.contains(it);
             let missing: Vec<u64> = due.map(|(number, _)| *number).filter(is_missing).collect();
             // After a recovery, all members must be current. Otherwise only those count that would answer a linearizable
@@ -382,9 +381,10 @@ impl World {
                 is_right,
                 format_args!("member {id} serves without the writes {missing:?}"),
             );
-            let is_wrong = keys.has_wrong_key && !is_alarmed(node) && !self.is_difference_hidden();
+            let is_wrong =
+                keys.has_wrong_value || (keys.has_wrong_key && !self.is_difference_hidden());
             self.require_that(
-                !is_wrong,
+                !is_wrong || is_alarmed(node),
                 format_args!("member {id} serves wrong data without an alarm"),
             );
         }
