@@ -582,9 +582,7 @@ impl Node {
                 }
             }
             Step::Change(change) => {
-                if let Change::Remove(id) = change
-                    && self.is_replaced_with_data(id)
-                {
+                if let Change::Remove(id) = change {
                     self.warn_of_lost_second_opinion(id);
                 }
                 self.append_own_change(change);
@@ -604,13 +602,16 @@ impl Node {
             || self.fresh_reports().any(|report| report.replaces(member) && has_data(report))
     }
 
-    /// Raises the alarm if the damaged member `id`, which is about to be removed, may have the only right data.
+    /// Raises the alarm if the member `id`, which is about to be removed, may have the only right data. An empty
+    /// successor does not prove that this data is gone, because its disk may be mounted late.
     fn warn_of_lost_second_opinion(&mut self, id: u64) {
         // A new leader may not have looked at the received stores yet.
         self.compare_received_stores();
-        let doubt = if self.is_uncompared_since_difference(id) {
+        let is_voter = self.applier.cluster.voters().any(|it| it.id == id);
+        let has_data = self.is_replaced_with_data(id);
+        let doubt = if (is_voter || has_data) && self.is_uncompared_since_difference(id) {
             "members have differed, and this one was not compared since"
-        } else if self.has_last_second_opinion(id) {
+        } else if has_data && self.has_last_second_opinion(id) {
             "only this member could have confirmed a copied store"
         } else {
             return;

@@ -328,6 +328,33 @@ fn replacing_that_member_at_a_new_address_raises_an_alarm_if_it_has_data() {
 }
 
 #[test]
+fn empty_successor_raises_an_alarm_if_its_member_was_not_compared_after_a_difference() {
+    use crate::autopilot::{Former, Report, State, Waiting};
+    for is_compared in [false, true] {
+        let (mut net, leader, follower, _) = cluster();
+        if !is_compared {
+            net.isolate(follower);
+        }
+        alarm(&mut net, leader, AlarmAction::Activate, follower);
+        alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+        net.run(5_000);
+        net.stop(follower);
+        net.node(leader).manage_members(3, super::cluster::member(leader).peer_urls);
+        let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
+        let state = State::Waiting(Waiting { former, has_data: false, ..Waiting::default() });
+        let peer_urls = vec!["http://elsewhere".to_owned()];
+        let report = Report { id: 7, peer_urls, state, ..Report::of_command(0, None) };
+        for _ in 0..70 {
+            let now_ms = net.at_current_time(leader).now_ms;
+            net.node(leader).receive_report(report.clone(), now_ms);
+            net.run(1_000);
+        }
+        assert!(net.node(leader).applier.cluster.is_removed(follower));
+        assert_eq!(net.node(leader).has_split_alarm(), !is_compared);
+    }
+}
+
+#[test]
 fn damaged_store_is_kept_while_the_other_two_are_uncompared_copies_of_each_other() {
     for (waited_ms, is_kept) in [(0, true), (70_000, false)] {
         let (mut net, _, follower, other) = cluster();
