@@ -244,6 +244,9 @@ impl Node {
             self.report_contradicted_commits(from);
             return false;
         }
+        if self.refuses_overtaking(from, message) {
+            return false;
+        }
         if is_about_votes(message) && self.will_refuse_process(from) {
             return false;
         }

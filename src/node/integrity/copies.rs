@@ -15,9 +15,9 @@ use crate::apply::history::EMPTY_ORIGIN;
 use crate::apply::starts::{self, Chain, Start, Starts};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::mutants::{self, OldRule};
-use crate::node::Node;
 use crate::node::log::dropped::is_write;
-use crate::raft::{EntryKind, LogIndex, NodeId};
+use crate::node::{Node, PeerMessage};
+use crate::raft::{self, Body, EntryKind, LogIndex, NodeId};
 
 /// A start is stored after its process has followed one leader for this many heartbeats. A heartbeat shows whether it has
 /// lost acknowledged entries.
@@ -54,6 +54,8 @@ pub(super) struct Copies {
     own: StartStatus,
     /// The members that say that their committed entries differ from this member's.
     refusing: BTreeSet<u64>,
+    /// For each member: the last process that has acknowledged entries which this member never sent as its leader.
+    overtaking: BTreeMap<u64, u64>,
     /// For each member: the last process whose fork was logged.
     logged: BTreeMap<u64, u64>,
     /// Whether the alarm is due for a fork. This outlasts `refusing` and the status, which another process can reset.
@@ -296,11 +298,32 @@ impl Node {
         status.start.forks.get(&self.raft.id().0) == Some(&self.status().process)
     }
 
+    /// On the leader: whether `message` acknowledges entries beyond the end of this log. Its sender has then committed them
+    /// in another cluster with the same term, which the terms of adopted data cannot show. That process stays refused.
+    pub(super) fn refuses_overtaking(&mut self, from: NodeId, message: &PeerMessage) -> bool {
+        let PeerMessage::Raft(raft::Message {
+            term, body: Body::AppendAccepted { matched }, ..
+        }) = message
+        else {
+            return false;
+        };
+        let raft = &self.raft;
+        if *matched <= raft.last_index() || *term != raft.term() || !raft.is_leader() {
+            return false;
+        }
+        let Some(status) = self.status_of(from).cloned() else { return false };
+        let (overtaking, cluster) = (&mut self.integrity.copies.overtaking, &self.applier.cluster);
+        overtaking.insert(from.0, status.process);
+        overtaking.retain(|id, _| cluster.member(*id).is_some());
+        self.is_forked_from(from, &status)
+    }
+
     fn is_forked_from(&mut self, from: NodeId, status: &Status) -> bool {
         if mutants::follows(OldRule::ForksMix) {
             return false;
         }
-        let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms);
+        let differs = self.applier.terms().contradicts(self.applier.applied_index(), &status.terms)
+            || self.integrity.copies.overtaking.get(&from.0) == Some(&status.process);
         let is_refusing = self.is_called_forked(status);
         let Copies { own, refusing, logged, has_met_fork, .. } = &mut self.integrity.copies;
         *has_met_fork |= differs || is_refusing;

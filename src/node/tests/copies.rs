@@ -325,6 +325,22 @@ fn leader_that_contradicts_a_committed_entry_raises_the_alarm_and_stops_nobody()
 }
 
 #[test]
+fn member_that_acknowledges_more_than_the_leader_has_is_refused_with_an_alarm() {
+    let (mut net, leader, follower) = Net::with_value("k", "v");
+    let (status, claim) = (net.node(follower).status().clone(), Default::default());
+    let (node, from) = (net.node(leader), NodeId(follower));
+    node.note_status(from, Some(&status));
+    let last = node.raft().last_index();
+    for (matched, is_admitted) in [(last, true), (last.next(), false)] {
+        let body = raft::Body::AppendAccepted { matched };
+        let accepted = raft::Message { from, to: NodeId(leader), term: node.raft().term(), body };
+        assert_eq!(node.admits(from, claim, &PeerMessage::Raft(accepted)), is_admitted);
+        assert_eq!(node.admits_process(from, &status, None), is_admitted);
+    }
+    net.until("the alarm", |net| net.node(leader).has_split_alarm());
+}
+
+#[test]
 fn member_takes_no_vote_from_a_copy_before_it_has_replayed_the_later_start() {
     let (mut net, leader, follower) = Net::with_value("k", "v");
     let copy = Chain::default().extended(1, None);
