@@ -56,7 +56,11 @@ impl Location {
         let mut url = Url::parse(text.trim()).map_err(|_| FORMS)?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
         let is_secret = |(name, _): &(String, String)| is_credential(name);
-        if !url.username().is_empty() || url.password().is_some() || options.iter().any(is_secret) {
+        // After a `&` that stands for `?`, the options would be a part of the path, which is logged.
+        let mut typed = text.split('&').skip(1).filter_map(|it| it.split_once('='));
+        let has_secret =
+            options.iter().any(is_secret) || typed.any(|(name, _)| is_credential(name));
+        if !url.username().is_empty() || url.password().is_some() || has_secret {
             return Err("credentials belong in the environment, not in the URL".to_owned());
         }
         url.set_query(None);
@@ -185,6 +189,9 @@ fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
     if value.contains(char::is_control) {
         return Err(format!("the option {name:?} contains a control character"));
     }
+    if !is_known && value.is_empty() {
+        return Err("an option is unknown, and has no value".to_owned());
+    }
     if !is_known {
         return Err(format!("the option {name:?} is unknown"));
     }
@@ -230,6 +237,8 @@ mod tests {
             ("file:hunter2", "absolute path"),
             ("s3://a:hunter2@b", "credentials"),
             ("s3://b?secret_access_key=hunter2", "credentials"),
+            ("s3://b/p&secret_access_key=hunter2", "credentials"),
+            ("s3://b?region=eu&hunter2", "no value"),
             ("s3://hunter2:9000/b", "?endpoint="),
             ("s3://b?endpoint=hunter2:9000", "must be https://"),
             ("s3://b?endpoint=http://hunter2@b", "must be https://"),
