@@ -39,6 +39,11 @@ impl<'a> Target<'a> {
             _ if method.is_lock_or_election() => {
                 Target { key: field(message, 1), ..Target::default() }
             }
+            // A client that gets the password twice sends NAME:PASSWORD as the name.
+            Method::Authenticate | Method::UserChangePassword => {
+                let name = field(message, 1).split_inclusive(|byte| *byte == b':').next();
+                Target { name: name.unwrap_or_default(), ..Target::default() }
+            }
             _ if has_name(method) => Target { name: field(message, 1), ..Target::default() },
             _ => Target::default(),
         }
@@ -120,6 +125,17 @@ mod tests {
     use super::*;
     use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::*;
+
+    #[test]
+    fn name_of_a_login_ends_at_its_colon() {
+        for (name, shown) in [("root", "root"), ("root:hunter2", "root:"), ("", "")] {
+            let login = AuthenticateRequest { name: name.into(), ..Default::default() };
+            assert_eq!(
+                Target::of(Method::Authenticate, &login.encode_to_vec()).name,
+                shown.as_bytes()
+            );
+        }
+    }
 
     #[test]
     fn scope_of_a_list_is_its_prefix_on_every_page() {
