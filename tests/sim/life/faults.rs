@@ -250,6 +250,11 @@ impl World {
 
     /// Whether the volume of `host` may be damaged or lost now. A reckless run sometimes risks the majority.
     fn risks(&mut self, host: u64) -> bool {
+        self.risks_for(host, true)
+    }
+
+    /// Like [`World::risks`]. Damage that passes does not excuse a cluster that stays stopped.
+    fn risks_for(&mut self, host: u64, is_lasting: bool) -> bool {
         if !self.members[&host].has_data || self.members[&host].facts.id == 0 {
             return false;
         }
@@ -257,7 +262,7 @@ impl World {
             if self.params.has_model() || !self.disasters.one_in(4) {
                 return false;
             }
-            self.life.injected.may_be_stopped = true;
+            self.life.injected.may_be_stopped |= is_lasting;
         }
         self.lose_witness(host);
         true
@@ -290,7 +295,7 @@ impl World {
     }
 
     fn rot_store(&mut self, id: u64, is_lasting: bool) -> bool {
-        if !self.risks(id) {
+        if !self.risks_for(id, is_lasting) {
             return false;
         }
         let (member, now_us) = (self.members.get_mut(&id).expect("a member"), self.now_us);
@@ -595,6 +600,7 @@ impl World {
         }
         self.life.ledger.keep_only_those_of(&restored);
         (self.life.images, self.life.shelved) = Default::default();
+        self.life.injected.may_be_stopped = false;
         (self.life.injected.has_lost_everything, self.archive.is_unmounted) = (true, true);
         let at_us = self.now_us + self.disasters.below(15_000_000);
         self.plan(at_us, 0, Event::Life(LifeEvent::BackupMounted));

@@ -195,7 +195,7 @@ pub struct Injected {
     doubtful: BTreeSet<u64>,
     /// Whether a copy, a rollback or a second founding may have gone unnoticed.
     may_have_forked: bool,
-    /// Whether a majority may be damaged or lost at once.
+    /// Whether a lasting fault has come while the majority could spare no member.
     may_be_stopped: bool,
     has_diverged: bool,
     /// The applied index at which a store has first got a wrong key.
