@@ -143,7 +143,7 @@ impl Recovered {
 
     /// Whether the log seems to continue the store, but lacks the entry that gave the store its history ID.
     pub(crate) fn has_other_mark(&self) -> bool {
-        self.has_other_mark && !self.has_stale_entries()
+        self.has_other_mark && !self.is_diverged && self.last >= self.applied.index.0
     }
 
     /// Fails if the store has applied entries beyond the end of the log, which means that the disk has lost
