@@ -56,10 +56,7 @@ impl Location {
         let mut url = Url::parse(text.trim()).map_err(|_| FORMS)?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
         let is_secret = |(name, _): &(String, String)| is_credential(name);
-        // After a `&` that stands for `?`, the options would be a part of the path, which is logged.
-        let mut typed = text.split('&').skip(1).filter_map(|it| it.split_once('='));
-        let has_secret =
-            options.iter().any(is_secret) || typed.any(|(name, _)| is_credential(name));
+        let has_secret = options.iter().any(is_secret) || has_credential_in_path(text);
         if !url.username().is_empty() || url.password().is_some() || has_secret {
             return Err("credentials belong in the environment, not in the URL".to_owned());
         }
@@ -161,6 +158,18 @@ pub(super) fn is_credential(name: &str) -> bool {
     SECRETS.iter().any(|it| name.to_lowercase().contains(it))
 }
 
+/// Whether a credential follows the path of the URL `text` after another sign than `?`. It would be logged with the path.
+fn has_credential_in_path(text: &str) -> bool {
+    let is_option = |name: &str| {
+        name.parse::<AmazonS3ConfigKey>().is_ok()
+            || name.parse::<GoogleConfigKey>().is_ok()
+            || name.parse::<AzureConfigKey>().is_ok()
+    };
+    let path = text.split('?').next().unwrap_or_default();
+    let mut pairs = path.split(['&', ';', ',', ' ']).skip(1).filter_map(|it| it.split_once('='));
+    pairs.any(|(name, _)| is_option(name) && is_credential(name))
+}
+
 /// Refuses a line break in a variable that the client reads, as a secret made with `echo` has one. The client would
 /// panic.
 fn check_environment<Key: std::str::FromStr>(prefix: &str) -> io::Result<()> {
@@ -218,6 +227,7 @@ mod tests {
     fn url_names_a_store_and_a_folder() {
         for (text, name, folder) in [
             ("s3://b/a/x%20y/?region=eu&endpoint=http://127.0.0.1:1", "s3://b/a/x%20y/", "a/x y"),
+            ("s3://b/R&D/keycloak?region=eu", "s3://b/R&D/keycloak", "R&D/keycloak"),
             (" gs://b ", "gs://b", ""),
             ("az://c/p?account_name=a", "az://c/p", "p"),
             ("file:///var/b", "file:///var/b", ""),
@@ -238,6 +248,7 @@ mod tests {
             ("s3://a:hunter2@b", "credentials"),
             ("s3://b?secret_access_key=hunter2", "credentials"),
             ("s3://b/p&secret_access_key=hunter2", "credentials"),
+            ("s3://b/p;secret_access_key=hunter2", "credentials"),
             ("s3://b?region=eu&hunter2", "no value"),
             ("s3://hunter2:9000/b", "?endpoint="),
             ("s3://b?endpoint=hunter2:9000", "must be https://"),
