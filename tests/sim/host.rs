@@ -29,6 +29,7 @@ impl World {
             return;
         }
         let level_before = member.level_max;
+        member.is_suspended = matches!(member.cause, Some(Cause::Suspended { .. }));
         let life = Life::new(member.begin_process(), member.cause.take());
         if member.level_max > level_before {
             self.count("upgrades");

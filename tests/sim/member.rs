@@ -145,6 +145,8 @@ pub struct Member {
     pub is_asked_to_replace: bool,
     /// Why the process executes itself anew.
     pub cause: Option<Cause>,
+    /// Whether the latest process has started as a suspended member.
+    pub is_suspended: bool,
     /// The error with which a process has last exited.
     pub last_error: String,
     /// The process crashes when this reaches 0. Each durable step counts twice: before and after.
@@ -233,6 +235,7 @@ impl Member {
             responses: Vec::new(),
             is_asked_to_replace: false,
             cause: None,
+            is_suspended: false,
             last_error: String::new(),
             steps_until_crash: None,
             nearly_full_since_us: None,

@@ -273,6 +273,15 @@ impl World {
                 return true;
             }
         }
+        // No fault of another host excuses this.
+        let is_stuck = |it: &&Member| {
+            it.is_suspended && it.waiting.is_some() && !it.is_stray && self.is_sound(it.facts.id)
+        };
+        let stuck = self.members.values().find(is_stuck).map(|it| it.id);
+        self.require_that(
+            stuck.is_none(),
+            format_args!("host {stuck:?} stays suspended with a sound disk"),
+        );
         let injected = &self.life.injected;
         let is_excused = injected.may_be_stopped
             || injected.may_have_forked
