@@ -172,7 +172,7 @@ pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
     tree != META
         || (![CLUSTER, PROPOSALS, UNCHECKED, super::checksum::RECORD, super::history::PARENT]
             .contains(&key)
- && key != super::history::RESTORED_INTO
+            && key != super::history::RESTORED_INTO
             // Earlier releases do not keep these.
             && ![super::starts::RECORD, super::terms::RECORD, super::alarm::DIFFERED].contains(&key)
             && !key.starts_with(b"mvcc/"))
