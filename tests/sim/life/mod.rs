@@ -9,6 +9,7 @@
 //! before_force.rs the steps that prepare a forced start
 //! ledger.rs       writes that are followed into every data directory
 //! checks.rs       what must hold at all times, and at the end
+//! recovery.rs     when a cluster may need a person
 //! ```
 //!
 //! The seed decides whether a run is *reckless*. A run that is not keeps a majority of sound volumes, and boots only
@@ -23,6 +24,7 @@ mod first_start;
 mod forced;
 mod ledger;
 mod operator;
+mod recovery;
 
 use std::collections::{BTreeMap, BTreeSet};
 
