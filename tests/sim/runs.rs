@@ -6,7 +6,6 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::log::Printer;
 use crate::params::Params;
 use crate::random::Concern;
 use crate::report::Report;
@@ -315,7 +314,6 @@ fn simulation_replays_one_seed_given_in_the_environment() {
 pub fn replay(seed: u64) {
     let started = Instant::now();
     let mut report = Report::default();
-    let _printing = setting::<u8>("SIM_LOG").map(|_| tracing::subscriber::set_default(Printer));
     let world = run(seed);
     println!("{:?}", world.params);
     report.add(&world);

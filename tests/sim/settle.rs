@@ -29,6 +29,7 @@ impl World {
     /// Runs the whole simulation: injects faults, repairs them, and checks that the cluster recovers. Returns the
     /// elapsed simulated time in microseconds.
     pub fn run(&mut self) -> u64 {
+        let _reading = crate::log::read();
         self.run_until(self.params.faulty_us);
         self.heal();
         if self.params.life.is_some() {

@@ -26,6 +26,8 @@ use crate::world::World;
 
 /// A leader must know that a member is down if that has had no turn for this long.
 const NOTICED_US: u64 = 5_000_000;
+/// A member that has served for this long must no longer be replaced for earlier damage.
+const DOUBT_US: u64 = 10_000_000;
 
 /// Verifies the whole store at once. The scrubber would take ten minutes for it.
 pub(super) fn scrub(node: &mut Node) {
@@ -47,8 +49,7 @@ impl World {
         let has_bad_data = member.has_had_damage()
             || member.is_stray
             || injected.lost.contains(&own)
-            || injected.doubtful.contains(&own)
-            || injected.may_have_forked;
+            || self.is_in_doubt(own);
         let is_removed = match self.params.life {
             None => self.committed_history.model.removed.contains(&own),
             Some(_) => {
@@ -67,7 +68,8 @@ impl World {
                 // A founder without room for the restore makes the others exit too.
                 let is_founding = !member.has_data
                     && self.members.values().any(|it| !it.has_data && it.has_failed_restore);
-                has_bad_data || is_joining || is_founding || injected.may_be_stopped
+                // A member exits if it meets two leaders of one term. Its data stays as it is.
+                has_bad_data || is_joining || is_founding || injected.may_have_forked
             }
         };
         self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
@@ -153,6 +155,33 @@ impl World {
         self.count("changes of members checked");
     }
 
+    /// Whether the member `id` has had an unrecognised copy, or damage from which it has not yet recovered for sure.
+    fn is_in_doubt(&self, id: u64) -> bool {
+        self.life.injected.copied.contains(&id) || self.life.unhealthy_us.contains_key(&id)
+    }
+
+    /// Records damage after which the member `id` may be replaced.
+    pub(super) fn doubt(&mut self, id: u64) {
+        self.life.injected.doubtful.insert(id);
+        self.life.unhealthy_us.insert(id, self.now_us);
+    }
+
+    /// Ends the doubt about each member that has served for a while with sound disks.
+    fn end_doubts(&mut self) {
+        let (members, now_us) = (&self.members, self.now_us);
+        self.life.unhealthy_us.retain(|id, unhealthy_us| {
+            let is_healthy = |it: &Member| {
+                let serves =
+                    it.node().is_some_and(|it| it.is_ready() && it.raft().leader().is_some());
+                it.facts.id == *id && !it.is_stray && !it.is_damaged() && serves
+            };
+            if !members.values().any(is_healthy) {
+                *unhealthy_us = now_us;
+            }
+            now_us < *unhealthy_us + DOUBT_US
+        });
+    }
+
     /// `remaining` is the number of members after the removal.
     fn check_removal(&self, id: u64, remaining: usize) -> Check {
         let injected = &self.life.injected;
@@ -163,7 +192,7 @@ impl World {
         let Some(host) = host.filter(|host| !self.is_surplus(host, remaining)) else {
             return Ok(());
         };
-        if !injected.lost.contains(&id) && !injected.doubtful.contains(&id) {
+        if !injected.lost.contains(&id) && !self.is_in_doubt(id) {
             return Err(format!("member {id} is removed, although it can go on"));
         }
         // A copy on another machine may have asked, and then the successor runs there.
@@ -181,6 +210,7 @@ impl World {
 
     /// Reads from one member as a client does. Runs a few times per second.
     pub(super) fn check_life(&mut self) {
+        self.end_doubts();
         let (id, now_us) = (self.disasters.pick(&self.member_ids()), self.now_us);
         let scrubs = self.is_healed || self.life_params().scrubs_soon;
         let has_ledger = !self.params.has_model();

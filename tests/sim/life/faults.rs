@@ -304,11 +304,11 @@ impl World {
         // Without an outline that fits its log, a member can only be replaced as a whole.
         let is_stale = member.has_stale_outline || member.store_disk.is_full;
         if !member.files.contains_key(&File::Outline) || is_stale {
-            self.life.injected.doubtful.insert(member.facts.id);
+            self.doubt(self.members[&id].facts.id);
         }
         // Otherwise a write mostly finds the damage first, and the member exits without an alarm.
         let focus = self.params.life.as_ref().and_then(|life| life.focus);
-        if let Some(process) = &mut member.process
+        if let Some(process) = &mut self.member(id).process
             && focus == Some(Focus::PassingErrors)
         {
             scrub(process.server.node_mut());
@@ -362,7 +362,7 @@ impl World {
         self.crash(id);
         self.lose_witness(id);
         self.plan(self.now_us + 50_000, id, Event::Start);
-        self.life.injected.doubtful.insert(self.members[&id].facts.id);
+        self.doubt(self.members[&id].facts.id);
         self.damage_log(id, false)
     }
 
@@ -511,6 +511,7 @@ impl World {
         } else {
             self.life.injected.may_have_forked = true;
             self.life.injected.doubtful.insert(image.facts.id);
+            self.life.injected.copied.insert(image.facts.id);
         }
         self.member(stray).load(image);
         self.note_returned_writes(stray);

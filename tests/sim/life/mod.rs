@@ -193,8 +193,10 @@ pub enum LifeEvent {
 pub struct Injected {
     /// The members that can never go on: their volume was lost or rolled back, or their log is damaged.
     lost: BTreeSet<u64>,
-    /// The members that have had a passing read error, or a copy that nobody could recognise. They may be replaced.
+    /// The members that have had a passing read error, or a copy that nobody could recognise. No majority counts on them.
     doubtful: BTreeSet<u64>,
+    /// The members that have had a copy that nobody could recognise.
+    copied: BTreeSet<u64>,
     /// Whether a copy, a rollback or a second founding may have gone unnoticed.
     may_have_forked: bool,
     /// Whether a lasting fault has come while the majority could spare no member.
@@ -238,6 +240,8 @@ pub struct LifeState {
     pub has_copied_store: bool,
     /// The peer URLs of the learners that a person has added, and that were lost before their promotion.
     unpromoted: BTreeSet<Vec<String>>,
+    /// For each member that may still be replaced for damage: when it was last seen unhealthy.
+    unhealthy_us: BTreeMap<u64, u64>,
     /// The removals that were checked.
     removed: BTreeSet<u64>,
     /// When each member was first seen in a list.

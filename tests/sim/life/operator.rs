@@ -90,7 +90,7 @@ impl World {
 
     /// Does what the messages of the members ask for.
     fn attend(&mut self) {
-        self.members.values_mut().for_each(|member| member.nearly_full_since_us = None);
+        self.make_room();
         let may_repair = self.life_params().repair != Some(false);
         // A store that was damaged while its outline did not fit the log can only be replaced with its member.
         let doubtful = &self.life.injected.doubtful;
@@ -101,8 +101,10 @@ impl World {
                 || it.last_error.contains(DAMAGE_REMEDY);
             doubtful.contains(&it.facts.id) && has_asked
         };
-        let needs_person =
-            |it: &Member| !it.is_stray && it.is_damaged() && (!may_repair || asks(it));
+        let is_out = |it: &Member| self.is_displaced(it) && !self.has_running_copy(it);
+        let needs_person = |it: &Member| {
+            !it.is_stray && (is_out(it) || (it.is_damaged() && (!may_repair || asks(it))))
+        };
         let damaged: Vec<u64> =
             self.members.values().filter(|it| needs_person(it)).map(|it| it.facts.id).collect();
         self.life.injected.lost.extend(damaged);
@@ -110,7 +112,9 @@ impl World {
             self.begin_repair_by_hand();
             self.disarm_after_repair_by_hand();
             self.promote_replaced_learner();
-        } else if !may_repair && !self.life.injected.may_be_stopped {
+        } else if !may_repair
+            && (!self.life.injected.may_be_stopped || self.leading_host().is_some())
+        {
             let lost = &self.life.injected.lost;
             let broken =
                 self.members.values().find(|it| !it.is_stray && lost.contains(&it.facts.id));
@@ -123,6 +127,18 @@ impl World {
             self.decide_difference(may_repair);
         } else if self.life.has_copied_store && !self.life.injected.may_have_forked {
             self.disarm_after_unconfirmed_copy();
+        }
+    }
+
+    fn make_room(&mut self) {
+        for id in self.member_ids() {
+            let host = self.member(id);
+            let was_full = host.nearly_full_since_us.take().is_some();
+            let status = host.waiting.as_ref().map_or("", |waiting| waiting.1.status());
+            if was_full && status.contains("make room, and start it again") {
+                self.stop(id);
+                self.plan(self.now_us + 1, id, Event::Start);
+            }
         }
     }
 
@@ -283,12 +299,21 @@ impl World {
         let is_lost = |it: &&membership::Member| {
             injected.lost.contains(&it.id) || (it.is_learner && !has_machine(it))
         };
-        let lost = cluster.members().find(is_lost).map(|member| member.id);
+        // A damaged member that still runs may be needed for the majority, so it goes last.
+        let lost = cluster
+            .members()
+            .filter(is_lost)
+            .map(|member| member.id)
+            .min_by_key(|id| self.runs(*id));
         // The cluster may have removed the member already, while its machine is down.
         let old = lost.or((cluster.members().len() < self.life.size).then_some(0));
         self.life.task = old.map(|old| Task::Replace { old, new: None });
         self.life.injected.unwanted.extend(old);
         old.is_some()
+    }
+
+    fn runs(&self, member: u64) -> bool {
+        self.nodes().any(|(_, node)| node.raft().id().0 == member)
     }
 
     fn continue_repair_by_hand(&mut self, old: u64, new: Option<u64>) {
@@ -301,12 +326,11 @@ impl World {
         }
         let cluster = node.applier.cluster.clone();
         // The leader adds no member while another one is down, so a second lost member has to go first.
-        let is_down = |id: &u64| self.nodes().all(|(_, node)| node.raft().id().0 != *id);
         let mut lost =
             cluster.voters().map(|it| it.id).filter(|id| self.life.injected.lost.contains(id));
         let is_adding =
             cluster.member(old).is_none() && new.is_some_and(|id| cluster.member(id).is_none());
-        if let Some(old) = lost.find(is_down).filter(|_| is_adding) {
+        if let Some(old) = lost.find(|id| !self.runs(*id)).filter(|_| is_adding) {
             self.life.task = Some(Task::Replace { old, new });
             self.life.injected.unwanted.insert(old);
             return;

@@ -1,10 +1,15 @@
 //! After the faults, the cluster heals, or says what a person must do.
+//!
+//! The simulated operator follows the members' advice (`operator`). So a cluster may stay unhealthy only in the cases of
+//! [`World::need_for_person`], in which a person has to choose between copies of the data, or to restore a backup.
 
 use ringd::internals;
+use ringd::node::Node;
 use ringd::proto::etcdserverpb::AlarmType;
 
 use super::checks::is_alarmed;
 use crate::committed::Check;
+use crate::log::{self, has_remedy};
 use crate::member::Member;
 use crate::world::World;
 
@@ -12,26 +17,12 @@ use crate::world::World;
 const RECOVERY_S: u64 = 300;
 /// The cluster has recovered once it has been healthy for this long.
 const HEALTHY_S: u64 = 6;
-
-/// A message with one of these tells a person what to do.
-const REMEDIES: [&str; 9] = [
-    "restore a backup",
-    "make room",
-    "replace it with",
-    "remove the member, and add it again",
-    "give --ringd-restore-backup",
-    "its own --name",
-    "waiting for exactly",
-    "make --ringd-peers lead to it",
-    "to have the same --ringd-cluster-size",
-];
-
-fn has_remedy(message: &str) -> bool {
-    REMEDIES.iter().any(|remedy| message.contains(remedy))
-}
+/// A member must repeat its remedy within this time, because a person reads the end of its log.
+const REPEATED_US: u64 = 120_000_000;
 
 impl World {
-    fn check_recovered(&self) -> Check {
+    /// Checks that the cluster has its wanted members, and that all are healthy, except those for which `is_left_out` holds.
+    fn check_recovered(&self, is_left_out: impl Fn(&Member) -> bool) -> Check {
         let leader = self.leading_host().ok_or("there is no leader")?;
         let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
         if self.life.task.is_some() || cluster.members().len() != self.life.size {
@@ -46,6 +37,9 @@ impl World {
                 |it: &&Member| it.facts.id == listed.id && listed.peer_urls == [it.url.as_str()];
             let host = self.members.values().find(is_it).filter(|_| !listed.is_learner);
             let host = host.ok_or(format!("member {} is no voter at its address", listed.id))?;
+            if is_left_out(host) {
+                continue;
+            }
             let node = host.node().filter(|node| node.is_ready() && internals::has_store(node));
             let node = node.ok_or(format!("member {} does not serve", listed.id))?;
             if host.nearly_full_since_us.is_some() || node.applier.alarms.active(AlarmType::Nospace)
@@ -71,7 +65,7 @@ impl World {
         let (mut healthy_s, mut verdict) = (0, Ok(()));
         for _ in 0..RECOVERY_S {
             self.run_until(self.now_us + 1_000_000);
-            verdict = self.check_recovered();
+            verdict = self.check_recovered(|_| false);
             healthy_s = if verdict.is_ok() { healthy_s + 1 } else { 0 };
             if healthy_s == HEALTHY_S {
                 self.count("runs that recovered");
@@ -79,27 +73,98 @@ impl World {
                 return true;
             }
         }
+        let need = self.need_for_person();
+        self.require_that(
+            need.is_some(),
+            format_args!("the cluster does not recover: {verdict:?}"),
+        );
+        self.count(need.expect("it was required"));
         // No fault of another host excuses this.
         let is_stuck = |it: &&Member| {
             it.is_suspended && it.waiting.is_some() && !it.is_stray && self.is_sound(it.facts.id)
         };
-        let stuck = self.members.values().find(is_stuck).map(|it| it.id);
+        if let Some(host) = self.members.values().find(is_stuck) {
+            self.require(Err(format!("host {} stays suspended with a sound disk", host.id)));
+        }
         self.require_that(
-            stuck.is_none(),
-            format_args!("host {stuck:?} stays suspended with a sound disk"),
-        );
-        let injected = &self.life.injected;
-        let is_excused = injected.may_be_stopped
-            || injected.may_have_forked
-            || ((injected.has_overtaken_witness || self.is_difference_hidden())
-                && self.nodes().any(|(_, node)| is_alarmed(node)));
-        self.require_that(is_excused, format_args!("the cluster does not recover: {verdict:?}"));
-        self.require_that(
-            self.is_need_said(),
+            self.members.values().any(|it| !it.is_stray && self.says_remedy(it)),
             format_args!("nobody says what is wrong: {verdict:?}"),
         );
         self.count("runs that need a person");
         false
+    }
+
+    /// Returns why a cluster that has not recovered may need a person. Each reason needs an injected fault, and a state at
+    /// the end that this fault explains.
+    fn need_for_person(&self) -> Option<&'static str> {
+        let injected = &self.life.injected;
+        let has_alarm = self.nodes().any(|(_, node)| is_alarmed(node));
+        let refuses_peer =
+            |it: &Node| internals::knows_of_fork(it) || it.other_histories().next().is_some();
+        // Without a leader, the fork must divide the members that could elect one.
+        let is_split = match self.leading_host() {
+            Some(_) => has_alarm || self.nodes().any(|(_, node)| refuses_peer(node)),
+            None => self
+                .members
+                .values()
+                .filter(|it| !it.is_stray && self.can_vote(it))
+                .filter_map(Member::node)
+                .any(refuses_peer),
+        };
+        let is_held_by_copy = |it: &Member| {
+            self.is_displaced(it) && self.has_running_copy(it) && self.says_remedy(it)
+        };
+        if (injected.may_be_stopped || injected.may_have_forked) && !self.can_go_on() {
+            Some("runs that end with a lost majority")
+        } else if injected.may_have_forked && is_split {
+            Some("runs that end with a reported fork")
+        } else if (injected.has_overtaken_witness || self.is_difference_hidden()) && has_alarm {
+            Some("runs that end with a reported difference")
+        } else if self.check_recovered(is_held_by_copy).is_ok()
+            && self.members.values().any(is_held_by_copy)
+        {
+            Some("runs that end with a copy in place of its member")
+        } else {
+            None
+        }
+    }
+
+    /// Whether the faults have left a voter with a sound store, and either a leader or a majority that can vote. The voters
+    /// are those of the newest list that a host has applied.
+    fn can_go_on(&self) -> bool {
+        let hosts = self.members.values().filter(|it| !it.known_members.is_empty());
+        let Some(newest) = hosts.max_by_key(|it| it.members_index) else { return false };
+        let voters = newest.known_members.iter().filter(|(_, is_learner)| !is_learner);
+        let voters: Vec<u64> = voters.map(|(id, _)| *id).collect();
+        let able = || {
+            self.members.values().filter(|it| voters.contains(&it.facts.id) && self.can_vote(it))
+        };
+        let has_store = |it: &Member| it.facts.applied > 0 && !it.is_damaged();
+        let has_majority = able().filter(|it| !it.is_stray).count() > voters.len() / 2;
+        able().any(has_store) && (has_majority || self.leading_host().is_some())
+    }
+
+    /// Whether no lasting fault of its own keeps the member on `host` from voting. A damaged store does not, if the member
+    /// may run on its outline.
+    fn can_vote(&self, host: &Member) -> bool {
+        let (injected, id) = (&self.life.injected, host.facts.id);
+        let has_outline =
+            self.life_params().repair != Some(false) && !self.life.unhealthy_us.contains_key(&id);
+        !injected.lost.contains(&id)
+            && !self.is_displaced(host)
+            && !host.log_disk.is_damaged()
+            && (has_outline || !host.store_disk.is_damaged())
+    }
+
+    /// Whether the member on `host` has retired after a copy that nobody could recognise. The peers keep the process whose
+    /// start they have recorded, which may be either.
+    pub(super) fn is_displaced(&self, host: &Member) -> bool {
+        host.facts.is_retired && self.life.injected.copied.contains(&host.facts.id)
+    }
+
+    pub(super) fn has_running_copy(&self, host: &Member) -> bool {
+        let is_copy = |it: &Member| it.is_stray && it.facts.id == host.facts.id;
+        self.members.values().any(|it| is_copy(it) && !it.facts.is_retired)
     }
 
     /// Whether faults have taken the last right store, so that no hash can show the wrong ones. The excuse ends if a
@@ -122,23 +187,16 @@ impl World {
         others.into_iter().for_each(|id| self.retire(id));
     }
 
-    fn is_need_said(&self) -> bool {
-        let mut wanted = self.members.values().filter(|member| !member.is_stray);
-        wanted.any(|member| match (member.node(), &member.waiting) {
+    /// Whether `host` shows an alarm, or has lately printed a remedy.
+    fn says_remedy(&self, host: &Member) -> bool {
+        match (host.node(), &host.waiting) {
             (Some(node), _) => {
-                let refuses =
-                    internals::knows_of_fork(node) || node.other_histories().next().is_some();
-                is_alarmed(node)
-                    || refuses
-                    || node.lost_majority().is_some()
-                    || internals::misses_majority(node)
-                    || internals::needs_store(node)
+                let logged_us = log::last_remedy_us(host.id);
+                is_alarmed(node) || logged_us.is_some_and(|us| self.now_us < us + REPEATED_US)
             }
             // A process that has just started has no status yet, but its predecessor's error is in the log.
-            (None, Some(waiting)) => {
-                has_remedy(waiting.1.status()) || has_remedy(&member.last_error)
-            }
-            (None, None) => has_remedy(&member.last_error),
-        })
+            (None, Some(waiting)) => has_remedy(waiting.1.status()) || has_remedy(&host.last_error),
+            (None, None) => has_remedy(&host.last_error),
+        }
     }
 }
