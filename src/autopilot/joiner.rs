@@ -258,7 +258,15 @@ impl Joiner {
 
     fn explain(&self, view: &View, reports: &[&Report]) -> String {
         let (own, spec, cluster) = (self.report(), &view.spec, view.cluster);
-        if let Some(loss) = lost_majority(view.members.iter(), reports) {
+        // Refused copies look like damaged voters, but a leader has a majority.
+        let leads = |it: &&Report| {
+            it.view().is_some_and(|own| {
+                own.has_state && own.leader == Some(it.id) && own.cluster == cluster
+            })
+        };
+        if let Some(loss) =
+            lost_majority(view.members.iter(), reports).filter(|_| !reports.iter().any(leads))
+        {
             return loss;
         }
         let Some(leader) = view.leader.and_then(|id| view.member(id)) else {

@@ -1,4 +1,4 @@
-//! The rules that the simulator reaches only rarely. It tests the rest (`tests/sim/autopilot/`).
+//! The rules that the simulator reaches only rarely. It tests the rest (`tests/sim/life/`).
 
 use super::*;
 use crate::membership::{Change, Cluster, Member};
@@ -326,4 +326,17 @@ fn malformed_reports_are_rejected() {
     {
         assert_eq!(Report::decode(&bad.encode()), None);
     }
+}
+
+#[test]
+fn refused_copies_advise_no_forced_start_while_the_leader_serves() {
+    let waiting = Waiting {
+        former: Some(Former { cluster: 9, id: 2, history: 5, is_damaged: true }),
+        has_data: true,
+        ..Waiting::default()
+    };
+    let other_copy = Report { state: State::Waiting(waiting), ..empty(2, 0, &[]) };
+    let decision =
+        decide(&mut former(0, 9, 5, true), &[running(1, &[1, 2, 3]), other_copy], 10_000);
+    assert!(decision.starts_with("waiting for the leader m1"), "{decision}");
 }
