@@ -5,6 +5,7 @@ use prost::Message;
 use crate::apply::envelope::Kind;
 use crate::node::{Node, Options};
 use crate::proto::membershippb::{Attributes, ClusterMemberAttrSetRequest};
+use crate::raft::NodeId;
 
 impl Node {
     /// Whether the member list has this member's current name and client URLs, so that clients can discover them.
@@ -12,6 +13,12 @@ impl Node {
         let Options { metadata, name, client_urls, .. } = &self.options;
         let known = self.applier.cluster.member(metadata.member_id);
         known.is_some_and(|own| own.name == *name && own.client_urls == *client_urls)
+    }
+
+    /// Only an initial member has a name before it has published its client URLs.
+    pub(in crate::node) fn is_unpublished_founder(&self, id: NodeId) -> bool {
+        let member = self.applier.cluster.member(id.0);
+        member.is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty())
     }
 
     /// Proposes this member's name and client URLs if the member list has different ones.

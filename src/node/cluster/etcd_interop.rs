@@ -237,12 +237,10 @@ impl Node {
     /// Whether this leader must ignore `from`, because it is an etcd member that was started as an initial member of a
     /// cluster that ringd bootstrapped or restored. Such a member acknowledges entries that it does not have.
     pub(in crate::node) fn refuses_founder(&mut self, from: NodeId) -> bool {
-        let cluster = &self.applier.cluster;
         let must_ignore = self.is_etcd(from)
             && self.raft.is_leader()
             && self.applier.history().is_some()
-            // Only an initial member has a name before it has published its client URLs.
-            && cluster.member(from.0).is_some_and(|it| !it.name.is_empty() && it.client_urls.is_empty());
+            && self.is_unpublished_founder(from);
         if must_ignore && self.cluster.interop.ignored_founders.insert(from) {
             tracing::error!(
                 peer_id = %format_args!("{:x}", from.0),

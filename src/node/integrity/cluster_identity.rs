@@ -256,6 +256,10 @@ impl Node {
             (History::Bound { id, .. }, History::Founding { candidate, .. }) if candidate != id => {
                 !claims_leadership(message)
             }
+            // Its longer log may be from before a restore. A real member learns the ID from this one's vote requests.
+            (History::Bound { .. }, History::Unknown) if self.may_be_old_founder(from) => {
+                !(is_about_votes(message) && claims_leadership(message))
+            }
             (
                 History::Founding { candidate, .. },
                 History::Founding { candidate: id, .. } | History::Bound { id, .. },
@@ -271,6 +275,12 @@ impl Node {
             }
             _ => true,
         }
+    }
+
+    /// Whether the founder `id` has never served in this history, and would have its ID if it had followed a leader. Earlier
+    /// releases never store the ID. etcd does not either, but is no founder of a cluster that has one.
+    fn may_be_old_founder(&self, id: NodeId) -> bool {
+        self.is_unpublished_founder(id) && (self.status_of(id).is_some() || self.is_etcd(id))
     }
 
     /// Whether `message` has entries that differ from the committed ones. A deposed leader may have entries that were
