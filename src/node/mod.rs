@@ -414,7 +414,7 @@ impl Node {
         Ok(())
     }
 
-    /// Checks what must hold after each turn. It takes constant time, and stays on in release builds.
+    /// Checks what must hold after each turn. Its time does not depend on the load, and stays on in release builds.
     fn assert_invariants(&self) {
         let applied = self.applier.applied_index();
         assert!(applied <= self.raft.commit_index().0, "only committed entries are applied");
@@ -427,9 +427,15 @@ impl Node {
             "no entry is from a future term"
         );
         self.log.assert_invariants();
+        self.snapshots.assert_invariants(self.has_store());
+        self.integrity.assert_invariants(self.raft.id());
+        self.cluster.assert_invariants(applied, self.raft.commit_index());
         // Raft goes on from a snapshot before its store is in place.
         if self.snapshots.incoming.is_none() {
             self.requests.assert_invariants(applied);
+        }
+        if let Some(backup) = &self.backup {
+            backup.assert_invariants(applied);
         }
     }
 

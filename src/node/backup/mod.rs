@@ -94,6 +94,14 @@ pub(super) struct Backup {
 }
 
 impl Backup {
+    pub(super) fn assert_invariants(&self, applied: u64) {
+        let is_following = matches!(self.stage, Stage::Following { .. });
+        assert!(is_following || self.timeline != 0, "nothing is uploaded without a history ID");
+        if let Stage::Uploading(upload) = &self.stage {
+            assert!(upload.uploaded.index <= applied, "only applied entries are uploaded");
+        }
+    }
+
     fn lane(&mut self, lane: Lane) -> &mut Retry {
         match lane {
             Lane::Entries => &mut self.entries,

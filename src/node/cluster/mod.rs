@@ -86,4 +86,9 @@ impl ClusterState {
             logged_undecodable_entries: false,
         }
     }
+
+    pub fn assert_invariants(&self, applied: u64, commit: LogIndex) {
+        assert!(self.last_removal.0 <= applied, "a removal counts once it is applied");
+        assert!(self.before_force.index <= commit.0, "a forced start keeps all committed entries");
+    }
 }

@@ -138,6 +138,13 @@ impl Histories {
         }
     }
 
+    pub fn assert_invariants(&self) {
+        assert!(
+            self.refused.len().max(self.next_log_ms.len()) <= CONFLICTS_MAX,
+            "refusals are limited"
+        );
+    }
+
     /// Whether this member has left its history by force, and has not yet appended the ID of the new one.
     pub fn is_forced(&self) -> bool {
         self.is_forced

@@ -68,6 +68,12 @@ pub(super) struct Copies {
     proposed_index: u64,
 }
 
+impl Copies {
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.kept.len() <= KEPT_MAX, "the terms of former members are limited");
+    }
+}
+
 impl Node {
     pub(crate) fn set_start(&mut self, chain: Chain, peer_urls: Vec<String>) {
         let was_alone = self.raft.configuration().is_sole_voter(self.raft.id());

@@ -18,6 +18,7 @@ mod strangers;
 
 use super::Options;
 use crate::apply::Applier;
+use crate::raft::NodeId;
 use checksum::Checksums;
 use cluster_identity::Histories;
 use copies::Copies;
@@ -69,5 +70,11 @@ impl Integrity {
             settling: Settling::default(),
             received: Received::default(),
         }
+    }
+
+    pub fn assert_invariants(&self, own: NodeId) {
+        self.histories.assert_invariants();
+        self.copies.assert_invariants();
+        self.replacement.assert_invariants(own);
     }
 }

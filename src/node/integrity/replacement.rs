@@ -136,6 +136,21 @@ struct Need {
     next_log_ms: u64,
 }
 
+impl Replacement {
+    pub(super) fn assert_invariants(&self, own: NodeId) {
+        let Some(Need { request: Some(request), chosen, index_min, .. }) = &self.need else {
+            return;
+        };
+        assert!(self.is_enabled, "a store is requested only if repairs are on");
+        assert_ne!(request.source, own.0, "a new store comes from another member");
+        assert!(
+            chosen.is_none_or(|it| it.0 == request.source),
+            "a person's choice of source holds"
+        );
+        assert!(request.index >= *index_min, "a new store reaches the old one");
+    }
+}
+
 impl Node {
     pub(super) fn store_status(&self) -> StoreStatus {
         let size_bytes = self.applier.store.in_use_bytes();

@@ -104,3 +104,10 @@ pub(super) struct Snapshots {
     pub incoming: Option<Incoming>,
     pub transferred: Vec<Transferred>,
 }
+
+impl Snapshots {
+    pub fn assert_invariants(&self, has_store: bool) {
+        self.outgoing.assert_invariants(has_store);
+        self.incoming.iter().for_each(Incoming::assert_invariants);
+    }
+}

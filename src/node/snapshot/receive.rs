@@ -85,6 +85,14 @@ pub struct Incoming {
 }
 
 impl Incoming {
+    pub(super) fn assert_invariants(&self) {
+        assert!(self.acknowledged <= self.writer.taken(), "only received bytes are acknowledged");
+        assert!(
+            self.deferred.is_empty() || (self.is_installing() && !self.is_requested),
+            "log writes wait only for a snapshot that Raft has accepted"
+        );
+    }
+
     pub(in crate::node) fn from(&self) -> NodeId {
         self.from
     }

@@ -110,6 +110,20 @@ pub struct Outgoing {
 }
 
 impl Outgoing {
+    pub(super) fn assert_invariants(&self, has_store: bool) {
+        assert!(has_store || self.transfers.is_empty(), "an outline is never sent as a snapshot");
+        assert!(self.transfers.len() <= SNAPSHOTS_SENT_MAX, "transfers are limited");
+        for transfer in &self.transfers {
+            assert!(
+                transfer.acknowledged <= transfer.next_offset,
+                "only sent bytes are acknowledged"
+            );
+            assert!(transfer.sent <= transfer.chunks.len(), "only kept chunks are in flight");
+            let end = transfer.chunks.back().map_or(transfer.acknowledged, Chunk::end);
+            assert_eq!(end, transfer.next_offset, "a chunk is kept until it is acknowledged");
+        }
+    }
+
     fn has_work(&self) -> bool {
         let is_busy = |transfer: &Transfer| {
             !transfer.source.is_planned() || (transfer.is_accepted && transfer.has_work())
