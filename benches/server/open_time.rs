@@ -73,7 +73,7 @@ fn start(server: &mut Server, watched: Duration) -> Start {
     let log = server.log();
     let recovered = log.iter().find(|line| line.contains("recovered from the data directory"));
     let field = |name| recovered.map_or("-".to_owned(), |line| number_after(line, name));
-    (ready, peak, [field("\"took_ms\":"), field("\"log_records\":")])
+    (ready, peak, [field("\"took-ms\":"), field("\"log-records\":")])
 }
 
 fn print(server: &Server, keys: usize, after: &str, (ready, peak, [recovery, records]): &Start) {

@@ -30,6 +30,15 @@ pub struct Opened {
     pub serving: Serving,
     /// The driver must wait this long before the first turn.
     pub wait_ms: u64,
+    /// The number of records that were read from the log.
+    pub log_records: u64,
+}
+
+/// A node that is not configured yet, with the other fields of [`Opened`].
+struct Recovery {
+    node: Node,
+    wait_ms: u64,
+    log_records: u64,
 }
 
 impl Life {
@@ -40,13 +49,13 @@ impl Life {
         moment: Moment,
     ) -> Result<Opened, Failure> {
         let settings = &self.settings;
-        let (mut node, wait_ms) = match &self.cause {
+        let Recovery { mut node, wait_ms, log_records } = match &self.cause {
             Some(Cause::StoreDamaged { damage, effects, .. }) => {
                 let damaged = Failure { kind: Kind::Store, line: damage.clone() };
                 let recovered = recover_on_outline(settings, volume, data, moment)?;
-                let (mut node, wait_ms) = recovered.ok_or(damaged)?;
-                node.inherit_effects(*effects);
-                (node, wait_ms)
+                let mut recovery = recovered.ok_or(damaged)?;
+                recovery.node.inherit_effects(*effects);
+                recovery
             }
             _ => {
                 let (applier, basis) = open_store(settings, volume, data, moment.now_ms)?;
@@ -88,7 +97,7 @@ impl Life {
         }
         node.set_start(chain, settings.peer_urls.clone());
         let serving = Serving::new(self.clone(), volume);
-        Ok(Opened { node, serving, wait_ms })
+        Ok(Opened { node, serving, wait_ms, log_records })
     }
 
     /// A forced start discards the evidence of a copy or a loss. So the member must not vote in its old cluster again,
@@ -136,7 +145,7 @@ fn recover_on_outline(
     volume: &dyn Volume,
     data: &mut dyn Data,
     moment: Moment,
-) -> Result<Option<(Node, u64)>, Failure> {
+) -> Result<Option<Recovery>, Failure> {
     for file in [File::Outline, File::NextOutline] {
         let Ok(Some(outline)) = read_checked(volume, file) else { continue };
         let options = applier_options(settings, false);
@@ -280,13 +289,12 @@ fn first_membership(
     )
 }
 
-/// Returns the node, and the time that must pass before it runs.
 fn recover(
     settings: &Settings,
     (applier, basis): (Applier, Basis),
     data: &mut dyn Data,
     Moment { now_ms, unix_ms, random }: Moment,
-) -> Result<(Node, u64), Failure> {
+) -> Result<Recovery, Failure> {
     let metadata = Metadata { cluster_id: applier.cluster.id, member_id: applier.member_id() };
     let mut options = node::Options { metadata, seed: random, ..settings.node.clone() };
     let (applied, (_, name)) = (applier.applied_index(), data.names());
@@ -325,9 +333,10 @@ fn recover(
         .first_id_by_clock(&applier, unix_ms)
         .unwrap_or_else(|| ClockId { id: recovered.first_id(&applier, random), wait_ms: 0 });
     options.first_id = id;
+    let log_records = log.records;
     let log = wal::Writer::new(settings.wal, log);
     let node = Node::new(applier, log, recovered, options, now_ms);
-    Ok((node.map_err(|error| Failure::at(&name, &error))?, wait_ms))
+    Ok(Recovery { node: node.map_err(|error| Failure::at(&name, &error))?, wait_ms, log_records })
 }
 
 /// Fails if the member list lacks this member, which then cannot be the only one of a new cluster.

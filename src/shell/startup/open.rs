@@ -100,10 +100,11 @@ pub fn server(
     let random = files::random().map_err(|error| format!("/dev/urandom: {error}"))?;
     let moment = Moment { now_ms, unix_ms: unix_ms(), random: u64::from_be_bytes(random) };
     let mut files = Files { config, tls, data_dir, founding, segments: None };
-    let Opened { mut node, serving, wait_ms } = life.open(volume, &mut files, moment)?;
+    let Opened { mut node, serving, wait_ms, log_records } =
+        life.open(volume, &mut files, moment)?;
     tracing::info!(
         applied_index = node.applier.applied_index(),
-        last_index = node.raft().last_index().0,
+        log_records,
         took_ms = clock.now_ms() - now_ms,
         "recovered from the data directory"
     );
