@@ -332,17 +332,17 @@ fn random_input_never_panics() {
         stream.extend_from_slice(&noise);
         let _ = receive_all(&stream, piece);
         let _ = receive_all(&noise, piece);
-        let mut lane = Outbound::new(hello(Class::Urgent), 0);
-        lane.dial(0);
-        lane.connected(0);
-        let _ = lane.receive(noise.clone().into(), 0, &mut Vec::new());
-        let mut lane = Outbound::new(hello(Class::Urgent), 0);
-        lane.dial(0);
-        lane.connected(0);
+        let mut outbound = Outbound::new(hello(Class::Urgent), 0);
+        outbound.dial(0);
+        outbound.connected(0);
+        let _ = outbound.receive(noise.clone().into(), 0, &mut Vec::new());
+        let mut outbound = Outbound::new(hello(Class::Urgent), 0);
+        outbound.dial(0);
+        outbound.connected(0);
         let mut welcome = Vec::new();
         hello::put_welcome(version, &mut welcome);
-        lane.receive(welcome.into(), 0, &mut Vec::new()).unwrap();
-        let _ = lane.receive(noise.clone().into(), 0, &mut Vec::new());
+        outbound.receive(welcome.into(), 0, &mut Vec::new()).unwrap();
+        let _ = outbound.receive(noise.clone().into(), 0, &mut Vec::new());
         let _ = Query::of_version(version).0.receive(noise.into());
         Ok(())
     });
@@ -412,11 +412,11 @@ fn refused_handshake_reports_the_reason() {
         told: etcd::LocalState::default(),
     };
     for (hello, refusal) in cases {
-        let mut lane = Outbound::new(hello, 0);
-        assert!(lane.dial(0));
-        lane.connected(0);
+        let mut outbound = Outbound::new(hello, 0);
+        assert!(outbound.dial(0));
+        outbound.connected(0);
         let mut stream = Vec::new();
-        lane.take_output(1 << 20, &mut stream);
+        outbound.take_output(1 << 20, &mut stream);
         let (mut inbound, mut arrived) = (Inbound::new(0), Vec::new());
         inbound.receive(stream.into(), roster, 0, &mut arrived).unwrap();
         assert_eq!(arrived, [InboundEvent::Refused(hello, refusal)]);
@@ -424,7 +424,7 @@ fn refused_handshake_reports_the_reason() {
         let mut answer = Vec::new();
         inbound.take_output(usize::MAX, &mut answer);
         assert_eq!(
-            lane.receive(answer.into(), 0, &mut Vec::new()),
+            outbound.receive(answer.into(), 0, &mut Vec::new()),
             Err(PeerError::Refused(refusal))
         );
         // Further input from the refused peer is ignored.
@@ -457,22 +457,25 @@ fn unknown_protocol_version_is_answered_with_the_supported_version() {
         assert!(inbound.is_over());
         let mut answer = Vec::new();
         inbound.take_output(usize::MAX, &mut answer);
-        let mut lane = Outbound::new(hello(Class::Urgent), 0);
-        lane.dial(0);
-        lane.connected(0);
+        let mut outbound = Outbound::new(hello(Class::Urgent), 0);
+        outbound.dial(0);
+        outbound.connected(0);
         let refused = PeerError::Refused(Refusal::Version(VERSION));
-        assert_eq!(lane.receive(answer.clone().into(), 0, &mut Vec::new()), Err(refused.clone()));
+        assert_eq!(
+            outbound.receive(answer.clone().into(), 0, &mut Vec::new()),
+            Err(refused.clone())
+        );
         assert_eq!(Query::new().0.receive(answer.into()), Err(refused));
     }
 }
 
 #[test]
 fn http_peer_is_distinguished_from_ringd_peer() {
-    let mut lane = Outbound::new(hello(Class::Urgent), 0);
-    lane.dial(0);
-    lane.connected(0);
+    let mut outbound = Outbound::new(hello(Class::Urgent), 0);
+    outbound.dial(0);
+    outbound.connected(0);
     let answer = Bytes::from_static(b"HTTP/1.1 400 Bad Request\r\nConnection: close\r\n\r\n");
-    assert_eq!(lane.receive(answer.clone(), 0, &mut Vec::new()), Err(PeerError::Etcd));
+    assert_eq!(outbound.receive(answer.clone(), 0, &mut Vec::new()), Err(PeerError::Etcd));
     assert_eq!(Query::new().0.receive(answer), Err(PeerError::Etcd));
     assert_eq!(receive_all(b"GET /raft/stream HTTP/1.1\r\n", 3), Err(PeerError::NotRingd));
 }
@@ -775,27 +778,27 @@ fn connections_follow_member_list_changes_immediately() {
 
 #[test]
 fn outbound_connection_is_usable_from_handshake_until_failure() {
-    let mut lane = Outbound::new(hello(Class::Urgent), 0);
-    assert_eq!(lane.state(), State::Idle { retry_us: 0 });
-    assert!(lane.dial(0) && !lane.dial(0));
-    lane.send(heartbeat(1));
-    assert!(!lane.has_output(), "not before the handshake");
-    lane.connected(1);
+    let mut outbound = Outbound::new(hello(Class::Urgent), 0);
+    assert_eq!(outbound.state(), State::Idle { retry_us: 0 });
+    assert!(outbound.dial(0) && !outbound.dial(0));
+    outbound.send(heartbeat(1));
+    assert!(!outbound.has_output(), "not before the handshake");
+    outbound.connected(1);
     let mut out = Vec::new();
-    lane.take_output(usize::MAX, &mut out);
+    outbound.take_output(usize::MAX, &mut out);
     let mut expected = Vec::new();
     hello(Class::Urgent).encode(&mut expected);
     assert_eq!(out, expected);
-    assert!(lane.tick(HANDSHAKE_TIMEOUT_MS * MS).is_ok());
-    assert!(lane.tick(HANDSHAKE_TIMEOUT_MS * MS + 1).is_err());
+    assert!(outbound.tick(HANDSHAKE_TIMEOUT_MS * MS).is_ok());
+    assert!(outbound.tick(HANDSHAKE_TIMEOUT_MS * MS + 1).is_err());
     let mut welcome = Vec::new();
     super::hello::put_welcome(VERSION, &mut welcome);
-    lane.receive(welcome.into(), 2, &mut Vec::new()).unwrap();
-    assert_eq!(lane.state(), State::Up { since_us: 2 });
-    assert!(lane.has_output(), "the message queued earlier");
-    lane.failed(3);
-    assert_eq!(lane.state(), State::Idle { retry_us: 3 + RETRY_MIN_MS * MS });
-    assert_eq!(lane.counters.dropped, 1);
+    outbound.receive(welcome.into(), 2, &mut Vec::new()).unwrap();
+    assert_eq!(outbound.state(), State::Up { since_us: 2 });
+    assert!(outbound.has_output(), "the message queued earlier");
+    outbound.failed(3);
+    assert_eq!(outbound.state(), State::Idle { retry_us: 3 + RETRY_MIN_MS * MS });
+    assert_eq!(outbound.counters.dropped, 1);
 }
 
 /// Tests sending on an inbound connection: sets up a connection in protocol `version`, and has the member that accepted
@@ -810,11 +813,11 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
         minimum: 1,
         told: etcd::LocalState::default(),
     };
-    let mut lane = Outbound::new(Hello { version, ..hello(Class::Data) }, 0);
-    assert!(lane.dial(0));
-    lane.connected(0);
+    let mut outbound = Outbound::new(Hello { version, ..hello(Class::Data) }, 0);
+    assert!(outbound.dial(0));
+    outbound.connected(0);
     let mut hello = Vec::new();
-    lane.take_output(usize::MAX, &mut hello);
+    outbound.take_output(usize::MAX, &mut hello);
     let mut inbound = Inbound::new(0);
     inbound.receive(hello.into(), roster, 0, &mut Vec::new()).unwrap();
     said.iter().for_each(|message| assert_eq!(inbound.send(message.clone()), 0));
@@ -825,7 +828,7 @@ fn exchange(version: u16, said: &[PeerMessage]) -> (Inbound, Vec<PeerMessage>) {
         if out.is_empty() {
             return (inbound, heard);
         }
-        lane.receive(out.into(), 0, &mut heard).unwrap();
+        outbound.receive(out.into(), 0, &mut heard).unwrap();
     }
 }
 
