@@ -54,6 +54,9 @@ pub const PONGS_BYTES_MAX: usize = 4 << 10;
 /// notices quickly that the leader's process has exited.
 pub const RETRY_MIN_MS: u64 = 10;
 pub const RETRY_MAX_MS: u64 = 800;
+/// After this many consecutive connections that lasted less than [`SHORT_CONNECTION_MS`], each retry has the longest delay.
+pub(super) const SHORT_CONNECTIONS_MAX: u32 = 20;
+pub(super) const SHORT_CONNECTION_MS: u64 = 1_000;
 
 /// Timeout for establishing a TCP connection to a peer. The handshake that follows gets the same time again. A longer
 /// timeout would not help: the kernel waits one second before it resends a lost SYN, so a fresh connection attempt is

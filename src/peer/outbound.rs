@@ -14,6 +14,7 @@ use super::frame::Frames;
 use super::hello::{self, BIDIRECTIONAL_SINCE, Hello, VERSION};
 use super::limits::{
     HANDSHAKE_TIMEOUT_MS, PING_INTERVAL_MS, PING_TIMEOUT_MS, RETRY_MAX_MS, RETRY_MIN_MS,
+    SHORT_CONNECTION_MS, SHORT_CONNECTIONS_MAX,
 };
 use super::queue::Queue;
 use super::{PeerError, codec};
@@ -50,6 +51,8 @@ pub struct Outbound {
     state: State,
     /// Backoff before the next connection attempt.
     retry_ms: u64,
+    /// The number of consecutive connections that have worked only for a moment.
+    short_connections: u32,
     /// Whether `dial_again` closed a working connection on purpose, in order to open a new one. The next failure clears
     /// the flag.
     is_redialled: bool,
@@ -75,6 +78,7 @@ impl Outbound {
             hello,
             state: State::Idle { retry_us: now_us },
             retry_ms: RETRY_MIN_MS,
+            short_connections: 0,
             is_redialled: false,
             frames: Frames::of_dialled(),
             etcd: None,
@@ -110,10 +114,18 @@ impl Outbound {
 
     /// Resets the backoff, so that the next connection attempt is due immediately.
     pub fn retry_soon(&mut self, now_us: u64) {
+        if self.is_displaced_often() {
+            return;
+        }
         self.retry_ms = RETRY_MIN_MS;
         if let State::Idle { retry_us } = &mut self.state {
             *retry_us = now_us;
         }
+    }
+
+    /// A peer keeps one connection per member. So two processes with one ID displace each other with every attempt.
+    fn is_displaced_often(&self) -> bool {
+        self.short_connections > SHORT_CONNECTIONS_MAX
     }
 
     /// Schedules an immediate reconnect with the older protocol `version` that the peer named when it refused the
@@ -193,8 +205,11 @@ impl Outbound {
     /// needed.
     pub fn failed(&mut self, now_us: u64) {
         // The backoff grows only over failed attempts. After a working connection, retry quickly.
-        if matches!(self.state, State::Up { .. }) {
-            self.retry_ms = RETRY_MIN_MS;
+        if let State::Up { since_us } = self.state {
+            let is_short = now_us < since_us + SHORT_CONNECTION_MS * 1000;
+            self.short_connections =
+                if is_short { self.short_connections.saturating_add(1) } else { 0 };
+            self.retry_ms = if self.is_displaced_often() { RETRY_MAX_MS } else { RETRY_MIN_MS };
         }
         self.state = State::Idle { retry_us: now_us + self.retry_ms * 1000 };
         self.retry_ms = (self.retry_ms * 2).min(RETRY_MAX_MS);

@@ -801,6 +801,27 @@ fn outbound_connection_is_usable_from_handshake_until_failure() {
     assert_eq!(outbound.counters.dropped, 1);
 }
 
+#[test]
+fn connection_that_is_closed_at_once_again_and_again_is_retried_slowly() {
+    let (mut outbound, mut now_us) = (Outbound::new(hello(Class::Urgent), 0), 0);
+    let mut pause_ms_after = |lasts_ms: u64| {
+        assert!(outbound.dial(now_us));
+        outbound.connected(now_us);
+        let mut welcome = Vec::new();
+        super::hello::put_welcome(VERSION, &mut welcome);
+        outbound.receive(welcome.into(), now_us, &mut Vec::new()).unwrap();
+        let closed_us = now_us + lasts_ms * MS;
+        outbound.failed(closed_us);
+        outbound.retry_soon(closed_us);
+        let State::Idle { retry_us } = outbound.state() else { panic!("it has failed") };
+        now_us = retry_us;
+        (retry_us - closed_us) / MS
+    };
+    let pauses: Vec<u64> = (0..30).map(|_| pause_ms_after(5)).collect();
+    assert_eq!((pauses[10], pauses[29]), (0, super::limits::RETRY_MAX_MS));
+    assert_eq!(pause_ms_after(5_000), 0, "a lasting connection ends the slow retries");
+}
+
 /// Tests sending on an inbound connection: sets up a connection in protocol `version`, and has the member that accepted
 /// it send the messages in `said`. Returns that member's end of the connection, and the messages that the dialling
 /// member received.
