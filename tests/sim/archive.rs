@@ -65,7 +65,7 @@ pub struct Archive {
     /// The members whose requests wait.
     held: Vec<u64>,
     /// The highest index that a member has reported as restorable.
-    reported: u64,
+    pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
     applied_ms: BTreeMap<u64, u64>,
 }

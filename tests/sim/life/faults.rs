@@ -599,7 +599,13 @@ impl World {
                 Default::default();
             (member.known_members, member.cause, member.restores_latest) = (Vec::new(), None, true);
         }
-        self.life.ledger.keep_only_those_of(&restored);
+        let missing = self.life.ledger.keep_only_those_of(&restored, self.archive.reported);
+        self.require_that(
+            missing.is_empty(),
+            format_args!(
+                "the backup lacks the writes {missing:?}, which were reported as restorable"
+            ),
+        );
         (self.life.images, self.life.shelved) = Default::default();
         self.life.injected.may_be_stopped = false;
         (self.life.injected.has_lost_everything, self.archive.is_unmounted) = (true, true);

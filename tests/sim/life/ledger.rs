@@ -114,9 +114,13 @@ impl Ledger {
         self.acknowledged.iter().filter(move |(_, it)| is_between(it)).map(|(number, _)| *number)
     }
 
-    pub(super) fn keep_only_those_of(&mut self, restored: &Applier) {
+    /// Forgets the writes that the backup lacks. Returns those among them that are not after the index `promised`.
+    pub(super) fn keep_only_those_of(&mut self, restored: &Applier, promised: u64) -> Vec<u64> {
         let kept = keys_of(restored).expect("a sound restore").writes;
+        let missing =
+            self.acknowledged_between(0, promised).filter(|it| !kept.contains(it)).collect();
         self.acknowledged.retain(|number, _| kept.contains(number));
+        missing
     }
 }
 
