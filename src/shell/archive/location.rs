@@ -160,14 +160,13 @@ pub(super) fn is_credential(name: &str) -> bool {
 
 /// Whether a credential follows the path of the URL `text` after another sign than `?`. It would be logged with the path.
 fn has_credential_in_path(text: &str) -> bool {
-    let is_option = |name: &str| {
-        name.parse::<AmazonS3ConfigKey>().is_ok()
-            || name.parse::<GoogleConfigKey>().is_ok()
-            || name.parse::<AzureConfigKey>().is_ok()
-    };
     let path = text.split('?').next().unwrap_or_default();
-    let mut pairs = path.split(['&', ';', ',', ' ']).skip(1).filter_map(|it| it.split_once('='));
-    pairs.any(|(name, _)| is_option(name) && is_credential(name))
+    path.match_indices('=').any(|(at, _)| {
+        let before =
+            path[..at].trim_end_matches(|it: char| it.is_alphanumeric() || "_-.".contains(it));
+        // After a slash, as in `/key=value/`, it is the name of a folder.
+        !before.ends_with('/') && is_credential(&path[before.len()..at])
+    })
 }
 
 /// Refuses a line break in a variable that the client reads, as a secret made with `echo` has one. The client would
@@ -227,6 +226,7 @@ mod tests {
     fn url_names_a_store_and_a_folder() {
         for (text, name, folder) in [
             ("s3://b/a/x%20y/?region=eu&endpoint=http://127.0.0.1:1", "s3://b/a/x%20y/", "a/x y"),
+            ("s3://b/key=prod/x=1", "s3://b/key=prod/x=1", "key=prod/x=1"),
             ("s3://b/R&D/keycloak?region=eu", "s3://b/R&D/keycloak", "R&D/keycloak"),
             (" gs://b ", "gs://b", ""),
             ("az://c/p?account_name=a", "az://c/p", "p"),
@@ -249,6 +249,9 @@ mod tests {
             ("s3://b?secret_access_key=hunter2", "credentials"),
             ("s3://b/p&secret_access_key=hunter2", "credentials"),
             ("s3://b/p;secret_access_key=hunter2", "credentials"),
+            ("s3://b/p&AWS_SECRET_ACCESS_KEY=hunter2", "credentials"),
+            ("s3://b/p\nsecretAccessKey=hunter2", "credentials"),
+            ("s3://b/p&region=eu|secret-key=hunter2", "credentials"),
             ("s3://b?region=eu&hunter2", "no value"),
             ("s3://hunter2:9000/b", "?endpoint="),
             ("s3://b?endpoint=hunter2:9000", "must be https://"),
