@@ -116,8 +116,13 @@ impl World {
             && (!self.life.injected.may_be_stopped || self.leading_host().is_some())
         {
             let lost = &self.life.injected.lost;
-            let broken =
-                self.members.values().find(|it| !it.is_stray && lost.contains(&it.facts.id));
+            // A rollback may have lost nothing.
+            let is_well =
+                |it: &Member| self.serves(it.facts.id) && !it.is_damaged() && !it.facts.is_wrong;
+            let broken = self
+                .members
+                .values()
+                .find(|it| !it.is_stray && lost.contains(&it.facts.id) && !is_well(it));
             broken.map(|it| it.id).into_iter().for_each(|id| self.empty_by_hand(id));
         }
         if self.params.is_managed() && self.life.injected.may_have_forked {
@@ -299,12 +304,12 @@ impl World {
         let is_lost = |it: &&membership::Member| {
             injected.lost.contains(&it.id) || (it.is_learner && !has_machine(it))
         };
-        // A damaged member that still runs may be needed for the majority, so it goes last.
+        // A damaged member that still serves may be needed for the majority, so it goes last.
         let lost = cluster
             .members()
             .filter(is_lost)
             .map(|member| member.id)
-            .min_by_key(|id| self.runs(*id));
+            .min_by_key(|id| self.serves(*id));
         // The cluster may have removed the member already, while its machine is down.
         let old = lost.or((cluster.members().len() < self.life.size).then_some(0));
         self.life.task = old.map(|old| Task::Replace { old, new: None });
@@ -312,8 +317,8 @@ impl World {
         old.is_some()
     }
 
-    fn runs(&self, member: u64) -> bool {
-        self.nodes().any(|(_, node)| node.raft().id().0 == member)
+    fn serves(&self, member: u64) -> bool {
+        self.nodes().any(|(_, node)| node.raft().id().0 == member && node.is_ready())
     }
 
     fn continue_repair_by_hand(&mut self, old: u64, new: Option<u64>) {
@@ -330,7 +335,7 @@ impl World {
             cluster.voters().map(|it| it.id).filter(|id| self.life.injected.lost.contains(id));
         let is_adding =
             cluster.member(old).is_none() && new.is_some_and(|id| cluster.member(id).is_none());
-        if let Some(old) = lost.find(|id| !self.runs(*id)).filter(|_| is_adding) {
+        if let Some(old) = lost.find(|id| !self.serves(*id)).filter(|_| is_adding) {
             self.life.task = Some(Task::Replace { old, new });
             self.life.injected.unwanted.insert(old);
             return;

@@ -103,7 +103,7 @@ impl World {
             |it: &Node| internals::knows_of_fork(it) || it.other_histories().next().is_some();
         // Without a leader, the fork must divide the members that could elect one.
         let is_split = match self.leading_host() {
-            Some(_) => has_alarm || self.nodes().any(|(_, node)| refuses_peer(node)),
+            Some(_) => has_alarm || self.nodes().any(|(_, node)| internals::knows_of_fork(node)),
             None => self
                 .members
                 .values()
@@ -150,7 +150,8 @@ impl World {
         let (injected, id) = (&self.life.injected, host.facts.id);
         let has_outline =
             self.life_params().repair != Some(false) && !self.life.unhealthy_us.contains_key(&id);
-        !injected.lost.contains(&id)
+        // A rolled-back member votes until a peer notices the rollback.
+        (host.process.is_some() || !injected.lost.contains(&id))
             && !self.is_displaced(host)
             && !host.log_disk.is_damaged()
             && (has_outline || !host.store_disk.is_damaged())
