@@ -243,6 +243,10 @@ impl Node {
             }
             return false;
         }
+        if claim.history == History::Unknown && self.may_undo_restore(from, message) {
+            self.refuse(from, Conflict::Origin);
+            return false;
+        }
         if self.is_stranger(from) && !self.admits_stranger_message(from, claim, message) {
             return false;
         }
@@ -263,10 +267,6 @@ impl Node {
             (History::Bound { id, .. }, History::Founding { candidate, .. }) if candidate != id => {
                 !claims_leadership(message)
             }
-            // Its longer log may be from before a restore. A real member learns the ID from this one's vote requests.
-            (History::Bound { .. }, History::Unknown) if self.may_be_old_founder(from) => {
-                !(is_about_votes(message) && claims_leadership(message))
-            }
             (
                 History::Founding { candidate, .. },
                 History::Founding { candidate: id, .. } | History::Bound { id, .. },
@@ -284,10 +284,22 @@ impl Node {
         }
     }
 
-    /// Whether the founder `id` has never served in this history, and would have its ID if it had followed a leader. Earlier
-    /// releases never store the ID. etcd does not either, but is no founder of a cluster that has one.
-    fn may_be_old_founder(&self, id: NodeId) -> bool {
-        self.is_unpublished_founder(id) && (self.status_of(id).is_some() || self.is_etcd(id))
+    /// Whether `message` could put data from before a restore in this restored member's place. `from` has no history ID.
+    /// `foreign_first_request` covers its log entries.
+    fn may_undo_restore(&self, from: NodeId, message: &PeerMessage) -> bool {
+        let (is_restored, has_id) = match self.history() {
+            History::Unknown => return false,
+            History::Founding { origin, .. } => (origin != EMPTY_ORIGIN, false),
+            History::Bound { origin, id } => (![EMPTY_ORIGIN, id].contains(&origin), true),
+        };
+        if !is_restored || !claims_leadership(message) || !self.is_unpublished_founder(from) {
+            return false;
+        }
+        match message {
+            PeerMessage::Snapshot(_) => !has_id,
+            // Releases before 0.3.0 store no ID, so they lack it even as real members.
+            _ => is_about_votes(message) && (self.status_of(from).is_some() || self.is_etcd(from)),
+        }
     }
 
     /// Whether `message` has entries that differ from the committed ones. A deposed leader may have entries that were

@@ -362,33 +362,3 @@ fn member_takes_no_vote_from_a_copy_before_it_has_replayed_the_later_start() {
         assert_eq!(node.admits(from, claim, &PeerMessage::Raft(vote)), is_admitted);
     }
 }
-
-#[test]
-fn founder_that_has_never_served_gets_no_vote_with_data_of_unknown_history() {
-    let mut net = Net::of(3);
-    net.isolate(3);
-    let leader = net.leader();
-    let served = 3 - leader;
-    net.until("a history", |net| net.node(served).is_ready() && net.node(leader).is_ready());
-    net.run(100);
-    let own = net.node(leader).claim_for(NodeId(3));
-    for (id, client_urls) in [(served, vec!["http://served".to_owned()]), (3, Vec::new())] {
-        let founder = net.node(leader).applier.cluster.member_mut(id).expect("a founder");
-        (founder.name, founder.client_urls) = (format!("m{id}"), client_urls);
-    }
-    for (id, claim, is_admitted) in
-        [(served, Default::default(), true), (3, own, true), (3, Default::default(), false)]
-    {
-        let status = net.node(id).status().clone();
-        let (node, from) = (net.node(leader), NodeId(id));
-        node.note_status(from, Some(&status));
-        let (last, committed) = Default::default();
-        let body = raft::Body::PreVoteRequest { last, committed };
-        let request = raft::Message { from, to: NodeId(leader), term: node.raft().term(), body };
-        assert_eq!(
-            node.admits(from, claim, &PeerMessage::Raft(request)),
-            is_admitted,
-            "member {id}"
-        );
-    }
-}

@@ -396,28 +396,73 @@ fn unknown_leader_of_an_earlier_release_gets_no_alarm_of_type_4() {
     assert!(!node.raise_warning_alarm(node.split_alarm()));
 }
 
+/// Member 1 of three named founders, at its first start on data with this origin.
+fn founder(origin: u64) -> Fixture {
+    let named =
+        |id| crate::membership::Member { name: format!("m{id}"), ..super::cluster::member(id) };
+    let mut fixture = Fixture::stopped(1, Cluster::restore(1, (1..=3).map(named)), false);
+    let (store, options) = (fixture.disks.store.open().unwrap(), fixture.apply_options());
+    let mut applier = Applier::open(store, fixture.founding.clone(), 1, options, 0).unwrap();
+    applier.set_origin(origin).unwrap();
+    fixture.start_with(applier).unwrap();
+    fixture
+}
+
+fn marker(origin: u64) -> Vec<u8> {
+    crate::apply::history::Mark { id: 5, origin, replaces: 0 }.entry()
+}
+
+/// The first append of the leader 2. It commits its entries, of which `first` is the first request.
+fn first_append(first: Vec<u8>) -> PeerMessage {
+    let mut append = append_from(2, 1, LogPosition { index: LogIndex(1), term: Term(1) });
+    let PeerMessage::Raft(RaftMessage { body: Body::Append { entries, commit, .. }, .. }) =
+        &mut append
+    else {
+        unreachable!()
+    };
+    for (index, data) in [(2, Vec::new()), (3, first)] {
+        let (index, term, kind) = (LogIndex(index), Term(9), crate::raft::EntryKind::Normal);
+        entries.push(crate::raft::Entry { index, term, kind, data: data.into() });
+        *commit = index;
+    }
+    append
+}
+
 #[test]
 fn restored_member_takes_only_a_log_that_begins_with_its_marker() {
-    let marker = |origin| crate::apply::history::Mark { id: 5, origin, replaces: 0 }.entry();
     let request = crate::apply::envelope::wrap(1, Kind::Put, &[]);
     for (first, is_taken) in [(marker(77), true), (marker(78), false), (request, false)] {
-        let mut fixture = Fixture::stopped(1, Net::of(3).node(1).applier.cluster.clone(), false);
-        let (store, options) = (fixture.disks.store.open().unwrap(), fixture.apply_options());
-        let mut applier = Applier::open(store, fixture.founding.clone(), 1, options, 0).unwrap();
-        applier.set_origin(77).unwrap();
-        fixture.start_with(applier).unwrap();
-        let mut append = append_from(2, 1, LogPosition { index: LogIndex(1), term: Term(1) });
-        let PeerMessage::Raft(RaftMessage { body: Body::Append { entries, .. }, .. }) = &mut append
-        else {
-            unreachable!()
-        };
-        for (index, data) in [(2, Vec::new()), (3, first)] {
-            let (index, term, kind) = (LogIndex(index), Term(9), crate::raft::EntryKind::Normal);
-            entries.push(crate::raft::Entry { index, term, kind, data: data.into() });
-        }
+        let mut fixture = founder(77);
         let node = fixture.node();
-        node.receive(NodeId(2), append, 0);
+        node.receive(NodeId(2), first_append(first), 0);
         assert_eq!(node.raft().last_index() == LogIndex(3), is_taken);
         assert_eq!(node.stop_reason().is_none(), is_taken);
+    }
+}
+
+#[test]
+fn founder_without_a_history_cannot_undo_a_restore() {
+    let (from, to, term) = (NodeId(3), NodeId(1), Term(10));
+    let last = LogPosition { index: LogIndex(60), term: Term(9) };
+    for (origin, has_id) in [(0, false), (0, true), (77, false), (77, true)] {
+        let mut fixture = founder(origin);
+        let node = fixture.node();
+        if has_id {
+            node.receive(NodeId(2), first_append(marker(origin)), 0);
+        }
+        assert_eq!(matches!(node.history(), History::Bound { .. }), has_id);
+        node.note_status(from, Some(&Default::default()));
+        let body = Body::PreVoteRequest { last, committed: last };
+        let vote = PeerMessage::Raft(RaftMessage { from, to, term, body });
+        let meta = crate::raft::SnapshotMeta {
+            position: last,
+            configuration: node.raft().configuration().clone(),
+        };
+        let offer =
+            PeerMessage::Snapshot(SnapshotMessage::Offer { transfer: 1, term, meta, length: 9 });
+        let unknown = Default::default();
+        assert_eq!(node.admits(from, unknown, &offer), origin == 0 || has_id);
+        assert_eq!(node.admits(from, unknown, &vote), origin == 0);
+        assert_eq!(node.other_histories().next().is_some(), origin != 0, "it says why");
     }
 }
