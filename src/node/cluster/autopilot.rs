@@ -594,12 +594,14 @@ impl Node {
         self.cluster.autopilot.step_index = self.raft.last_index().0;
     }
 
-    /// Whether the member `id` leaves for a successor that has its old data. At a new address, that needs no stored repair.
-    fn is_replaced_with_data(&self, id: u64) -> bool {
+    /// Whether the member `id` leaves for a repair, or for a successor that `is_meant`. At a new address, that needs no stored
+    /// repair.
+    fn is_replaced(&self, id: u64, is_meant: fn(&Waiting) -> bool) -> bool {
         let Some(member) = self.applier.cluster.member(id) else { return false };
-        let has_data = |report: &Report| report.waiting().is_some_and(|it| it.has_data);
         self.applier.spec().repair_of(id).is_some()
-            || self.fresh_reports().any(|report| report.replaces(member) && has_data(report))
+            || self
+                .fresh_reports()
+                .any(|report| report.replaces(member) && report.waiting().is_some_and(is_meant))
     }
 
     /// Raises the alarm if the member `id`, which is about to be removed, may have the only right data. An empty
@@ -608,10 +610,12 @@ impl Node {
         // A new leader may not have looked at the received stores yet.
         self.compare_received_stores();
         let is_voter = self.applier.cluster.voters().any(|it| it.id == id);
-        let has_data = self.is_replaced_with_data(id);
-        let doubt = if (is_voter || has_data) && self.is_uncompared_since_difference(id) {
+        let (is_replaced, has_data) =
+            (self.is_replaced(id, |_| true), self.is_replaced(id, |it| it.has_data));
+        let may_have_data = is_voter || has_data;
+        let doubt = if may_have_data && self.is_uncompared_since_difference(id) {
             "members have differed, and this one was not compared since"
-        } else if has_data && self.has_last_second_opinion(id) {
+        } else if may_have_data && is_replaced && self.has_last_second_opinion(id) {
             "only this member could have confirmed a copied store"
         } else {
             return;

@@ -304,32 +304,38 @@ fn replacing_the_member_with_the_last_second_opinion_raises_an_alarm() {
     }
 }
 
-#[test]
-fn replacing_that_member_at_a_new_address_raises_an_alarm_if_it_has_data() {
+/// Stops the member `id`, and lets a successor at another address ask for its place until the leader has removed it.
+fn replace_at_new_address(net: &mut Net, leader: u64, id: u64, has_data: bool) {
     use crate::autopilot::{Former, Report, State, Waiting};
-    for has_data in [false, true] {
+    net.stop(id);
+    net.node(leader).manage_members(3, super::cluster::member(leader).peer_urls);
+    let former = Some(Former { id, is_damaged: true, ..Former::default() });
+    let state = State::Waiting(Waiting { former, has_data, ..Waiting::default() });
+    let peer_urls = vec!["http://elsewhere".to_owned()];
+    let report = Report { id: 7, peer_urls, state, ..Report::of_command(0, None) };
+    for _ in 0..70 {
+        let now_ms = net.at_current_time(leader).now_ms;
+        net.node(leader).receive_report(report.clone(), now_ms);
+        net.run(1_000);
+    }
+    assert!(net.node(leader).applier.cluster.is_removed(id));
+}
+
+#[test]
+fn replacing_that_member_at_a_new_address_raises_an_alarm_even_if_it_is_empty() {
+    for (has_copy, has_data) in [(false, false), (true, false), (true, true)] {
         let (mut net, leader, follower, other) = cluster();
-        net.node(other).note_received_store();
-        net.run(300);
-        net.stop(follower);
-        net.node(leader).manage_members(3, super::cluster::member(leader).peer_urls);
-        let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
-        let state = State::Waiting(Waiting { former, has_data, ..Waiting::default() });
-        let peer_urls = vec!["http://elsewhere".to_owned()];
-        let report = Report { id: 7, peer_urls, state, ..Report::of_command(0, None) };
-        for _ in 0..70 {
-            let now_ms = net.at_current_time(leader).now_ms;
-            net.node(leader).receive_report(report.clone(), now_ms);
-            net.run(1_000);
+        if has_copy {
+            net.node(other).note_received_store();
         }
-        assert!(net.node(leader).applier.cluster.is_removed(follower));
-        assert_eq!(net.node(leader).has_split_alarm(), has_data);
+        net.run(300);
+        replace_at_new_address(&mut net, leader, follower, has_data);
+        assert_eq!(net.node(leader).has_split_alarm(), has_copy);
     }
 }
 
 #[test]
 fn empty_successor_raises_an_alarm_if_its_member_was_not_compared_after_a_difference() {
-    use crate::autopilot::{Former, Report, State, Waiting};
     for is_compared in [false, true] {
         let (mut net, leader, follower, _) = cluster();
         if !is_compared {
@@ -338,18 +344,7 @@ fn empty_successor_raises_an_alarm_if_its_member_was_not_compared_after_a_differ
         alarm(&mut net, leader, AlarmAction::Activate, follower);
         alarm(&mut net, leader, AlarmAction::Deactivate, follower);
         net.run(5_000);
-        net.stop(follower);
-        net.node(leader).manage_members(3, super::cluster::member(leader).peer_urls);
-        let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
-        let state = State::Waiting(Waiting { former, has_data: false, ..Waiting::default() });
-        let peer_urls = vec!["http://elsewhere".to_owned()];
-        let report = Report { id: 7, peer_urls, state, ..Report::of_command(0, None) };
-        for _ in 0..70 {
-            let now_ms = net.at_current_time(leader).now_ms;
-            net.node(leader).receive_report(report.clone(), now_ms);
-            net.run(1_000);
-        }
-        assert!(net.node(leader).applier.cluster.is_removed(follower));
+        replace_at_new_address(&mut net, leader, follower, false);
         assert_eq!(net.node(leader).has_split_alarm(), !is_compared);
     }
 }
