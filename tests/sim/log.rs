@@ -17,13 +17,14 @@ thread_local! {
 }
 
 /// A message with one of these tells a person what to do.
-const REMEDIES: [&str; 10] = [
+const REMEDIES: [&str; 11] = [
     " remedy=",
     "restore a backup",
     "make room",
     "replace it with",
     "remove the member, and add it again",
     "give --ringd-restore-backup",
+    "give its ID in --ringd-restore-backup",
     "its own --name",
     "waiting for exactly",
     "make --ringd-peers lead to it",

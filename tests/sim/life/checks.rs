@@ -68,8 +68,12 @@ impl World {
                 // A founder without room for the restore makes the others exit too.
                 let is_founding = !member.has_data
                     && self.members.values().any(|it| !it.has_data && it.has_failed_restore);
+                // After a second loss of all volumes, a person must choose between the backup's timelines.
+                let is_all_lost = injected.has_lost_everything
+                    && self.members.values().all(|it| !it.has_data)
+                    && injected.may_be_stopped;
                 // A member exits if it meets two leaders of one term. Its data stays as it is.
-                has_bad_data || is_joining || is_founding || injected.may_have_forked
+                has_bad_data || is_joining || is_founding || is_all_lost || injected.may_have_forked
             }
         };
         self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
