@@ -22,6 +22,8 @@ const FORMS: &str =
     "must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///PATH";
 /// An option whose name contains one of these is a credential. The command line is no place for it.
 const SECRETS: [&str; 5] = ["secret", "key", "token", "sas", "password"];
+/// The last parameter of a presigned URL, which a person may paste as a whole.
+const SIGNATURES: [&str; 2] = ["sig", "signature"];
 /// The client repeats a request this often. After that, the member decides when to try again.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -165,7 +167,8 @@ fn has_credential_in_path(text: &str) -> bool {
         let before =
             path[..at].trim_end_matches(|it: char| it.is_alphanumeric() || "_-.".contains(it));
         // After a slash, as in `/key=value/`, it is the name of a folder.
-        !before.ends_with('/') && is_credential(&path[before.len()..at])
+        let name = path[before.len()..at].to_lowercase();
+        !before.ends_with('/') && SECRETS.iter().chain(&SIGNATURES).any(|it| name.ends_with(it))
     })
 }
 
@@ -226,6 +229,7 @@ mod tests {
     fn url_names_a_store_and_a_folder() {
         for (text, name, folder) in [
             ("s3://b/a/x%20y/?region=eu&endpoint=http://127.0.0.1:1", "s3://b/a/x%20y/", "a/x y"),
+            ("s3://b/a=1,keyspace=2", "s3://b/a=1,keyspace=2", "a=1,keyspace=2"),
             ("s3://b/key=prod/x=1", "s3://b/key=prod/x=1", "key=prod/x=1"),
             ("s3://b/R&D/keycloak?region=eu", "s3://b/R&D/keycloak", "R&D/keycloak"),
             (" gs://b ", "gs://b", ""),
@@ -249,6 +253,7 @@ mod tests {
             ("s3://b?secret_access_key=hunter2", "credentials"),
             ("s3://b/p&secret_access_key=hunter2", "credentials"),
             ("s3://b/p;secret_access_key=hunter2", "credentials"),
+            ("az://c/p&sv=2022-11-02&sig=hunter2", "credentials"),
             ("s3://b/p&AWS_SECRET_ACCESS_KEY=hunter2", "credentials"),
             ("s3://b/p\nsecretAccessKey=hunter2", "credentials"),
             ("s3://b/p&region=eu|secret-key=hunter2", "credentials"),
