@@ -62,11 +62,12 @@ static LOGIN_PIECES: Mutex<Vec<String>> = Mutex::new(Vec::new());
 type Find = fn(&str) -> Option<Range<usize>>;
 
 /// Each form of secret, and the text that replaces it.
-const FORMS: [(Find, &str); 7] = [
+const FORMS: [(Find, &str); 8] = [
     (find_pem, "[hidden: the content of a PEM file]"),
     (find_age_key, "[hidden: a secret key]"),
     (find_jwt, "[hidden: a token]"),
     (find_dump, "[hidden: it looks like a key]"),
+    (find_byte_list, HIDDEN),
     (find_password_option, HIDDEN),
     (find_url_credentials, HIDDEN),
     (find_random, "[hidden: it looks like a key]"),
@@ -133,6 +134,18 @@ fn find_dump(text: &str) -> Option<Range<usize>> {
         text.as_bytes().windows(3 * DUMP_BYTES_MIN).position(|it| it.chunks(3).all(is_byte))?;
     let is_part = |it: char| it.is_ascii_hexdigit() || it.is_whitespace() || ":\\nr".contains(it);
     Some(start..text[start..].find(|it| !is_part(it)).map_or(text.len(), |at| start + at))
+}
+
+/// Finds bytes as Rust prints them, such as `[80, 82, 73]`. A library's parser may quote its input in that way.
+fn find_byte_list(text: &str) -> Option<Range<usize>> {
+    text.match_indices('[').find_map(|(start, _)| {
+        let rest = &text[start + 1..];
+        let length =
+            rest.find(|it: char| !it.is_ascii_digit() && !", ".contains(it)).unwrap_or(rest.len());
+        let bytes = rest[..length].split(", ").take_while(|it| it.parse::<u8>().is_ok());
+        (bytes.count() >= DUMP_BYTES_MIN)
+            .then_some(start..start + 1 + length + usize::from(rest[length..].starts_with(']')))
+    })
 }
 
 /// Finds the value of a password option that was taken for something else, as after an option whose value is missing.
@@ -405,6 +418,8 @@ mod tests {
             ("# a\nAGE-SECRET-KEY-1AB!CD: gone", "# a\n[hidden: a secret key]: gone"),
             ("a=http://a:1,b=http://me:p/w@d@b:1 x", "a=http://a:1,b=http://[hidden]@b:1 x"),
             ("endpoint \"me:pw@b:1\"", "endpoint \"[hidden]@b:1\""),
+            ("no end: [80, 82, 73, 86, 65, 84, 69, 32, 75, 69]: x", "no end: [hidden]: x"),
+            ("cut: [80, 82, 73, 86, 65, 84, 69, 32, 75, 69, 8", "cut: [hidden]"),
             ("open --user=me:pw: gone", "open --user=[hidden]: gone"),
             ("\"info discovery-password:pw\" x", "\"info discovery-password:[hidden]\" x"),
             (
@@ -428,6 +443,7 @@ mod tests {
             "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256 is unknown",
             "unix:///run/etcd@1.sock, unix://@name, jo@example.com: ü",
             "expected AGE-SECRET-KEY-...",
+            "the voters [1, 2, 3, 4, 5, 6, 7] at [::1]",
             "http://a:2379;http://b:2379: refused, says jo@example.com",
             "http://a:1 or http://[::1]:2379, http://HOST:PORT, http://a:23x9",
             "invalid user ID or password: give --user=",

@@ -466,6 +466,11 @@ fn credentials_of_object_stores_are_not_shown() {
             .map(|name| format!("GOOGLE_{name}={{}} {google}"));
         lab.check_files(&lines.each_ref().map(String::as_str), &text, KEY);
     }
+    // The PEM parser quotes a damaged first line as a list of numbers.
+    for (_, key) in damaged(KEY) {
+        let account = serde_json::json!({ "type": "service_account", "private_key": key, "private_key_id": "a", "client_email": "a" });
+        lab.check(&format!("GOOGLE_SERVICE_ACCOUNT_KEY={{}} {google}"), account.to_string(), KEY);
+    }
     lab.finish();
 }
 
