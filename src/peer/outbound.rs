@@ -18,7 +18,7 @@ use super::limits::{
 };
 use super::queue::Queue;
 use super::{PeerError, codec};
-use crate::node::PeerMessage;
+use crate::node::{Class, PeerMessage};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -209,6 +209,14 @@ impl Outbound {
             let is_short = now_us < since_us + SHORT_CONNECTION_MS * 1000;
             self.short_connections =
                 if is_short { self.short_connections.saturating_add(1) } else { 0 };
+            let is_due = self.short_connections % SHORT_CONNECTIONS_MAX == 1;
+            if self.is_displaced_often() && is_due && self.hello.lane == Class::Urgent {
+                tracing::error!(
+                    remote_peer_id = %format_args!("{:x}", self.hello.to.0),
+                    remedy = "unless that peer restarts again and again, find the copies of this member, and stop them",
+                    "a peer closes each connection at once, as it does if another process has this member's ID"
+                );
+            }
             self.retry_ms = if self.is_displaced_often() { RETRY_MAX_MS } else { RETRY_MIN_MS };
         }
         self.state = State::Idle { retry_us: now_us + self.retry_ms * 1000 };

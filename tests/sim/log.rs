@@ -12,8 +12,8 @@ use tracing::{Event, Level, Metadata, Subscriber};
 thread_local! {
     /// The time of the event that is being handled, and its host.
     pub static CURRENT: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
-    /// When each host has last logged a remedy.
-    static REMEDIES_US: RefCell<BTreeMap<u64, u64>> = const { RefCell::new(BTreeMap::new()) };
+    /// For each host and line with a remedy: when it was last logged.
+    static REMEDIES_US: RefCell<BTreeMap<(u64, String), u64>> = const { RefCell::new(BTreeMap::new()) };
 }
 
 /// A message with one of these tells a person what to do.
@@ -35,8 +35,12 @@ pub fn has_remedy(message: &str) -> bool {
     REMEDIES.iter().any(|remedy| message.contains(remedy))
 }
 
-pub fn last_remedy_us(host: u64) -> Option<u64> {
-    REMEDIES_US.with_borrow(|remedies| remedies.get(&host).copied())
+/// When `host` has last logged a remedy that contains `text`.
+pub fn last_remedy_us(host: u64, text: &str) -> Option<u64> {
+    REMEDIES_US.with_borrow(|remedies| {
+        let meant = remedies.iter().filter(|((by, line), _)| *by == host && line.contains(text));
+        meant.map(|(_, us)| *us).max()
+    })
 }
 
 /// Reads the log lines of this thread, until the guard is dropped. With `SIM_LOG`, each is printed with its time and host.
@@ -64,7 +68,7 @@ impl Subscriber for Reader {
             };
         });
         if *event.metadata().level() <= Level::WARN && has_remedy(&line) {
-            REMEDIES_US.with_borrow_mut(|remedies| remedies.insert(host, now_us));
+            REMEDIES_US.with_borrow_mut(|remedies| remedies.insert((host, line.clone()), now_us));
         }
         if self.prints {
             println!("{:8.3} host {host} logs:{line}", now_us as f64 / 1e6);

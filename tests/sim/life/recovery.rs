@@ -124,6 +124,8 @@ impl World {
             && self.members.values().any(is_held_by_copy)
         {
             Some("runs that end with a copy in place of its member")
+        } else if self.has_competing_copies() {
+            Some("runs that end with competing copies")
         } else {
             None
         }
@@ -188,13 +190,25 @@ impl World {
         others.into_iter().for_each(|id| self.retire(id));
     }
 
+    fn logs_remedy(&self, host: &Member, text: &str) -> bool {
+        log::last_remedy_us(host.id, text).is_some_and(|us| self.now_us < us + REPEATED_US)
+    }
+
+    /// Whether several processes of one voter displace each other's connections, and say so. Elections and changes of
+    /// members may then fail.
+    fn has_competing_copies(&self) -> bool {
+        let competes = |it: &&Member| {
+            it.process.is_some() && self.logs_remedy(it, "find the copies of this member")
+        };
+        self.life.injected.copied.iter().any(|id| {
+            self.members.values().filter(|it| it.facts.id == *id).filter(competes).count() > 1
+        })
+    }
+
     /// Whether `host` shows an alarm, or has lately printed a remedy.
     fn says_remedy(&self, host: &Member) -> bool {
         match (host.node(), &host.waiting) {
-            (Some(node), _) => {
-                let logged_us = log::last_remedy_us(host.id);
-                is_alarmed(node) || logged_us.is_some_and(|us| self.now_us < us + REPEATED_US)
-            }
+            (Some(node), _) => is_alarmed(node) || self.logs_remedy(host, ""),
             // A process that has just started has no status yet, but its predecessor's error is in the log.
             (None, Some(waiting)) => has_remedy(waiting.1.status()) || has_remedy(&host.last_error),
             (None, None) => has_remedy(&host.last_error),
