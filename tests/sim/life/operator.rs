@@ -112,10 +112,12 @@ impl World {
             self.begin_repair_by_hand();
             self.disarm_after_repair_by_hand();
             self.promote_replaced_learner();
-        } else if !may_repair
-            && (!self.life.injected.may_be_stopped || self.leading_host().is_some())
-        {
+        } else if !may_repair {
             let lost = &self.life.injected.lost;
+            let leader = self.leading_host();
+            let is_spared = |id: &u64| {
+                !self.life.injected.may_be_stopped || leader.is_some_and(|leader| leader != *id)
+            };
             // A rollback may have lost nothing.
             let is_well =
                 |it: &Member| self.serves(it.facts.id) && !it.is_damaged() && !it.facts.is_wrong;
@@ -123,7 +125,11 @@ impl World {
                 .members
                 .values()
                 .find(|it| !it.is_stray && lost.contains(&it.facts.id) && !is_well(it));
-            broken.map(|it| it.id).into_iter().for_each(|id| self.empty_by_hand(id));
+            broken
+                .map(|it| it.id)
+                .filter(is_spared)
+                .into_iter()
+                .for_each(|id| self.empty_by_hand(id));
         }
         if self.params.is_managed() && self.life.injected.may_have_forked {
             self.repeat_resize();
@@ -138,9 +144,9 @@ impl World {
     fn make_room(&mut self) {
         for id in self.member_ids() {
             let host = self.member(id);
-            let was_full = host.nearly_full_since_us.take().is_some();
+            host.nearly_full_since_us = None;
             let status = host.waiting.as_ref().map_or("", |waiting| waiting.1.status());
-            if was_full && status.contains("make room, and start it again") {
+            if status.contains("make room, and start it again") {
                 self.stop(id);
                 self.plan(self.now_us + 1, id, Event::Start);
             }
