@@ -243,7 +243,7 @@ impl Node {
             }
             return false;
         }
-        if claim.history == History::Unknown && self.may_undo_restore(from, message) {
+        if claim.history == History::Unknown && self.may_bring_old_data(from, message) {
             self.refuse(from, Conflict::Origin);
             return false;
         }
@@ -284,15 +284,20 @@ impl Node {
         }
     }
 
-    /// Whether `message` could put data from before a restore in this restored member's place. `from` has no history ID.
+    /// Whether `message` could put data from before a restore or a second founding in this member's place. `from` has no history ID.
     /// `foreign_first_request` covers its log entries.
-    fn may_undo_restore(&self, from: NodeId, message: &PeerMessage) -> bool {
+    fn may_bring_old_data(&self, from: NodeId, message: &PeerMessage) -> bool {
         let (is_restored, has_id) = match self.history() {
             History::Unknown => return false,
             History::Founding { origin, .. } => (origin != EMPTY_ORIGIN, false),
             History::Bound { origin, id } => (![EMPTY_ORIGIN, id].contains(&origin), true),
         };
-        if !is_restored || !claims_leadership(message) || !self.is_unpublished_founder(from) {
+        // etcd is never a founder of a cluster that has an ID, even of one that began empty.
+        let is_old_etcd = has_id && self.is_etcd(from);
+        if !(is_restored || is_old_etcd)
+            || !claims_leadership(message)
+            || !self.is_unpublished_founder(from)
+        {
             return false;
         }
         match message {

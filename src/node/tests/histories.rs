@@ -464,5 +464,7 @@ fn founder_without_a_history_cannot_undo_a_restore() {
         assert_eq!(node.admits(from, unknown, &offer), origin == 0 || has_id);
         assert_eq!(node.admits(from, unknown, &vote), origin == 0);
         assert_eq!(node.other_histories().next().is_some(), origin != 0, "it says why");
+        node.handle_is_etcd(from, (3, 6));
+        assert_eq!(node.admits(from, unknown, &vote), origin == 0 && !has_id, "it runs etcd");
     }
 }
