@@ -612,18 +612,18 @@ impl Node {
         let is_voter = self.applier.cluster.voters().any(|it| it.id == id);
         let (is_replaced, has_data) =
             (self.is_replaced(id, |_| true), self.is_replaced(id, |it| it.has_data));
-        let may_have_data = is_voter || has_data;
-        let doubt = if may_have_data && self.is_uncompared_since_difference(id) {
+        // A person who empties one member after another is often faster than the comparison.
+        let is_lost_unseen = is_voter && is_replaced && self.has_missed_copy(id);
+        let doubt = if (is_voter || has_data) && self.is_uncompared_since_difference(id) {
             "members have differed, and this one was not compared since"
-        } else if may_have_data && is_replaced && self.has_last_second_opinion(id) {
+        } else if (has_data || is_lost_unseen) && self.has_last_second_opinion(id) {
             "only this member could have confirmed a copied store"
         } else {
             return;
         };
         tracing::error!(
             member = format!("{id:x}"),
-            remedy =
-                "compare member/aside in its data directory with the cluster, and disarm the alarm",
+            remedy = "compare its old data with the cluster, if member/aside or another disk has it, and disarm the alarm",
             "{doubt}; raising the alarm of type 4"
         );
         self.propose_alarm(AlarmAction::Activate, id, self.split_alarm());

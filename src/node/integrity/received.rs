@@ -18,6 +18,8 @@ pub(super) struct Received {
     pending: BTreeMap<u64, u64>,
     /// The peers whose hashes have been equal to this leader's since the last of those stores arrived.
     pub equal: BTreeSet<u64>,
+    /// The peers that could have sent their hashes since then.
+    present: BTreeSet<u64>,
     /// The number of comparisons since then. Their interval doubles, because each reads the whole store.
     attempts: u32,
     next_ms: u64,
@@ -62,6 +64,11 @@ impl Node {
         !pending.is_empty() && !pending.contains_key(&id) && !equal.contains(&id) && independent < 2
     }
 
+    /// On the leader: whether the member `id` has been down or without a store since the last copy arrived.
+    pub(in crate::node) fn has_missed_copy(&self, id: u64) -> bool {
+        !self.integrity.received.present.contains(&id)
+    }
+
     /// Runs once per heartbeat.
     pub(in crate::node) fn compare_received_stores(&mut self) {
         let is_compared = |own: &u64| {
@@ -82,10 +89,13 @@ impl Node {
         let peers = self.peers().map(|(id, _)| id);
         let voters = peers.filter(|id| !self.raft.configuration().is_learner(*id));
         let uncompared: Vec<_> = voters.filter(|id| !equal.contains(&id.0)).collect();
+        let present: Vec<u64> =
+            uncompared.iter().filter(|id| self.can_send_hash(**id)).map(|id| id.0).collect();
+        self.integrity.received.present.extend(&present);
         if uncompared.is_empty() {
             let Received { pending, compared, .. } = &mut self.integrity.received;
             *compared = std::mem::take(pending).into_values().collect();
-        } else if uncompared.iter().any(|id| self.can_send_hash(*id))
+        } else if !present.is_empty()
             && self.integrity.hash_check.is_idle()
             && self.integrity.received.next_ms <= self.now_ms
         {
@@ -103,12 +113,12 @@ impl Node {
             self.peers().filter_map(|(id, _)| Some((id.0, self.status_of(id)?.store.uncompared?)));
         let own = self.integrity.received.own.map(|number| (self.raft.id().0, number));
         let stores: Vec<(u64, u64)> = of_peers.chain(own).collect();
-        let Received { pending, equal, attempts, next_ms, compared, .. } =
+        let Received { pending, equal, present, attempts, next_ms, compared, .. } =
             &mut self.integrity.received;
         pending.retain(|id, _| self.applier.cluster.member(*id).is_some());
         for (id, number) in stores.into_iter().filter(|(_, number)| !compared.contains(number)) {
             if pending.insert(id, number) != Some(number) {
-                (*equal, *attempts, *next_ms) = Default::default();
+                (*equal, *present, *attempts, *next_ms) = Default::default();
             }
         }
     }

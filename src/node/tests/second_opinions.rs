@@ -322,15 +322,17 @@ fn replace_at_new_address(net: &mut Net, leader: u64, id: u64, has_data: bool) {
 }
 
 #[test]
-fn replacing_that_member_at_a_new_address_raises_an_alarm_even_if_it_is_empty() {
-    for (has_copy, has_data) in [(false, false), (true, false), (true, true)] {
+fn replacing_that_member_at_a_new_address_raises_an_alarm_if_it_has_data_or_has_missed_the_copy() {
+    for (was_down, has_data) in [(false, false), (true, false), (false, true)] {
         let (mut net, leader, follower, other) = cluster();
-        if has_copy {
-            net.node(other).note_received_store();
+        if was_down {
+            net.isolate(follower);
+            net.run(5_000);
         }
+        net.node(other).note_received_store();
         net.run(300);
         replace_at_new_address(&mut net, leader, follower, has_data);
-        assert_eq!(net.node(leader).has_split_alarm(), has_copy);
+        assert_eq!(net.node(leader).has_split_alarm(), was_down || has_data);
     }
 }
 
