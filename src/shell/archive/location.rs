@@ -168,7 +168,9 @@ fn has_credential_in_path(text: &str) -> bool {
             path[..at].trim_end_matches(|it: char| it.is_alphanumeric() || "_-.".contains(it));
         // After a slash, as in `/key=value/`, it is the name of a folder.
         let name = path[before.len()..at].to_lowercase();
-        !before.ends_with('/') && SECRETS.iter().chain(&SIGNATURES).any(|it| name.ends_with(it))
+        let has_word =
+            |word: &&str| name.ends_with(word) || name.split(['_', '-', '.']).any(|it| it == *word);
+        !before.ends_with('/') && SECRETS.iter().chain(&SIGNATURES).any(has_word)
     })
 }
 
@@ -253,6 +255,7 @@ mod tests {
             ("s3://b?secret_access_key=hunter2", "credentials"),
             ("s3://b/p&secret_access_key=hunter2", "credentials"),
             ("s3://b/p;secret_access_key=hunter2", "credentials"),
+            ("s3://b/p&aws_sse_customer_key_base64=hunter2", "credentials"),
             ("az://c/p&sv=2022-11-02&sig=hunter2", "credentials"),
             ("s3://b/p&AWS_SECRET_ACCESS_KEY=hunter2", "credentials"),
             ("s3://b/p\nsecretAccessKey=hunter2", "credentials"),
