@@ -75,6 +75,14 @@ fn mutants_are_not_excused_by_unrelated_faults() {
     set_old_rules(&[]);
 }
 
+/// Regression test. In this run, accepted copies compete although the cluster has a leader, and needs no change of members.
+#[test]
+fn mutants_are_not_excused_by_competing_copies() {
+    set_old_rules(&[OldRule::CopiesAccepted]);
+    assert!(catch_unwind(|| run_quietly(500_016)).is_err());
+    set_old_rules(&[]);
+}
+
 #[test]
 fn mutants_are_detected_by_the_simulator() {
     let seed = setting("SIM_SEED");

@@ -124,7 +124,9 @@ impl World {
             && self.members.values().any(is_held_by_copy)
         {
             Some("runs that end with a copy in place of its member")
-        } else if self.has_competing_copies() {
+        } else if self.has_competing_copies()
+            && (self.leading_host().is_none() || self.life.task.is_some())
+        {
             Some("runs that end with competing copies")
         } else {
             None
