@@ -30,6 +30,8 @@ fn cluster_is_resized_in_both_directions_under_load() {
     for size in [5, 3, 1, 7, 1, 3] {
         managed.resize(&size.to_string(), "50s").unwrap();
         managed.wait_for_voters(&(0..size).collect::<Vec<_>>());
+        // The next resize takes the first spares that the leader knows of.
+        (size..7).for_each(|at| managed.wait_for_reason(at, "waiting as a spare"));
     }
     expect_no_errors(traffic);
     // The data that a removed member has set aside is a data directory.
