@@ -67,13 +67,3 @@ pub fn knows_of_fork(node: &Node) -> bool {
 pub fn unsaved_entries(node: &Node) -> Vec<bytes::Bytes> {
     node.unsaved_entries().iter().map(|entry| entry.data.clone()).collect()
 }
-
-/// Whether the member logs that too few voters are reachable.
-pub fn misses_majority(node: &Node) -> bool {
-    node.missing_majority().is_some()
-}
-
-/// Whether the member's store is damaged or missing. It logs what keeps it from getting a new one.
-pub fn needs_store(node: &Node) -> bool {
-    node.needs_store()
-}
