@@ -18,7 +18,7 @@ pub(super) struct Received {
     pending: BTreeMap<u64, u64>,
     /// The peers whose hashes have been equal to this leader's since the last of those stores arrived.
     pub equal: BTreeSet<u64>,
-    /// The peers that could have sent their hashes since then.
+    /// The peers that this leader has found able to send a hash for the current comparison.
     present: BTreeSet<u64>,
     /// The number of comparisons since then. Their interval doubles, because each reads the whole store.
     attempts: u32,
