@@ -6,7 +6,10 @@
 //! - Keys, tokens and credentials in URLs have a recognisable form. [`message`] removes them, and every log line and every
 //!   error of a command passes through it.
 //! - Passwords can look like anything, so their position identifies them: [`secret_path`], [`usage_error`] and
-//!   [`command_line`]. [`lacks_value`] and [`note_login`] cover those that a parser would tear apart.
+//!   [`command_line`]. [`lacks_value`] and [`note_login`] cover those that a parser would tear apart, and those in the
+//!   URL of a backup.
+
+mod url_values;
 
 use std::ffi::OsStr;
 use std::ops::Range;
@@ -33,6 +36,8 @@ const SECRET_FILE_OPTIONS: [&str; 5] = [
     "ringd-join-secret-file",
     "ringd-root-password-file",
 ];
+/// An object store's option or variable whose name contains one of these is a credential.
+const CREDENTIAL_WORDS: [&str; 5] = ["secret", "key", "token", "sas", "password"];
 /// How the names of the options end that take addresses.
 const ADDRESS_OPTIONS: [&str; 5] = ["address", "endpoints", "initial-cluster", "peers", "urls"];
 const FILE_EXTENSIONS: [&str; 8] =
@@ -75,7 +80,7 @@ const FORMS: [(Find, &str); 8] = [
 
 /// Replaces everything in `text` that has the form of a secret. Line breaks may be real, escaped, or turned into spaces.
 pub(crate) fn message(text: &str) -> String {
-    let text = FORMS.iter().fold(text.to_owned(), |text, (find, replacement)| {
+    let text = FORMS.iter().fold(url_values::hide(text.to_owned()), |text, (find, replacement)| {
         let (mut out, mut rest) = (String::new(), text.as_str());
         for _ in 0..SECRETS_MAX {
             let Some(secret) = find(rest) else { return out + rest };
@@ -327,6 +332,11 @@ pub(crate) fn command_line(args: &[String]) -> Vec<String> {
     args.iter().map(redact).collect()
 }
 
+/// Whether the option or variable `name` of an object store holds a credential.
+pub(crate) fn is_credential(name: &str) -> bool {
+    CREDENTIAL_WORDS.iter().any(|it| name.to_lowercase().contains(it))
+}
+
 fn is_secret(name: &str) -> bool {
     PASSWORD_OPTIONS.contains(&name) || SECRET_FILE_OPTIONS.contains(&name)
 }
@@ -354,8 +364,10 @@ pub(crate) fn note_logins(args: &[impl AsRef<OsStr>]) {
 }
 
 /// Makes [`message`] hide the password of `NAME:PASSWORD@HOST` in the `value` of the option `name`, if a message would not
-/// show its form: parsers split it at many characters, and an endpoint needs no scheme.
+/// show its form: parsers split it at many characters, and an endpoint needs no scheme. Does the same for the
+/// values in the URL of a backup that may be credentials.
 pub(crate) fn note_login(name: &str, value: &str) {
+    url_values::note(value);
     let mut parts = value.split("://");
     let first = parts.next().unwrap_or_default();
     let takes_address = ADDRESS_OPTIONS.iter().any(|end| name.ends_with(end));

@@ -407,6 +407,31 @@ fn credentials_in_urls_are_not_shown() {
 }
 
 #[test]
+fn credential_after_a_mistyped_sign_in_a_backup_url_is_not_shown() {
+    let mut lab = Lab::new();
+    let (variables, endpoint) =
+        ("AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY=secret", "endpoint=http://STAND-IN");
+    for url in [
+        format!("s3://b/p&secret_access_key={{}}?{endpoint}"),
+        format!("s3://b/p/secret_access_key={{}}?{endpoint}"),
+        format!("s3://b/p;unusual={{}}?{endpoint}"),
+        format!("s3://b/p?{endpoint}/;secret_access_key={{}}"),
+        format!("file://{}/missing/p,pass={{}}", lab.dir.path().display()),
+    ] {
+        for password in PASSWORDS {
+            for line in [
+                format!("{variables} backup list {url}"),
+                format!("{variables} backup list surplus {url}"),
+                format!("{variables} SERVER --ringd-backup-url={url}"),
+            ] {
+                lab.check(&line, password, password);
+            }
+        }
+    }
+    lab.finish();
+}
+
+#[test]
 fn password_in_a_damaged_configuration_is_not_shown() {
     let mut lab = Lab::new();
     let settings = SERVER.map(|(flag, value)| format!("{flag}: {value}\n")).concat();

@@ -12,7 +12,6 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
-use super::location::is_credential;
 use crate::archive::Bucket;
 use crate::redact;
 
@@ -204,7 +203,7 @@ fn without_credentials(mut text: String) -> String {
         }
         if FILE_VARIABLE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
             text = text.replace(&*value, &redact::secret_path(value.as_ref().as_ref()));
-        } else if is_credential(&name) {
+        } else if redact::is_credential(&name) {
             text = text.replace(&*value, &name);
         }
     }

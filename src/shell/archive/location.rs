@@ -16,14 +16,10 @@ use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
 use super::bucket::describe;
-use crate::archive;
+use crate::{archive, redact};
 
 const FORMS: &str =
     "must be s3://BUCKET/PATH, gs://BUCKET/PATH, az://CONTAINER/PATH or file:///PATH";
-/// An option whose name contains one of these is a credential. The command line is no place for it.
-const SECRETS: [&str; 5] = ["secret", "key", "token", "sas", "password"];
-/// The last parameter of a presigned URL, which a person may paste as a whole.
-const SIGNATURES: [&str; 2] = ["sig", "signature"];
 /// The client repeats a request this often. After that, the member decides when to try again.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,10 +51,11 @@ impl fmt::Display for Location {
 
 impl Location {
     pub fn parse(text: &str) -> Result<Location, String> {
+        redact::note_login("", text);
         let mut url = Url::parse(text.trim()).map_err(|_| FORMS)?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
-        let is_secret = |(name, _): &(String, String)| is_credential(name);
-        let has_secret = options.iter().any(is_secret) || has_credential_in_path(text);
+        // The command line is no place for a credential.
+        let has_secret = options.iter().any(|(name, _)| redact::is_credential(name));
         if !url.username().is_empty() || url.password().is_some() || has_secret {
             return Err("credentials belong in the environment, not in the URL".to_owned());
         }
@@ -155,25 +152,6 @@ impl Location {
     }
 }
 
-/// Whether the option or variable `name` holds a credential.
-pub(super) fn is_credential(name: &str) -> bool {
-    SECRETS.iter().any(|it| name.to_lowercase().contains(it))
-}
-
-/// Whether a credential follows the path of the URL `text` after another sign than `?`. It would be logged with the path.
-fn has_credential_in_path(text: &str) -> bool {
-    let path = text.split('?').next().unwrap_or_default();
-    path.match_indices('=').any(|(at, _)| {
-        let before =
-            path[..at].trim_end_matches(|it: char| it.is_alphanumeric() || "_-.".contains(it));
-        // After a slash, as in `/key=value/`, it is the name of a folder.
-        let name = path[before.len()..at].to_lowercase();
-        let has_word =
-            |word: &&str| name.ends_with(word) || name.split(['_', '-', '.']).any(|it| it == *word);
-        !before.ends_with('/') && SECRETS.iter().chain(&SIGNATURES).any(has_word)
-    })
-}
-
 /// Refuses a line break in a variable that the client reads, as a secret made with `echo` has one. The client would
 /// panic.
 fn check_environment<Key: std::str::FromStr>(prefix: &str) -> io::Result<()> {
@@ -231,8 +209,6 @@ mod tests {
     fn url_names_a_store_and_a_folder() {
         for (text, name, folder) in [
             ("s3://b/a/x%20y/?region=eu&endpoint=http://127.0.0.1:1", "s3://b/a/x%20y/", "a/x y"),
-            ("s3://b/a=1,keyspace=2", "s3://b/a=1,keyspace=2", "a=1,keyspace=2"),
-            ("s3://b/key=prod/x=1", "s3://b/key=prod/x=1", "key=prod/x=1"),
             ("s3://b/R&D/keycloak?region=eu", "s3://b/R&D/keycloak", "R&D/keycloak"),
             (" gs://b ", "gs://b", ""),
             ("az://c/p?account_name=a", "az://c/p", "p"),
@@ -241,6 +217,13 @@ mod tests {
             let location = Location::parse(text).unwrap();
             assert_eq!((location.to_string(), location.folder.as_ref()), (name.to_owned(), folder));
         }
+    }
+
+    #[test]
+    fn folder_may_have_values() {
+        let location = Location::parse("s3://b/env=prod,keyspace=main?region=eu").unwrap();
+        assert_eq!(location.folder.as_ref(), "env=prod,keyspace=main");
+        assert_eq!(redact::message(&location.to_string()), "s3://b/env=[hidden]");
     }
 
     #[test]
@@ -253,13 +236,6 @@ mod tests {
             ("file:hunter2", "absolute path"),
             ("s3://a:hunter2@b", "credentials"),
             ("s3://b?secret_access_key=hunter2", "credentials"),
-            ("s3://b/p&secret_access_key=hunter2", "credentials"),
-            ("s3://b/p;secret_access_key=hunter2", "credentials"),
-            ("s3://b/p&aws_sse_customer_key_base64=hunter2", "credentials"),
-            ("az://c/p&sv=2022-11-02&sig=hunter2", "credentials"),
-            ("s3://b/p&AWS_SECRET_ACCESS_KEY=hunter2", "credentials"),
-            ("s3://b/p\nsecretAccessKey=hunter2", "credentials"),
-            ("s3://b/p&region=eu|secret-key=hunter2", "credentials"),
             ("s3://b?region=eu&hunter2", "no value"),
             ("s3://hunter2:9000/b", "?endpoint="),
             ("s3://b?endpoint=hunter2:9000", "must be https://"),
