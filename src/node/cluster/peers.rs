@@ -114,6 +114,7 @@ impl Node {
     /// Records that the ringd member `id` has connected. `is_older` means that it runs a release before 0.3.0, which
     /// has neither random cluster IDs nor checksums of applied entries.
     pub(crate) fn note_release(&mut self, id: NodeId, is_older: bool) {
+        self.forget_founder(id);
         let cluster = &self.applier.cluster;
         // A lagging member may not have its leader in the member list yet.
         let may_be = !cluster.is_removed(id.0) && self.cluster.older.len() < MEMBERS_MAX;

@@ -13,7 +13,7 @@
 //!
 //! Data from earlier releases or from etcd has neither value, and such a member accepts all peers. The leader gives it
 //! an ID after `checksum` has compared it with the other members. `strangers` has the rules for peers that are not in
-//! the member list.
+//! the member list, and `old_founders` those for a peer without an ID.
 
 use std::collections::BTreeMap;
 
@@ -180,7 +180,7 @@ impl Node {
 
     /// Returns the first unapplied log entry that is not empty. In a new cluster, that is the entry that assigns the
     /// cluster its random ID.
-    fn first_request(&self) -> Option<&Entry> {
+    pub(super) fn first_request(&self) -> Option<&Entry> {
         self.raft.unapplied().find(|entry| !entry.data.is_empty())
     }
 
@@ -243,8 +243,7 @@ impl Node {
             }
             return false;
         }
-        if claim.history == History::Unknown && self.may_bring_old_data(from, message) {
-            self.refuse(from, Conflict::Origin);
+        if claim.history == History::Unknown && !self.admits_founder(from, message) {
             return false;
         }
         if self.is_stranger(from) && !self.admits_stranger_message(from, claim, message) {
@@ -281,29 +280,6 @@ impl Node {
                 false
             }
             _ => true,
-        }
-    }
-
-    /// Whether `message` could put data from before a restore or a second founding in this member's place. `from` has no history ID.
-    /// `foreign_first_request` covers its log entries.
-    fn may_bring_old_data(&self, from: NodeId, message: &PeerMessage) -> bool {
-        let (is_restored, has_id) = match self.history() {
-            History::Unknown => return false,
-            History::Founding { origin, .. } => (origin != EMPTY_ORIGIN, false),
-            History::Bound { origin, id } => (![EMPTY_ORIGIN, id].contains(&origin), true),
-        };
-        // etcd is never a founder of a cluster that has an ID, even of one that began empty.
-        let is_old_etcd = has_id && self.is_etcd(from);
-        if !(is_restored || is_old_etcd)
-            || !claims_leadership(message)
-            || !self.is_unpublished_founder(from)
-        {
-            return false;
-        }
-        match message {
-            PeerMessage::Snapshot(_) => !has_id,
-            // Releases before 0.3.0 store no ID, so they lack it even as real members.
-            _ => is_about_votes(message) && (self.status_of(from).is_some() || self.is_etcd(from)),
         }
     }
 
@@ -534,7 +510,7 @@ fn shows_leader(message: &PeerMessage) -> bool {
     )
 }
 
-fn is_about_votes(message: &PeerMessage) -> bool {
+pub(super) fn is_about_votes(message: &PeerMessage) -> bool {
     let PeerMessage::Raft(message) = message else { return false };
     matches!(
         message.body,

@@ -6,6 +6,7 @@ mod copies;
 pub(super) mod hash_check;
 pub(super) mod last_effects;
 mod offer;
+mod old_founders;
 pub(super) mod old_store;
 pub(super) mod outline;
 mod received;
@@ -25,6 +26,7 @@ use copies::Copies;
 use hash_check::HashCheck;
 use last_effects::LastEffects;
 use offer::Offer;
+use old_founders::OldFounders;
 use old_store::OldStore;
 use outline::Outlines;
 use received::Received;
@@ -42,6 +44,7 @@ pub(super) struct Integrity {
     pub repairs: Repairs,
     replacement: Replacement,
     offer: Option<Offer>,
+    old_founders: OldFounders,
     old_store: OldStore,
     last_effects: LastEffects,
     pub outlines: Outlines,
@@ -61,6 +64,7 @@ impl Integrity {
             repairs: Repairs::default(),
             replacement: Replacement::default(),
             offer: None,
+            old_founders: OldFounders::default(),
             old_store: OldStore::default(),
             last_effects: LastEffects::default(),
             outlines: Outlines::default(),

@@ -6,7 +6,7 @@
 //! the snapshot shows that to be committed: a crash may have made it forget the commit of a write that it has acknowledged.
 //!
 //! If they differ, a damaged store stays and raises CORRUPT. A lagging member needs the snapshot, so it sets its store
-//! aside and raises the alarm of type 4.
+//! aside and raises the alarm of type 4. It refuses the snapshot only if the sender may be from an old cluster (`old_founders`).
 
 use super::cluster_identity::History;
 use crate::mvcc::{Comparison, MvccError, Revision};
@@ -121,9 +121,13 @@ impl Node {
             true => incoming.comparisons.all = comparison,
             false => incoming.comparisons.latest = Some(comparison),
         }
-        if let Comparison::Differs(revision) = comparison {
+        let source = incoming.from();
+        if matches!(comparison, Comparison::Differs(_)) && self.is_doubtful_founder(source) {
+            self.note_founder(source, false);
+            self.reject_snapshot();
+        } else if let Comparison::Differs(revision) = comparison {
             tracing::error!(
-                source = format!("{:x}", incoming.from().0),
+                source = format!("{:x}", source.0),
                 at =
                     if revision == 0 { "users".to_owned() } else { format!("revision {revision}") },
                 "members differ: a received store contradicts this member's, which may be the last right one"

@@ -257,7 +257,9 @@ impl Node {
         let (applied, terms) = (self.applier.applied_index(), self.applier.terms());
         let is_uncompared = match self.status_of(source) {
             Some(status) => terms.is_forgotten_by(applied, &status.terms),
-            None => self.applier.cluster.member(source.0).is_none(),
+            None => {
+                self.applier.cluster.member(source.0).is_none() || self.is_doubtful_founder(source)
+            }
         };
         // A source of an earlier release sends no status, and may be on the other side of a known fork.
         let knows_fork = self.forked_members().next().is_some();
@@ -270,7 +272,8 @@ impl Node {
         // etcd or an earlier release never can.
         let is_usual = (self.status_of(source))
             .is_none_or(|status| self.applier.terms().is_partial() && status.terms.is_partial());
-        if is_usual && self.forked_members().next().is_none() && !self.may_differ(source) {
+        let is_suspect = self.may_differ(source) || self.is_doubtful_founder(source);
+        if is_usual && self.forked_members().next().is_none() && !is_suspect {
             return;
         }
         tracing::error!(

@@ -333,7 +333,7 @@ impl Node {
     }
 
     /// Discards the incoming snapshot as failed, and tells the sender.
-    fn reject_snapshot(&mut self) {
+    pub(in crate::node) fn reject_snapshot(&mut self) {
         let Some(incoming) = &mut self.snapshots.incoming else { return };
         incoming.discard();
         let (from, transfer) = (incoming.from, incoming.number);

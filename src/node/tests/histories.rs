@@ -468,3 +468,31 @@ fn founder_without_a_history_cannot_undo_a_restore() {
         assert_eq!(node.admits(from, unknown, &vote), origin == 0 && !has_id, "it runs etcd");
     }
 }
+
+#[test]
+fn leader_of_an_earlier_release_must_show_the_marker_if_it_has_never_run_here() {
+    let request = crate::apply::envelope::wrap(1, Kind::Put, &[]);
+    for (first, is_related) in [(marker(0), true), (request, false)] {
+        let mut fixture = founder(0);
+        let (node, from, unknown) = (fixture.node(), NodeId(3), Claim::default());
+        node.receive(NodeId(2), first_append(marker(0)), 0);
+        node.note_release(from, true);
+        // The logs match by index and term, as those of two foundings often do.
+        let probe = append_from(3, 1, LogPosition { index: LogIndex(3), term: Term(9) });
+        assert!(!node.admits(from, unknown, &probe) && node.may_have_more_than(from));
+        let Some((_, PeerMessage::Raft(response))) = node.messages.last() else { panic!() };
+        assert!(matches!(response.body, Body::AppendRejected { hint, .. } if hint.index.0 == 2));
+        assert_eq!(node.other_histories().count(), 0);
+
+        assert_eq!(node.admits(from, unknown, &first_append(first)), is_related);
+        assert_eq!(node.admits(from, unknown, &probe), is_related);
+        assert_eq!(node.other_histories().next(), (!is_related).then_some((from, Conflict::Id)));
+
+        // After a new connection, only the leader remembers the acknowledgements.
+        node.note_release(from, true);
+        let body = Body::Heartbeat { commit: LogIndex(u64::from(is_related)), round: 0 };
+        let heartbeat = PeerMessage::Raft(RaftMessage { from, to: NodeId(1), term: Term(9), body });
+        assert!(node.admits(from, unknown, &heartbeat));
+        assert_eq!(node.admits(from, unknown, &probe), is_related);
+    }
+}
