@@ -521,6 +521,8 @@ impl Node {
         {
             return None;
         }
+        // A new leader may not have looked at the received stores yet.
+        self.compare_received_stores();
         let own = self.report();
         let members = self.applier.cluster.members().map(|member| {
             let (id, is_damaged) = (member.id, self.is_reported_damaged(member.id));
@@ -530,7 +532,8 @@ impl Node {
             let report = self.cluster.autopilot.reports.get(&id).map(|(report, _)| report);
             let is_sound = !is_damaged
                 && self.store_condition(NodeId(id)) == Condition::Sound
-                && (!member.is_learner || self.is_confirmed_copy(NodeId(id)));
+                && (!member.is_learner
+                    || (self.is_confirmed_copy(NodeId(id)) && !self.awaits_comparison(NodeId(id))));
             Health {
                 member,
                 is_healthy: is_heard && self.raft.is_following(NodeId(id)) && is_sound,
@@ -607,16 +610,13 @@ impl Node {
     /// Raises the alarm if the member `id`, which is about to be removed, may have the only right data. An empty
     /// successor does not prove that this data is gone, because its disk may be mounted late.
     fn warn_of_lost_second_opinion(&mut self, id: u64) {
-        // A new leader may not have looked at the received stores yet.
-        self.compare_received_stores();
         let is_voter = self.applier.cluster.voters().any(|it| it.id == id);
         let (is_replaced, has_data) =
             (self.is_replaced(id, |_| true), self.is_replaced(id, |it| it.has_data));
-        // A person who empties one member after another is often faster than the comparison.
-        let is_lost_unseen = is_voter && is_replaced && self.has_missed_copy(id);
-        let doubt = if (is_voter || has_data) && self.is_uncompared_since_difference(id) {
+        let may_have_data = is_voter || has_data;
+        let doubt = if may_have_data && self.is_uncompared_since_difference(id) {
             "members have differed, and this one was not compared since"
-        } else if (has_data || is_lost_unseen) && self.has_last_second_opinion(id) {
+        } else if may_have_data && is_replaced && self.has_last_second_opinion(id) {
             "only this member could have confirmed a copied store"
         } else {
             return;

@@ -112,9 +112,19 @@ impl HashCheck {
         self.early_ms = Some(self.early_ms.map_or(at_ms, |due_ms| due_ms.min(at_ms)));
     }
 
+    /// Makes the extra comparison due now, if one is scheduled.
+    pub(super) fn skip_delay(&mut self) {
+        self.early_ms = self.early_ms.map(|_| 0);
+    }
+
     /// Whether no comparison is under way.
     pub(super) fn is_idle(&self) -> bool {
         self.round.is_none() && self.work.is_empty()
+    }
+
+    /// Whether no comparison is under way, and no extra one is scheduled.
+    pub(super) fn is_finished(&self) -> bool {
+        self.is_idle() && self.early_ms.is_none()
     }
 
     pub(in crate::node) fn is_busy(&self) -> bool {

@@ -5,7 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::node::Node;
-use crate::node::limits::HASH_RECHECK_MS;
+use crate::node::limits::{HASH_EXTRA_CHECK_DELAY_MS, HASH_RECHECK_MS};
+use crate::raft::NodeId;
 
 /// The interval between comparisons grows to about an hour.
 const DOUBLINGS_MAX: u32 = 6;
@@ -18,8 +19,8 @@ pub(super) struct Received {
     pending: BTreeMap<u64, u64>,
     /// The peers whose hashes have been equal to this leader's since the last of those stores arrived.
     pub equal: BTreeSet<u64>,
-    /// The peers that this leader has found able to send a hash for the current comparison.
-    present: BTreeSet<u64>,
+    /// When that store arrived.
+    arrived_ms: u64,
     /// The number of comparisons since then. Their interval doubles, because each reads the whole store.
     attempts: u32,
     next_ms: u64,
@@ -64,9 +65,24 @@ impl Node {
         !pending.is_empty() && !pending.contains_key(&id) && !equal.contains(&id) && independent < 2
     }
 
-    /// On the leader: whether the member `id` has been down or without a store since the last copy arrived.
-    pub(in crate::node) fn has_missed_copy(&self, id: u64) -> bool {
-        !self.integrity.received.present.contains(&id)
+    /// On the leader: whether the first comparison of the store of the member `id` is under way, and can succeed. A new member
+    /// waits for it as a learner, because a person takes its promotion as the sign to empty the next one.
+    pub(in crate::node) fn awaits_comparison(&self, id: NodeId) -> bool {
+        let Some(number) = self.status_of(id).and_then(|it| it.store.uncompared) else {
+            return false;
+        };
+        let Received { pending, arrived_ms, attempts, compared, .. } = &self.integrity.received;
+        let is_under_way = pending.contains_key(&id.0)
+            && (*attempts == 0 || !self.integrity.hash_check.is_finished())
+            && self.uncompared_voters().all(|id| self.can_send_hash(id));
+        // A later leader learns the result only from the member.
+        (is_under_way || compared.contains(&number)) && self.now_ms < arrived_ms + HASH_RECHECK_MS
+    }
+
+    fn uncompared_voters(&self) -> impl Iterator<Item = NodeId> {
+        let voters =
+            self.peers().map(|(id, _)| id).filter(|id| !self.raft.configuration().is_learner(*id));
+        voters.filter(|id| !self.integrity.received.equal.contains(&id.0))
     }
 
     /// Runs once per heartbeat.
@@ -82,20 +98,15 @@ impl Node {
             return;
         }
         self.note_uncompared_stores();
-        let Received { pending, equal, .. } = &self.integrity.received;
-        if pending.is_empty() {
+        if self.integrity.received.pending.is_empty() {
             return;
         }
-        let peers = self.peers().map(|(id, _)| id);
-        let voters = peers.filter(|id| !self.raft.configuration().is_learner(*id));
-        let uncompared: Vec<_> = voters.filter(|id| !equal.contains(&id.0)).collect();
-        let present: Vec<u64> =
-            uncompared.iter().filter(|id| self.can_send_hash(**id)).map(|id| id.0).collect();
-        self.integrity.received.present.extend(&present);
-        if uncompared.is_empty() {
+        let uncompared = self.uncompared_voters().count();
+        let present = self.uncompared_voters().filter(|id| self.can_send_hash(*id)).count();
+        if uncompared == 0 {
             let Received { pending, compared, .. } = &mut self.integrity.received;
             *compared = std::mem::take(pending).into_values().collect();
-        } else if !present.is_empty()
+        } else if present > 0
             && self.integrity.hash_check.is_idle()
             && self.integrity.received.next_ms <= self.now_ms
         {
@@ -105,6 +116,11 @@ impl Node {
             // The interval above is the rate limit, and the cluster lacks a second opinion meanwhile.
             self.integrity.hash_check.force(self.now_ms);
         }
+        // Members of a self-managed cluster may be replaced in quick succession, so it waits only for missing voters.
+        let is_new = self.now_ms < self.integrity.received.arrived_ms + HASH_EXTRA_CHECK_DELAY_MS;
+        if self.is_self_managed() && is_new && present == uncompared {
+            self.integrity.hash_check.skip_delay();
+        }
     }
 
     /// Begins the comparison again if a member has received a store.
@@ -113,12 +129,13 @@ impl Node {
             self.peers().filter_map(|(id, _)| Some((id.0, self.status_of(id)?.store.uncompared?)));
         let own = self.integrity.received.own.map(|number| (self.raft.id().0, number));
         let stores: Vec<(u64, u64)> = of_peers.chain(own).collect();
-        let Received { pending, equal, present, attempts, next_ms, compared, .. } =
+        let Received { pending, equal, arrived_ms, attempts, next_ms, compared, .. } =
             &mut self.integrity.received;
         pending.retain(|id, _| self.applier.cluster.member(*id).is_some());
         for (id, number) in stores.into_iter().filter(|(_, number)| !compared.contains(number)) {
             if pending.insert(id, number) != Some(number) {
-                (*equal, *present, *attempts, *next_ms) = Default::default();
+                (*equal, *attempts, *next_ms) = Default::default();
+                *arrived_ms = self.now_ms;
             }
         }
     }

@@ -322,17 +322,15 @@ fn replace_at_new_address(net: &mut Net, leader: u64, id: u64, has_data: bool) {
 }
 
 #[test]
-fn replacing_that_member_at_a_new_address_raises_an_alarm_if_it_has_data_or_has_missed_the_copy() {
-    for (was_down, has_data) in [(false, false), (true, false), (false, true)] {
+fn replacing_that_member_at_a_new_address_raises_an_alarm_even_if_it_is_empty() {
+    for (has_copy, has_data) in [(false, false), (true, false), (true, true)] {
         let (mut net, leader, follower, other) = cluster();
-        if was_down {
-            net.isolate(follower);
-            net.run(5_000);
+        if has_copy {
+            net.node(other).note_received_store();
         }
-        net.node(other).note_received_store();
         net.run(300);
         replace_at_new_address(&mut net, leader, follower, has_data);
-        assert_eq!(net.node(leader).has_split_alarm(), was_down || has_data);
+        assert_eq!(net.node(leader).has_split_alarm(), has_copy);
     }
 }
 
@@ -377,5 +375,32 @@ fn uncompared_leader_raises_corrupt_if_the_only_other_member_has_no_store() {
         net.run(15_000);
         assert!(!net.node(leader).has_replaced_store());
         assert_eq!(corrupt_members(&mut net, follower).is_empty(), is_compared);
+    }
+}
+
+#[test]
+fn learner_is_promoted_after_the_comparison_unless_a_voter_is_down() {
+    for is_down in [false, true] {
+        let (mut net, leader, follower, _) = cluster();
+        net.change(leader, crate::membership::Change::Add(super::cluster::newcomer(4, true)))
+            .unwrap();
+        net.join(4);
+        net.run(8_000);
+        if is_down {
+            net.stop(follower);
+            net.run(2_000);
+        }
+        net.node(4).note_received_store();
+        net.until("the status", |net| {
+            net.node(leader).status_of(NodeId(4)).is_some_and(|it| it.store.uncompared.is_some())
+        });
+        net.node(leader).manage_members(4, super::cluster::member(leader).peer_urls);
+        let mut spec = net.node(leader).applier.spec().clone();
+        spec.size = 4;
+        net.node(leader).raft.propose(crate::apply::spec::entry(&spec).into()).unwrap();
+        net.until("the promotion", |net| {
+            net.node(leader).applier.cluster.voters().any(|it| it.id == 4)
+        });
+        assert_eq!(net.node(4).independent_store_id().is_none(), is_down);
     }
 }
