@@ -101,7 +101,10 @@ impl World {
                 || it.last_error.contains(DAMAGE_REMEDY);
             doubtful.contains(&it.facts.id) && has_asked
         };
-        let is_out = |it: &Member| self.is_displaced(it) && !self.has_running_copy(it);
+        // Two copies at other addresses cannot reach each other, so a leading copy shuts the others out.
+        let is_shut_out = |it: &Member| self.leading_host().is_some() && !self.serves(it.facts.id);
+        let is_out =
+            |it: &Member| self.is_displaced(it) && (!self.has_running_copy(it) || is_shut_out(it));
         let needs_person = |it: &Member| {
             !it.is_stray && (is_out(it) || (it.is_damaged() && (!may_repair || asks(it))))
         };
@@ -336,12 +339,13 @@ impl World {
             return;
         }
         let cluster = node.applier.cluster.clone();
-        // The leader adds no member while another one is down, so a second lost member has to go first.
+        // While a member is down, the leader adds none, and may keep a running one. So a second lost member goes first.
         let mut lost =
             cluster.voters().map(|it| it.id).filter(|id| self.life.injected.lost.contains(id));
         let is_adding =
             cluster.member(old).is_none() && new.is_some_and(|id| cluster.member(id).is_none());
-        if let Some(old) = lost.find(|id| !self.serves(*id)).filter(|_| is_adding) {
+        let is_held_up = is_adding || (cluster.member(old).is_some() && self.serves(old));
+        if let Some(old) = lost.find(|id| !self.serves(*id)).filter(|_| is_held_up) {
             self.life.task = Some(Task::Replace { old, new });
             self.life.injected.unwanted.insert(old);
             return;
