@@ -492,7 +492,8 @@ fn credentials_of_object_stores_are_not_shown() {
         lab.check_files(&lines.each_ref().map(String::as_str), &text, KEY);
     }
     // The PEM parser quotes a damaged first line as a list of numbers.
-    for (_, key) in damaged(KEY) {
+    let short = format!("-----BEGIN {}-----", &KEY[100..100 + RUN_CHARS]);
+    for key in damaged(KEY).into_iter().map(|(_, key)| key).chain([short]) {
         let account = serde_json::json!({ "type": "service_account", "private_key": key, "private_key_id": "a", "client_email": "a" });
         lab.check(&format!("GOOGLE_SERVICE_ACCOUNT_KEY={{}} {google}"), account.to_string(), KEY);
     }

@@ -209,6 +209,10 @@ fn without_credentials(mut text: String) -> String {
     }
     // The JSON parser quotes a string that stands where it expects the object of a credentials file.
     text.truncate(text.find(" string \"").unwrap_or(text.len()));
+    // The PEM parser quotes a damaged line as a list of numbers, however short.
+    if let Some(at) = text.find("reading pem file") {
+        text.truncate(text[at..].find(": [").map_or(text.len(), |length| at + length));
+    }
     // The query of a request to Azure may hold a signature.
     let words = text.split(' ').map(|word| match word.split_once('?') {
         Some((url, _)) if url.contains("://") => url,
