@@ -64,6 +64,9 @@ fn log_events(program: Option<&Path>) {
     ] {
         expect(&cluster, at, message, keys);
     }
+    if program.is_none() {
+        expect(&cluster, 1, "recovered from the data directory", &["log-records", "took-ms"]);
+    }
 
     // Replace the second member with a member of another cluster.
     cluster.shut_down(1);
