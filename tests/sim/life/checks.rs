@@ -62,7 +62,7 @@ impl World {
             End::Restart(Cause::Orphaned) => injected.may_be_stopped || injected.may_have_forked,
             End::Restart(Cause::StoreReplaced) => has_bad_data || member.is_asked_to_replace,
             End::Restart(_) => has_bad_data,
-            End::Failed(_) => {
+            End::Failed(line) => {
                 let is_joining =
                     self.params.life.is_some() && (member.store_disk.is_full || is_removed);
                 // A founder without room for the restore makes the others exit too.
@@ -72,8 +72,10 @@ impl World {
                 let is_all_lost = injected.has_lost_everything
                     && self.members.values().all(|it| !it.has_data)
                     && injected.may_be_stopped;
-                // A member exits if it meets two leaders of one term. Its data stays as it is.
-                has_bad_data || is_joining || is_founding || is_all_lost || injected.may_have_forked
+                // A member exits if Raft meets the other side of a fork. Its data stays as it is.
+                let has_met_fork = injected.may_have_forked
+                    && ["has voted twice", "have diverged"].iter().any(|it| line.contains(it));
+                has_bad_data || is_joining || is_founding || is_all_lost || has_met_fork
             }
         };
         self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
