@@ -414,6 +414,7 @@ fn credential_after_a_mistyped_sign_in_a_backup_url_is_not_shown() {
     for url in [
         format!("s3://b/p&secret_access_key={{}}?{endpoint}"),
         format!("s3://b/p/secret_access_key={{}}?{endpoint}"),
+        format!("s3://b&secret_access_key={{}}?{endpoint}"),
         format!("s3://b/p;unusual={{}}?{endpoint}"),
         format!("s3://b/p?{endpoint}/;secret_access_key={{}}"),
         format!("file://{}/missing/p,pass={{}}", lab.dir.path().display()),

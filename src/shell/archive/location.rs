@@ -70,6 +70,10 @@ impl Location {
                 );
             }
             "file" => Kind::Directory(url.to_file_path().map_err(|()| FORMS)?),
+            // No bucket has such a name. If the value is a credential with a slash, its end would become the folder.
+            _ if bucket.contains('=') || bucket.to_lowercase().contains("%3d") => {
+                return Err("the bucket's name has an =; options follow a ?, and credentials belong in the environment".to_owned());
+            }
             _ if url.port().is_some() => {
                 return Err(
                     "the host is the bucket; name a server with ?endpoint=https://HOST:PORT"
@@ -83,7 +87,9 @@ impl Location {
         };
         let folder = match kind {
             Kind::Directory(_) => Path::default(),
-            _ => Path::from_url_path(url.path()).map_err(|error| error.to_string())?,
+            _ => Path::from_url_path(url.path()).map_err(
+                |_| "the path has an empty folder name, a control character or invalid UTF-8",
+            )?,
         };
         options.iter().try_for_each(|(name, value)| check_option(&kind, name, value))?;
         Ok(Location { kind, name: url.into(), folder, options })
@@ -236,6 +242,8 @@ mod tests {
             ("file:hunter2", "absolute path"),
             ("s3://a:hunter2@b", "credentials"),
             ("s3://b?secret_access_key=hunter2", "credentials"),
+            ("s3://b&secret_access_key=a/hunter2", "has an ="),
+            ("s3://b/p&token=a/hunter2%0A", "control character"),
             ("s3://b?region=eu&hunter2", "no value"),
             ("s3://hunter2:9000/b", "?endpoint="),
             ("s3://b?endpoint=hunter2:9000", "must be https://"),
