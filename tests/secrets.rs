@@ -399,6 +399,8 @@ fn credentials_in_urls_are_not_shown() {
             "ctl CTL make-mirror root:{}@STAND-IN",
             "bench put --endpoints=https://root:{}@STAND-IN",
             "backup list s3://bucket?endpoint=http://STAND-IN&secret_access_key={}",
+            // The client panics on this endpoint.
+            "AWS_ACCESS_KEY_ID=id AWS_SECRET_ACCESS_KEY={} backup list s3://b?endpoint=http://STAND-IN/<bucket>",
         ] {
             lab.check(line, password, password);
         }

@@ -1,6 +1,5 @@
 //! Makes the asynchronous calls of the crate `object_store` blocking, on a runtime that belongs to the calling thread.
 
-use std::cell::Cell;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -12,6 +11,7 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
+use super::panics::{self, Stops};
 use crate::archive::Bucket;
 use crate::redact;
 
@@ -23,15 +23,6 @@ const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCO
 const FILE_VARIABLE_SUFFIXES: [&str; 4] = ["_FILE", "_PATH", "_CREDENTIALS", "SERVICE_ACCOUNT"];
 /// A shorter value, such as `true`, is no credential and may be part of any message.
 const SECRET_BYTES_MIN: usize = 8;
-
-thread_local! {
-    static IS_IN_CLIENT: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Whether this thread is within a call of the crate `object_store`.
-pub(super) fn is_in_client() -> bool {
-    IS_IN_CLIENT.get()
-}
 
 pub struct ObjectBucket {
     location: Location,
@@ -62,10 +53,9 @@ impl ObjectBucket {
         if self.writes {
             self.location.prepare()?;
         }
-        IS_IN_CLIENT.set(true);
-        let result = self.client().and_then(work);
-        IS_IN_CLIENT.set(false);
-        result
+        // Only the threads of a running member write.
+        let stops = if self.writes { Stops::Thread } else { Stops::Process };
+        panics::guard(stops, || self.client().and_then(work))
     }
 
     fn client(&mut self) -> io::Result<&mut Client> {

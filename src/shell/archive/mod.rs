@@ -3,11 +3,13 @@
 //! ```text
 //! location.rs   the URL of an archive
 //! bucket.rs     blocking calls to the crate `object_store`
+//! panics.rs     that crate's panics
 //! threads.rs    runs a member's jobs
 //! ```
 
 mod bucket;
 mod location;
+mod panics;
 mod threads;
 
 use crate::archive::{Recipients, Settings};

@@ -2,16 +2,14 @@
 
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::time::Duration;
 
-use super::{Location, ObjectBucket, bucket};
+use super::{Location, ObjectBucket};
 use crate::archive::{Job, Lane, Outcome};
 use crate::shell::runtime::mailbox::Wakeup;
 
 /// Clients come first on a busy machine. The threads still get a quarter and a tenth of a core.
 const ENTRIES_NICENESS: libc::c_int = 5;
 const MAINTENANCE_NICENESS: libc::c_int = 10;
-const FAILED_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
 pub struct ArchiveThreads {
     entries: SyncSender<Box<Job>>,
@@ -22,7 +20,6 @@ pub struct ArchiveThreads {
 impl ArchiveThreads {
     /// `wakeup` is rung after each job.
     pub fn start(location: &Location, wakeup: &Wakeup) -> io::Result<ArchiveThreads> {
-        survive_client_panics();
         // Each lane has at most one job, so no sender ever waits.
         let (finished, outcomes) = sync_channel(2);
         let spawn = |name: &str, niceness: libc::c_int| {
@@ -55,22 +52,4 @@ impl ArchiveThreads {
     pub fn outcomes(&self) -> impl Iterator<Item = Outcome> {
         self.outcomes.try_iter()
     }
-}
-
-/// Makes a panic in the store's client stop only its thread. A panic otherwise ends the process, and the client panics on
-/// some malformed settings and responses. The age of the backup then rises, which raises the alert.
-fn survive_client_panics() {
-    let usual = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        if !bucket::is_in_client() {
-            return usual(panic);
-        }
-        loop {
-            tracing::error!(
-                error = panic.payload_as_str().unwrap_or_default(),
-                "the backup's client has failed; check its settings, and restart this member"
-            );
-            std::thread::sleep(FAILED_LOG_INTERVAL);
-        }
-    }));
 }
