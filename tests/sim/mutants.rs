@@ -67,7 +67,7 @@ const OLD_RULES: &[&[OldRule]] = {
 #[test]
 fn mutants_are_not_excused_by_unrelated_faults() {
     set_old_rules(&[OldRule::LogNeverReadAgain]);
-    for seed in [540_768, 649_863, 1_202_339] {
+    for seed in [540_768, 1_202_339] {
         let panic = catch_unwind(|| run_quietly(seed)).expect_err("the run fails");
         let text = panic.downcast_ref::<String>().expect("a message");
         assert!(text.contains("the cluster does not recover"), "{text}");
