@@ -464,6 +464,9 @@ fn founder_without_a_history_cannot_undo_a_restore() {
         assert_eq!(node.admits(from, unknown, &offer), origin == 0 || has_id);
         assert_eq!(node.admits(from, unknown, &vote), origin == 0);
         assert_eq!(node.other_histories().next().is_some(), origin != 0, "it says why");
+        node.note_release(from, true);
+        assert_eq!(node.admits(from, unknown, &offer), origin == 0 && !has_id, "it does not lead");
+        node.note_release(from, false);
         node.handle_is_etcd(from, (3, 6));
         assert_eq!(node.admits(from, unknown, &vote), origin == 0 && !has_id, "it runs etcd");
     }
@@ -487,12 +490,29 @@ fn leader_of_an_earlier_release_must_show_the_marker_if_it_has_never_run_here() 
         assert_eq!(node.admits(from, unknown, &first_append(first)), is_related);
         assert_eq!(node.admits(from, unknown, &probe), is_related);
         assert_eq!(node.other_histories().next(), (!is_related).then_some((from, Conflict::Id)));
-
-        // After a new connection, only the leader remembers the acknowledgements.
         node.note_release(from, true);
-        let body = Body::Heartbeat { commit: LogIndex(u64::from(is_related)), round: 0 };
-        let heartbeat = PeerMessage::Raft(RaftMessage { from, to: NodeId(1), term: Term(9), body });
-        assert!(node.admits(from, unknown, &heartbeat));
-        assert_eq!(node.admits(from, unknown, &probe), is_related);
+        assert_eq!(node.admits(from, unknown, &probe), is_related, "after a new connection");
+    }
+}
+
+#[test]
+fn paused_leader_from_before_a_second_founding_is_not_followed() {
+    // It has acknowledgements of the old member 1, or leads the same term as member 2.
+    for (term, commit, is_etcd) in [(10, 60, false), (9, 0, false), (10, 60, true)] {
+        let mut fixture = founder(0);
+        let (node, from, to) = (fixture.node(), NodeId(3), NodeId(1));
+        node.receive(NodeId(2), first_append(marker(0)), 0);
+        if is_etcd {
+            node.handle_is_etcd(from, (3, 6))
+        } else {
+            node.note_release(from, true)
+        }
+        let body = Body::Heartbeat { commit: LogIndex(commit), round: 1 };
+        let heartbeat = PeerMessage::Raft(RaftMessage { from, to, term: Term(term), body });
+        assert!(!node.admits(from, Claim::default(), &heartbeat));
+        let deposes = |(to, message): &(NodeId, PeerMessage)| {
+            *to == from && matches!(message, PeerMessage::Raft(it) if it.term.0 > term)
+        };
+        assert_eq!(node.messages.iter().any(deposes), !is_etcd);
     }
 }
