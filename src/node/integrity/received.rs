@@ -10,6 +10,8 @@ use crate::raft::NodeId;
 
 /// The interval between comparisons grows to about an hour.
 const DOUBLINGS_MAX: u32 = 6;
+/// The first comparisons follow each other within seconds, because a compaction may spoil one.
+const FIRST_ATTEMPTS: u32 = 3;
 
 #[derive(Default)]
 pub(super) struct Received {
@@ -65,24 +67,26 @@ impl Node {
         !pending.is_empty() && !pending.contains_key(&id) && !equal.contains(&id) && independent < 2
     }
 
-    /// On the leader: whether the first comparison of the store of the member `id` is under way, and can succeed. A new member
-    /// waits for it as a learner, because a person takes its promotion as the sign to empty the next one.
+    /// On the leader: whether the first comparisons of the store of the member `id` are under way, and can succeed. A new member
+    /// waits for them as a learner, because a person takes its promotion as the sign to empty the next one.
     pub(in crate::node) fn awaits_comparison(&self, id: NodeId) -> bool {
         let Some(number) = self.status_of(id).and_then(|it| it.store.uncompared) else {
             return false;
         };
         let Received { pending, arrived_ms, attempts, compared, .. } = &self.integrity.received;
         let is_under_way = pending.contains_key(&id.0)
-            && (*attempts == 0 || !self.integrity.hash_check.is_finished())
-            && self.uncompared_voters().all(|id| self.can_send_hash(id));
+            && (*attempts < FIRST_ATTEMPTS || !self.integrity.hash_check.is_finished())
+            && self.uncompared_peers().all(|id| self.can_send_hash(id));
         // A later leader learns the result only from the member.
         (is_under_way || compared.contains(&number)) && self.now_ms < arrived_ms + HASH_RECHECK_MS
     }
 
-    fn uncompared_voters(&self) -> impl Iterator<Item = NodeId> {
-        let voters =
-            self.peers().map(|(id, _)| id).filter(|id| !self.raft.configuration().is_learner(*id));
-        voters.filter(|id| !self.integrity.received.equal.contains(&id.0))
+    /// The voters, and the learners with a copy, whose hashes are missing.
+    fn uncompared_peers(&self) -> impl Iterator<Item = NodeId> {
+        let Received { pending, equal, .. } = &self.integrity.received;
+        let is_needed =
+            |id: &NodeId| !self.raft.configuration().is_learner(*id) || pending.contains_key(&id.0);
+        self.peers().map(|(id, _)| id).filter(is_needed).filter(|id| !equal.contains(&id.0))
     }
 
     /// Runs once per heartbeat.
@@ -101,18 +105,29 @@ impl Node {
         if self.integrity.received.pending.is_empty() {
             return;
         }
-        let uncompared = self.uncompared_voters().count();
-        let present = self.uncompared_voters().filter(|id| self.can_send_hash(*id)).count();
-        if uncompared == 0 {
-            let Received { pending, compared, .. } = &mut self.integrity.received;
-            *compared = std::mem::take(pending).into_values().collect();
-        } else if present > 0
+        // A learner that is down holds up no other store.
+        if self.uncompared_peers().all(|id| self.raft.configuration().is_learner(id)) {
+            let (own, Received { pending, equal, compared, .. }) =
+                (self.raft.id().0, &mut self.integrity.received);
+            let done = pending.extract_if(.., |id, _| *id == own || equal.contains(id));
+            let done: BTreeSet<u64> = done.map(|(_, number)| number).collect();
+            if !done.is_empty() {
+                *compared = done;
+            }
+        }
+        let uncompared = self.uncompared_peers().count();
+        let present = self.uncompared_peers().filter(|id| self.can_send_hash(*id)).count();
+        if present > 0
             && self.integrity.hash_check.is_idle()
             && self.integrity.received.next_ms <= self.now_ms
         {
             let Received { attempts, next_ms, .. } = &mut self.integrity.received;
-            *next_ms = self.now_ms + (HASH_RECHECK_MS << (*attempts).min(DOUBLINGS_MAX));
             *attempts += 1;
+            let interval_ms = match attempts.checked_sub(FIRST_ATTEMPTS) {
+                None => HASH_EXTRA_CHECK_DELAY_MS + self.options.heartbeat_ms,
+                Some(doublings) => HASH_RECHECK_MS << doublings.min(DOUBLINGS_MAX),
+            };
+            *next_ms = self.now_ms + interval_ms;
             // The interval above is the rate limit, and the cluster lacks a second opinion meanwhile.
             self.integrity.hash_check.force(self.now_ms);
         }

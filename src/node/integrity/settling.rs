@@ -52,6 +52,7 @@ impl Node {
             || self.peers().map(|(id, _)| id).filter(|id| !settling.equal.contains(&id.0));
         let can_answer = |id: &NodeId| {
             self.can_send_hash(*id)
+                && !self.raft.configuration().is_learner(*id)
                 && self.raft.matched(*id).is_some_and(|matched| matched.0 > until)
         };
         let present: BTreeSet<u64> = uncompared().filter(can_answer).map(|id| id.0).collect();
@@ -78,12 +79,11 @@ impl Node {
         until.is_some_and(|until| *since != (self.raft.term().0, until) || !equal.contains(&id))
     }
 
-    /// On the leader: whether the member `id` would respond to a request for its hash. A learner does not.
+    /// On the leader: whether the member `id` would respond to a request for its hash.
     pub(super) fn can_send_hash(&self, id: NodeId) -> bool {
         self.is_heard(id)
             && self.store_condition(id) != Condition::Missing
             && self.raft.is_following(id)
-            && !self.raft.configuration().is_learner(id)
     }
 
     /// Stops the writes if the leader's store is the only one that runs, and has been compared with none. A member on an

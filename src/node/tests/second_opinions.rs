@@ -404,3 +404,19 @@ fn learner_is_promoted_after_the_comparison_unless_a_voter_is_down() {
         assert_eq!(net.node(4).independent_store_id().is_none(), is_down);
     }
 }
+
+#[test]
+fn copy_of_a_learner_counts_as_compared_only_with_its_own_hash() {
+    let (mut net, leader, ..) = cluster();
+    net.change(leader, crate::membership::Change::Add(super::cluster::newcomer(4, true))).unwrap();
+    net.join(4);
+    net.run(8_000);
+    net.node(4).note_received_store();
+    net.run(500);
+    net.isolate(4);
+    net.run(20_000);
+    net.heal();
+    net.run(1_000);
+    assert!(net.node(4).independent_store_id().is_none());
+    net.until("the comparison", |net| net.node(4).independent_store_id().is_some());
+}
