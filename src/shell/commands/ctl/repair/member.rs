@@ -31,7 +31,9 @@ const RESPONSE_BYTES_MAX: usize = 64 << 20;
 pub enum Unread {
     #[error("it has never started")]
     NeverStarted,
-    #[error("it is a learner, and a learner computes no hash")]
+    #[error(
+        "it is a learner, and a learner computes no hash; if it may have wrong data, remove it and start it empty"
+    )]
     Learner,
     #[error("member {0:x} answers at its URL")]
     OtherMember(u64),
