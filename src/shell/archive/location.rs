@@ -183,11 +183,15 @@ fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
         Kind::Azure(_) => name.parse::<AzureConfigKey>().is_ok(),
         Kind::Directory(_) => false,
     };
-    if value.contains(char::is_control) {
-        return Err(format!("the option {name:?} contains a control character"));
-    }
     if !is_known && value.is_empty() {
         return Err("an option is unknown, and has no value".to_owned());
+    }
+    // A key in Base64 ends with an equals sign, and so looks like a name with a value.
+    if !is_known && !redact::is_name(name) {
+        return Err("an option is unknown; it is not shown, because it may be a secret".to_owned());
+    }
+    if value.contains(char::is_control) {
+        return Err(format!("the option {name:?} contains a control character"));
     }
     if !is_known {
         return Err(format!("the option {name:?} is unknown"));
@@ -244,6 +248,7 @@ mod tests {
             ("s3://b?secret_access_key=hunter2", "credentials"),
             ("s3://b&secret_access_key=a/hunter2", "has an ="),
             ("s3://b/p&token=a/hunter2%0A", "control character"),
+            ("az://c?account_name=a&Xy+hunter2==", "may be a secret"),
             ("s3://b?region=eu&hunter2", "no value"),
             ("s3://hunter2:9000/b", "?endpoint="),
             ("s3://b?endpoint=hunter2:9000", "must be https://"),
