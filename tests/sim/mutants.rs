@@ -79,7 +79,7 @@ fn mutants_are_not_excused_by_unrelated_faults() {
 #[test]
 fn mutants_are_not_excused_by_competing_copies() {
     set_old_rules(&[OldRule::CopiesAccepted]);
-    assert!(catch_unwind(|| run_quietly(500_016)).is_err());
+    assert!(catch_unwind(|| run_quietly(500_044)).is_err());
     set_old_rules(&[]);
 }
 
