@@ -118,7 +118,7 @@ impl Spec {
     }
 
     /// Whether `member` is a learner that replaces a voter.
-    pub(super) fn replaces_voter(&self, member: &Member) -> bool {
+    pub(crate) fn replaces_voter(&self, member: &Member) -> bool {
         self.repairs.iter().any(|repair| repair.new == member.id && !repair.old.is_learner)
     }
 

@@ -131,9 +131,15 @@ impl Node {
             // The interval above is the rate limit, and the cluster lacks a second opinion meanwhile.
             self.integrity.hash_check.force(self.now_ms);
         }
-        // Members of a self-managed cluster may be replaced in quick succession, so it waits only for missing voters.
+        // The delay is for missing members. It would keep a successor from voting, or outlast a person's next replacement.
         let is_new = self.now_ms < self.integrity.received.arrived_ms + HASH_EXTRA_CHECK_DELAY_MS;
-        if self.is_self_managed() && is_new && present == uncompared {
+        let has_successor = || {
+            self.applier
+                .cluster
+                .members()
+                .any(|it| it.is_learner && self.applier.spec().replaces_voter(it))
+        };
+        if is_new && (self.is_self_managed() || has_successor()) && present == uncompared {
             self.integrity.hash_check.skip_delay();
         }
     }
