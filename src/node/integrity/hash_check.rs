@@ -117,6 +117,14 @@ impl HashCheck {
         self.early_ms = self.early_ms.map(|_| 0);
     }
 
+    /// Drops the hashes of the member `id` from the open round, because they may be those of its old store.
+    pub(super) fn forget_hashes_of(&mut self, id: u64) {
+        if let Some(round) = &mut self.round {
+            round.hashes.remove(&id);
+            round.users.remove(&id);
+        }
+    }
+
     /// Whether no comparison is under way.
     pub(super) fn is_idle(&self) -> bool {
         self.round.is_none() && self.work.is_empty()

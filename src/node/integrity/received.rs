@@ -157,6 +157,7 @@ impl Node {
             if pending.insert(id, number) != Some(number) {
                 (*equal, *attempts, *next_ms) = Default::default();
                 *arrived_ms = self.now_ms;
+                self.integrity.hash_check.forget_hashes_of(id);
             }
         }
     }

@@ -420,3 +420,23 @@ fn copy_of_a_learner_counts_as_compared_only_with_its_own_hash() {
     assert!(net.node(4).independent_store_id().is_none());
     net.until("the comparison", |net| net.node(4).independent_store_id().is_some());
 }
+
+#[test]
+fn hash_of_a_replaced_store_raises_no_alarm() {
+    for is_replaced in [false, true] {
+        let (mut net, leader, follower, other) = cluster();
+        net.run(10_000);
+        plant(&mut net, follower, ("k", "right"), ("k", "wrong"));
+        // The round stays open, because it waits for this member.
+        net.stop(other);
+        let now_ms = net.at_current_time(leader).now_ms;
+        net.node(leader).integrity.hash_check.expedite(now_ms);
+        net.run(4_000);
+        if is_replaced {
+            net.node(follower).note_received_store();
+        }
+        let patience_ms = net.node(leader).options.patience_ms;
+        net.run(patience_ms);
+        assert_eq!(corrupt_members(&mut net, leader).is_empty(), is_replaced);
+    }
+}
