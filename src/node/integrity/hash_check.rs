@@ -405,12 +405,19 @@ impl Node {
         let right = hashes().find(|hash| votes(*hash) > voters().count() / 2);
         let right = right.or_else(|| hashes().find(|hash| is_majority(*hash))).unwrap_or(own.1);
         let witnesses: Vec<u64> = all.iter().filter(|it| it.1 == right).map(|it| it.0).collect();
-        for (member_id, _) in all.into_iter().filter(|(_, hash)| *hash != right) {
+        for (member_id, hash) in all.into_iter().filter(|(_, hash)| *hash != right) {
             if self.applier.alarms.is_raised_without_checksum(member_id)
                 || self.repair_differing(member_id, &witnesses)
             {
                 continue;
             }
+            tracing::error!(
+                member = format!("{member_id:x}"),
+                hash,
+                expected_hash = right,
+                remedy = "compare the members with `ringd repair`",
+                "members have different hashes; raising the alarm CORRUPT"
+            );
             let (action, alarm) = (AlarmAction::Activate as i32, AlarmType::Corrupt as i32);
             let request = AlarmRequest { action, member_id, alarm };
             // If the proposal is rejected, the next round finds the mismatch again.
