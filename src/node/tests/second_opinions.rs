@@ -435,8 +435,8 @@ fn hash_of_a_replaced_store_raises_no_alarm() {
         if is_replaced {
             net.node(follower).note_received_store();
         }
-        let patience_ms = net.node(leader).options.patience_ms;
-        net.run(patience_ms);
+        let timeout_ms = net.node(leader).options.patience_ms;
+        net.run(timeout_ms);
         assert_eq!(corrupt_members(&mut net, leader).is_empty(), is_replaced);
     }
 }

@@ -8,7 +8,7 @@ use crate::redact;
 
 const FAILED_LOG_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What a panic stops.
+/// A panic of the client stops either the calling thread or the whole process.
 #[derive(Clone, Copy)]
 pub(super) enum Stops {
     /// The member serves on. The age of its backup rises, which raises the alert.
