@@ -233,6 +233,12 @@ fn member_that_has_joined_a_restored_cluster_keeps_its_log() {
     run(501_228);
 }
 
+/// Regression test. With this seed, only a learner had the right data, and the operator did not promote it.
+#[test]
+fn cluster_recovers_from_a_learner_if_its_only_voter_is_wrong() {
+    run(110_000_323);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

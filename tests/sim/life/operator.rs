@@ -128,11 +128,11 @@ impl World {
                 .members
                 .values()
                 .find(|it| !it.is_stray && lost.contains(&it.facts.id) && !is_well(it));
-            broken
-                .map(|it| it.id)
-                .filter(is_spared)
-                .into_iter()
-                .for_each(|id| self.empty_by_hand(id));
+            match broken.map(|it| it.id) {
+                Some(id) if is_spared(&id) => self.empty_by_hand(id),
+                Some(id) if leader == Some(id) => self.move_leader_away(id),
+                _ => {}
+            }
         }
         if self.params.is_managed() && self.life.injected.may_have_forked {
             self.repeat_resize();
@@ -198,6 +198,23 @@ impl World {
         }
     }
 
+    /// Lets a voter with sound and right data lead in place of the host `leader`, which is to be replaced.
+    fn move_leader_away(&mut self, leader: u64) {
+        let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
+        let is_voter = |it: &&Member| cluster.voters().any(|voter| voter.id == it.facts.id);
+        let Some(to) = self.right_hosts().find(is_voter).map(|it| NodeId(it.facts.id)) else {
+            return;
+        };
+        let _ = self.process(leader).server.node_mut().transfer_leadership(to);
+        self.wake_member(leader);
+    }
+
+    /// The hosts that serve sound data without a wrong key.
+    fn right_hosts(&self) -> impl Iterator<Item = &Member> {
+        let is_right = |it: &&Member| !it.is_stray && !it.facts.is_wrong && !it.is_damaged();
+        self.members.values().filter(is_right).filter(|it| it.node().is_some_and(Node::is_ready))
+    }
+
     fn empty_by_hand(&mut self, id: u64) {
         // While members differ, none is replaced. So the lost ones are removed first, beginning with those that are down.
         if self.life.injected.has_diverged {
@@ -228,14 +245,18 @@ impl World {
     fn decide_difference(&mut self, may_repair: bool) {
         let is_alarmed =
             self.nodes().any(|(_, node)| node.applier.alarms.active(AlarmType::Corrupt));
-        let is_right = |it: &&Member| !it.is_stray && !it.facts.is_wrong && !it.is_damaged();
-        let source = self
-            .members
-            .values()
-            .filter(is_right)
-            .find(|it| it.node().is_some_and(Node::is_ready))
-            .map(|it| it.id);
-        if let Some(source) = source.filter(|_| may_repair && self.life.injected.has_diverged) {
+        let is_learner = |it: &Member| {
+            it.node().is_some_and(|node| node.raft().configuration().is_learner(node.raft().id()))
+        };
+        let source = self.right_hosts().min_by_key(|it| is_learner(it));
+        // `ringd repair` cannot read a learner.
+        let learner = source.filter(|it| is_learner(it)).map(|it| it.facts.id);
+        let source = source.filter(|it| !is_learner(it)).map(|it| it.id);
+        if let Some((learner, leader)) = learner.zip(self.leading_host()) {
+            let _ = self.process(leader).server.node_mut().propose_change(Change::Promote(learner));
+            self.wake_member(leader);
+        }
+        if let Some(source) = source.filter(|_| may_repair) {
             let waits = |it: &&Member| it.node().is_some_and(internals::waits_for_chosen_store);
             let waiting: Vec<u64> = self.members.values().filter(waits).map(|it| it.id).collect();
             waiting.into_iter().for_each(|id| self.run_repair(id, source));
