@@ -239,6 +239,12 @@ fn cluster_recovers_from_a_learner_if_its_only_voter_is_wrong() {
     run(110_000_323);
 }
 
+/// Regression test. With this seed, the last sound store was older than the only log with the later entries.
+#[test]
+fn cluster_asks_for_a_backup_if_no_log_continues_its_last_store() {
+    run(110_001_321);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -133,8 +133,8 @@ impl World {
         }
     }
 
-    /// Whether the faults have left a voter with a sound store, and either a leader or a majority that can vote. The voters
-    /// are those of the newest list that a host has applied.
+    /// Whether the faults have left a voter with a sound store that the newest log continues, and either a leader or a
+    /// majority that can vote. The voters are those of the newest list that a host has applied.
     fn can_go_on(&self) -> bool {
         let hosts = self.members.values().filter(|it| !it.known_members.is_empty());
         let Some(newest) = hosts.max_by_key(|it| it.members_index) else { return false };
@@ -145,7 +145,16 @@ impl World {
         };
         let has_store = |it: &Member| it.facts.applied > 0 && !it.is_damaged();
         let has_majority = able().filter(|it| !it.is_stray).count() > voters.len() / 2;
-        able().any(has_store) && (has_majority || self.leading_host().is_some())
+        // A member without a sound store can send no snapshot, so only its log can bring another store up to date.
+        let newest = able().max_by_key(|it| {
+            it.shadow.durable.terms.last_key_value().map(|(index, term)| (*term, *index))
+        });
+        let first = newest.and_then(|it| it.shadow.durable.terms.keys().next());
+        let can_catch_up = |it: &Member| {
+            it.shadow.durable.terms.keys().next_back().map(|last| last + 1) >= first.copied()
+        };
+        able().any(|it| has_store(it) && can_catch_up(it))
+            && (has_majority || self.leading_host().is_some())
     }
 
     /// Whether no lasting fault of its own keeps the member on `host` from voting. A damaged store does not, if the member
