@@ -84,6 +84,31 @@ fn lagging_member_compares_its_store_also_beside_an_earlier_release() {
     assert_eq!(net.node(leader).applier.alarms.get(crate::autopilot::SPLIT_ALARM).alarms.len(), 1);
 }
 
+#[test]
+fn snapshot_of_a_founder_without_a_history_is_refused_if_it_contradicts_the_store() {
+    for (value, is_refused) in [("right", false), ("other", true)] {
+        let (mut net, leader, follower, _) = cluster();
+        plant(&mut net, follower, ("k", value), ("k", "right"));
+        net.isolate(follower);
+        // To this member, the leader is a founder of an earlier release that it has never seen running.
+        let node = net.node(follower);
+        let founder = node.applier.cluster.member_mut(leader).unwrap();
+        (founder.name, founder.client_urls) = ("founder".to_owned(), Vec::new());
+        node.note_release(NodeId(leader), true);
+        net.run(11_000);
+        fill(&mut net, leader, 60);
+        checkpoint(&mut net, leader);
+        net.heal();
+        net.until("the end of a transfer", |net| {
+            let counts = net.node(follower).snapshot_counts();
+            counts.received + counts.receive_failed > 0
+        });
+        let node = net.node(follower);
+        assert_eq!(node.snapshot_counts().received == 0, is_refused);
+        assert_eq!(node.other_histories().any(|(id, _)| id.0 == leader), is_refused);
+    }
+}
+
 /// Lets the isolated `follower` get a snapshot, and returns whether it has raised the alarm of type 4. No checksum shows a
 /// difference, as after a restart of the others.
 fn is_alarmed_by_snapshot(net: &mut Net, leader: u64, follower: u64) -> bool {
@@ -403,6 +428,29 @@ fn learner_is_promoted_after_the_comparison_unless_a_voter_is_down() {
         });
         assert_eq!(net.node(4).independent_store_id().is_none(), is_down);
     }
+}
+
+#[test]
+fn only_a_successor_is_compared_without_a_delay_in_a_cluster_with_etcds_flags() {
+    use super::cluster::{member, newcomer};
+    let [ordinary_ms, successor_ms] = [false, true].map(|is_successor| {
+        let (mut net, leader, ..) = cluster();
+        net.change(leader, crate::membership::Change::Add(newcomer(4, true))).unwrap();
+        net.join(4);
+        net.run(8_000);
+        net.node(4).note_received_store();
+        net.run(200);
+        if is_successor {
+            let mut spec = net.node(leader).applier.spec().clone();
+            spec.repairs.push(crate::autopilot::Repair { old: member(9), new: 4, unix_ms: 0 });
+            net.node(leader).raft.propose(crate::apply::spec::entry(&spec).into()).unwrap();
+        }
+        let began_ms = net.node(4).now_ms;
+        net.until("the comparison", |net| net.node(4).independent_store_id().is_some());
+        net.node(4).now_ms - began_ms
+    });
+    let saved_ms = crate::node::limits::HASH_EXTRA_CHECK_DELAY_MS / 2;
+    assert!(successor_ms + saved_ms < ordinary_ms, "{successor_ms} and {ordinary_ms}");
 }
 
 #[test]
