@@ -317,9 +317,8 @@ impl Joiner {
         });
         let silent: Vec<String> = silent.collect();
         if !silent.is_empty() {
-            let is_damaged = self.waiting.former.is_some_and(|former| former.is_damaged);
             let remedy = "; start the other members, or restore a backup if their data is lost";
-            let remedy = if is_damaged { remedy } else { "" };
+            let remedy = if self.waiting.former.is_some() { remedy } else { "" };
             return Err(format!("waiting for {}{remedy}", silent.join(", ")));
         }
         let names_of = |is_meant: &dyn Fn(&Report) -> bool| {

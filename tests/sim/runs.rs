@@ -245,6 +245,12 @@ fn cluster_asks_for_a_backup_if_no_log_continues_its_last_store() {
     run(110_001_321);
 }
 
+/// Regression test. With this seed, a removed member waited for a cluster that had lost all volumes, and named no remedy.
+#[test]
+fn removed_member_names_a_remedy_if_its_cluster_is_gone() {
+    run(120_000_617);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
