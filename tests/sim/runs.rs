@@ -251,6 +251,12 @@ fn removed_member_names_a_remedy_if_its_cluster_is_gone() {
     run(120_000_617);
 }
 
+/// Regression test. With this seed, a late message of a crashed only voter raised an alarm that named no remedy.
+#[test]
+fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
+    run(120_001_003);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

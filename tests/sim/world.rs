@@ -349,11 +349,11 @@ impl World {
 
     pub fn stop(&mut self, id: u64) {
         self.collect_marks(id);
-        let Some(member) = self.members.get_mut(&id) else { return };
-        if !member.is_running() {
+        if !self.members.get(&id).is_some_and(Member::is_running) {
             return;
         }
-        member.stop(&mut self.crashes);
+        self.note_stop(id);
+        self.members.get_mut(&id).expect("it runs").stop(&mut self.crashes);
         if let Some((member, _, invariants)) = self.history_of(id) {
             invariants.stopped(member.facts.id);
         }

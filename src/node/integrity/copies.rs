@@ -378,6 +378,13 @@ impl Node {
                 remote_peer_id = %format_args!("{:x}", from.0),
                 "refusing a process whose data directory is a copy, or was rolled back"
             );
+            if status.start.was_alone {
+                tracing::error!(
+                    remote_peer_id = %format_args!("{:x}", from.0),
+                    remedy = "save what you need from the copy, and disarm the alarm; if no copy has run, late messages from before a restart were the cause",
+                    "the refused process was the only voter, and may have taken writes; raising the alarm of type 4"
+                );
+            }
         }
         true
     }

@@ -208,6 +208,8 @@ pub struct Injected {
     has_lost_witnesses: bool,
     /// A snapshot has replaced the last right store, so only a person can bring the right data back.
     has_overtaken_witness: bool,
+    /// Whether an only voter was stopped while it had learners. Its late messages look like those of a copy.
+    has_stopped_sole_voter: bool,
     has_lost_everything: bool,
     has_crash_loop: bool,
     /// For each member, the writes that it had applied, but not yet checkpointed, when its log was damaged. With

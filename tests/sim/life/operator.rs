@@ -11,6 +11,7 @@ use ringd::node::Node;
 use ringd::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
 use ringd::raft::{EntryKind, NodeId};
 
+use crate::log;
 use crate::member::Member;
 use crate::world::{Event, World};
 
@@ -142,6 +143,7 @@ impl World {
         } else if self.life.has_copied_store && !self.life.injected.may_have_forked {
             self.disarm_after_unconfirmed_copy();
         }
+        self.disarm_after_late_messages();
     }
 
     fn make_room(&mut self) {
@@ -173,6 +175,26 @@ impl World {
         let damaged = &self.life.injected.lost | &self.life.injected.doubtful;
         let replaced = &damaged & &self.life.removed;
         self.disarm_where(SPLIT_ALARM, |id| replaced.contains(&id));
+    }
+
+    /// Records that the process on `host` is about to be stopped.
+    pub fn note_stop(&mut self, host: u64) {
+        self.life.injected.has_stopped_sole_voter |=
+            self.members[&host].node().is_some_and(|node| {
+                let is_alone = node.raft().configuration().is_sole_voter(node.raft().id());
+                is_alone && node.applier.cluster.members().len() > 1
+            });
+    }
+
+    /// The person knows that no copy has run, and so takes the other cause that the remedy names.
+    fn disarm_after_late_messages(&mut self) {
+        let injected = &self.life.injected;
+        if injected.has_stopped_sole_voter && !injected.may_have_forked {
+            let has_asked = |it: &&Member| log::last_remedy_us(it.id, "late messages").is_some();
+            let ids: Vec<u64> =
+                self.members.values().filter(has_asked).map(|it| it.facts.id).collect();
+            self.disarm_where(SPLIT_ALARM, |id| ids.contains(&id));
+        }
     }
 
     /// A learner's successor is a learner too. So the person still has to promote it.
