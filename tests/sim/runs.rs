@@ -257,6 +257,12 @@ fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
     run(120_001_003);
 }
 
+/// Regression test. With this seed, a copy with old flags held up a resize, and the operator ignored the spares' advice.
+#[test]
+fn resize_by_command_overrides_the_old_flags_of_a_copy() {
+    run(120_000_011);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

@@ -158,11 +158,16 @@ impl World {
         }
     }
 
-    /// A cluster that was founded again has the size of its founder's old flags, and its spares say so.
+    /// A cluster keeps an old size if it was founded again with old flags, or if a copy with old flags has become a member.
+    /// Its spares say so.
     fn repeat_resize(&mut self) {
         let leader = self.leading_host().and_then(|id| self.members[&id].node());
         let size = self.life.size;
-        if self.life.task.is_none() && leader.is_some_and(|node| node.wanted_size() != size) {
+        let is_over = match &self.life.task {
+            Some(Task::Flags(hosts)) => hosts.is_empty() && !self.life.injected.copied.is_empty(),
+            task => task.is_none(),
+        };
+        if is_over && leader.is_some_and(|node| node.wanted_size() != size) {
             let hosts = self.wanted_hosts();
             let names: Vec<&str> = hosts.iter().map(|id| self.members[id].name.as_str()).collect();
             self.life.task = Resize::parse(&names.join(",")).ok().map(Task::Command);
