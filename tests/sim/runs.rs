@@ -263,6 +263,12 @@ fn resize_by_command_overrides_the_old_flags_of_a_copy() {
     run(120_000_011);
 }
 
+/// Regression test. With this seed, the majority was lost for good 0.4 s after a learner had got a wrong key.
+#[test]
+fn wrong_key_needs_a_majority_for_its_alarm() {
+    run(120_000_927);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

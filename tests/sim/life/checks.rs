@@ -294,8 +294,10 @@ impl World {
                 is_right,
                 format_args!("member {id} serves without the writes {missing:?}"),
             );
-            let is_wrong =
-                keys.has_wrong_value || (keys.has_wrong_key && !self.is_difference_hidden());
+            let is_wrong = keys.has_wrong_value
+                || (keys.has_wrong_key
+                    && !self.is_difference_hidden()
+                    && !self.has_stopped_before_comparison());
             self.require_that(
                 !is_wrong || is_alarmed(node),
                 format_args!("member {id} serves wrong data without an alarm"),

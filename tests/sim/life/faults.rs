@@ -262,7 +262,10 @@ impl World {
             if self.params.has_model() || !self.disasters.one_in(4) {
                 return false;
             }
-            self.life.injected.may_be_stopped |= is_lasting;
+            if is_lasting {
+                self.life.injected.may_be_stopped = true;
+                self.life.injected.first_risk_us.get_or_insert(self.now_us);
+            }
         }
         self.lose_witness(host);
         true
