@@ -68,8 +68,8 @@ impl Life {
         }
         configure(&mut node, settings);
         let known: KnownPeers = read_json(volume, File::Peers).unwrap_or_default();
-        if known.has_unreported_aside {
-            node.note_unreported_aside();
+        if known.is_split_alarm_due {
+            node.note_due_split_alarm();
         }
         let was_upgraded = known.was_upgraded || (known.id != 0 && known.store.is_none());
         node.set_releases(known.earlier_members, was_upgraded);

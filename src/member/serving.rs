@@ -169,14 +169,13 @@ impl Serving {
         };
         let saved_store = self.saved_peers.as_ref().and_then(|saved| saved.store);
         let store = Some(node.independent_store_id().or(saved_store).unwrap_or(0));
-        let has_unreported_aside = node.has_unreported_aside();
         let peers = KnownPeers {
             cluster,
             id,
             history,
             urls,
             store,
-            has_unreported_aside,
+            is_split_alarm_due: node.is_split_alarm_due(),
             earlier_members: node.earlier_members().clone(),
             was_upgraded: node.was_upgraded(),
             ..KnownPeers::default()

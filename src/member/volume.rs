@@ -121,9 +121,9 @@ pub struct KnownPeers {
     /// The ID of the last store that was no uncompared copy, or 0. Earlier releases do not write it.
     #[serde(default)]
     pub store: Option<u64>,
-    /// Whether a store that may have been right was set aside, and no alarm says so yet.
+    /// Whether the member has met a fork or set aside a store that may have been right, and no alarm says so yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub has_unreported_aside: bool,
+    pub is_split_alarm_due: bool,
     /// The members that have last connected with release 0.3.0 or an earlier one.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub earlier_members: BTreeSet<u64>,

@@ -285,12 +285,15 @@ impl Node {
         self.report_store_aside();
     }
 
-    pub(crate) fn has_unreported_aside(&self) -> bool {
+    /// Whether this member has yet to raise the alarm of type 4. It may restart before it has a leader, and never meet the
+    /// cause again.
+    pub(crate) fn is_split_alarm_due(&self) -> bool {
         self.integrity.replacement.has_unreported_aside
+            || (self.is_fork_known() && !self.has_split_alarm())
     }
 
     /// Takes over the alarm that an earlier process could not raise.
-    pub(crate) fn note_unreported_aside(&mut self) {
+    pub(crate) fn note_due_split_alarm(&mut self) {
         self.integrity.replacement.has_unreported_aside = true;
     }
 
