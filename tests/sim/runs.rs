@@ -275,6 +275,12 @@ fn alarm_for_a_fork_outlasts_a_restart() {
     run(120_003_741);
 }
 
+/// Regression test. With this seed, a learner that was damaged during its first snapshot was replaced, as it must be.
+#[test]
+fn learner_that_is_damaged_before_its_log_begins_may_be_replaced() {
+    run(120_005_647);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

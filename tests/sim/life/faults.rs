@@ -2,10 +2,12 @@
 
 use ringd::internals;
 use ringd::internals::volume::{File, KnownPeers, Volume, read_json};
+use ringd::node::{ENTRY, SNAPSHOT};
 
 use super::checks::scrub;
 use super::{Focus, LifeEvent, TICK_US};
 use crate::member::{Member, url_of};
+use crate::random::Random;
 use crate::volume::Image;
 use crate::world::{Event, World};
 
@@ -306,7 +308,12 @@ impl World {
         member.trusts_until_us = now_us + TRUSTED_US;
         // Without an outline that fits its log, a member can only be replaced as a whole.
         let is_stale = member.has_stale_outline || member.store_disk.is_full;
-        if !member.files.contains_key(&File::Outline) || is_stale {
+        // No outline fits the empty log of a member that is installing its first snapshot.
+        let (mut log, mut has_empty_log) = (member.image(&mut Random::new(0)).log, true);
+        let mut visit =
+            |it: wal::RecordRef<'_>| has_empty_log &= ![ENTRY, SNAPSHOT].contains(&it.kind);
+        let has_empty_log = wal::recover(&mut log, &mut visit).is_ok() && has_empty_log;
+        if !member.files.contains_key(&File::Outline) || is_stale || has_empty_log {
             self.doubt(self.members[&id].facts.id);
         }
         // Otherwise a write mostly finds the damage first, and the member exits without an alarm.
