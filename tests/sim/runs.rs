@@ -281,6 +281,12 @@ fn learner_that_is_damaged_before_its_log_begins_may_be_replaced() {
     run(120_005_647);
 }
 
+/// Regression test. With this seed, the damaged founder of a second cluster asked for its replacement, and the operator did nothing.
+#[test]
+fn damaged_founder_of_a_second_cluster_is_emptied_by_hand() {
+    run(120_005_235);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

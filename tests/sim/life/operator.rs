@@ -136,6 +136,7 @@ impl World {
             }
         }
         if self.params.is_managed() && self.life.injected.may_have_forked {
+            self.empty_second_founder();
             self.repeat_resize();
         }
         if self.life.injected.has_diverged {
@@ -155,6 +156,22 @@ impl World {
                 self.stop(id);
                 self.plan(self.now_us + 1, id, Event::Start);
             }
+        }
+    }
+
+    /// A host that has founded a cluster of its own knows no peer that could replace it, and exits if it is damaged.
+    fn empty_second_founder(&mut self) {
+        let is_stuck = |it: &&Member| {
+            let is_lost =
+                self.life.injected.lost.contains(&it.facts.id) && it.known_members.len() == 1;
+            is_lost && !it.is_stray && !it.is_running() && it.last_error.contains(DAMAGE_REMEDY)
+        };
+        let host = self.members.values().find(is_stuck).map(|it| it.id);
+        if let Some(id) = host.filter(|_| self.leading_host().is_some()) {
+            let size = self.life.size;
+            let member = self.member(id);
+            (member.size, member.knows_only_itself) = (size, false);
+            self.empty_by_hand(id);
         }
     }
 
