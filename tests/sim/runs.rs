@@ -287,6 +287,12 @@ fn damaged_founder_of_a_second_cluster_is_emptied_by_hand() {
     run(120_005_235);
 }
 
+/// Regression test. With this seed, a copy with acknowledged writes knew none of the members that had replaced its peers.
+#[test]
+fn copy_that_lists_no_running_member_has_no_contact() {
+    run(120_005_593);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {

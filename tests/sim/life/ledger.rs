@@ -28,8 +28,9 @@ pub struct Ledger {
     pub(super) acknowledged: BTreeMap<u64, Acknowledged>,
     /// The writes that only a member with wrong data has made and acknowledged. The cluster lacks them.
     pub(super) wrongly_decided: BTreeSet<u64>,
-    /// For each host with a copy and each other host, when the copy has last reached a serving member there.
-    contacts_us: BTreeMap<(u64, u64), u64>,
+    /// For each host with a copy and each other host, when the copy has last reached a serving member there, and that member's
+    /// applied index.
+    contacts: BTreeMap<(u64, u64), (u64, u64)>,
 }
 
 #[derive(Clone, Copy)]
@@ -280,23 +281,29 @@ impl World {
         let is_copy = self.members.get(&from).is_some_and(|it| it.is_stray);
         if is_copy
             && from != to
-            && self.members.get(&to).and_then(Member::node).is_some_and(Node::is_ready)
+            && let Some(node) =
+                self.members.get(&to).and_then(Member::node).filter(|it| it.is_ready())
         {
-            self.life.ledger.contacts_us.insert((from, to), self.now_us);
+            self.life
+                .ledger
+                .contacts
+                .insert((from, to), (self.now_us, node.applier.applied_index()));
         }
     }
 
     /// Forgets what `host` has heard from copies, because a fault or a person has taken its data.
     pub(super) fn forget_contacts(&mut self, host: u64) {
-        self.life.ledger.contacts_us.retain(|(_, to), _| *to != host);
+        self.life.ledger.contacts.retain(|(_, to), _| *to != host);
     }
 
     /// Returns the writes that exist only on isolated copies, and that have had no first contact: since the write, those
     /// copies have reached no serving member. No member dials a copy, and a copy dials only the addresses of the members.
-    /// So a copy is isolated if none of those serves. With etcd's flags, it does not dial its original either.
+    /// So a copy is isolated if none of those serves. With etcd's flags, it reaches neither its original nor a member that it
+    /// does not list.
     pub(super) fn writes_without_contact(&mut self) -> BTreeSet<u64> {
         let is_dialled = |by: &Member, it: &Member| {
-            let is_peer = self.params.is_managed() || it.facts.id != by.facts.id;
+            let is_listed = by.known_members.iter().any(|(id, _)| *id == it.facts.id);
+            let is_peer = self.params.is_managed() || (it.facts.id != by.facts.id && is_listed);
             !it.is_stray && is_peer && it.node().is_some_and(Node::is_ready)
         };
         let is_apart = |id: &u64| {
@@ -311,10 +318,14 @@ impl World {
         let (mut kept, mut shown) = (BTreeSet::new(), BTreeSet::new());
         for host in apart {
             let (writes, ledger) = (self.writes_on(host), &self.life.ledger);
-            let contacts = ledger.contacts_us.iter().filter(|((from, _), _)| *from == host);
-            let last_us = contacts.map(|(_, us)| *us).max().unwrap_or(0);
-            let is_shown =
-                |it: &&u64| ledger.acknowledged.get(it).is_some_and(|it| it.us < last_us);
+            let contacts = || ledger.contacts.iter().filter(|((from, _), _)| *from == host);
+            // A member that merely lags can notice no fork.
+            let is_shown = |number: &&u64| {
+                let write = ledger.acknowledged.get(number);
+                write.is_some_and(|it| {
+                    contacts().any(|(_, (us, index))| it.us < *us && it.index <= *index)
+                })
+            };
             shown.extend(writes.iter().filter(is_shown));
             kept.extend(writes);
         }
