@@ -50,8 +50,8 @@ impl World {
         }
         if !self.life.injected.has_diverged {
             self.life.injected.first_wrong_index = index;
+            self.life.injected.first_wrong_us = self.now_us;
         }
-        self.life.injected.last_wrong_us = self.now_us;
         (member.facts.is_wrong, self.life.injected.has_diverged) = (true, true);
         self.wake_member(id);
         true

@@ -266,7 +266,7 @@ impl World {
             }
             if is_lasting {
                 self.life.injected.may_be_stopped = true;
-                self.life.injected.first_risk_us.get_or_insert(self.now_us);
+                self.life.injected.last_risk_us = Some(self.now_us);
             }
         }
         self.lose_witness(host);

@@ -201,11 +201,11 @@ pub struct Injected {
     may_have_forked: bool,
     /// Whether a lasting fault has come while the majority could spare no member.
     may_be_stopped: bool,
-    /// The time of the first such fault.
-    first_risk_us: Option<u64>,
+    /// The time of the last such fault.
+    last_risk_us: Option<u64>,
     has_diverged: bool,
-    /// The time at which a store has last got a wrong key.
-    last_wrong_us: u64,
+    /// The time at which a store has first got a wrong key.
+    first_wrong_us: u64,
     /// The applied index at which a store has first got a wrong key.
     first_wrong_index: u64,
     /// Whether a fault or the operator has hit the last right store after that.
