@@ -381,7 +381,7 @@ impl Node {
             if status.start.was_alone {
                 tracing::error!(
                     remote_peer_id = %format_args!("{:x}", from.0),
-                    remedy = "save what you need from the copy, and disarm the alarm; if no copy has run, late messages from before a restart were the cause",
+                    remedy = "save what you need from the copy, and disarm the alarm; if no copy has run and no disk was rolled back, late messages from before a restart were the cause",
                     "the refused process was the only voter, and may have taken writes; raising the alarm of type 4"
                 );
             }
