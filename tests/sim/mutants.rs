@@ -83,6 +83,28 @@ fn mutants_are_not_excused_by_competing_copies() {
     set_old_rules(&[]);
 }
 
+/// Regression test. Each of these runs once failed because of the simulator itself, which would hide the mutants.
+#[test]
+fn runs_without_a_mutant_pass() {
+    let seeds = [
+        // Only a learner had the right data, and the operator did not promote it.
+        110_000_323,
+        // The last sound store was older than the only log with the later entries.
+        110_001_321,
+        // A copy with old flags held up a resize, and the operator ignored the spares' advice.
+        120_000_011,
+        // The majority was lost for good 0.4 s after a learner had got a wrong key.
+        120_000_927,
+        // The damaged founder of a second cluster asked for its replacement, and the operator did nothing.
+        120_005_235,
+        // A copy with acknowledged writes knew none of the members that had replaced its peers.
+        120_005_593,
+        // A learner that was damaged during its first snapshot was replaced, as it must be.
+        120_005_647,
+    ];
+    seeds.into_iter().for_each(run_quietly);
+}
+
 #[test]
 fn mutants_are_detected_by_the_simulator() {
     let seed = setting("SIM_SEED");

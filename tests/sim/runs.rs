@@ -233,18 +233,6 @@ fn member_that_has_joined_a_restored_cluster_keeps_its_log() {
     run(501_228);
 }
 
-/// Regression test. With this seed, only a learner had the right data, and the operator did not promote it.
-#[test]
-fn cluster_recovers_from_a_learner_if_its_only_voter_is_wrong() {
-    run(110_000_323);
-}
-
-/// Regression test. With this seed, the last sound store was older than the only log with the later entries.
-#[test]
-fn cluster_asks_for_a_backup_if_no_log_continues_its_last_store() {
-    run(110_001_321);
-}
-
 /// Regression test. With this seed, a removed member waited for a cluster that had lost all volumes, and named no remedy.
 #[test]
 fn removed_member_names_a_remedy_if_its_cluster_is_gone() {
@@ -257,40 +245,10 @@ fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
     run(120_001_003);
 }
 
-/// Regression test. With this seed, a copy with old flags held up a resize, and the operator ignored the spares' advice.
-#[test]
-fn resize_by_command_overrides_the_old_flags_of_a_copy() {
-    run(120_000_011);
-}
-
-/// Regression test. With this seed, the majority was lost for good 0.4 s after a learner had got a wrong key.
-#[test]
-fn wrong_key_needs_a_majority_for_its_alarm() {
-    run(120_000_927);
-}
-
 /// Regression test. With this seed, a member met a fork, restarted before it had a leader, and never raised the alarm.
 #[test]
 fn alarm_for_a_fork_outlasts_a_restart() {
     run(120_003_741);
-}
-
-/// Regression test. With this seed, a learner that was damaged during its first snapshot was replaced, as it must be.
-#[test]
-fn learner_that_is_damaged_before_its_log_begins_may_be_replaced() {
-    run(120_005_647);
-}
-
-/// Regression test. With this seed, the damaged founder of a second cluster asked for its replacement, and the operator did nothing.
-#[test]
-fn damaged_founder_of_a_second_cluster_is_emptied_by_hand() {
-    run(120_005_235);
-}
-
-/// Regression test. With this seed, a copy with acknowledged writes knew none of the members that had replaced its peers.
-#[test]
-fn copy_that_lists_no_running_member_has_no_contact() {
-    run(120_005_593);
 }
 
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
