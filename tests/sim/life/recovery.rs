@@ -188,11 +188,12 @@ impl World {
             && !self.members.values().any(|it| self.is_witness(it))
     }
 
-    /// Whether faults have taken the majority for good, at the latest a second after the first wrong key. Only a leader
+    /// Whether faults have taken the majority for good, within a second after the first wrong key. Only a leader
     /// compares members, and only a majority can raise an alarm.
     pub(super) fn has_stopped_before_comparison(&self) -> bool {
         let injected = &self.life.injected;
-        injected.last_risk_us.is_some_and(|us| us < injected.first_wrong_us + 1_000_000)
+        let second = injected.first_wrong_us..injected.first_wrong_us + 1_000_000;
+        injected.last_risk_us.is_some_and(|us| second.contains(&us))
             && self.leading_host().is_none()
             && !self.can_go_on()
     }
