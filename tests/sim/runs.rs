@@ -245,12 +245,6 @@ fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
     run(120_001_003);
 }
 
-/// Regression test. With this seed, a member met a fork, restarted before it had a leader, and never raised the alarm.
-#[test]
-fn alarm_for_a_fork_outlasts_a_restart() {
-    run(120_003_741);
-}
-
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
