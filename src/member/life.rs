@@ -198,7 +198,7 @@ impl Life {
     }
 
     /// Records durably that the member must never vote again.
-    pub fn retire(&self, retirement: Retirement, volume: &mut dyn Volume) -> End {
+    pub(super) fn retire(&self, retirement: Retirement, volume: &mut dyn Volume) -> End {
         let recorded = match mutants::follows(OldRule::LossForgotten) {
             true => Ok(()),
             false => volume.write(File::Retired, &to_json(&retirement)),

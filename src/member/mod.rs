@@ -18,7 +18,7 @@
 //! bootstrap.rs  the first start with etcd's flags
 //! open.rs       a store and a log become a member
 //! serving.rs    what a running member saves, asks its peers, and ends for
-//! dropped.rs    the file for writes that a leader has replaced in the log
+//! dropped.rs    the file for writes that the cluster may lack
 //! model/        tests that try these rules in all orders, with any two faults
 //! ```
 //!

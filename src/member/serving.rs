@@ -4,7 +4,7 @@ use super::dropped;
 use super::life::{Cause, End, Life, Retirement};
 use super::settings::Repair;
 use super::volume::{File, KnownPeers, Volume, read_json, to_json, with_checksum};
-use crate::apply::terms::KeptTerms;
+use crate::apply::terms::{Committed, KeptTerms};
 use crate::autopilot::{self, Report, Response};
 use crate::config::Url;
 use crate::node::{History, Metadata, Node, StopReason};
@@ -15,12 +15,41 @@ pub const POLL_INTERVAL_MS: u64 = 250;
 /// Pause between two rounds while the leader looks for the process at a member's address.
 const VERIFY_INTERVAL_MS: u64 = 500;
 
-/// Why a member must stop running.
+/// Why a member must stop running. The driver must call [`Life::stop`], before the member takes another turn.
+///
+/// The entries are the writes that the member may have the last copy of, without knowing of their commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
     End(End),
-    /// The driver must call [`Life::retire`], before the member takes another turn.
-    Retire(Retirement),
+    Retire(Retirement, Vec<Entry>),
+    /// The member was removed, and asks to join again.
+    Rejoin(Committed, Vec<Entry>),
+}
+
+impl Stop {
+    /// Whether a process that is about to exit may skip this. Its next start finds the same reason.
+    pub(crate) fn can_wait(&self) -> bool {
+        matches!(self, Stop::End(End::Restart(_)) | Stop::Rejoin(..))
+    }
+}
+
+impl Life {
+    /// Takes the last durable steps of a running member.
+    pub fn stop(&self, stop: Stop, volume: &mut dyn Volume) -> End {
+        match stop {
+            Stop::End(end) => end,
+            Stop::Retire(retirement, writes) => {
+                // A crash during the longer write must not let the member vote again.
+                let end = self.retire(retirement, volume);
+                dropped::save_unconfirmed(volume, &writes);
+                end
+            }
+            Stop::Rejoin(committed, writes) => {
+                dropped::save_unconfirmed(volume, &writes);
+                End::Restart(Cause::Removed(committed))
+            }
+        }
+    }
 }
 
 /// One exchange of reports: `report` goes to the peers of `--ringd-peers`, and to `urls`.
@@ -59,7 +88,7 @@ impl Save {
         Ok(match self.content {
             Content::Whole(content) => Some(content),
             Content::Dropped(entries) => {
-                Some(dropped::append(&read()?.unwrap_or_default(), &entries))
+                Some(dropped::with_replaced(&read()?.unwrap_or_default(), &entries))
             }
             Content::Removed => None,
         })
@@ -98,12 +127,9 @@ impl Serving {
     pub fn must_stop(&self, node: &Node, was_ready: bool) -> Option<Stop> {
         let restart = |cause| Some(Stop::End(End::Restart(cause)));
         let retire = |evidence, may_be_replaced| {
-            Some(Stop::Retire(Retirement {
-                evidence,
-                may_be_replaced,
-                is_forced: false,
-                committed: node.committed(),
-            }))
+            let committed = node.committed();
+            let retirement = Retirement { evidence, may_be_replaced, is_forced: false, committed };
+            Some(Stop::Retire(retirement, node.unconfirmed_writes()))
         };
         let is_managed = self.life.settings.is_self_managed();
         if let Some(evidence) = node.evidence_of_copy() {
@@ -120,7 +146,7 @@ impl Serving {
         };
         match reason {
             StopReason::Removed if is_managed || self.is_being_repaired(node) => {
-                restart(Cause::Removed(node.committed()))
+                Some(Stop::Rejoin(node.committed(), node.unconfirmed_writes()))
             }
             StopReason::Removed => Some(Stop::End(End::Removed { was_ready })),
             StopReason::Contradiction(StepError::DataLost { .. }) => {

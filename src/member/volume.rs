@@ -29,7 +29,7 @@ pub enum File {
     Starts,
     /// Exists if the member must never vote again.
     Retired,
-    /// The writes that a leader has replaced in the log.
+    /// The writes that a leader has replaced in the log, or that were undecided when the member left.
     Dropped,
 }
 

@@ -240,7 +240,10 @@ fn serve(
             Err(end)
         }
         Some(Stop::End(end)) => return Err(end),
-        Some(Stop::Retire(retirement)) => return Err(life.retire(retirement, &mut directory)),
+        Some(stop) => {
+            let _saving = autopilot::member::lock_saving();
+            return Err(life.stop(stop, &mut directory));
+        }
     };
     // Without the mark, the next start merely treats the stop as unclean, which is safe.
     if let Err(error) = data_dir.mark_stopped() {
@@ -298,9 +301,7 @@ async fn run_until_stopped(
         .run(|reactor| {
             if let Some(stop) = reactor.with_life(|serving, node| serving.must_stop(node, is_ready))
             {
-                outcome = Some(stop).filter(|stop| {
-                    !reactor.is_stopping() || !matches!(stop, Stop::End(End::Restart(_)))
-                });
+                outcome = Some(stop).filter(|stop| !reactor.is_stopping() || !stop.can_wait());
                 return Ended::Yes;
             }
             if reactor.is_stopping() {

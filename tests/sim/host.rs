@@ -3,6 +3,7 @@
 use ringd::internals::life::{Begin, Cause, DAMAGE_REMEDY, End, Life};
 use ringd::internals::open::{Moment, Opened};
 use ringd::internals::serving::{POLL_INTERVAL_MS, Save, Stop};
+use ringd::internals::volume::File;
 use ringd::internals::volume::Volume;
 use ringd::internals::waiting::Waiting;
 
@@ -106,13 +107,18 @@ impl World {
         member.facts.applied = member.facts.applied.max(node.applier.applied_index());
         match process.serving.must_stop(node, process.is_open) {
             Some(Stop::End(end)) => return self.end(id, end),
-            Some(Stop::Retire(retirement)) => {
+            Some(stop) => {
                 let life = process.serving.life().clone();
-                self.count("members that retired");
+                let retires = matches!(stop, Stop::Retire(..));
+                if retires {
+                    self.count("members that retired");
+                }
                 let mut volume = self.mounted(id);
-                let end = life.retire(retirement, &mut volume);
+                let end = life.stop(stop, &mut volume);
                 let member = volume.member;
-                member.facts.is_retired |= !member.has_crashed();
+                let is_recorded =
+                    !member.has_crashed() || member.files.contains_key(&File::Retired);
+                member.facts.is_retired |= retires && is_recorded;
                 return self.end(id, end);
             }
             None if now_us < process.next_poll_us => return,

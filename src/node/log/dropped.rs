@@ -2,7 +2,8 @@
 //!
 //! Raft replaces only entries that were never committed, unless a member has forgotten what it acknowledged. After an
 //! unnoticed rollback, this member may hold the last copy of a committed entry without having learned or recorded the
-//! commit. It cannot tell the two cases apart, so it keeps the entries in both.
+//! commit. It cannot tell the two cases apart, so it keeps the entries in both. For the same reason, a member that leaves
+//! its cluster keeps the writes that it has not seen committed.
 
 use crate::apply::envelope;
 use crate::mutants::{self, OldRule};
@@ -83,6 +84,18 @@ impl Node {
             dropped.retry_ms = self.now_ms + SAVE_RETRY_MS;
         }
         self.release_log(self.applier.store.durable_mark());
+    }
+
+    /// The writes that are neither known to be committed nor saved. No leader will decide them for a member that leaves.
+    pub(crate) fn unconfirmed_writes(&self) -> Vec<Entry> {
+        if mutants::follows(OldRule::DroppedEntriesForgotten) {
+            return Vec::new();
+        }
+        let (dropped, committed) = (&self.log.dropped, self.committed().index);
+        let undecided = self.raft.unapplied().filter(|entry| entry.index.0 > committed);
+        let mut writes = Dropped::default();
+        writes.add(dropped.saving.iter().chain(&dropped.waiting).chain(undecided).cloned());
+        writes.waiting
     }
 
     /// The dropped entries that are not saved yet.

@@ -1,7 +1,7 @@
 //! The tasks beside a running member (`member::serving`). They do their blocking work on other threads.
 
 use std::rc::Rc;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use super::round::ReportClient;
@@ -13,6 +13,12 @@ use crate::shell::reactor::Reactor;
 use crate::shell::runtime::{self, blocking, on_own_thread, restart};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(POLL_INTERVAL_MS);
+
+/// Waits for the write that [`save_files`] has begun. Its thread outlives the event loop.
+pub fn lock_saving() -> MutexGuard<'static, ()> {
+    static SAVING: Mutex<()> = Mutex::new(());
+    SAVING.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Writes the files that a repair needs once the store cannot be read, forever.
 pub async fn save_files(reactor: Rc<Reactor>, files: Arc<MemberFiles>) {
@@ -30,6 +36,7 @@ pub async fn save_files(reactor: Rc<Reactor>, files: Arc<MemberFiles>) {
         if let Some(save) = write {
             let (files, file) = (files.clone(), save.file);
             let write = move || {
+                let _saving = lock_saving();
                 let content = save.content(|| files.read(file));
                 let saved = content.and_then(|content| match content {
                     Some(content) => files.write(file, &content),

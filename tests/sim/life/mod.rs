@@ -10,6 +10,7 @@
 //! ledger.rs       writes that are followed into every data directory
 //! checks.rs       what must hold at all times, and at the end
 //! recovery.rs     when a cluster may need a person
+//! scripted.rs     rare cases, step by step
 //! ```
 //!
 //! The seed decides whether a run is *reckless*. A run that is not keeps a majority of sound volumes, and boots only
@@ -25,6 +26,7 @@ mod forced;
 mod ledger;
 mod operator;
 mod recovery;
+mod scripted;
 
 use std::collections::{BTreeMap, BTreeSet};
 
