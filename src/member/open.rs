@@ -366,6 +366,9 @@ fn configure(node: &mut Node, settings: &Settings) {
     if settings.is_self_managed() {
         node.manage_members(settings.size, settings.peer_urls.clone());
     }
+    if settings.restores_by_itself() {
+        node.note_automatic_restores();
+    }
     if settings.repair >= Repair::Stores {
         node.enable_store_replacement();
         node.finish_open_repairs();

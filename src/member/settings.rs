@@ -71,6 +71,11 @@ impl Settings {
         self.size > 0
     }
 
+    /// Whether empty members restore the backup without a person.
+    pub(super) fn restores_by_itself(&self) -> bool {
+        self.backs_up && !matches!(self.restore, RestoreBackup::Stop | RestoreBackup::Ignore)
+    }
+
     /// The level at which a new cluster of one member begins. The highest would end the way back to release 0.2.0.
     pub(super) fn founding_level(&self) -> u16 {
         if self.compression { self.level_max } else { self.level_max.min(version::UNCOMPRESSED) }

@@ -122,6 +122,8 @@ pub(in crate::node) struct Histories {
     /// This member was started with `--force-new-cluster`, and has yet to append the entry that replaces the cluster's
     /// random ID.
     is_forced: bool,
+    /// Whether `--ringd-restore-backup` lets empty members restore the backup.
+    restores_by_itself: bool,
     /// When this member, while it had a leader, first saw that another history has one too.
     other_leader_ms: Option<u64>,
 }
@@ -134,6 +136,7 @@ impl Histories {
             contradicted: None,
             may_need_mark: true,
             is_forced,
+            restores_by_itself: false,
             other_leader_ms: None,
         }
     }
@@ -228,13 +231,13 @@ impl Node {
         let own = self.history();
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
-            // A cluster that began empty may have taken the place of the other by accident. A restore is deliberate, so a
-            // restored cluster raises the alarm only if the sender has been one of its running members.
+            // Without `--ringd-restore-backup`, a restore is deliberate. Its cluster then raises the alarm only if the
+            // sender has been one of its running members.
             let has_run_here = self.applier.cluster.member(from.0).is_some()
                 && self.applier.starts().of(from.0).is_some();
-            if let (History::Bound { origin: own, .. }, History::Bound { origin: theirs, .. }) =
+            if let (History::Bound { .. }, History::Bound { origin: theirs, .. }) =
                 (own, claim.history)
-                && (own == EMPTY_ORIGIN || (theirs == EMPTY_ORIGIN && has_run_here))
+                && (self.may_be_founded_by_accident() || (theirs == EMPTY_ORIGIN && has_run_here))
             {
                 self.note_fork();
             }
@@ -281,6 +284,21 @@ impl Node {
             }
             _ => true,
         }
+    }
+
+    /// Records that this member's flags let empty members restore the backup.
+    pub(crate) fn note_automatic_restores(&mut self) {
+        self.integrity.histories.restores_by_itself = true;
+    }
+
+    /// Whether this cluster may have taken the place of another one without a person's decision.
+    pub(super) fn may_be_founded_by_accident(&self) -> bool {
+        let History::Bound { origin, id } = self.history() else { return false };
+        // Data that got its ID later, or by force, has it as its origin.
+        let is_restored = origin != id
+            && self.integrity.histories.restores_by_itself
+            && !mutants::follows(OldRule::OtherClusterIgnored);
+        origin == EMPTY_ORIGIN || is_restored
     }
 
     /// Whether `message` has entries that differ from the committed ones. A deposed leader may have entries that were

@@ -236,12 +236,13 @@ impl Node {
         kept.history == 0 && (is_stranger || cluster.is_removed(kept.member))
     }
 
-    /// Handles a former member of another history. If this cluster began empty with the same flags, that member may have
-    /// the last copy of the old data. A restore is deliberate, and raises no alarm.
+    /// Handles a former member of another history. If this cluster was founded again by itself, that member may have
+    /// the last copy of the old data. Without `--ringd-restore-backup`, a restore is deliberate, and raises no alarm.
     fn meet_former_history(&mut self, kept: &KeptTerms) {
-        let began_empty = matches!(self.history(), History::Bound { origin: EMPTY_ORIGIN, .. })
-            && self.applier.parent().is_ok_and(|parent| parent == 0);
-        if began_empty && !self.is_fork_known() {
+        let is_empty = matches!(self.history(), History::Bound { origin: EMPTY_ORIGIN, .. });
+        let is_accident = self.may_be_founded_by_accident()
+            && (!is_empty || self.applier.parent().is_ok_and(|parent| parent == 0));
+        if is_accident && !self.is_fork_known() {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", kept.member),
                 remedy = "stop that member, save what you need from its data directory, and disarm the alarm",

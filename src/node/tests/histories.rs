@@ -441,6 +441,29 @@ fn restored_member_takes_only_a_log_that_begins_with_its_marker() {
 }
 
 #[test]
+fn cluster_that_has_restored_itself_raises_the_alarm_for_a_member_of_another_history() {
+    // The other history is from the same backup, from another one, or the one that was backed up.
+    for (origin, is_running) in [(77, true), (78, true), (0, true), (77, false)] {
+        for is_automatic in [false, true] {
+            let mut fixture = founder(77);
+            let node = fixture.node();
+            if is_automatic {
+                node.note_automatic_restores();
+            }
+            node.receive(NodeId(2), first_append(marker(77)), 0);
+            let claim = Claim { history: History::Bound { origin, id: 6 }, ..Claim::default() };
+            let (cluster, committed) = (node.applier.cluster.id, Default::default());
+            let kept = KeptTerms { cluster, history: 6, member: 3, was_compared: false, committed };
+            match is_running {
+                true => assert!(!node.admits(NodeId(3), claim, &PeerMessage::History(claim))),
+                false => node.compare_kept_terms(Some(&kept)),
+            }
+            assert_eq!(node.is_split_alarm_due(), is_automatic, "{origin}, {is_running}");
+        }
+    }
+}
+
+#[test]
 fn founder_without_a_history_cannot_undo_a_restore() {
     let (from, to, term) = (NodeId(3), NodeId(1), Term(10));
     let last = LogPosition { index: LogIndex(60), term: Term(9) };
