@@ -63,6 +63,11 @@ pub fn knows_of_fork(node: &Node) -> bool {
     node.forked_members().next().is_some()
 }
 
+/// Lets the member act as if it had met the other side of a fork.
+pub fn note_fork(node: &mut Node) {
+    node.note_fork();
+}
+
 /// The data of the entries that a leader has replaced, and that the member has yet to save.
 pub fn unsaved_entries(node: &Node) -> Vec<bytes::Bytes> {
     node.unsaved_entries().iter().map(|entry| entry.data.clone()).collect()

@@ -117,7 +117,7 @@ impl Node {
     }
 
     /// Makes this member raise the alarm of type 4, as soon as it has a leader.
-    pub(super) fn note_fork(&mut self) {
+    pub(crate) fn note_fork(&mut self) {
         self.integrity.copies.has_met_fork = true;
     }
 

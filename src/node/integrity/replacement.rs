@@ -108,7 +108,8 @@ pub(in crate::node) struct Replacement {
     is_enabled: bool,
     is_done: bool,
     free_disk_bytes: Option<u64>,
-    /// Whether a snapshot from Raft has displaced a store that may have been right, and no alarm says so yet.
+    /// Whether a snapshot from Raft has displaced a store that may have been right, or an earlier process has left the
+    /// alarm of type 4 due, and no alarm says so yet.
     has_unreported_aside: bool,
     /// Set while this member needs a new store.
     need: Option<Need>,
@@ -294,6 +295,10 @@ impl Node {
 
     /// Takes over the alarm that an earlier process could not raise.
     pub(crate) fn note_due_split_alarm(&mut self) {
+        tracing::error!(
+            remedy = "read the errors in this member's log from before the restart, and disarm the alarm",
+            "this member has met a second side of the cluster, or set data aside, and has yet to raise the alarm of type 4"
+        );
         self.integrity.replacement.has_unreported_aside = true;
     }
 

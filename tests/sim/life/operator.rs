@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    fn disarm(&mut self, alarm: i32) {
+    pub(super) fn disarm(&mut self, alarm: i32) {
         self.disarm_where(alarm, |_| true);
     }
 

@@ -3,13 +3,15 @@
 use prost::Message;
 use ringd::apply::envelope::Kind;
 use ringd::internals::volume::File;
+use ringd::internals::{self, SPLIT_ALARM};
 use ringd::node::PeerMessage;
 use ringd::raft::{self, Body, LogIndex, NodeId};
 
+use crate::log;
 use crate::params::Params;
 use crate::random::Random;
 use crate::runs::quiet_params;
-use crate::world::World;
+use crate::world::{Event, World};
 
 /// Returns a self-managed cluster of three without clients and faults, and the host of its leader.
 fn running_cluster() -> (World, u64) {
@@ -63,4 +65,33 @@ fn member_that_leaves_saves_the_writes_that_it_has_not_seen_committed() {
         assert!(host.process.is_none() && host.facts.is_retired == retires);
         assert_eq!(world.dropped_writes(), [undecided].into(), "retires: {retires}");
     }
+}
+
+#[test]
+fn fork_that_a_member_has_met_without_a_leader_raises_the_alarm_after_its_restart() {
+    let _reading = log::read();
+    let (mut world, leader) = running_cluster();
+    let id = world.member_ids().into_iter().find(|id| *id != leader).expect("three members");
+    let alarms = |world: &mut World| {
+        world.process(leader).server.node().applier.alarms.get(SPLIT_ALARM).alarms.len()
+    };
+    isolate(&mut world, id);
+    world.run_until(world.now_us + 5_000_000);
+    internals::note_fork(world.process(id).server.node_mut());
+    world.run_until(world.now_us + 2_000_000);
+    world.stop(id);
+    assert_eq!(alarms(&mut world), 0);
+
+    world.net.cut.clear();
+    world.plan(world.now_us, id, Event::Start);
+    world.run_until(world.now_us + 10_000_000);
+    assert_eq!(alarms(&mut world), 1);
+    assert!(log::last_remedy_us(id, "from before the restart").is_some());
+
+    world.disarm(SPLIT_ALARM);
+    world.run_until(world.now_us + 2_000_000);
+    world.stop(id);
+    world.plan(world.now_us, id, Event::Start);
+    world.run_until(world.now_us + 10_000_000);
+    assert_eq!(alarms(&mut world), 0, "it is raised only once");
 }
