@@ -32,7 +32,7 @@ pub enum Unread {
     #[error("it has never started")]
     NeverStarted,
     #[error(
-        "it is a learner, and a learner computes no hash; if it may have wrong data, remove it and start it empty"
+        "it is a learner, and a learner computes no hash; if it may have wrong data, remove it and start it empty; if only it may be right, promote it"
     )]
     Learner,
     #[error("member {0:x} answers at its URL")]
