@@ -299,8 +299,8 @@ fn recover(
     let mut options = node::Options { metadata, seed: random, ..settings.node.clone() };
     let (applied, (_, name)) = (applier.applied_index(), data.names());
     let (entries, bytes) = options.kept_log(applier.cluster.members().len());
-    // The archive may lack entries that the last checkpoint has.
-    let entries = if settings.backs_up { usize::MAX } else { entries };
+    // The archive may lack entries that the last checkpoint has, and a member without a store can send no snapshot.
+    let entries = if settings.backs_up || applier.is_outline() { usize::MAX } else { entries };
     let mut recovered = Recovered::new((applied, applier.applied_term()), entries, bytes);
     if settings.force_new_cluster {
         recovered = recovered.forcing_new_cluster();

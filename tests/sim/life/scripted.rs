@@ -2,28 +2,58 @@
 
 use prost::Message;
 use ringd::apply::envelope::Kind;
+use ringd::internals::life::Cause;
 use ringd::internals::volume::File;
 use ringd::internals::{self, SPLIT_ALARM};
 use ringd::node::PeerMessage;
 use ringd::raft::{self, Body, LogIndex, NodeId};
 
+use super::ledger::has_write;
 use crate::log;
 use crate::params::Params;
 use crate::random::Random;
 use crate::runs::quiet_params;
 use crate::world::{Event, World};
 
+const SNAPSHOT_COUNT: u64 = 10;
+
 /// Returns a self-managed cluster of three without clients and faults, and the host of its leader.
 fn running_cluster() -> (World, u64) {
-    let mut params = Params { clients: 0, older: 0, ..quiet_params(100_000) };
-    let plain = params.clone();
-    params.add_forced_start(&mut Random::new(1));
-    let life = params.life.map(|life| super::LifeParams { is_managed: true, ..life });
-    let mut world = World::new(1, Params { life, ..plain });
-    world.clients_stop = true;
+    let mut world = empty_cluster();
     world.run_until(15_000_000);
     let leader = world.leading_host().expect("a leader");
     (world, leader)
+}
+
+fn empty_cluster() -> World {
+    let mut params =
+        Params { clients: 0, older: 0, segment_bytes: 1 << 20, ..quiet_params(SNAPSHOT_COUNT) };
+    let plain = params.clone();
+    params.add_forced_start(&mut Random::new(1));
+    let life = params.life.map(|life| super::LifeParams { is_managed: true, repair: None, ..life });
+    let mut world = World::new(1, Params { life, ..plain });
+    world.clients_stop = true;
+    world
+}
+
+/// Proposes a write, and gives the cluster the time to commit it. Returns its number in the ledger.
+fn write(world: &mut World, leader: u64) -> u64 {
+    let (number, put) = world.life.ledger.next_write();
+    let node = world.process(leader).server.node_mut();
+    node.propose(Kind::Put, &put.encode_to_vec()).expect("it leads");
+    world.wake_member(leader);
+    world.run_until(world.now_us + 200_000);
+    number
+}
+
+fn keep_stopped(world: &mut World, id: u64) {
+    world.stop(id);
+    world.member(id).is_kept_down = true;
+}
+
+fn start(world: &mut World, id: u64) {
+    world.member(id).is_kept_down = false;
+    world.plan(world.now_us, id, Event::Start);
 }
 
 fn isolate(world: &mut World, id: u64) {
@@ -38,17 +68,9 @@ fn member_that_leaves_saves_the_writes_that_it_has_not_seen_committed() {
         let (mut world, leader) = running_cluster();
         let other = world.members.values().find(|it| it.id != leader).expect("three members");
         let from = NodeId(other.facts.id);
-        let propose = |world: &mut World| {
-            let (number, put) = world.life.ledger.next_write();
-            let node = world.process(leader).server.node_mut();
-            node.propose(Kind::Put, &put.encode_to_vec()).expect("it leads");
-            world.wake_member(leader);
-            world.run_until(world.now_us + 200_000);
-            number
-        };
-        propose(&mut world);
+        write(&mut world, leader);
         isolate(&mut world, leader);
-        let undecided = propose(&mut world);
+        let undecided = write(&mut world, leader);
         world.run_until(world.now_us + 5_000_000);
         assert!(!world.members[&leader].files.contains_key(&File::Dropped));
 
@@ -83,7 +105,7 @@ fn fork_that_a_member_has_met_without_a_leader_raises_the_alarm_after_its_restar
     assert_eq!(alarms(&mut world), 0);
 
     world.net.cut.clear();
-    world.plan(world.now_us, id, Event::Start);
+    start(&mut world, id);
     world.run_until(world.now_us + 10_000_000);
     assert_eq!(alarms(&mut world), 1);
     assert!(log::last_remedy_us(id, "from before the restart").is_some());
@@ -91,7 +113,38 @@ fn fork_that_a_member_has_met_without_a_leader_raises_the_alarm_after_its_restar
     world.disarm(SPLIT_ALARM);
     world.run_until(world.now_us + 2_000_000);
     world.stop(id);
-    world.plan(world.now_us, id, Event::Start);
+    start(&mut world, id);
     world.run_until(world.now_us + 10_000_000);
     assert_eq!(alarms(&mut world), 0, "it is raised only once");
+}
+
+#[test]
+fn leader_without_a_store_brings_a_lagging_member_up_to_date_from_its_log() {
+    // After a restart, the outline is as new as the store. Otherwise the member replays the writes on an old one.
+    for restarts in [true, false] {
+        let (mut world, leader) = running_cluster();
+        let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+        let (lagging, lost) = (others[0], others[1]);
+        keep_stopped(&mut world, lagging);
+        let last = (0..4 * SNAPSHOT_COUNT).map(|_| write(&mut world, leader)).last();
+        world.checkpoint_all();
+        keep_stopped(&mut world, lost);
+        if restarts {
+            world.stop(leader);
+            start(&mut world, leader);
+            world.run_until(world.now_us + 3_000_000);
+        }
+        world.stop(leader);
+        let host = world.member(leader);
+        host.store_disk.rot(&mut Random::new(1), true);
+        host.cause =
+            Some(Cause::StoreDamaged { damage: String::new(), waited_ms: 0, effects: None });
+        [leader, lagging].into_iter().for_each(|id| start(&mut world, id));
+        world.run_until(world.now_us + 20_000_000);
+        for id in [leader, lagging] {
+            let node = world.members[&id].node().filter(|node| node.is_ready());
+            let has_all = node.zip(last).is_some_and(|(it, last)| has_write(&it.applier, last));
+            assert!(has_all, "host {id}, restarts: {restarts}{}", world.describe());
+        }
+    }
 }
