@@ -75,6 +75,11 @@ impl Chain {
         self.get(self.first.checked_add(self.tokens.len().checked_sub(1)? as u64)?)
     }
 
+    /// Whether `start` was made on this directory, or on one with the same first start.
+    pub fn has_origin_of(&self, start: Start) -> bool {
+        self.origin == start.origin
+    }
+
     /// Whether the directory has missed the start `stored`. One of another origin is from before the upgrade, or was made
     /// anew, as by `ringd adopt`. In the second case its chain shows nothing.
     pub fn has_missed(&self, stored: Start) -> bool {

@@ -509,8 +509,12 @@ impl Transport {
         status: Option<Arc<Status>>,
         claim: Claim,
     ) -> bool {
+        let Some(status) = status else { return true };
         // The messages of another history are refused one by one.
-        let Some(status) = status.filter(|_| node.shares_history(claim)) else { return true };
+        if !node.shares_history(claim) {
+            node.check_lost_marker(from, claim, &status);
+            return true;
+        }
         let is_admitted = node.admits_process(from, &status, self.links.status(from));
         if is_admitted {
             node.note_status(from, Some(&status));

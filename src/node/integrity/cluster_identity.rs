@@ -88,7 +88,7 @@ pub enum Conflict {
 /// Returns the reason, or `None` if there is no evidence. `own` is this member's cluster identity, and `theirs` is the
 /// identity that the peer has announced. The announcement may be seconds old, so only facts that cannot change are
 /// compared.
-fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
+pub(super) fn conflict(own: History, theirs: Claim) -> Option<Conflict> {
     match (own, theirs.history) {
         (History::Unknown, _) | (_, History::Unknown) => None,
         _ if own.origin() != theirs.history.origin() => Some(Conflict::Origin),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::cluster_identity::History;
+use super::cluster_identity::{Claim, Conflict, History, conflict};
 use super::status::Status;
 use crate::apply::envelope;
 use crate::apply::history::EMPTY_ORIGIN;
@@ -64,6 +64,8 @@ pub(super) struct Copies {
     kept: Vec<KeptTerms>,
     /// The member that has found this process to be a copy.
     refused_by: Option<NodeId>,
+    /// The member that has seen this one serve, although this directory is from before its first entry.
+    served_beside: Option<NodeId>,
     /// The log index of this leader's last entry with starts.
     proposed_index: u64,
 }
@@ -401,9 +403,27 @@ impl Node {
             && !mutants::follows(OldRule::CopiesAccepted)
     }
 
+    /// Takes the status of a peer whose history this member does not share. That peer may have seen this member serve. In
+    /// a self-managed cluster, only a rollback or a second restore by hand leaves such a member without entries.
+    pub(crate) fn check_lost_marker(&mut self, from: NodeId, claim: Claim, status: &Status) {
+        let own @ History::Founding { origin, candidate: 0 } = self.history() else { return };
+        let has_served = conflict(own, claim) == Some(Conflict::OwnDataLost);
+        let stored = status.start.stored.of(self.raft.id().0);
+        let has_run = stored.is_some_and(|it| self.integrity.copies.own.chain.has_origin_of(it));
+        if has_served && self.is_self_managed() && (origin == EMPTY_ORIGIN || has_run) {
+            self.integrity.copies.served_beside = Some(from);
+        }
+    }
+
     /// Describes the proof, if this member's data directory is a copy or was rolled back.
     pub(crate) fn evidence_of_copy(&self) -> Option<String> {
-        let Copies { own, refused_by, .. } = &self.integrity.copies;
+        let Copies { own, refused_by, served_beside, .. } = &self.integrity.copies;
+        if let Some(peer) = served_beside.filter(|_| !mutants::follows(OldRule::CopiesAccepted)) {
+            return Some(format!(
+                "this data directory is a copy, or was rolled back: it has no entries, but member {:x} has seen its member serve",
+                peer.0
+            ));
+        }
         let stored = self.applier.starts().of(self.raft.id().0);
         let witness = refused_by.or_else(|| {
             let has_missed = stored.is_some_and(|stored| own.chain.has_missed(stored));

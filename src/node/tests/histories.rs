@@ -7,6 +7,7 @@ use crate::apply::terms::KeptTerms;
 use crate::autopilot::State;
 use crate::membership::{Change, ProposedChange};
 use crate::node::cluster::members::change_entry;
+use crate::node::integrity::status::Status;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::raft::{Body, ConfChange, LogPosition, Message as RaftMessage};
 use crate::store;
@@ -460,6 +461,32 @@ fn cluster_that_has_restored_itself_raises_the_alarm_for_a_member_of_another_his
             }
             assert_eq!(node.is_split_alarm_due(), is_automatic, "{origin}, {is_running}");
         }
+    }
+}
+
+#[test]
+fn self_managed_founder_without_entries_retires_if_it_has_served_unless_it_was_restored_again() {
+    let chain = crate::apply::starts::Chain::default().extended(1, None);
+    for (origin, is_managed, has_run, retires) in [
+        (0, true, false, true),
+        (0, false, true, false),
+        (77, true, true, true),
+        (77, true, false, false),
+    ] {
+        let mut fixture = founder(origin);
+        let node = fixture.node();
+        node.manage_members(if is_managed { 3 } else { 0 }, Vec::new());
+        let earlier = if has_run { chain.clone() } else { Default::default() };
+        node.set_start(earlier.extended(2, None), Vec::new());
+        let status =
+            serde_json::json!({ "start": { "stored": { "1": chain.extended(3, None).last() } } });
+        let history = History::Bound { origin, id: 5 };
+        let claim = Claim { history, knows_receiver: true, has_lost_data: false };
+        let status: Status = serde_json::from_value(status).unwrap();
+        node.check_lost_marker(NodeId(2), Claim { knows_receiver: false, ..claim }, &status);
+        assert_eq!(node.evidence_of_copy(), None, "it may be a late founder");
+        node.check_lost_marker(NodeId(2), claim, &status);
+        assert_eq!(node.evidence_of_copy().is_some(), retires, "{origin}, {is_managed}, {has_run}");
     }
 }
 

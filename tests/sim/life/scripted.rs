@@ -148,3 +148,23 @@ fn leader_without_a_store_brings_a_lagging_member_up_to_date_from_its_log() {
         }
     }
 }
+
+#[test]
+fn founder_that_is_rolled_back_to_before_its_first_entry_is_replaced() {
+    let mut world = empty_cluster();
+    while world.members[&3].process.is_none() {
+        assert!(world.now_us < 15_000_000, "the cluster is not founded");
+        world.run_until(world.now_us + 100);
+    }
+    let image = world.members[&3].image(&mut Random::new(0));
+    world.run_until(world.now_us + 15_000_000);
+    let (old, leader) = (world.members[&3].facts.id, world.leading_host().expect("a leader"));
+    let number = write(&mut world, leader);
+    world.stop(3);
+    world.member(3).load(image);
+    world.life.injected.lost.insert(old);
+    start(&mut world, 3);
+    world.run_until(world.now_us + 30_000_000);
+    let node = world.members[&3].node().filter(|node| node.is_ready()).expect("it serves");
+    assert!(node.raft().id().0 != old && !node.is_learner() && has_write(&node.applier, number));
+}
