@@ -27,12 +27,15 @@ impl Node {
         self.cluster.leadership
     }
 
+    fn is_long_leaderless(&self) -> bool {
+        let Leadership { leader, since_ms, .. } = self.cluster.leadership;
+        leader.is_none()
+            && since_ms + LEADERLESS_ELECTIONS * self.options.election_ms <= self.now_ms
+    }
+
     /// The voters that do not run, if there has been no leader for a while, and the others are too few to elect one.
     pub(crate) fn missing_majority(&self) -> Option<Vec<u64>> {
-        let Leadership { leader, since_ms, .. } = self.cluster.leadership;
-        if leader.is_some()
-            || self.now_ms < since_ms + LEADERLESS_ELECTIONS * self.options.election_ms
-        {
+        if !self.is_long_leaderless() {
             return None;
         }
         let voters = || self.applier.cluster.voters().map(|member| member.id);
@@ -41,10 +44,23 @@ impl Node {
         (!missing.is_empty() && 2 * missing.len() >= voters().count()).then_some(missing)
     }
 
-    /// Tells a person what to do if too few voters run. Runs once per heartbeat.
+    /// Tells a person what to do if too few voters run, or agree. Runs once per heartbeat.
     pub(in crate::node) fn log_missing_majority(&mut self) {
-        let is_due = self.cluster.next_majority_log_ms <= self.now_ms;
-        let Some(missing) = self.missing_majority().filter(|_| is_due) else { return };
+        if self.now_ms < self.cluster.next_majority_log_ms || !self.is_long_leaderless() {
+            return;
+        }
+        // No alarm can report a fork without a leader.
+        let forked: Vec<String> = self.forked_members().map(|id| format!("{:x}", id.0)).collect();
+        if !forked.is_empty() {
+            self.cluster.next_majority_log_ms = self.now_ms + LEADERLESS_LOG_MS;
+            tracing::error!(
+                refused = forked.join(","),
+                remedy = "both sides keep their data; if neither has a leader, start their missing members, or stop all \
+                          and start one with the right data with --force-new-cluster",
+                "this member has no leader, and refuses members that have committed other entries"
+            );
+        }
+        let Some(missing) = self.missing_majority() else { return };
         self.cluster.next_majority_log_ms = self.now_ms + LEADERLESS_LOG_MS;
         let missing: Vec<String> = missing.iter().map(|id| format!("{id:x}")).collect();
         tracing::warn!(

@@ -168,3 +168,27 @@ fn founder_that_is_rolled_back_to_before_its_first_entry_is_replaced() {
     let node = world.members[&3].node().filter(|node| node.is_ready()).expect("it serves");
     assert!(node.raft().id().0 != old && !node.is_learner() && has_write(&node.applier, number));
 }
+
+#[test]
+fn members_that_a_fork_has_left_without_a_leader_repeat_the_remedy() {
+    let _reading = log::read();
+    let (mut world, leader) = running_cluster();
+    let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+    let (lagging, rolled_back) = (others[0], others[1]);
+    keep_stopped(&mut world, lagging);
+    let image = world.members[&rolled_back].image(&mut Random::new(0));
+    (0..3).for_each(|_| _ = write(&mut world, leader));
+    world.checkpoint_all();
+    [leader, rolled_back].into_iter().for_each(|id| keep_stopped(&mut world, id));
+    world.member(rolled_back).load(image);
+    others.iter().for_each(|id| start(&mut world, *id));
+    world.run_until(world.now_us + 15_000_000);
+    keep_stopped(&mut world, rolled_back);
+    world.run_until(world.now_us + 5_000_000);
+    start(&mut world, leader);
+    world.run_until(world.now_us + 90_000_000);
+    for id in [leader, lagging] {
+        let logged_us = log::last_remedy_us(id, "committed other entries").expect("a fork");
+        assert!(world.now_us < logged_us + 70_000_000, "host {id} has said it only once");
+    }
+}
