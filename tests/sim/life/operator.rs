@@ -145,6 +145,21 @@ impl World {
             self.disarm_after_unconfirmed_copy();
         }
         self.disarm_after_late_messages();
+        self.stop_competing_copies();
+    }
+
+    /// Stops the copies that do not serve, if their original serves and asks for that.
+    fn stop_competing_copies(&mut self) {
+        let serves = |it: &Member| it.node().is_some_and(Node::is_ready);
+        let asks = |it: &&Member| {
+            !it.is_stray && serves(it) && self.logs_remedy(it, "find the copies of this member")
+        };
+        let ids: Vec<u64> = self.members.values().filter(asks).map(|it| it.facts.id).collect();
+        let competes = |it: &&Member| {
+            it.is_stray && ids.contains(&it.facts.id) && it.process.is_some() && !serves(it)
+        };
+        let copies: Vec<u64> = self.members.values().filter(competes).map(|it| it.id).collect();
+        self.retire_all(copies);
     }
 
     fn make_room(&mut self) {

@@ -206,12 +206,19 @@ impl World {
         };
         let others: Vec<u64> =
             self.members.values().filter(|it| !is_member(it)).map(|it| it.id).collect();
-        let apart = self.writes_without_contact();
-        self.life.injected.on_no_host.extend(apart);
-        others.into_iter().for_each(|id| self.retire(id));
+        self.retire_all(others);
     }
 
-    fn logs_remedy(&self, host: &Member, text: &str) -> bool {
+    /// Takes hosts away. Nobody can then raise an alarm for the writes of a copy that has had no first contact.
+    pub(super) fn retire_all(&mut self, hosts: Vec<u64>) {
+        if !hosts.is_empty() {
+            let apart = self.writes_without_contact();
+            self.life.injected.on_no_host.extend(apart);
+            hosts.into_iter().for_each(|id| self.retire(id));
+        }
+    }
+
+    pub(super) fn logs_remedy(&self, host: &Member, text: &str) -> bool {
         log::last_remedy_us(host.id, text).is_some_and(|us| self.now_us < us + REPEATED_US)
     }
 
