@@ -120,6 +120,7 @@ fn finish(end: End) -> ExitCode {
         End::Restart(cause) => {
             tracing::warn!(?cause, "starting again");
             log::flush(limits::LOG_FLUSH_TIMEOUT);
+            signals::exit_if_asked();
             tracing::error!(target: log::EXIT, "cannot start again: {}", restart::now(&cause));
         }
         End::Removed { was_ready: true } => return ExitCode::SUCCESS,

@@ -36,6 +36,14 @@ pub fn exit_until_listening() -> io::Result<()> {
     Ok(())
 }
 
+/// Ends the process with code 0 if a signal has asked for that, or asks from now on. The event loop must have ended.
+pub fn exit_if_asked() {
+    LISTENS.store(false, Ordering::SeqCst);
+    if ASKED.load(Ordering::SeqCst) {
+        signal_hook::low_level::exit(0);
+    }
+}
+
 impl Stop {
     pub fn listen() -> io::Result<Stop> {
         // A signal handler cannot wake a task, but it can write to a socket that the loop polls.
