@@ -277,6 +277,15 @@ fn first_membership(
     data: &mut dyn Data,
 ) -> Result<InitialMembership, Failure> {
     let Some(known) = read_json::<KnownPeers>(volume, File::Peers) else {
+        // Self-managed flags list no members, so they would make this one a cluster of its own.
+        if settings.size > 1 {
+            let line = format!(
+                "{}: it has no identity; if its first start had etcd's flags, start it once more with them, and \
+                 otherwise empty the directory",
+                data.names().0
+            );
+            return Err(Failure { kind: Kind::Store, line });
+        }
         return data.initial_membership();
     };
     let initial = if settings.is_self_managed() { None } else { Some(data.initial_membership()?) };

@@ -192,3 +192,15 @@ fn members_that_a_fork_has_left_without_a_leader_repeat_the_remedy() {
         assert!(world.now_us < logged_us + 70_000_000, "host {id} has said it only once");
     }
 }
+
+#[test]
+fn store_from_an_interrupted_first_start_founds_no_self_managed_cluster() {
+    let mut world = empty_cluster();
+    [2, 3].into_iter().for_each(|id| keep_stopped(&mut world, id));
+    world.member(1).has_data = true;
+    world.life.injected.lost.insert(world.members[&1].facts.id);
+    world.run_until(1_000_000);
+    let host = &world.members[&1];
+    let status = host.waiting.as_ref().map_or("", |waiting| waiting.1.status());
+    assert!(status.contains("it has no identity"), "{}", world.describe());
+}
