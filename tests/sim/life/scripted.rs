@@ -5,7 +5,7 @@ use ringd::apply::envelope::Kind;
 use ringd::internals::life::Cause;
 use ringd::internals::volume::File;
 use ringd::internals::{self, SPLIT_ALARM};
-use ringd::node::PeerMessage;
+use ringd::node::{History, PeerMessage};
 use ringd::raft::{self, Body, LogIndex, NodeId};
 
 use super::ledger::has_write;
@@ -152,20 +152,28 @@ fn leader_without_a_store_brings_a_lagging_member_up_to_date_from_its_log() {
 #[test]
 fn founder_that_is_rolled_back_to_before_its_first_entry_is_replaced() {
     let mut world = empty_cluster();
-    while world.members[&3].process.is_none() {
+    while world.members[&1].process.is_none() {
         assert!(world.now_us < 15_000_000, "the cluster is not founded");
         world.run_until(world.now_us + 100);
     }
-    let image = world.members[&3].image(&mut Random::new(0));
+    let history = world.process(1).server.node().history();
+    assert_eq!(history, History::Founding { origin: 0, candidate: 0 });
+    let image = world.members[&1].image(&mut Random::new(0));
     world.run_until(world.now_us + 15_000_000);
-    let (old, leader) = (world.members[&3].facts.id, world.leading_host().expect("a leader"));
+    let (old, leader) = (world.members[&1].facts.id, world.leading_host().expect("a leader"));
     let number = write(&mut world, leader);
-    world.stop(3);
-    world.member(3).load(image);
+    keep_stopped(&mut world, 1);
+    world.member(1).load(image);
     world.life.injected.lost.insert(old);
-    start(&mut world, 3);
+    // A leader that remembers the member's acknowledgements would notice the rollback by those.
+    for id in [2, 3] {
+        world.stop(id);
+        start(&mut world, id);
+    }
+    world.run_until(world.now_us + 10_000_000);
+    start(&mut world, 1);
     world.run_until(world.now_us + 30_000_000);
-    let node = world.members[&3].node().filter(|node| node.is_ready()).expect("it serves");
+    let node = world.members[&1].node().filter(|node| node.is_ready()).expect("it serves");
     assert!(node.raft().id().0 != old && !node.is_learner() && has_write(&node.applier, number));
 }
 
