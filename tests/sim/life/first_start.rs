@@ -6,13 +6,18 @@ use ringd::peer::Listing;
 use crate::world::World;
 
 impl World {
-    /// The member list of the first peer that the host `id` reaches.
+    /// The member list of the first peer that the host `id` reaches. The peers in its flags come first.
     fn listing_for(&self, id: u64) -> Option<Listing> {
         let is_linked = |to: u64| {
             let is_cut = [(id, to), (to, id)].iter().any(|link| self.net.cut.contains(link));
             !is_cut && !self.net.silent.contains(&to) && !self.members[&to].is_stray
         };
-        let (_, node) = self.nodes().find(|(to, _)| is_linked(*to))?;
+        let is_named = |to: u64| {
+            let mut named = self.members[&id].initial.0.members();
+            named.any(|it| it.peer_urls.contains(&self.members[&to].url))
+        };
+        let linked = self.nodes().filter(|(to, _)| is_linked(*to));
+        let (_, node) = linked.min_by_key(|(to, _)| !is_named(*to))?;
         let cluster = &node.applier.cluster;
         let members = cluster.members().cloned().collect();
         Some(Listing { cluster: cluster.id, member: node.raft().id(), members })
