@@ -398,6 +398,8 @@ impl World {
         (member.has_data, member.files, member.asides, member.aside_stores) = Default::default();
         (member.known_members, member.cause) = Default::default();
         (member.is_emptied, member.starts_unnoticed) = (true, starts_unnoticed);
+        self.life.injected.has_lost_each_volume |=
+            self.members.values().all(|it| it.is_stray || it.facts.applied == 0);
         self.note_taken_writes(writes);
         self.forget_unkept_writes();
         true
@@ -588,8 +590,8 @@ impl World {
 
     fn lose_everything(&mut self) -> bool {
         let injected = &self.life.injected;
-        let is_calm =
-            !injected.may_have_forked && !injected.has_lost_everything && !injected.has_diverged;
+        let has_one_timeline = !injected.has_lost_everything && !injected.has_lost_each_volume;
+        let is_calm = has_one_timeline && !injected.may_have_forked && !injected.has_diverged;
         let has_only_members = self.members.len() == self.life.size && self.life.task.is_none();
         if !self.params.backs_up
             || !is_calm

@@ -217,6 +217,8 @@ pub struct Injected {
     /// Whether an only voter was stopped while it had learners. Its late messages look like those of a copy.
     has_stopped_sole_voter: bool,
     has_lost_everything: bool,
+    /// Whether single faults have added up to the loss of every state. The next founding begins a second timeline.
+    has_lost_each_volume: bool,
     has_crash_loop: bool,
     /// For each member, the writes that it had applied, but not yet checkpointed, when its log was damaged. With
     /// `--ringd-repair=false`, all that it had applied when damage ended it.
