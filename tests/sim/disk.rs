@@ -418,6 +418,11 @@ impl StoreDisk {
         !self.flips.is_empty()
     }
 
+    /// Whether a bit has flipped in one of the two meta pages.
+    pub fn has_damaged_meta(&self) -> bool {
+        self.flips.iter().any(|flip| flip.offset < 2 * store::PAGE_SIZE)
+    }
+
     pub fn end_passing_errors(&mut self) {
         self.undo(|flip| !flip.is_lasting);
     }

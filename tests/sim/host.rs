@@ -87,6 +87,7 @@ impl World {
         let applied = self.process(id).server.node().applier.applied_index();
         let committed = self.process(id).server.node().raft().commit_index().0;
         self.forget_commits(id, committed);
+        self.forget_writes_of_lost_checkpoint(id);
         self.trace.note(now_us, id, What::Start { incarnation, applied });
         self.require_that(!is_retired, format_args!("member {id} has retired, and runs again"));
         if let Some((member, committed_history, _)) = self.history_of(id) {

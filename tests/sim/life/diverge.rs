@@ -4,10 +4,12 @@
 use bytes::Bytes;
 use prost::Message;
 use ringd::apply::envelope::Kind;
+use ringd::internals;
+use ringd::node::Node;
 use ringd::proto::etcdserverpb::compare::{CompareResult, TargetUnion};
 use ringd::proto::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 
-use super::ledger::has_write;
+use super::ledger::{has_write, lacks_wrong_key};
 use super::{LifeEvent, LifeFault};
 use crate::member::Member;
 use crate::world::{Event, World};
@@ -75,10 +77,11 @@ impl World {
                 self.wake_member(id);
             }
             Some(number) if has_write(&node.applier, number) => {
+                let key = wrong.key.clone();
                 life.wrong_key = None;
                 // A member may apply an entry before its own log has it. A crash could then take the only copy.
                 if node.applier.applied_index() <= node.raft().persisted_index().0 {
-                    life.ledger.wrongly_decided.insert(number);
+                    life.ledger.wrongly_decided.insert(number, (id, key));
                     self.count("writes that wrong data has decided");
                 }
                 let second = match self.disasters.one_in(2) {
@@ -89,6 +92,17 @@ impl World {
                 self.plan(self.now_us + after_us, id, Event::Life(second));
             }
             _ => {}
+        }
+    }
+
+    /// Called after a start of the host `id`. A meta page with a flipped bit looks like a torn one, so the store opens with
+    /// the checkpoint before it. If that lacks a wrong key, the fault has taken the write that this key has decided.
+    pub fn forget_writes_of_lost_checkpoint(&mut self, id: u64) {
+        let host = &self.members[&id];
+        let has_lost = |it: &&Node| internals::has_store(it) && host.store_disk.has_damaged_meta();
+        if let Some(node) = host.node().filter(has_lost) {
+            let writes = &mut self.life.ledger.wrongly_decided;
+            writes.retain(|_, (by, key)| *by != id || !lacks_wrong_key(&node.applier, key));
         }
     }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::Bytes;
 use prost::Message;
 use ringd::apply::Applier;
 use ringd::apply::envelope::{self, Kind, Request};
@@ -26,8 +27,9 @@ pub struct Ledger {
     pending: Vec<(u64, u64, u64)>,
     /// The acknowledged writes, by their numbers.
     pub(super) acknowledged: BTreeMap<u64, Acknowledged>,
-    /// The writes that only a member with wrong data has made and acknowledged. The cluster lacks them.
-    pub(super) wrongly_decided: BTreeSet<u64>,
+    /// The writes that only a member with wrong data has made and acknowledged, each with its host and the wrong key that
+    /// has decided it. The cluster lacks them.
+    pub(super) wrongly_decided: BTreeMap<u64, (u64, Bytes)>,
     /// For each host with a copy and each other host, when the copy has last reached a serving member there, and that member's
     /// applied index.
     contacts: BTreeMap<(u64, u64), (u64, u64)>,
@@ -93,6 +95,10 @@ pub(super) fn has_wrong_key(applier: &Applier) -> Option<bool> {
     Some(read(applier, "wrong/", "wrong0")?.has_wrong_key)
 }
 
+pub(super) fn lacks_wrong_key(applier: &Applier, key: &[u8]) -> bool {
+    read(applier, &String::from_utf8_lossy(key), "").is_some_and(|keys| !keys.has_wrong_key)
+}
+
 impl Ledger {
     pub(super) fn next_write(&mut self) -> (u64, PutRequest) {
         self.last += 1;
@@ -102,7 +108,7 @@ impl Ledger {
 
     /// The writes that some data directory must have.
     fn due(&self) -> impl Iterator<Item = u64> {
-        self.acknowledged.keys().chain(&self.wrongly_decided).copied()
+        self.acknowledged.keys().chain(self.wrongly_decided.keys()).copied()
     }
 
     pub(super) fn has_writes(&self) -> bool {
@@ -350,7 +356,7 @@ impl World {
             // A right store that has yet to apply the transaction will not make the wrongly decided write.
             let (kept, ledger) = (self.kept_writes(false), &mut self.life.ledger);
             ledger.acknowledged.retain(|number, _| !is_beyond || kept.contains(number));
-            ledger.wrongly_decided.retain(|number| kept.contains(number));
+            ledger.wrongly_decided.retain(|number, _| kept.contains(number));
         }
     }
 
