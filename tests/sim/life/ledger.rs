@@ -23,8 +23,9 @@ use crate::world::World;
 #[derive(Default)]
 pub struct Ledger {
     last: u64,
-    /// The numbers of the writes without a response, each with its host and process.
-    pending: Vec<(u64, u64, u64)>,
+    /// The numbers of the writes without a response, each with its host, its process, and the applied index at which that
+    /// has last lacked it.
+    pending: Vec<(u64, u64, u64, u64)>,
     /// The acknowledged writes, by their numbers.
     pub(super) acknowledged: BTreeMap<u64, Acknowledged>,
     /// The writes that only a member with wrong data has made and acknowledged, each with its host and the wrong key that
@@ -145,7 +146,7 @@ impl World {
         let put = ledger.next_write().1.encode_to_vec();
         if process.server.node_mut().propose(Kind::Put, &put).is_ok() {
             ledger.pending.retain(|(number, ..)| number + 20 > ledger.last);
-            ledger.pending.push((ledger.last, id, member.incarnation));
+            ledger.pending.push((ledger.last, id, member.incarnation, 0));
             self.wake_member(id);
         }
     }
@@ -156,10 +157,11 @@ impl World {
         let applier = &member.node().expect("it has a turn").applier;
         let (cluster, index) = (applier.cluster.id, applier.applied_index());
         let by = Acknowledged { cluster, host: id, index, us: self.now_us };
-        ledger.pending.retain(|&(number, host, incarnation)| {
-            let is_applied =
-                (host, incarnation) == (id, member.incarnation) && has_write(applier, number);
-            ledger.acknowledged.extend(is_applied.then_some((number, by)));
+        ledger.pending.retain_mut(|(number, host, incarnation, lacked_at)| {
+            let is_applied = (*host, *incarnation) == (id, member.incarnation)
+                && std::mem::replace(lacked_at, index) != index
+                && has_write(applier, *number);
+            ledger.acknowledged.extend(is_applied.then_some((*number, by)));
             !is_applied
         });
     }
