@@ -16,7 +16,8 @@ const CLOCK_SKEW_MS: u64 = 5_000;
 pub enum Choice {
     None,
     One(usize, Box<Plan>),
-    /// These two chains have different entries, and either may be the one that is meant.
+    /// These two chains have different entries, or their times contradict their revisions. Either may be the one that is
+    /// meant.
     Rivals(usize, usize),
 }
 
@@ -43,6 +44,8 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
                 true
             }
             (_, Target::Time(ms)) if ms < chain.root().ms => false,
+            // The best chain has the later times because of a wrong clock, or because an old disk was booted.
+            (_, Target::Latest) if chain.last_revision() > chains[best].last_revision() => true,
             _ => ran_together(chain, &chains[best]),
         };
         let is_part = competes && continues(source, &chains[best], chain)?;

@@ -104,6 +104,44 @@ fn member_with_a_rolled_back_disk_has_the_latest_range() {
     );
 }
 
+/// A bucket for choices that need only the names.
+struct Unread;
+
+impl Bucket for Unread {
+    fn list(&mut self, _: &str, _: &str, _: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        unreachable!()
+    }
+    fn get(&mut self, _: &str, _: Range<u64>) -> io::Result<Bytes> {
+        unreachable!()
+    }
+    fn put(&mut self, _: &str, _: Bytes) -> io::Result<()> {
+        unreachable!()
+    }
+    fn put_part(&mut self, _: &str, _: Bytes, _: bool) -> io::Result<()> {
+        unreachable!()
+    }
+    fn delete(&mut self, _: &[String]) -> io::Result<()> {
+        unreachable!()
+    }
+}
+
+#[test]
+fn latest_state_is_refused_if_the_last_time_and_the_last_revision_are_in_different_ranges() {
+    let choice = |last_ms| {
+        let segments = [SegmentName { last_ms, ..segment(10, 20, 1) }];
+        let chains = timeline(&[snapshot(10), snapshot(30)], &segments).chains();
+        let mut source =
+            Source { bucket: &mut Unread, identities: &Identities::default(), progress: &|_| {} };
+        match choose(&mut source, &chains, Target::Latest).unwrap() {
+            Choice::One(at, _) => Ok(chains[at].last_index()),
+            other => Err(format!("{other:?}")),
+        }
+    };
+    assert_eq!(choice(20_000), Ok(30));
+    assert_eq!(choice(34_000), Ok(30), "clocks may differ by a few seconds");
+    assert_eq!(choice(HOUR_MS), Err("Rivals(0, 1)".to_owned()));
+}
+
 #[test]
 fn entries_of_two_copies_of_a_member_are_never_joined() {
     let other = |from: u64, copy, to: u64| SegmentName {

@@ -103,14 +103,17 @@ impl Moment {
             Choice::None => return refuse(why_not(&chains, target)),
             Choice::Rivals(a, b) => {
                 return refuse(format!(
-                    "ranges {} and {} have different writes, as after a start from a copy of a data directory; \
-                     choose one with --range",
+                    "ranges {} and {} have different writes, as after a start from a copy of a data directory, or \
+                     with a wrong clock; choose one with --range",
                     a + 1,
                     b + 1
                 ));
             }
         };
-        let later = stranded.iter().find(|run| run.last.last_ms >= chain.last_ms());
+        // The chain's times may be from a clock that was ahead. With `--range`, the other writes are known to be wrong.
+        let has_more = |revision| self.range.is_none() && revision > chain.last_revision();
+        let later = (stranded.iter())
+            .find(|run| run.last.last_ms >= chain.last_ms() || has_more(run.last.revision));
         if let Some(run) = later.filter(|_| target == Target::Latest) {
             let (missing, end, index) = (run.missing(), show(run.last.last_ms), chain.last_index());
             return Err(format!(
