@@ -28,6 +28,16 @@ pub(super) fn with_replaced(old: &[u8], entries: &[Entry]) -> Vec<u8> {
     file
 }
 
+/// Tells where the last writes of a member are, whether or not [`save_unconfirmed`] has ended.
+pub(super) fn whereabouts(entries: &[Entry]) -> String {
+    match entries.len() {
+        0 => String::new(),
+        count => format!(
+            "; it has not seen {count} of its writes committed, which are in {PATH} or else in its log"
+        ),
+    }
+}
+
 /// Saves the last writes of a member that leaves its cluster. If that fails, its log still has them.
 pub(super) fn save_unconfirmed(volume: &mut dyn Volume, entries: &[Entry]) {
     if entries.is_empty() {

@@ -38,8 +38,9 @@ impl Life {
     pub fn stop(&self, stop: Stop, volume: &mut dyn Volume) -> End {
         match stop {
             Stop::End(end) => end,
-            Stop::Retire(retirement, writes) => {
-                // A crash during the longer write must not let the member vote again.
+            Stop::Retire(mut retirement, writes) => {
+                // A crash during the longer write must not let the member vote again, or hide the writes.
+                retirement.evidence += &dropped::whereabouts(&writes);
                 let end = self.retire(retirement, volume);
                 dropped::save_unconfirmed(volume, &writes);
                 end

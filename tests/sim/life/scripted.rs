@@ -86,6 +86,11 @@ fn member_that_leaves_saves_the_writes_that_it_has_not_seen_committed() {
         let host = &world.members[&leader];
         assert!(host.process.is_none() && host.facts.is_retired == retires);
         assert_eq!(world.dropped_writes(), [undecided].into(), "retires: {retires}");
+        if retires {
+            // After a crash between the two files, only this one tells of the writes.
+            let record = String::from_utf8_lossy(&host.files[&File::Retired]);
+            assert!(record.contains("it has not seen 1 of its writes committed"), "{record}");
+        }
     }
 }
 
