@@ -17,7 +17,7 @@ use crate::membership::{self, Cluster, Member};
 const QUIET_MS: u64 = 2_000;
 
 pub(crate) const FORCED: &str = "the cluster was continued with --force-new-cluster, and may lack writes that this data \
-                      directory has; to join it, stop this process and empty the directory; to keep the old cluster \
+                      directory has; to join it, stop this process and move the directory away; to keep the old cluster \
                       instead, stop the forced one, delete the file member/joining, and start this member again";
 
 const GREETED: &str = ", because one has connected to this process; if that lasts, make --ringd-peers lead to it, or \

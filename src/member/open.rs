@@ -236,7 +236,7 @@ fn open_store(
     if settings.is_self_managed() && !["", own].contains(&stored) {
         return Err(Failure::refused(format!(
             "data directory {} belongs to the member {stored}, not to {own}; start with --name {stored} if that \
-             member runs nowhere else, or empty the directory",
+             member runs nowhere else, or move the directory away",
             settings.data_dir
         )));
     }
@@ -281,7 +281,7 @@ fn first_membership(
         if settings.size > 1 {
             let line = format!(
                 "{}: it has no identity; if its first start had etcd's flags, start it once more with them, and \
-                 otherwise empty the directory",
+                 otherwise move the directory away",
                 data.names().0
             );
             return Err(Failure { kind: Kind::Store, line });

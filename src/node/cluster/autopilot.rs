@@ -269,7 +269,7 @@ impl Node {
                 self.cluster.autopilot.next_log_ms = self.now_ms + OBSTACLE_LOG_MS;
                 tracing::error!(
                     remote_peer_id = %format_args!("{sender:x}"),
-                    remedy = "both keep their data; stop all members of the wrong side, and empty their directories",
+                    remedy = "both keep their data; stop all members of the wrong side, and move their directories away",
                     "met another side of this cluster, which was continued with --force-new-cluster"
                 );
             }
@@ -327,7 +327,7 @@ impl Node {
         if self.raise_warning_alarm(self.split_alarm()) {
             tracing::error!(
                 other_cluster_id = format!("{:x}", other.cluster),
-                remedy = "both keep their data; stop the members of the wrong one, and empty their directories",
+                remedy = "both keep their data; stop the members of the wrong one, and move their directories away",
                 "met another cluster with the same secret or authority"
             );
         }

@@ -334,7 +334,7 @@ impl Node {
         if now_ms >= *first_ms.get_or_insert(now_ms) + wait_ms && !self.is_fork_known() {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", from.0),
-                remedy = "both keep their data; stop all members of the wrong side, and empty their directories",
+                remedy = "both keep their data; stop all members of the wrong side, and move their directories away",
                 "another history of this cluster has a leader too; it was founded, restored or forced separately"
             );
             self.note_fork();
