@@ -3,10 +3,11 @@
 use ringd::internals::bootstrap::{self, Flags};
 use ringd::peer::Listing;
 
+use crate::random::Random;
 use crate::world::World;
 
 impl World {
-    /// The member list of the first peer that the host `id` reaches. The peers in its flags come first.
+    /// The member list of the peer that responds first to the host `id`. The peers in its flags come before others.
     fn listing_for(&self, id: u64) -> Option<Listing> {
         let is_linked = |to: u64| {
             let is_cut = [(id, to), (to, id)].iter().any(|link| self.net.cut.contains(link));
@@ -16,8 +17,9 @@ impl World {
             let mut named = self.members[&id].initial.0.members();
             named.any(|it| it.peer_urls.contains(&self.members[&to].url))
         };
-        let linked = self.nodes().filter(|(to, _)| is_linked(*to));
-        let (_, node) = linked.min_by_key(|(to, _)| !is_named(*to))?;
+        let (linked, mut random) =
+            (self.nodes().filter(|(to, _)| is_linked(*to)), Random::new(self.now_us));
+        let (_, node) = linked.min_by_key(|(to, _)| (!is_named(*to), random.next_u64()))?;
         let cluster = &node.applier.cluster;
         let members = cluster.members().cloned().collect();
         Some(Listing { cluster: cluster.id, member: node.raft().id(), members })
