@@ -268,9 +268,11 @@ impl World {
         self.wake_member(leader);
     }
 
-    /// The hosts that serve sound data without a wrong key.
+    /// The hosts that serve sound data without a wrong key. A copy on another machine may have become the member.
     fn right_hosts(&self) -> impl Iterator<Item = &Member> {
-        let is_right = |it: &&Member| !it.is_stray && !it.facts.is_wrong && !it.is_damaged();
+        let is_right = |it: &&Member| {
+            (!it.is_stray || self.is_listed(it)) && !it.facts.is_wrong && !it.is_damaged()
+        };
         self.members.values().filter(is_right).filter(|it| it.node().is_some_and(Node::is_ready))
     }
 
