@@ -114,6 +114,15 @@ impl Archive {
         Ok(self.reliably(|archive| archive.restore(&plan))?.applier)
     }
 
+    /// Restores the latest state of the timeline with the hexadecimal ID `id`.
+    pub fn latest_of(&mut self, id: &str) -> Result<ringd::apply::Applier, String> {
+        let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
+        let timeline = catalog.timelines().iter().find(|it| format!("{:016x}", it.id()) == id);
+        let (_, plan) =
+            self.choose_among(timeline.expect("it was listed").chains(), Target::Latest)?;
+        Ok(self.reliably(|archive| archive.restore(&plan))?.applier)
+    }
+
     fn chains(&mut self) -> Vec<Chain> {
         let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
         assert!(catalog.timelines().len() <= 1, "one cluster has several timelines");
@@ -122,7 +131,15 @@ impl Archive {
 
     /// Chooses as a restore does. One cluster never has rival chains.
     fn choose(&mut self, target: Target) -> Result<(Chain, Plan), String> {
-        let mut chains = self.chains();
+        let chains = self.chains();
+        self.choose_among(chains, target)
+    }
+
+    fn choose_among(
+        &mut self,
+        mut chains: Vec<Chain>,
+        target: Target,
+    ) -> Result<(Chain, Plan), String> {
         let mut source =
             Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
         match ringd::archive::choose(&mut source, &chains, target)? {

@@ -220,10 +220,10 @@ impl Volume for Mounted<'_> {
         Ok(Some(Catalog::list(self.archive).map_err(|error| error.to_string())?))
     }
 
-    fn restore(&mut self, _: &str, cluster: &Cluster, id: u64) -> Result<String, Failure> {
+    fn restore(&mut self, timeline: &str, cluster: &Cluster, id: u64) -> Result<String, Failure> {
         self.member.has_failed_restore = self.expect_room().is_err();
         self.expect_room()?;
-        let backup = Backup::of(&mut self.archive.latest()?);
+        let backup = Backup::of(&mut self.archive.latest_of(timeline)?);
         self.perform(|member| {
             assert!(!member.has_data, "a restore replaces data");
             backup.restore_as(member, cluster, id);
