@@ -96,7 +96,7 @@ impl Life {
             let _ = volume.write(File::NextOutline, &with_checksum(outline));
         }
         node.set_start(chain, settings.peer_urls.clone());
-        let serving = Serving::new(self.clone(), volume);
+        let serving = Serving::new(self.clone(), &node, volume);
         Ok(Opened { node, serving, wait_ms, log_records })
     }
 

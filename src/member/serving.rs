@@ -99,6 +99,8 @@ impl Save {
 pub struct Serving {
     life: Life,
     has_asked_to_join: bool,
+    /// The last index of the recovered log, if peers may repair this member.
+    replay_end: Option<u64>,
     saved_peers: Option<KnownPeers>,
     /// The content of the write of [`File::Peers`] in progress.
     saving_peers: Option<KnownPeers>,
@@ -109,9 +111,10 @@ pub struct Serving {
 }
 
 impl Serving {
-    pub(super) fn new(life: Life, volume: &dyn Volume) -> Serving {
+    pub(super) fn new(life: Life, node: &Node, volume: &dyn Volume) -> Serving {
         Serving {
             has_asked_to_join: life.has_asked_to_join(volume),
+            replay_end: life.may_be_repaired(volume).then(|| node.raft().last_index().0),
             saved_peers: read_json(volume, File::Peers),
             saving_peers: None,
             saving: None,
@@ -169,7 +172,9 @@ impl Serving {
 
     /// Whether the member restarts with [`Life::store_damaged`] if it cannot read its store. Otherwise it exits.
     pub fn restarts_after_damage(&self, node: &Node) -> bool {
-        node.can_replace_store() || node.can_be_repaired()
+        // The store's checkpoint may be from before the peers were added or upgraded.
+        let is_replaying = self.replay_end.is_some_and(|end| node.applier.applied_index() < end);
+        is_replaying || node.can_replace_store() || node.can_be_repaired()
     }
 
     /// Returns a file that has to be written. The driver must call [`Serving::written`] before it asks again.

@@ -2,6 +2,7 @@
 
 use prost::Message;
 use ringd::apply::envelope::Kind;
+use ringd::autopilot::Resize;
 use ringd::internals::life::Cause;
 use ringd::internals::volume::File;
 use ringd::internals::{self, SPLIT_ALARM};
@@ -9,6 +10,7 @@ use ringd::node::{History, PeerMessage};
 use ringd::raft::{self, Body, LogIndex, NodeId};
 
 use super::ledger::has_write;
+use super::operator::Task;
 use crate::log;
 use crate::params::Params;
 use crate::random::Random;
@@ -26,8 +28,12 @@ fn running_cluster() -> (World, u64) {
 }
 
 fn empty_cluster() -> World {
-    let mut params =
-        Params { clients: 0, older: 0, segment_bytes: 1 << 20, ..quiet_params(SNAPSHOT_COUNT) };
+    empty_cluster_of(3)
+}
+
+fn empty_cluster_of(members: u64) -> World {
+    let quiet = quiet_params(SNAPSHOT_COUNT);
+    let mut params = Params { members, clients: 0, older: 0, segment_bytes: 1 << 20, ..quiet };
     let plain = params.clone();
     params.add_forced_start(&mut Random::new(1));
     let life = params.life.map(|life| super::LifeParams { is_managed: true, repair: None, ..life });
@@ -216,4 +222,25 @@ fn store_from_an_interrupted_first_start_founds_no_self_managed_cluster() {
     let host = &world.members[&1];
     let status = host.waiting.as_ref().map_or("", |waiting| waiting.1.status());
     assert!(status.contains("it has no identity"), "{}", world.describe());
+}
+
+#[test]
+fn store_is_replaced_if_the_replay_finds_damage_before_it_has_added_the_peers() {
+    // The flipped bits decide whether the start or the replay finds the damage.
+    for damage in 0..12 {
+        let mut world = empty_cluster_of(1);
+        world.run_until(5_000_000);
+        write(&mut world, 1);
+        world.checkpoint_all();
+        let number = write(&mut world, 1);
+        world.life.task = Some(Task::Command(Resize::parse("m1,m2,m3").expect("names")));
+        world.run_until(world.now_us + 5_000_000);
+        keep_stopped(&mut world, 1);
+        world.member(1).store_disk.rot(&mut Random::new(damage), true);
+        start(&mut world, 1);
+        world.run_until(world.now_us + 10_000_000);
+        let node = world.members[&1].node().filter(|node| node.is_ready());
+        let has_write = node.is_some_and(|node| has_write(&node.applier, number));
+        assert!(has_write, "damage {damage}{}", world.describe());
+    }
 }
