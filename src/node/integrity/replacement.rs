@@ -498,7 +498,11 @@ impl Node {
             return Err(ReplacementRefused::Disabled);
         }
         if need.chosen.is_none() && self.may_differ(self.raft.id()) {
-            return Err(ReplacementRefused::MembersDiffer);
+            let can_choose = self.peers().any(|(id, _)| self.check_source(id, true).is_ok());
+            return Err(match can_choose {
+                true => ReplacementRefused::MembersDiffer,
+                false => ReplacementRefused::NoSource,
+            });
         }
         let ids =
             self.peers().map(|(id, _)| id).filter(|id| need.chosen.is_none_or(|it| it == *id));
