@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{FRESH_MS, Former, REPORTS_MAX, Report, State, View, Waiting};
-use super::{join_names, lost_majority, name_order};
+use super::{join_member_names, join_names, lost_majority, name_order};
 use crate::membership::{self, Cluster, Member};
 
 /// A process founds nothing for this long after its start, and after a member has connected to it. Members dial a
@@ -272,7 +272,7 @@ impl Joiner {
         let Some(leader) = view.leader.and_then(|id| view.member(id)) else {
             let responds = |id| reports.iter().any(|report| report.id == id);
             let missing = view.members.iter().filter(|it| !responds(it.id) && !own.replaces(it));
-            let missing = join_names(missing.map(|member| &member.name));
+            let missing = join_member_names(missing);
             let missing = if missing.is_empty() { missing } else { format!(" and for {missing}") };
             return format!("waiting for a leader of cluster {cluster:x}{missing}");
         };
@@ -328,7 +328,7 @@ impl Joiner {
         if let Some(names) = names_of(&|it| it.waiting().is_none_or(|waiting| waiting.has_data)) {
             return Err(format!(
                 "no member of the cluster runs, and no new one is founded over the old data of {names}; restore a \
-                 backup, or empty the data directories"
+                 backup, or move the data directories away"
             ));
         }
         let names: Vec<String> = reports.iter().map(|report| report.name.clone()).collect();

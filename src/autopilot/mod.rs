@@ -21,6 +21,8 @@ mod spec;
 #[cfg(test)]
 mod tests;
 
+use crate::membership::Member;
+
 pub(crate) use joiner::FORCED;
 pub use joiner::{Cause, Decision, Joiner, Response};
 pub(crate) use reconcile::{Health, Situation, Step};
@@ -47,6 +49,13 @@ pub(crate) const SPLIT_ALARM: i32 = 4;
 /// The key that sorts names, so that `ringd-9` precedes `ringd-10`.
 fn name_order(name: &str) -> (usize, &str) {
     (name.len(), name)
+}
+
+fn join_member_names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    // With etcd's flags, a member has no name until it has served.
+    let name_of =
+        |it: &Member| if it.name.is_empty() { format!("{:x}", it.id) } else { it.name.clone() };
+    join_names(&members.into_iter().map(name_of).collect::<Vec<String>>())
 }
 
 fn join_names<'a>(names: impl IntoIterator<Item = &'a String>) -> String {

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Resize, Spec, join_names};
+use super::{Resize, Spec, join_member_names};
 use crate::membership::Member;
 
 /// Maximum total length of a report's name and URLs, which may become part of a log entry.
@@ -145,14 +145,14 @@ pub(crate) fn lost_majority<'a>(
     let is_state_lost = reports.iter().any(|report| report.has_damaged_data())
         && voters.iter().all(|member| is_replaced(member) || has_no_state(member));
     let is_lost = |member: &&&Member| is_state_lost || is_replaced(member);
-    let lost: Vec<&String> = voters.iter().filter(is_lost).map(|member| &member.name).collect();
+    let lost: Vec<&Member> = voters.iter().filter(is_lost).copied().collect();
     (!lost.is_empty() && voters.len() - lost.len() <= voters.len() / 2).then(|| {
         format!(
             "the majority is lost: {} of {} voters are empty or damaged ({}); bring their data back, start one \
              remaining member once with --force-new-cluster, or restore a backup",
             lost.len(),
             voters.len(),
-            join_names(lost)
+            join_member_names(lost)
         )
     })
 }
@@ -168,6 +168,6 @@ pub fn running_majority(cluster: u64, own: u64, reports: &[&Report]) -> Option<S
         let others = || voters().filter(|it| it.id != own && has_state(it.id));
         let running = others().count() + voters().filter(|it| it.id == own).count();
         (running > voters().count() / 2 && others().count() > 0)
-            .then(|| join_names(others().map(|member| &member.name)))
+            .then(|| join_member_names(others()))
     })
 }

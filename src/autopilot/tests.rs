@@ -340,3 +340,9 @@ fn refused_copies_advise_no_forced_start_while_the_leader_serves() {
         decide(&mut former(0, 9, 5, true), &[running(1, &[1, 2, 3]), other_copy], 10_000);
     assert!(decision.starts_with("waiting for the leader m1"), "{decision}");
 }
+
+#[test]
+fn message_names_a_member_without_a_name_by_its_id() {
+    let member = |id, name: &str| Member { id, name: name.to_owned(), ..Member::default() };
+    assert_eq!(join_member_names(&[member(1, "m1"), member(0xabc, "")]), "m1, abc");
+}
