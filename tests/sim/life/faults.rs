@@ -313,7 +313,10 @@ impl World {
         let mut visit =
             |it: wal::RecordRef<'_>| has_empty_log &= ![ENTRY, SNAPSHOT].contains(&it.kind);
         let has_empty_log = wal::recover(&mut log, &mut visit).is_ok() && has_empty_log;
-        if !member.files.contains_key(&File::Outline) || is_stale || has_empty_log {
+        let has_outline = member.files.contains_key(&File::Outline);
+        // A member that has recorded no peers can only exit.
+        let known: KnownPeers = read_json(&self.mounted(id), File::Peers).unwrap_or_default();
+        if !has_outline || is_stale || has_empty_log || known.urls.is_empty() {
             self.doubt(self.members[&id].facts.id);
         }
         // Otherwise a write mostly finds the damage first, and the member exits without an alarm.
