@@ -116,6 +116,7 @@ impl World {
             self.begin_repair_by_hand();
             self.disarm_after_repair_by_hand();
             self.promote_replaced_learner();
+            self.adopt_leading_copy();
         } else if !may_repair {
             let lost = &self.life.injected.lost;
             let leader = self.leading_host();
@@ -244,6 +245,28 @@ impl World {
         drop(members);
         if let Some(id) = learner {
             let _ = self.process(leader).server.node_mut().propose_change(Change::Promote(id));
+            self.wake_member(leader);
+        }
+    }
+
+    /// A new member asks the listed addresses for the members. If a copy is the only voter, it must be listed first.
+    fn adopt_leading_copy(&mut self) {
+        let Some(leader) = self.leading_host().filter(|id| self.members[id].is_stray) else {
+            return;
+        };
+        let (id, peer_urls) =
+            (self.members[&leader].facts.id, vec![self.members[&leader].url.clone()]);
+        let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
+        let is_original = |it: &&Member| it.facts.id == id && !it.is_stray && self.is_displaced(it);
+        let original = self.members.values().find(is_original).map(|it| it.id);
+        let is_needed = cluster.voters().count() == 1 && self.life.task.is_some();
+        let Some(original) = original.filter(|_| is_needed) else { return };
+        if cluster.member(id).is_some_and(|listed| listed.peer_urls == peer_urls) {
+            self.retire_all(vec![original]);
+            self.member(leader).is_stray = false;
+        } else {
+            let node = self.process(leader).server.node_mut();
+            let _ = node.propose_change(Change::UpdatePeerUrls { id, peer_urls });
             self.wake_member(leader);
         }
     }
