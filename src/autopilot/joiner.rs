@@ -345,7 +345,8 @@ impl Joiner {
         let missing: BTreeSet<&String> = expected.filter(|name| !names.contains(name)).collect();
         if !missing.is_empty() {
             return Err(format!(
-                "waiting for {}, which --ringd-peers does not lead to",
+                "waiting for {}, which --ringd-peers does not lead to; if that lasts, check that flag and start them, or \
+                 restore a backup if they are lost",
                 join_names(missing)
             ));
         }
