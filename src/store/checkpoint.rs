@@ -5,6 +5,8 @@
 //! 0. Grow: extend the file and sync it. Otherwise a meta page could refer to pages beyond the end of the file, and
 //!    reading them through the map would kill the process. The file grows by more than is needed, so that deletes and
 //!    compactions still have space when the disk fills up.
+//!    If the other meta page was unusable when the store was opened, overwrite it and sync. The read error may pass,
+//!    and that page would then refer to pages that step 1 has reused.
 //! 1. Write the commit's dirty pages to locations that no durable meta page reaches (`Space`). Lost, torn or reordered
 //!    writes are harmless, because these pages are unreachable.
 //! 2. Sync. If this came after step 3, a meta page could refer to pages that never reached the disk.
@@ -56,9 +58,11 @@ pub enum Op {
     Truncate { len: u64 },
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Phase {
     Grow,
+    EraseMeta,
+    SyncErasure,
     Pages,
     SyncPages,
     Meta,
@@ -88,6 +92,12 @@ struct Running {
     readers: Vec<Arc<Committed>>,
 }
 
+impl Running {
+    fn meta_offset(&self) -> u64 {
+        PageId((self.checkpoint_no % 2) as u32).offset()
+    }
+}
+
 /// Progress of the running checkpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CheckpointProgress {
@@ -109,6 +119,8 @@ enum Kind {
     Grow {
         len: u64,
     },
+    EraseMeta,
+    SyncErasure,
     /// A write of dirty pages to the file. Each element names an in-memory page buffer, and says how many of that
     /// buffer's pages the write contains.
     Pages(Vec<(FrameId, u32)>),
@@ -122,6 +134,8 @@ pub(super) struct Checkpoints {
     /// Sequence number of the last durable checkpoint.
     durable_no: u64,
     durable_mark: u64,
+    /// Whether the other meta page was unusable when the store was opened, and has not been overwritten since.
+    has_unusable_meta: bool,
     running: Option<Running>,
     in_flight: SmallVec<[InFlight; WRITES_IN_FLIGHT_MAX]>,
     in_flight_bytes: usize,
@@ -139,10 +153,11 @@ pub(super) struct Checkpoints {
 }
 
 impl Checkpoints {
-    pub fn new(durable_no: u64, durable_mark: u64) -> Checkpoints {
+    pub fn new(durable_no: u64, durable_mark: u64, has_unusable_meta: bool) -> Checkpoints {
         Checkpoints {
             durable_no,
             durable_mark,
+            has_unusable_meta,
             running: None,
             in_flight: SmallVec::new(),
             in_flight_bytes: 0,
@@ -204,7 +219,7 @@ impl Store {
         self.checkpoints.running.as_ref().map(|running| CheckpointProgress {
             handed_out_bytes: running.handed_out_bytes,
             total_bytes: running.total_bytes,
-            writing: matches!(running.phase, Phase::Grow | Phase::Pages),
+            writing: running.phase <= Phase::Pages,
         })
     }
 
@@ -276,7 +291,8 @@ impl Store {
                     if (running.grown && running.needs_bytes <= file_len)
                         || mutants::is_on(Mutant::WriteWithoutGrowth) =>
                 {
-                    running.phase = Phase::Pages;
+                    let erases = self.checkpoints.has_unusable_meta;
+                    running.phase = if erases { Phase::EraseMeta } else { Phase::Pages };
                 }
                 Phase::Pages => {
                     if self.checkpoints.in_flight.len() >= WRITES_IN_FLIGHT_MAX
@@ -321,10 +337,15 @@ impl Store {
                     let len = (needs + slack).min(most).max(needs);
                     return self.checkpoints.issue(Kind::Grow { len }, Op::Grow { len });
                 }
+                Phase::EraseMeta => {
+                    // Zeros would say that the page was never written.
+                    let (offset, data) = (running.meta_offset(), vec![0xff; PAGE_SIZE]);
+                    return self.checkpoints.issue(Kind::EraseMeta, Op::Write { offset, data });
+                }
+                Phase::SyncErasure => return self.checkpoints.issue(Kind::SyncErasure, Op::Sync),
                 Phase::SyncPages => return self.checkpoints.issue(Kind::SyncPages, Op::Sync),
                 Phase::Meta => {
-                    let offset = PageId((running.checkpoint_no % 2) as u32).offset();
-                    let data = running.meta.0.to_vec();
+                    let (offset, data) = (running.meta_offset(), running.meta.0.to_vec());
                     return self.checkpoints.issue(Kind::Meta, Op::Write { offset, data });
                 }
                 Phase::SyncMeta => return self.checkpoints.issue(Kind::SyncMeta, Op::Sync),
@@ -363,6 +384,11 @@ impl Store {
                         self.pages.drop_frame(id, true);
                     }
                 }
+            }
+            Kind::EraseMeta => self.set_phase(Phase::SyncErasure),
+            Kind::SyncErasure => {
+                self.checkpoints.has_unusable_meta = false;
+                self.set_phase(Phase::Pages);
             }
             Kind::SyncPages => self.set_phase(Phase::Meta),
             Kind::Meta => self.set_phase(Phase::SyncMeta),

@@ -75,7 +75,7 @@ impl Store {
         if map.reserved_bytes() < file_pages as usize * PAGE_SIZE {
             return Err(OpenError::Reservation(map.reserved_bytes() as u64));
         }
-        let meta = newest_meta(&map, file_len)?;
+        let (meta, has_unusable_meta) = newest_meta(&map, file_len)?;
         let pages = Pages::new(map, file_pages, meta.seed());
         let Meta { txn, mark, roots, .. } = meta;
         let space =
@@ -87,7 +87,7 @@ impl Store {
             txn: txn.next(),
             uncommitted: false,
             committed: Committed { txn, mark, roots },
-            checkpoints: Checkpoints::new(meta.checkpoint_no, mark),
+            checkpoints: Checkpoints::new(meta.checkpoint_no, mark, has_unusable_meta),
             rewritten_pages: 0,
             store_id: meta.store_id,
             #[cfg(test)]
@@ -126,11 +126,8 @@ impl Store {
     pub(crate) fn may_have_lost_checkpoint(&self) -> bool {
         let opened = self.checkpoints.durable_no();
         let other = 1 - (opened % 2) as u32;
-        match self.pages.raw(PageId(other)).map(|page| Meta::decode(page, other)) {
-            Ok(Ok(_)) => false,
-            Ok(Err(Unusable::Empty)) => opened > 0,
-            Ok(Err(_)) | Err(_) => true,
-        }
+        let page = self.pages.raw(PageId(other));
+        page.map_or(true, |page| may_hide_checkpoint(&Meta::decode(page, other), opened))
     }
 
     /// The keys of all intact leaves in the file, including those that no meta page leads to.
@@ -171,11 +168,17 @@ fn reason(unusable: &Unusable) -> &'static str {
     }
 }
 
-/// Reads the file's two meta pages, and returns the newer one. If one of them is torn or corrupt, returns the other.
+/// Whether the meta page `other` may have had a checkpoint after the one with the number `opened`.
+fn may_hide_checkpoint(other: &Result<Meta, Unusable>, opened: u64) -> bool {
+    other.as_ref().is_err_and(|why| *why != Unusable::Empty || opened > 0)
+}
+
+/// Reads the file's two meta pages, and returns the newer one. If one of them is torn or corrupt, returns the other and
+/// true.
 ///
 /// Fails if a meta page has a valid checksum but content that this program does not support. Falling back to the other
 /// page could then lose acknowledged writes.
-fn newest_meta(map: &Map, file_len: u64) -> Result<Meta, OpenError> {
+fn newest_meta(map: &Map, file_len: u64) -> Result<(Meta, bool), OpenError> {
     let slots = [0, 1].map(|slot| Meta::decode(&map.pages(slot, 1)[0], slot));
     let mut newest: Option<&Meta> = None;
     let mut why = ["it is not the newest"; 2];
@@ -205,5 +208,6 @@ fn newest_meta(map: &Map, file_len: u64) -> Result<Meta, OpenError> {
         let offset = PageId(newest.slot()).offset();
         return Err(OpenError::Truncated { offset, wanted, file_len });
     }
-    Ok(newest.clone())
+    let other = &slots[1 - newest.slot() as usize];
+    Ok((newest.clone(), may_hide_checkpoint(other, newest.checkpoint_no)))
 }

@@ -95,6 +95,45 @@ fn open_rejects_a_memory_mapping_smaller_than_the_file() {
 }
 
 #[test]
+fn meta_page_that_is_readable_again_never_refers_to_reused_pages() {
+    let write = |store: &mut Store, value: u8, mark: u64| {
+        (0..100).for_each(|key| store.put(Tree(0), &[key], &[value; 500], false).unwrap());
+        store.commit(mark);
+    };
+    let disk = MemoryDisk::new(1 << 22, &Options { store_id: 3 });
+    let mut store = disk.open().unwrap();
+    for mark in [1, 2] {
+        write(&mut store, mark as u8, mark);
+        disk.checkpoint(&mut store);
+    }
+    // The second checkpoint is in the first meta page, which is misread once.
+    let mut file = disk.image();
+    let mut misread = file.clone();
+    misread[100] ^= 1;
+    let disk = MemoryDisk::with_image(1 << 22, &misread);
+    let mut store = disk.open().unwrap();
+    assert_eq!(store.durable_mark(), 1);
+    write(&mut store, 3, 3);
+    assert!(store.begin_checkpoint());
+    while let Some((id, op)) = store.next_op() {
+        match &op {
+            Op::Write { offset, data } => {
+                file[*offset as usize..][..data.len()].copy_from_slice(data)
+            }
+            Op::Grow { len } | Op::Truncate { len } => file.resize(*len as usize, 0),
+            Op::Sync => {}
+        }
+        let after_crash = MemoryDisk::with_image(1 << 22, &file).open().unwrap();
+        after_crash.check().unwrap();
+        let value = after_crash.view().get(Tree(0), &[99]).unwrap().unwrap()[0];
+        assert_eq!(u64::from(value), after_crash.durable_mark());
+        disk.apply(&op);
+        store.op_done(id);
+    }
+    assert_eq!(store.durable_mark(), 3);
+}
+
+#[test]
 fn store_round_trips_through_a_real_file() {
     use std::io::{Seek, SeekFrom, Write};
     let mut file = tempfile::tempfile().unwrap();
