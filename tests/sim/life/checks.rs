@@ -93,7 +93,10 @@ impl World {
         let process = member.process.as_ref().expect("it has a turn");
         let (applier, life) = (&process.server.node().applier, &mut self.life);
         // A copy that reaches nobody cannot be refused. Like any member that is cut off, it serves only stale reads.
-        let is_serving_copy = member.facts.is_known_copy && process.server.node().is_ready();
+        let is_ready = process.server.node().is_ready();
+        // A forced start makes any directory the original.
+        member.facts.is_known_copy &= !(member.is_forced && is_ready);
+        let is_serving_copy = member.facts.is_known_copy && is_ready;
         let known = || applier.cluster.members().map(|it| (it.id, it.is_learner));
         if life.injected.has_diverged && internals::has_store(process.server.node()) {
             member.facts.is_wrong = has_wrong_key(applier).unwrap_or(member.facts.is_wrong);
