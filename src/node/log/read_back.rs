@@ -179,6 +179,13 @@ impl Scan {
         Ok(())
     }
 
+    /// Drops the entries after index `last`. Only a new scan can then find them, because this one has passed their batch.
+    fn end_at(&mut self, last: LogIndex) {
+        while self.entries.pop_back_if(|entry| entry.index > last).is_some() {
+            self.next = LogIndex(0);
+        }
+    }
+
     /// Skips the entries before index `first`, because the lagging member turned out to have them already.
     fn skip_to(&mut self, first: LogIndex) {
         while self.entries.pop_front_if(|entry| entry.index < first).is_some() {}
@@ -219,11 +226,15 @@ impl Node {
         if let Some(data) = reads.done.take() {
             *is_reading = false;
             // The reader's scan may have ended during the read. The data is then dropped.
-            if let Some(scan) = scans.iter_mut().find(|scan| Some(scan.to) == *reader)
-                && data.is_none_or(|data| scan.take(&data, raft, &self.log.writer).is_err())
-            {
-                let at = scan.at;
-                return self.abandon_read_back(at);
+            if let Some(scan) = scans.iter_mut().find(|scan| Some(scan.to) == *reader) {
+                if data.is_none_or(|data| scan.take(&data, raft, &self.log.writer).is_err()) {
+                    let at = scan.at;
+                    return self.abandon_read_back(at);
+                }
+                // The last batch may go on with entries that are not committed.
+                if matches!(scan.to, Reader::Consumer(_)) {
+                    scan.end_at(start);
+                }
             }
         }
         if self.send_read() {

@@ -5,6 +5,7 @@ use super::disasters::checkpoint;
 use super::*;
 use crate::apply::envelope;
 use crate::node::log::consumers::{Compacted, ConsumerId};
+use crate::raft::{Body, Entry, EntryKind, LogPosition, Message};
 
 /// Starts a cluster whose members can read old entries back from their WAL segments.
 fn cluster(members: u64) -> Net {
@@ -96,6 +97,29 @@ fn local_log_reader_gets_only_applied_entries() {
     net.run(100);
     assert!(net.node(leader).raft().last_index() > after);
     assert_eq!(net.node(leader).poll_entries(consumer), Ok(Vec::new()));
+}
+
+#[test]
+fn local_log_reader_gets_no_uncommitted_entry_from_the_batch_of_an_applied_one() {
+    let mut net = cluster(3);
+    let (from, at) = (NodeId(net.leader()), net.follower());
+    net.isolate(at);
+    let node = net.node(at);
+    let (to, term, after) = (node.raft().id(), node.raft().term(), node.raft().last_index());
+    let entry = |index| Entry { term, index, kind: EntryKind::Normal, data: Default::default() };
+    let (prev, commit) = (LogPosition { index: after, term }, after.next());
+    let body = Body::Append { prev, commit, entries: vec![entry(commit), entry(commit.next())] };
+    node.receive(from, PeerMessage::Raft(Message { from, to, term, body }), node.now_ms);
+    net.run(100);
+    assert_eq!(net.node(at).raft.compact(commit), commit, "the entry must come from the disk");
+
+    let consumer = net.node(at).add_consumer(after);
+    let mut read = Vec::new();
+    for _ in 0..100 {
+        read.extend(net.node(at).poll_entries(consumer).unwrap());
+        net.step();
+    }
+    assert_eq!(read, [entry(commit)]);
 }
 
 #[test]
