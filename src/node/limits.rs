@@ -174,6 +174,10 @@ pub const CONFLICTS_MAX: usize = 64;
 /// compare. That is enough for an election with one split vote.
 pub(super) const STRANGER_WAIT_ELECTIONS: u64 = 5;
 
+/// For this many election timeouts, a member neither follows nor elects a leader that has contradicted its commits.
+/// Several elections fit into that time.
+pub(super) const CONTRADICTED_ELECTIONS: u64 = 10;
+
 /// Minimum time between two error messages about the same peer whose log comes from another bootstrap or restore of the
 /// cluster.
 pub const CONFLICT_LOG_MS: u64 = 10_000;

@@ -20,7 +20,9 @@ use std::collections::BTreeMap;
 use crate::apply::history::{EMPTY_ORIGIN, Mark, stand_in_for_parent};
 use crate::apply::{FOUNDING_INDEX, checksum};
 use crate::mutants::{self, Mutant, OldRule};
-use crate::node::limits::{CONFLICT_LOG_MS, CONFLICTS_MAX, OTHER_LEADER_KEPT_MS};
+use crate::node::limits::{
+    CONFLICT_LOG_MS, CONFLICTS_MAX, CONTRADICTED_ELECTIONS, OTHER_LEADER_KEPT_MS,
+};
 use crate::node::{Node, PeerMessage, SnapshotMessage};
 use crate::raft::{Body, Entry, LogIndex, LogPosition, NodeId};
 
@@ -126,6 +128,8 @@ pub(in crate::node) struct Histories {
     restores_by_itself: bool,
     /// When this member, while it had a leader, first saw that another history has one too.
     other_leader_ms: Option<u64>,
+    /// The last leader whose entries have contradicted this member's commits, and until when it is not followed.
+    contradicting: Option<(NodeId, u64)>,
 }
 
 impl Histories {
@@ -138,6 +142,7 @@ impl Histories {
             is_forced,
             restores_by_itself: false,
             other_leader_ms: None,
+            contradicting: None,
         }
     }
 
@@ -257,6 +262,13 @@ impl Node {
             self.report_contradicted_commits(from);
             return false;
         }
+        // That leader may commit nothing. Its heartbeats would keep the others from electing one that has their commits.
+        let contradicting = self.integrity.histories.contradicting;
+        if contradicting.is_some_and(|(id, until_ms)| id == from && self.now_ms < until_ms)
+            && claims_leadership(message)
+        {
+            return false;
+        }
         if self.refuses_overtaking(from, message) {
             return false;
         }
@@ -310,6 +322,8 @@ impl Node {
     }
 
     fn report_contradicted_commits(&mut self, from: NodeId) {
+        let until_ms = self.now_ms + CONTRADICTED_ELECTIONS * self.options.election_ms;
+        self.integrity.histories.contradicting = Some((from, until_ms));
         if !self.is_fork_known() && !mutants::follows(OldRule::ForksMix) {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", from.0),

@@ -244,3 +244,44 @@ fn store_is_replaced_if_the_replay_finds_damage_before_it_has_added_the_peers() 
         assert!(has_write, "damage {damage}{}", world.describe());
     }
 }
+
+#[test]
+fn majority_deposes_a_leader_that_a_rollback_has_elected_without_its_commits() {
+    let (mut world, leader) = running_cluster();
+    let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+    let (lagging, rolled_back) = (others[0], others[1]);
+    let (old_term, old_commit) = {
+        let raft = world.process(lagging).server.node().raft();
+        (raft.term(), raft.commit_index())
+    };
+    keep_stopped(&mut world, lagging);
+    let old = world.members[&rolled_back].image(&mut Random::new(0));
+    let last = (0..3).map(|_| write(&mut world, leader)).last().expect("three writes");
+    world.checkpoint_all();
+    [leader, rolled_back].into_iter().for_each(|id| keep_stopped(&mut world, id));
+    let current = world.members[&rolled_back].image(&mut Random::new(0));
+    world.member(rolled_back).load(old);
+    others.iter().for_each(|id| start(&mut world, *id));
+    // The lagging member gets an entry of a later term, and so wins every election.
+    let has_entry = |world: &World| {
+        let raft = world.members[&lagging].node().map(|node| node.raft());
+        raft.is_some_and(|it| it.term_at(it.persisted_index()) > Some(old_term))
+    };
+    while !has_entry(&world) {
+        assert!(world.now_us < 60_000_000, "there is no election");
+        world.run_until(world.now_us + 50);
+    }
+    assert!(world.process(lagging).server.node().raft().commit_index() <= old_commit);
+    others.iter().for_each(|id| keep_stopped(&mut world, *id));
+    world.member(rolled_back).load(current);
+    others.iter().for_each(|id| start(&mut world, *id));
+    world.run_until_passed(10_000_000, |world| {
+        (world.leading_host() == Some(lagging)).then_some(()).ok_or(world.describe())
+    });
+    start(&mut world, leader);
+    world.run_until(world.now_us + 30_000_000);
+    for (id, node) in world.nodes() {
+        let is_alarmed = !node.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        assert!(is_alarmed && has_write(&node.applier, last), "host {id}{}", world.describe());
+    }
+}
