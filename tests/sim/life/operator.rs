@@ -126,10 +126,10 @@ impl World {
             // A rollback may have lost nothing.
             let is_well =
                 |it: &Member| self.serves(it.facts.id) && !it.is_damaged() && !it.facts.is_wrong;
-            let broken = self
-                .members
-                .values()
-                .find(|it| !it.is_stray && lost.contains(&it.facts.id) && !is_well(it));
+            let is_broken = |it: &&Member| {
+                !it.is_stray && it.facts.id != 0 && lost.contains(&it.facts.id) && !is_well(it)
+            };
+            let broken = self.members.values().find(is_broken);
             match broken.map(|it| it.id) {
                 Some(id) if is_spared(&id) => self.empty_by_hand(id),
                 Some(id) if leader == Some(id) => self.move_leader_away(id),
