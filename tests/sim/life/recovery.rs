@@ -4,7 +4,7 @@
 //! [`World::need_for_person`], in which a person has to choose between copies of the data, or to restore a backup.
 
 use ringd::internals;
-use ringd::node::Node;
+use ringd::node::{History, Node};
 use ringd::proto::etcdserverpb::AlarmType;
 
 use super::checks::is_alarmed;
@@ -171,9 +171,12 @@ impl World {
     }
 
     /// Whether the member on `host` has retired after a copy that nobody could recognise. The peers keep the process whose
-    /// start they have recorded, which may be either.
+    /// start they have recorded, which may be either. An original without entries is refused instead.
     pub(super) fn is_displaced(&self, host: &Member) -> bool {
-        host.facts.is_retired && self.life.injected.copied.contains(&host.facts.id)
+        let is_refused = host.node().is_some_and(|node| {
+            matches!(node.history(), History::Founding { .. }) && node.other_histories().count() > 0
+        });
+        (host.facts.is_retired || is_refused) && self.life.injected.copied.contains(&host.facts.id)
     }
 
     pub(super) fn has_running_copy(&self, host: &Member) -> bool {
