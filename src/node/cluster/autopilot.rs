@@ -510,6 +510,12 @@ impl Node {
             *at_ms = if self.is_heard(NodeId(id)) { self.now_ms } else { reported_ms.max(*at_ms) };
         }
         self.cluster.autopilot.running_ms = running_ms;
+        // A suspended member has resumed. Its request must not cost it its place at its next restart.
+        let mut reached = std::mem::take(&mut self.cluster.autopilot.reached);
+        for member in self.applier.cluster.members().filter(|it| self.is_heard(NodeId(it.id))) {
+            reached.retain(|url, _| !member.peer_urls.contains(url));
+        }
+        self.cluster.autopilot.reached = reached;
     }
 
     fn next_step(&mut self) -> Option<Step> {

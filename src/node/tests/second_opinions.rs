@@ -329,6 +329,22 @@ fn replacing_the_member_with_the_last_second_opinion_raises_an_alarm() {
     }
 }
 
+#[test]
+fn request_for_a_successor_ends_when_its_member_resumes() {
+    use crate::autopilot::{Former, Report, State, Waiting};
+    let (mut net, leader, follower, _) = cluster();
+    let now_ms = net.at_current_time(leader).now_ms;
+    let (node, peer_urls) = (net.node(leader), super::cluster::member(follower).peer_urls);
+    let former = Some(Former { id: follower, is_damaged: true, ..Former::default() });
+    let state = State::Waiting(Waiting { former, has_data: true, ..Waiting::default() });
+    node.note_reached(&peer_urls[0], 7);
+    node.receive_report(Report { id: 7, peer_urls, state, ..Report::of_command(0, None) }, now_ms);
+    net.run(300);
+    net.stop(follower);
+    net.run(5_000);
+    assert!(net.node(leader).applier.spec().repair_of(follower).is_none());
+}
+
 /// Stops the member `id`, and lets a successor at another address ask for its place until the leader has removed it.
 fn replace_at_new_address(net: &mut Net, leader: u64, id: u64, has_data: bool) {
     use crate::autopilot::{Former, Report, State, Waiting};
