@@ -324,12 +324,16 @@ impl Node {
     fn report_contradicted_commits(&mut self, from: NodeId) {
         let until_ms = self.now_ms + CONTRADICTED_ELECTIONS * self.options.election_ms;
         self.integrity.histories.contradicting = Some((from, until_ms));
-        if !self.is_fork_known() && !mutants::follows(OldRule::ForksMix) {
+        // If that leader needs this member for its majority, no alarm can be committed.
+        if self.is_conflict_log_due(from) {
             tracing::error!(
                 remote_peer_id = %format_args!("{:x}", from.0),
-                remedy = "both keep their data; stop the members of the wrong side",
+                remedy = "both keep their data; stop the members of the wrong side, and use --force-new-cluster if no \
+                          majority has the right data",
                 "the leader lacks entries that this member has committed; a data directory was copied or rolled back"
             );
+        }
+        if !mutants::follows(OldRule::ForksMix) {
             self.note_fork();
         }
     }
@@ -419,16 +423,23 @@ impl Node {
     }
 
     pub(super) fn refuse(&mut self, id: NodeId, conflict: Conflict) {
-        let Histories { refused, next_log_ms, .. } = &mut self.integrity.histories;
+        let refused = &mut self.integrity.histories.refused;
         if refused.len() >= CONFLICTS_MAX && !refused.contains_key(&id) {
             return;
         }
         refused.insert(id, conflict);
-        next_log_ms.retain(|_, ms| *ms > self.now_ms);
-        if next_log_ms.len() < CONFLICTS_MAX && !next_log_ms.contains_key(&id) {
-            next_log_ms.insert(id, self.now_ms + CONFLICT_LOG_MS);
+        if self.is_conflict_log_due(id) {
             self.log_conflict(id, conflict);
         }
+    }
+
+    /// Whether to log the conflict with the member `id` now. If so, the next line is due after a pause.
+    fn is_conflict_log_due(&mut self, id: NodeId) -> bool {
+        let next_log_ms = &mut self.integrity.histories.next_log_ms;
+        next_log_ms.retain(|_, ms| *ms > self.now_ms);
+        let is_due = next_log_ms.len() < CONFLICTS_MAX && !next_log_ms.contains_key(&id);
+        next_log_ms.extend(is_due.then_some((id, self.now_ms + CONFLICT_LOG_MS)));
+        is_due
     }
 
     fn log_conflict(&self, id: NodeId, conflict: Conflict) {

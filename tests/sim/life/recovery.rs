@@ -3,6 +3,8 @@
 //! The simulated operator follows the members' advice (`operator`). So a cluster may stay unhealthy only in the cases of
 //! [`World::need_for_person`], in which a person has to choose between copies of the data, or to restore a backup.
 
+use std::collections::BTreeSet;
+
 use ringd::internals;
 use ringd::node::{History, Node};
 use ringd::proto::etcdserverpb::AlarmType;
@@ -116,7 +118,7 @@ impl World {
         };
         if (injected.may_be_stopped || injected.may_have_forked) && !self.can_go_on() {
             Some("runs that end with a lost majority")
-        } else if injected.may_have_forked && is_split {
+        } else if injected.may_have_forked && (is_split || self.needs_contradicted_leader()) {
             Some("runs that end with a reported fork")
         } else if (injected.has_overtaken_witness || self.is_difference_hidden()) && has_alarm {
             Some("runs that end with a reported difference")
@@ -131,6 +133,16 @@ impl World {
         } else {
             None
         }
+    }
+
+    /// Whether a member says that the leader lacks its commits, and no majority can do without that leader. Such a fork
+    /// has only one side with commits, so the members' terms do not show it.
+    fn needs_contradicted_leader(&self) -> bool {
+        let able = self.members.values().filter(|it| it.process.is_some() && self.can_vote(it));
+        let ids: BTreeSet<u64> = able.map(|it| it.facts.id).collect();
+        let is_said =
+            self.members.values().any(|it| self.logs_remedy(it, "the leader lacks entries"));
+        is_said && ids.len() <= self.life.size / 2 + 1
     }
 
     /// Whether the faults have left a voter with a sound store that the newest log continues, and either a leader or a
