@@ -539,6 +539,7 @@ impl World {
         if self.life.size == 1 || self.members[&id].size == 1 {
             return false;
         }
+        self.life.injected.imitated.insert(self.members[&id].facts.id);
         let stray = self.add_stray(id);
         self.plan(self.now_us + 15_000_000, stray, Event::Life(LifeEvent::StopStray));
         self.restart_slowly(id);

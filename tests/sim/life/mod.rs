@@ -199,6 +199,8 @@ pub struct Injected {
     doubtful: BTreeSet<u64>,
     /// The members that have had a copy that nobody could recognise.
     copied: BTreeSet<u64>,
+    /// The members that have had an empty namesake.
+    imitated: BTreeSet<u64>,
     /// Whether a copy, a rollback or a second founding may have gone unnoticed.
     may_have_forked: bool,
     /// Whether a lasting fault has come while the majority could spare no member.

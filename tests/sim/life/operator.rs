@@ -208,10 +208,10 @@ impl World {
     }
 
     /// A damaged member may have been replaced before it could confirm a copied store. The alarm then names it, and asks
-    /// for a look at its old data. No fault has made that data differ.
+    /// for a look at its old data. No fault has made that data differ. A namesake makes a resize look like a replacement.
     fn disarm_after_unconfirmed_copy(&mut self) {
         let damaged = &self.life.injected.lost | &self.life.injected.doubtful;
-        let replaced = &damaged & &self.life.removed;
+        let replaced = &(&damaged | &self.life.injected.imitated) & &self.life.removed;
         self.disarm_where(SPLIT_ALARM, |id| replaced.contains(&id));
     }
 
