@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 
-use ringd::internals::life::{Cause, End};
+use ringd::internals::life::{Cause, DAMAGE_REMEDY, End};
 use ringd::internals::{self, SPLIT_ALARM};
 use ringd::membership::{Change, ProposedChange};
 use ringd::node::Node;
@@ -81,7 +81,11 @@ impl World {
         self.require_that(is_explained, format_args!("member {id} ends without a fault: {end:?}"));
         // Without repairs, a member exits for its damage, and shows its writes to nobody.
         let is_off = self.params.life.as_ref().is_some_and(|life| life.repair == Some(false));
-        if is_off && member.is_damaged() && matches!(end, End::Failed(_)) {
+        // A log that was rolled back without its store looks damaged too.
+        let exits_for = |line: &str| {
+            member.is_damaged() || (injected.lost.contains(&own) && line.contains(DAMAGE_REMEDY))
+        };
+        if is_off && matches!(end, End::Failed(line) if exits_for(line)) {
             let writes = self.life.ledger.acknowledged_between(0, member.facts.applied);
             self.life.injected.only_in_damaged_log.entry(own).or_default().extend(writes);
         }
