@@ -249,7 +249,7 @@ impl World {
         }
     }
 
-    /// A new member asks the listed addresses for the members. If a copy is the only voter, it must be listed first.
+    /// A new member asks only the listed addresses. So a copy that leads must be listed before a replacement can end.
     fn adopt_leading_copy(&mut self) {
         let Some(leader) = self.leading_host().filter(|id| self.members[id].is_stray) else {
             return;
@@ -259,8 +259,7 @@ impl World {
         let cluster = &self.members[&leader].node().expect("it leads").applier.cluster;
         let is_original = |it: &&Member| it.facts.id == id && !it.is_stray && self.is_displaced(it);
         let original = self.members.values().find(is_original).map(|it| it.id);
-        let is_needed = cluster.voters().count() == 1 && self.life.task.is_some();
-        let Some(original) = original.filter(|_| is_needed) else { return };
+        let Some(original) = original.filter(|_| self.life.task.is_some()) else { return };
         if cluster.member(id).is_some_and(|listed| listed.peer_urls == peer_urls) {
             self.retire_all(vec![original]);
             self.member(leader).is_stray = false;
