@@ -373,6 +373,10 @@ impl Node {
     /// Entries are needed by lagging members, unless they have stopped responding, and by local log readers such as a
     /// backup.
     fn needed_log(&self) -> u64 {
+        // This member may lead next, and can send no snapshot. Its own store may have to come from a lagging member.
+        if self.needs_store() {
+            return 0;
+        }
         let silence_ticks = SNAPSHOT_IDLE_TIMEOUT_MS / self.options.heartbeat_ms.max(1);
         let members = self.raft.oldest_needed(silence_ticks).map_or(u64::MAX, |index| index.0);
         members.min(self.released_by_consumers())

@@ -863,3 +863,21 @@ fn old_rule_removes_a_member_with_a_damaged_store() {
     damage(&mut net, follower);
     net.until("its removal", |net| net.node(follower).must_rejoin().is_some());
 }
+
+#[test]
+fn member_with_a_damaged_store_keeps_its_log_for_a_lagging_one() {
+    let (mut net, leader, follower, lagging) = cluster();
+    let needed = net.node(lagging).raft().last_index();
+    net.stop(lagging);
+    fill(&mut net, leader, 40);
+    checkpoint(&mut net, leader);
+    net.node(leader).set_free_disk_bytes(0);
+    damage(&mut net, leader);
+    net.until("another leader", |net| net.find_leader() == Some(follower));
+    let in_memory = net.node(leader).raft().start_index();
+    fill(&mut net, follower, 10);
+    let node = net.node(leader);
+    node.release_log(node.applier.store.durable_mark());
+    assert!(node.needs_store() && node.raft().oldest_index() <= needed);
+    assert_eq!(node.raft().start_index(), in_memory);
+}
