@@ -876,8 +876,12 @@ fn member_with_a_damaged_store_keeps_its_log_for_a_lagging_one() {
     net.until("another leader", |net| net.find_leader() == Some(follower));
     let in_memory = net.node(leader).raft().start_index();
     fill(&mut net, follower, 10);
+    let durable = net.node(leader).applier.store.durable_mark();
+    net.node(leader).release_log(durable);
+    // The release waits for a new outline.
+    net.run(500);
     let node = net.node(leader);
-    node.release_log(node.applier.store.durable_mark());
-    assert!(node.needs_store() && node.raft().oldest_index() <= needed);
+    assert!(durable > needed.0 && node.needs_store());
+    assert!(node.raft().oldest_index() <= needed);
     assert_eq!(node.raft().start_index(), in_memory);
 }
