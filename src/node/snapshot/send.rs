@@ -189,6 +189,8 @@ impl Node {
         for (to, request) in requests {
             let outgoing = &mut self.snapshots.outgoing;
             if self.applier.applied_index() >= request.index
+                // After a snapshot, Raft reaches the new store only once its log has recorded that.
+                && self.applier.applied_index() <= self.raft.status().applied.0
                 && !self.applier.store.has_uncommitted()
                 && self.raft.pending_snapshot(to).is_none()
                 && outgoing.transfers.len() < SNAPSHOTS_SENT_MAX

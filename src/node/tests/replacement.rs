@@ -885,3 +885,22 @@ fn member_with_a_damaged_store_keeps_its_log_for_a_lagging_one() {
     assert!(node.raft().oldest_index() <= needed);
     assert_eq!(node.raft().start_index(), in_memory);
 }
+
+#[test]
+fn member_sends_its_store_only_after_its_log_has_recorded_a_snapshot() {
+    let (mut net, leader, follower, other) = cluster();
+    net.isolate(follower);
+    net.run(11_000);
+    fill(&mut net, leader, 60);
+    checkpoint(&mut net, leader);
+    net.heal();
+    net.stalled.insert(follower);
+    net.until("a snapshot", |net| net.node(follower).snapshot_counts().received == 1);
+    link(&mut net, other);
+    damage(&mut net, other);
+    net.run(500);
+    assert_eq!(source_of(&mut net, other), Some(follower));
+    net.stalled.clear();
+    finish_replacement(&mut net, other);
+    assert_sound(&mut net);
+}
