@@ -195,6 +195,14 @@ impl Node {
         self.own_condition() != Condition::Sound
     }
 
+    /// Whether this member keeps its log because its store is damaged. It may lead next, and can send no snapshot to a
+    /// lagging member that has a sound store. The log must leave room for that store, because refused writes enlarge it too.
+    pub(in crate::node) fn keeps_log_for_peers(&self) -> bool {
+        self.needs_store()
+            && self.peers().next().is_some()
+            && self.has_room_for_store(self.applier.store.in_use_bytes(), 3)
+    }
+
     /// Lets this member replace its store if a checksum fails.
     pub(crate) fn enable_store_replacement(&mut self) {
         self.integrity.replacement.is_enabled =
@@ -461,6 +469,10 @@ impl Node {
 
     fn ask_for_store(&mut self) {
         let (source, now_ms) = (self.choose_source(), self.now_ms);
+        if source == Err(ReplacementRefused::NoRoom) {
+            self.compact_log();
+            self.release_log(self.applier.store.durable_mark());
+        }
         let index = self.applier.store.durable_mark().max(self.released_log());
         let transfer = if source.is_ok() { self.fresh_id() } else { 0 };
         let is_overdue = self.is_stalled(REPAIR_ELECTIONS);
@@ -538,11 +550,15 @@ impl Node {
     /// The new store needs room to grow, and the log needs a further segment.
     fn check_room(&self, source: NodeId) -> Result<(), ReplacementRefused> {
         let size_bytes = self.status_of(source).map_or(0, |status| status.store.size_bytes);
-        let segment_bytes = self.log.writer.segments().last().map_or(0, |segment| segment.bytes);
-        let needed_bytes = size_bytes.saturating_add(size_bytes / 4 + segment_bytes);
-        let fits = self.integrity.replacement.free_disk_bytes.is_none_or(|it| it >= needed_bytes);
-        let fits = fits || mutants::follows(OldRule::RoomNotChecked);
+        let fits =
+            self.has_room_for_store(size_bytes, 1) || mutants::follows(OldRule::RoomNotChecked);
         if fits { Ok(()) } else { Err(ReplacementRefused::NoRoom) }
+    }
+
+    fn has_room_for_store(&self, store_bytes: u64, segments: u64) -> bool {
+        let segment_bytes = self.log.writer.segments().last().map_or(0, |segment| segment.bytes);
+        let needed_bytes = store_bytes.saturating_add(store_bytes / 4 + segments * segment_bytes);
+        self.integrity.replacement.free_disk_bytes.is_none_or(|it| it >= needed_bytes)
     }
 
     fn sees_difference(&self) -> bool {

@@ -185,7 +185,10 @@ impl Node {
         } else if self.raft.log_bytes() > LOG_KEPT_BYTES_MAX {
             // The memory limit wins over slow followers. Round up, so that even a single huge entry is dropped.
             start + (applied - start).div_ceil(2)
-        } else if applied - start > self.options.snapshot_count + catch_up && !self.needs_store() {
+        } else if applied - start > self.options.snapshot_count + catch_up
+            && self.has_store()
+            && !self.keeps_log_for_peers()
+        {
             // A member without a sound store can send no snapshot in place of these entries.
             applied - catch_up
         } else {

@@ -373,8 +373,7 @@ impl Node {
     /// Entries are needed by lagging members, unless they have stopped responding, and by local log readers such as a
     /// backup.
     fn needed_log(&self) -> u64 {
-        // This member may lead next, and can send no snapshot. Its own store may have to come from a lagging member.
-        if self.needs_store() {
+        if self.keeps_log_for_peers() {
             return 0;
         }
         let silence_ticks = SNAPSHOT_IDLE_TIMEOUT_MS / self.options.heartbeat_ms.max(1);

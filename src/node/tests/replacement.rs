@@ -865,25 +865,24 @@ fn old_rule_removes_a_member_with_a_damaged_store() {
 }
 
 #[test]
-fn member_with_a_damaged_store_keeps_its_log_for_a_lagging_one() {
+fn member_with_a_damaged_store_keeps_its_log_for_a_lagging_one_while_it_has_room() {
     let (mut net, leader, follower, lagging) = cluster();
     let needed = net.node(lagging).raft().last_index();
     net.stop(lagging);
     fill(&mut net, leader, 40);
     checkpoint(&mut net, leader);
-    net.node(leader).set_free_disk_bytes(0);
+    net.stop(follower);
     damage(&mut net, leader);
-    net.until("another leader", |net| net.find_leader() == Some(follower));
-    let in_memory = net.node(leader).raft().start_index();
-    fill(&mut net, follower, 10);
+    net.until("no leader", |net| !net.node(leader).raft.is_leader());
     let durable = net.node(leader).applier.store.durable_mark();
     net.node(leader).release_log(durable);
-    // The release waits for a new outline.
+    // A release waits for a new outline.
     net.run(500);
-    let node = net.node(leader);
-    assert!(durable > needed.0 && node.needs_store());
-    assert!(node.raft().oldest_index() <= needed);
-    assert_eq!(node.raft().start_index(), in_memory);
+    assert!(durable > needed.0 && net.node(leader).raft().oldest_index() <= needed);
+
+    net.node(leader).set_free_disk_bytes(0);
+    net.run(8_000);
+    assert!(net.node(leader).raft().oldest_index() > needed);
 }
 
 #[test]
