@@ -73,6 +73,11 @@ impl Stranded {
         self.first.from.is_root()
     }
 
+    /// Whether the entries go beyond the end of `chain`, whatever the clocks have said.
+    pub(crate) fn goes_beyond(&self, chain: &Chain) -> bool {
+        chain.lacks(self.last.to.index, self.last.revision)
+    }
+
     /// The beginning of the missing object's name.
     pub fn missing(&self) -> String {
         let SegmentName { timeline, from, .. } = self.first;
@@ -259,6 +264,11 @@ impl Chain {
     pub fn last_revision(&self) -> i64 {
         let snapshots = self.snapshots.iter().map(|name| name.revision);
         snapshots.chain(self.segments.iter().map(|name| name.revision)).max().unwrap_or(0)
+    }
+
+    /// Whether the chain ends before this index or this revision. Changes of users and leases have no revision.
+    pub(crate) fn lacks(&self, index: u64, revision: i64) -> bool {
+        index > self.last_index() || revision > self.last_revision()
     }
 
     pub fn last_ms(&self) -> u64 {

@@ -45,7 +45,11 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
             }
             (_, Target::Time(ms)) if ms < chain.root().ms => false,
             // The best chain has the later times because of a wrong clock, or because an old disk was booted.
-            (_, Target::Latest) if chain.last_revision() > chains[best].last_revision() => true,
+            (_, Target::Latest)
+                if chains[best].lacks(chain.last_index(), chain.last_revision()) =>
+            {
+                true
+            }
             _ => ran_together(chain, &chains[best]),
         };
         let is_part = competes && continues(source, &chains[best], chain)?;

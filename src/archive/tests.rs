@@ -126,9 +126,9 @@ impl Bucket for Unread {
 }
 
 #[test]
-fn latest_state_is_refused_if_the_last_time_and_the_last_revision_are_in_different_ranges() {
-    let choice = |last_ms| {
-        let segments = [SegmentName { last_ms, ..segment(10, 20, 1) }];
+fn latest_state_is_refused_if_the_last_time_and_the_last_write_are_in_different_ranges() {
+    let choice = |last_ms, revision| {
+        let segments = [SegmentName { last_ms, revision, ..segment(10, 20, 1) }];
         let chains = timeline(&[snapshot(10), snapshot(30)], &segments).chains();
         let mut source =
             Source { bucket: &mut Unread, identities: &Identities::default(), progress: &|_| {} };
@@ -137,9 +137,11 @@ fn latest_state_is_refused_if_the_last_time_and_the_last_revision_are_in_differe
             other => Err(format!("{other:?}")),
         }
     };
-    assert_eq!(choice(20_000), Ok(30));
-    assert_eq!(choice(34_000), Ok(30), "clocks may differ by a few seconds");
-    assert_eq!(choice(HOUR_MS), Err("Rivals(0, 1)".to_owned()));
+    assert_eq!(choice(20_000, 20), Ok(30));
+    assert_eq!(choice(34_000, 20), Ok(30), "clocks may differ by a few seconds");
+    for revision in [20, 30] {
+        assert_eq!(choice(HOUR_MS, revision), Err("Rivals(0, 1)".to_owned()));
+    }
 }
 
 #[test]
@@ -185,6 +187,13 @@ fn pruning_keeps_the_window_and_the_last_state() {
     assert_eq!(left(29_999), (vec![(10, 60)], 0));
     assert_eq!(left(45_000), (vec![(30, 60)], 3));
     assert_eq!(left(1_000 * HOUR_MS), (vec![(50, 60)], 6));
+}
+
+#[test]
+fn start_from_an_old_disk_prunes_no_later_state() {
+    let again = SnapshotName { at: Point::root(15, 1), ms: HOUR_MS, ..snapshot(15) };
+    let found = timeline(&[snapshot(10), again], &[segment(10, 20, 1)]);
+    assert_eq!(prune::unneeded(&found, again.at, HOUR_MS - 1, 0), [""; 0]);
 }
 
 #[test]

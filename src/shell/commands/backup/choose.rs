@@ -111,9 +111,9 @@ impl Moment {
             }
         };
         // The chain's times may be from a clock that was ahead. With `--range`, the other writes are known to be wrong.
-        let has_more = |revision| self.range.is_none() && revision > chain.last_revision();
-        let later = (stranded.iter())
-            .find(|run| run.last.last_ms >= chain.last_ms() || has_more(run.last.revision));
+        let later = (stranded.iter()).find(|run| {
+            run.last.last_ms >= chain.last_ms() || (self.range.is_none() && run.goes_beyond(&chain))
+        });
         if let Some(run) = later.filter(|_| target == Target::Latest) {
             let (missing, end, index) = (run.missing(), show(run.last.last_ms), chain.last_index());
             return Err(format!(

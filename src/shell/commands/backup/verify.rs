@@ -80,7 +80,9 @@ fn missing(timeline: &Timeline, chains: &[Chain], is_latest: bool) -> Vec<Result
         );
         // Pruning that was interrupted leaves old entries, and an outage leaves entries whose snapshot has failed.
         let is_pruned = chains.iter().all(|chain| run.last.last_ms < chain.root().ms);
-        let is_passed = chains.last().is_some_and(|chain| run.last.last_ms <= chain.last_ms());
+        let is_passed = chains
+            .last()
+            .is_some_and(|chain| run.last.last_ms <= chain.last_ms() && !run.goes_beyond(chain));
         match is_passed && (is_latest || is_pruned || run.lacks_snapshot()) {
             true => Ok(format!("note: {line}")),
             false => Err(line),
