@@ -135,7 +135,7 @@ pub(super) struct Checkpoints {
     durable_no: u64,
     durable_mark: u64,
     /// Whether the other meta page was unusable when the store was opened, and has not been overwritten since.
-    has_unusable_meta: bool,
+    pub has_unusable_meta: bool,
     running: Option<Running>,
     in_flight: SmallVec<[InFlight; WRITES_IN_FLIGHT_MAX]>,
     in_flight_bytes: usize,

@@ -127,7 +127,9 @@ impl Store {
         let opened = self.checkpoints.durable_no();
         let other = 1 - (opened % 2) as u32;
         let page = self.pages.raw(PageId(other));
-        page.map_or(true, |page| may_hide_checkpoint(&Meta::decode(page, other), opened))
+        // A read error may have passed since the store was opened.
+        self.checkpoints.has_unusable_meta
+            || page.map_or(true, |page| may_hide_checkpoint(&Meta::decode(page, other), opened))
     }
 
     /// The keys of all intact leaves in the file, including those that no meta page leads to.

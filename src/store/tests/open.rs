@@ -112,7 +112,8 @@ fn meta_page_that_is_readable_again_never_refers_to_reused_pages() {
     misread[100] ^= 1;
     let disk = MemoryDisk::with_image(1 << 22, &misread);
     let mut store = disk.open().unwrap();
-    assert_eq!(store.durable_mark(), 1);
+    disk.apply(&Op::Write { offset: 0, data: file[..PAGE_SIZE].to_vec() });
+    assert!(store.durable_mark() == 1 && store.may_have_lost_checkpoint());
     write(&mut store, 3, 3);
     assert!(store.begin_checkpoint());
     while let Some((id, op)) = store.next_op() {
