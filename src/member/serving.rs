@@ -148,8 +148,10 @@ impl Serving {
                 node.must_start_over().then(|| restart(Cause::Orphaned))?
             };
         };
+        // A copy's request may have removed this member while it was down. The others must compare its entries.
+        let reports = !was_ready && self.life.settings.repair == Repair::Members;
         match reason {
-            StopReason::Removed if is_managed || self.is_being_repaired(node) => {
+            StopReason::Removed if is_managed || self.is_being_repaired(node) || reports => {
                 Some(Stop::Rejoin(node.committed(), node.unconfirmed_writes()))
             }
             StopReason::Removed => Some(Stop::End(End::Removed { was_ready })),
