@@ -139,10 +139,18 @@ impl World {
     /// has only one side with commits, so the members' terms do not show it.
     fn needs_contradicted_leader(&self) -> bool {
         let able = self.members.values().filter(|it| it.process.is_some() && self.can_vote(it));
-        let ids: BTreeSet<u64> = able.map(|it| it.facts.id).collect();
-        let is_said =
-            self.members.values().any(|it| self.logs_remedy(it, "the leader lacks entries"));
-        is_said && ids.len() <= self.life.size / 2 + 1
+        let able: Vec<(&Member, &Node)> = able.filter_map(|it| Some((it, it.node()?))).collect();
+        let ids: BTreeSet<u64> = able.iter().map(|(it, _)| it.facts.id).collect();
+        let last_term = |it: &Node| it.raft().term_at(it.raft().last_index());
+        able.iter().any(|(host, node)| {
+            let wins_without_commits = |(_, other): &(&Member, &Node)| {
+                other.raft().commit_index() < node.raft().commit_index()
+                    && last_term(other) > last_term(node)
+            };
+            self.logs_remedy(host, "the leader lacks entries")
+                && able.iter().any(wins_without_commits)
+                && ids.len() <= node.applier.cluster.voters().count() / 2 + 1
+        })
     }
 
     /// Whether the faults have left a voter with a sound store that the newest log continues, and either a leader or a
