@@ -271,7 +271,7 @@ fn store_with_a_damaged_meta_page_is_not_restored_without_its_log() {
     assert_eq!(exit_code(&restore, &dir.path().join("sound")), Some(0));
     rot_first_checkpoint(&data_dir);
     assert_eq!(exit_code(&restore, &dir.path().join("damaged")), Some(1));
-    exit_code(&["utl", "defrag", "--data-dir"], &data_dir);
+    assert_eq!(exit_code(&["utl", "defrag", "--data-dir"], &data_dir), Some(1));
     assert_eq!(exit_code(&restore, &dir.path().join("defragmented")), Some(1));
 }
 

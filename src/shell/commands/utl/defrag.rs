@@ -5,6 +5,7 @@ use super::Failure;
 use crate::apply;
 use crate::ctl::print::size;
 use crate::member::open::LOST_CHECKPOINT;
+use crate::shell::commands::offline;
 use crate::shell::disk::data_dir::{DataDir, DataDirError};
 use crate::shell::disk::store_file::{self, StoreFile, Sync};
 use crate::store::{DefragState, PackPosition};
@@ -35,7 +36,12 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
         return Err(format!("{}: {LOST_CHECKPOINT}", path.display()));
     }
     // The store may have opened with an older checkpoint. It then needs its log, as after an unclean stop.
-    let is_clean = !dir.was_unclean() && !file.store.may_have_lost_checkpoint();
+    let needs_log = file.store.may_have_lost_checkpoint();
+    if needs_log {
+        // Otherwise only the damaged meta page leads to the later writes, and it may become readable again.
+        offline::member(&dir).map_err(|error| format!("a meta page is damaged, and {error}"))?;
+    }
+    let is_clean = !dir.was_unclean() && !needs_log;
     let before = file.store.file_len();
     shrink(&mut file).map_err(|Failure { line, .. }| format!("{}: {line}", path.display()))?;
     let after = file.store.file_len();
