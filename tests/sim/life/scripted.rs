@@ -6,6 +6,7 @@ use ringd::autopilot::Resize;
 use ringd::internals::life::Cause;
 use ringd::internals::volume::File;
 use ringd::internals::{self, SPLIT_ALARM};
+use ringd::membership::Change;
 use ringd::node::{History, PeerMessage};
 use ringd::raft::{self, Body, LogIndex, NodeId};
 
@@ -32,11 +33,15 @@ fn empty_cluster() -> World {
 }
 
 fn empty_cluster_of(members: u64) -> World {
+    empty_cluster_with(members, true, None)
+}
+
+fn empty_cluster_with(members: u64, is_managed: bool, repair: Option<bool>) -> World {
     let quiet = quiet_params(SNAPSHOT_COUNT);
     let mut params = Params { members, clients: 0, older: 0, segment_bytes: 1 << 20, ..quiet };
     let plain = params.clone();
     params.add_forced_start(&mut Random::new(1));
-    let life = params.life.map(|life| super::LifeParams { is_managed: true, repair: None, ..life });
+    let life = params.life.map(|life| super::LifeParams { is_managed, repair, ..life });
     let mut world = World::new(1, Params { life, ..plain });
     world.clients_stop = true;
     world
@@ -284,4 +289,31 @@ fn majority_deposes_a_leader_that_a_rollback_has_elected_without_its_commits() {
         let is_alarmed = !node.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
         assert!(is_alarmed && has_write(&node.applier, last), "host {id}{}", world.describe());
     }
+}
+
+#[test]
+fn member_that_was_removed_while_it_was_down_shows_its_commits_before_it_exits() {
+    let mut world = empty_cluster_with(3, false, Some(true));
+    world.run_until(5_000_000);
+    let leader = world.leading_host().expect("a leader");
+    let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+    let (lagging, rolled_back) = (others[0], others[1]);
+    keep_stopped(&mut world, lagging);
+    let image = world.members[&rolled_back].image(&mut Random::new(0));
+    (0..3).for_each(|_| _ = write(&mut world, leader));
+    world.checkpoint_all();
+    [leader, rolled_back].into_iter().for_each(|id| keep_stopped(&mut world, id));
+    world.member(rolled_back).load(image);
+    others.iter().for_each(|id| start(&mut world, *id));
+    world.run_until(world.now_us + 10_000_000);
+    let successor = world.leading_host().expect("a leader");
+    world.life.injected.unwanted.insert(leader);
+    let node = world.process(successor).server.node_mut();
+    node.propose_change(Change::Remove(leader)).expect("it is down");
+    world.run_until(world.now_us + 2_000_000);
+    start(&mut world, leader);
+    world.run_until(world.now_us + 10_000_000);
+    assert!(world.members.get(&leader).is_none(), "{}", world.describe());
+    let alarms = world.process(successor).server.node().applier.alarms.get(SPLIT_ALARM).alarms;
+    assert_eq!(alarms.len(), 1);
 }
