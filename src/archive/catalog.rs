@@ -56,6 +56,7 @@ pub struct Timeline {
 pub(super) struct End {
     pub at: Point,
     pub ms: u64,
+    pub revision: i64,
     pub has_segment: bool,
 }
 
@@ -153,11 +154,13 @@ impl Timeline {
     /// The points at which no segment begins, by index.
     pub(super) fn ends(&self) -> Vec<End> {
         let begins: BTreeSet<Point> = self.segments.iter().map(|name| name.from).collect();
-        let snapshots = self.snapshots.iter().map(|name| (name.at, (name.ms, false)));
-        let segments = self.unmerged().map(|name| (name.to, (name.last_ms, true)));
+        let snapshots =
+            self.snapshots.iter().map(|name| (name.at, (name.ms, name.revision, false)));
+        let segments = self.unmerged().map(|name| (name.to, (name.last_ms, name.revision, true)));
         let points = snapshots.chain(segments).filter(|(at, _)| !begins.contains(at));
         let points: BTreeMap<_, _> = points.collect();
-        points.into_iter().map(|(at, (ms, has_segment))| End { at, ms, has_segment }).collect()
+        let end = |(at, (ms, revision, has_segment))| End { at, ms, revision, has_segment };
+        points.into_iter().map(end).collect()
     }
 
     pub(super) fn is_restorable(&self, point: Point) -> bool {

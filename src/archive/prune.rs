@@ -28,7 +28,11 @@ pub(super) fn unneeded(
     let mut ends = timeline.ends();
     ends.retain(|end| timeline.is_restorable(end.at));
     // After a start from an old disk, or with a wrong clock, the last time is not that of the last state.
-    let last = [ends.iter().max_by_key(|end| end.ms), ends.iter().max_by_key(|end| end.at.index)];
+    let last = [
+        ends.iter().max_by_key(|end| end.ms),
+        ends.iter().max_by_key(|end| end.at.index),
+        ends.iter().max_by_key(|end| end.revision),
+    ];
     let last = last.into_iter().flatten();
     let kept = ends.iter().filter(|end| end.ms >= cutoff_ms).chain(last).map(|end| end.at);
     // Whether each snapshot from before the cutoff is needed. All later ones are.

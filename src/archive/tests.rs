@@ -191,9 +191,12 @@ fn pruning_keeps_the_window_and_the_last_state() {
 
 #[test]
 fn start_from_an_old_disk_prunes_no_later_state() {
-    let again = SnapshotName { at: Point::root(15, 1), ms: HOUR_MS, ..snapshot(15) };
-    let found = timeline(&[snapshot(10), again], &[segment(10, 20, 1)]);
-    assert_eq!(prune::unneeded(&found, again.at, HOUR_MS - 1, 0), [""; 0]);
+    // The original has only more entries, or only a higher revision.
+    for (index, revision) in [(15, 20), (25, 15)] {
+        let again = SnapshotName { at: Point::root(index, 1), ms: HOUR_MS, ..snapshot(revision) };
+        let found = timeline(&[snapshot(10), again], &[segment(10, 20, 1)]);
+        assert_eq!(prune::unneeded(&found, again.at, HOUR_MS - 1, 0), [""; 0], "{index}");
+    }
 }
 
 #[test]
