@@ -39,7 +39,8 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     let needs_log = file.store.may_have_lost_checkpoint();
     if needs_log {
         // Otherwise only the damaged meta page leads to the later writes, and it may become readable again.
-        offline::member(&dir).map_err(|error| format!("a meta page is damaged, and {error}"))?;
+        expect_whole_log(&dir, file.store.durable_mark())
+            .map_err(|error| format!("a meta page is damaged, and {error}"))?;
     }
     let is_clean = !dir.was_unclean() && !needs_log;
     let before = file.store.file_len();
@@ -53,6 +54,16 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     }
     eprintln!("defragmented {}: {} before, {} now", data_dir.display(), size(before), size(after));
     Ok(String::new())
+}
+
+/// Fails unless the log has all entries after the checkpoint at `index`.
+fn expect_whole_log(dir: &DataDir, index: u64) -> Result<(), String> {
+    let node = offline::member(dir)?;
+    // That call has read the store again.
+    if node.applier.store.durable_mark() != index {
+        return Err("a second read gives another checkpoint; check the disk".to_owned());
+    }
+    offline::lost_segment(dir, node.durable_segment()).map_or(Ok(()), Err)
 }
 
 /// Opens the data directory, waiting up to `timeout` for another process to unlock it. Zero waits forever.
