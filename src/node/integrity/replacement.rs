@@ -198,9 +198,10 @@ impl Node {
     /// Whether this member keeps its log because its store is damaged. It may lead next, and can send no snapshot to a
     /// lagging member that has a sound store. The log must leave room for that store, because refused writes enlarge it too.
     pub(in crate::node) fn keeps_log_for_peers(&self) -> bool {
-        self.needs_store()
-            && self.peers().next().is_some()
-            && self.has_room_for_store(self.applier.store.in_use_bytes(), 3)
+        let own = self.applier.store.in_use_bytes();
+        let size_of = |id: NodeId| self.status_of(id).map_or(own, |it| it.store.size_bytes);
+        let largest = || self.peers().map(|(id, _)| size_of(id)).max();
+        self.needs_store() && largest().is_some_and(|bytes| self.has_room_for_store(bytes, 3))
     }
 
     /// Lets this member replace its store if a checksum fails.
