@@ -70,6 +70,7 @@ enum Action {
     Found(Cluster),
     NewId,
     GiveWay(Committed),
+    Leave,
 }
 
 /// The result of a [`Plan`].
@@ -81,6 +82,7 @@ enum Done {
     Created,
     NewId(u64),
     GaveWay(Committed),
+    Left,
     Postponed(String),
     Refused(String),
 }
@@ -216,6 +218,9 @@ impl Waiting {
                 Action::Found(cluster)
             }
             Decision::NewId => Action::NewId,
+            Decision::Removed if self.reason == Reason::Removed && self.own.size == 0 => {
+                Action::Leave
+            }
             Decision::Removed => return Step::End(End::Removed { was_ready: false }),
             Decision::Refused(reason) => return Step::End(End::Failed(reason)),
         };
@@ -272,6 +277,7 @@ impl Waiting {
                 self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
             }
             Ok(Done::GaveWay(committed)) => self.joining.given_way = Some(committed),
+            Ok(Done::Left) => return Step::End(End::Removed { was_ready: false }),
             // Peers and anonymous clients see these texts, and they may quote a flag.
             Ok(Done::Postponed(why)) => self.status = redact::message(&why),
             Ok(Done::Refused(why)) => {
@@ -304,6 +310,11 @@ impl Plan {
                 // On a full disk, the process waits all the same.
                 let _ = volume.write(File::Joining, &to_json(&joining));
                 return Ok(Done::GaveWay(committed));
+            }
+            Action::Leave => {
+                // The file would keep a person from adding a new member in this directory.
+                let _ = volume.remove(File::Joining);
+                return Ok(Done::Left);
             }
             Action::Join(cluster) => (cluster, true),
             Action::Found(cluster) => (cluster, false),

@@ -314,6 +314,8 @@ fn member_that_was_removed_while_it_was_down_shows_its_commits_before_it_exits()
     start(&mut world, leader);
     world.run_until(world.now_us + 10_000_000);
     assert!(world.members.get(&leader).is_none(), "{}", world.describe());
+    let left = world.life.shelved.last().expect("its directory");
+    assert!(!left.files.contains_key(&File::Joining), "a new member could not use it");
     let alarms = world.process(successor).server.node().applier.alarms.get(SPLIT_ALARM).alarms;
     assert_eq!(alarms.len(), 1);
 }
