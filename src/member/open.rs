@@ -256,13 +256,15 @@ fn restored_basis(applier: &Applier, known: &KnownPeers) -> Option<Basis> {
     // A forced start gives a history its ID as its origin.
     let record = applier.history().filter(|it| ![EMPTY_ORIGIN, it.id].contains(&it.origin))?;
     let has_applied = applier.applied_index() > FOUNDING_INDEX;
+    // A founder that runs on an outline from its first start on records the ID 0.
+    let has_had_store = known.store.is_some_and(|id| id != 0);
     if known.store == Some(applier.store.id()) {
         None
     } else if has_applied {
         // A snapshot brings another store too, but never another history.
         let is_other = ![0, record.id].contains(&known.history);
         (record.id != 0).then_some(if is_other { Basis::Moved } else { Basis::Continued(record) })
-    } else if applier.is_restored_file() && (known.history != 0 || known.store.is_some()) {
+    } else if applier.is_restored_file() && (known.history != 0 || has_had_store) {
         Some(Basis::Moved)
     } else {
         Some(Basis::Restored { origin: record.origin })

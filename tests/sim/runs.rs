@@ -245,6 +245,12 @@ fn alarm_for_late_messages_of_a_sole_voter_names_its_remedy() {
     run(120_001_003);
 }
 
+/// Regression test. With this seed, a restored founder ran on an outline at once, and then took its store for a foreign one.
+#[test]
+fn restored_founder_knows_its_store_after_early_damage() {
+    run(120_023_561);
+}
+
 /// Returns a simulation of three members without faults, whose clients send a request every few seconds. The load is
 /// kept low because the whole in-memory Raft log is checked after every step, which is slow for a long log.
 pub fn quiet(seed: u64, snapshot_count: u64) -> World {
