@@ -42,6 +42,14 @@ pub enum Kind {
     Level = 2000,
 }
 
+impl Kind {
+    /// Whether the request changes keys or leases.
+    pub(crate) fn is_write(self) -> bool {
+        use Kind::{Compaction, DeleteRange, LeaseGrant, LeaseRevoke, Put, Txn};
+        matches!(self, Put | DeleteRange | Txn | Compaction | LeaseGrant | LeaseRevoke)
+    }
+}
+
 /// A request to raise the cluster feature level, which is the version of ringd's rules for applying entries
 /// (`version::LEVELS`).
 #[derive(Clone, PartialEq, Message)]

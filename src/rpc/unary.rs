@@ -228,6 +228,10 @@ impl Core {
         message: &[u8],
         then: AfterApply,
     ) -> UnaryResult {
+        if kind.is_write() && self.node.refuses_writes() {
+            attempt!(self.identity(credentials));
+            return error::CORRUPT.into();
+        }
         self.propose_field(credentials, caller, kind as u32, message, then)
     }
 

@@ -8,9 +8,10 @@ use prost::Message;
 
 use crate::apply::envelope::{self, Cause, Kind};
 use crate::mutants::{self, OldRule};
+use crate::node::integrity::replacement::Condition;
 use crate::node::{Node, PeerMessage};
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, alarm_request::AlarmAction};
-use crate::raft::EntryKind;
+use crate::raft::{EntryKind, NodeId};
 use crate::store::{Corruption, PageId};
 
 /// Retry interval for raising or disarming the CORRUPT alarm, and for reading corrupt pages.
@@ -135,6 +136,18 @@ impl Node {
         } else if is_due && !self.expects_store() {
             self.raise_corrupt();
         }
+    }
+
+    /// Whether a write must be refused without a proposal. Under CORRUPT it would fail anyway, but would first enlarge
+    /// the log that a damaged member keeps. Damage ends before its alarm, so a write after the disarm is not refused here.
+    pub(crate) fn refuses_writes(&self) -> bool {
+        let alarms = &self.applier.alarms;
+        alarms.active(AlarmType::Corrupt)
+            && self.applier.cluster.members().map(|member| NodeId(member.id)).any(|id| {
+                alarms.raised_by(id.0, AlarmType::Corrupt)
+                    && (id == self.raft.id() || self.is_running(id))
+                    && self.store_condition(id) != Condition::Sound
+            })
     }
 
     fn raise_corrupt(&mut self) {

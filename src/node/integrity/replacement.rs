@@ -196,7 +196,7 @@ impl Node {
     }
 
     /// Whether this member keeps its log because its store is damaged. It may lead next, and can send no snapshot to a
-    /// lagging member that has a sound store. The log must leave room for that store, because refused writes enlarge it too.
+    /// lagging member that has a sound store. The log must leave room for that store.
     pub(in crate::node) fn keeps_log_for_peers(&self) -> bool {
         let own = self.applier.store.in_use_bytes();
         let size_of = |id: NodeId| self.status_of(id).map_or(own, |it| it.store.size_bytes);

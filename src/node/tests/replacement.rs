@@ -363,11 +363,13 @@ fn without_room_the_old_store_stays_and_corrupt_ends_with_the_damage() {
         net.run(8_000);
         assert_eq!(corrupt_members(&mut net, leader), [follower]);
         assert_eq!(net.node(leader).applier.alarms.all().len(), 1, "no NOSPACE");
+        assert!(net.node(leader).refuses_writes() && net.node(follower).refuses_writes());
         assert_eq!(net.node(follower).snapshot_counts().receive_failed, u64::from(!is_known));
         net.node(follower).set_free_disk_bytes(50 << 20);
         net.fixture(follower).disks.is_incoming_full = false;
         finish_replacement(&mut net, follower);
         assert_sound(&mut net);
+        assert!((1..=3).all(|id| !net.node(id).refuses_writes()));
     }
 }
 

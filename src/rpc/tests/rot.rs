@@ -157,3 +157,17 @@ fn no_call_reads_the_store_after_an_entry_has_failed() {
     assert!(fixture.server.turn(fixture.now_ms).is_err());
     assert!(fixture.server.node().applier.store.has_uncommitted());
 }
+
+#[test]
+fn writes_that_corrupt_refuses_do_not_enlarge_the_log_of_a_damaged_member() {
+    let (mut fixture, mut peer) = rotten(false);
+    let stream =
+        peer.call(&mut fixture, "/etcdserverpb.Maintenance/HashKV", &HashKvRequest::default());
+    assert_eq!(finish(&mut fixture, &mut peer, stream), DATA_LOSS);
+    assert_alarm(&mut fixture, &mut peer);
+    let last = fixture.server.node().raft().last_index();
+    let put = PutRequest { key: "new".into(), ..Default::default() };
+    let stream = peer.call(&mut fixture, "/etcdserverpb.KV/Put", &put);
+    assert_eq!(finish(&mut fixture, &mut peer, stream), DATA_LOSS);
+    assert_eq!(fixture.server.node().raft().last_index(), last);
+}
