@@ -143,12 +143,16 @@ impl World {
         let ids: BTreeSet<u64> = able.iter().map(|(it, _)| it.facts.id).collect();
         let last_term = |it: &Node| it.raft().term_at(it.raft().last_index());
         able.iter().any(|(host, node)| {
-            let wins_without_commits = |(_, other): &(&Member, &Node)| {
-                other.raft().commit_index() < node.raft().commit_index()
+            let is_reported = |id: u64| {
+                let end = "has committed; a data directory was copied or rolled back";
+                self.logs_remedy(host, &format!("{end} remote_peer_id={id:x} "))
+            };
+            let wins_without_commits = |(leader, other): &(&Member, &Node)| {
+                is_reported(leader.facts.id)
+                    && other.raft().commit_index() < node.raft().commit_index()
                     && last_term(other) > last_term(node)
             };
-            self.logs_remedy(host, "the leader lacks entries")
-                && able.iter().any(wins_without_commits)
+            able.iter().any(wins_without_commits)
                 && ids.len() <= node.applier.cluster.voters().count() / 2 + 1
         })
     }
