@@ -70,6 +70,7 @@ pub use memory::MemoryDisk;
 pub use open::{MetaSlot, OpenError, Options, initial_image};
 pub use page::{Corruption, PageId, Tree, TxnId};
 pub use pages::Missing;
+pub(crate) use placement::Uncached;
 pub use read_guard::ReadGuard;
 pub use read_view::ReadView;
 pub use scrub::ScrubProgress;

@@ -206,12 +206,14 @@ impl Pages {
         self.missing.take()
     }
 
-    pub fn read_missing_ahead(&self, read: impl FnOnce()) {
+    /// Asks the kernel for the uncached pages that `read` needs. Returns whether it needs none.
+    pub fn read_missing_ahead(&self, read: impl FnOnce()) -> bool {
         let Missing { needed, ahead } = self.probe(read);
         let page = |offset: u64| (offset / PAGE_SIZE as u64) as u32;
         for bytes in needed.iter().chain(&ahead) {
             self.read_ahead(page(bytes.start)..page(bytes.end));
         }
+        needed.is_empty()
     }
 
     pub fn note_found(&self, bytes: Range<u64>) {

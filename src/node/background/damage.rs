@@ -106,7 +106,7 @@ impl Node {
                 damage.add(page);
             } else if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
                 damage.add(PageId(corruption.page.0.max(META_PAGE.0)));
-            } else if self.applier.store.is_outdated_leaf(page) {
+            } else if self.applier.store.is_outdated(page) {
                 damage.add(page);
             }
         }

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use crate::store::{Corruption, PAGE_SIZE, PageId, Store};
+use crate::store::{Corruption, PAGE_SIZE, PageId, Store, Uncached};
 
 /// Number of store pages whose checksums one background verification step checks. That takes about 200 microseconds.
 const WINDOW_PAGES: u32 = 64;
@@ -68,7 +68,7 @@ impl Scrub {
         Some(start..end.min(store.file_len()))
     }
 
-    /// Verifies the checksums of the next `WINDOW_PAGES` pages of the store, and the paths to its leaves. Returns an
+    /// Verifies the checksums of the next `WINDOW_PAGES` pages of the store, and the paths to them. Returns an
     /// error for a corrupt page; the next call then continues after that page.
     pub fn verify(&mut self, store: &Store, now_ms: u64) -> Result<(), Corruption> {
         self.reading = false;
@@ -76,6 +76,8 @@ impl Scrub {
         match store.scrub_step(self.next, WINDOW_PAGES) {
             Ok(progress) => {
                 self.counts.verified_pages += u64::from(progress.verified_pages);
+                // A pass in a hurry may end an alarm, so it must leave nothing out.
+                let uncached = if self.hurries { Uncached::Wait } else { Uncached::Skip };
                 let verified = self.next.0..progress.next.map_or(u32::MAX, |next| next.0);
                 match progress.next {
                     Some(next) => self.next = next,
@@ -86,7 +88,7 @@ impl Scrub {
                         self.due_ms = now_ms + PASS_MS;
                     }
                 }
-                store.check_paths(verified)
+                store.check_paths(verified, uncached)
             }
             Err(corruption) => {
                 self.counts.damaged_pages += 1;

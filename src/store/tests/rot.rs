@@ -2,8 +2,10 @@
 //! harmless. A read returns correct data or an error.
 
 use super::*;
-use crate::store::overflow;
-use crate::store::page::{AT_KIND, AT_PAGE, AT_TXN, KIND_LEAF, read_u32, seal};
+use crate::store::page::{
+    AT_KIND, AT_PAGE, AT_TXN, KIND_INNER, KIND_LEAF, KIND_OVERFLOW, read_u32, seal,
+};
+use crate::store::{Uncached, overflow};
 
 /// A small store with every kind of page, and two valid checkpoints.
 struct Sample {
@@ -358,7 +360,7 @@ fn checksum_covers_all_overflow_pages() {
 #[test]
 fn wrong_separator_or_count_under_a_valid_checksum_is_a_contradiction() {
     let sample = Sample::new(600);
-    assert_eq!(sample.open().unwrap().check_paths(0..u32::MAX), Ok(()));
+    assert_eq!(sample.open().unwrap().check_paths(0..u32::MAX, Uncached::Skip), Ok(()));
     let store = sample.open().unwrap();
     let root = store.view().roots[2];
     let node = store.pages.node(root.page, root.stamp, root.level).unwrap();
@@ -373,7 +375,7 @@ fn wrong_separator_or_count_under_a_valid_checksum_is_a_contradiction() {
         sample.write_page(page, &content);
         let store = sample.open().unwrap();
         if store.scrub_step(PageId(0), u32::MAX).is_ok() {
-            let result = store.check_paths(0..u32::MAX);
+            let result = store.check_paths(0..u32::MAX, Uncached::Skip);
             assert_eq!(result.is_ok(), store.check().is_ok(), "byte {at}");
             found += usize::from(result.is_err_and(|error| error.is_contradiction()));
         }
@@ -382,22 +384,33 @@ fn wrong_separator_or_count_under_a_valid_checksum_is_a_contradiction() {
 }
 
 #[test]
-fn outdated_leaf_is_ordinary_damage() {
+fn outdated_page_is_ordinary_damage() {
     let sample = Sample::new(600);
-    let is_leaf = |page: &usize| sample.page(*page)[AT_KIND] == KIND_LEAF;
-    let leaves: Vec<usize> = sample.live_pages().into_iter().filter(is_leaf).collect();
-    assert!(leaves.len() > 5);
-    // The older leaf in this place may have had the same keys, or others.
-    for (page, source) in leaves.iter().flat_map(|page| [(*page, *page), (*page, leaves[0])]) {
-        let mut content = sample.page(source).to_vec();
-        content[AT_PAGE..AT_PAGE + 4].copy_from_slice(&(page as u32).to_le_bytes());
-        content[AT_TXN] ^= 64;
-        seal(crate::store::meta::seed_of(99), &mut content);
-        sample.write_page(page, &content);
-        let (store, id) = (sample.open().unwrap(), PageId(page as u32));
-        assert_eq!(store.check_paths(0..u32::MAX).map_err(|error| error.page), Err(id));
-        assert!(store.is_outdated_leaf(id));
-        sample.restore_page(page);
-        assert!(!sample.open().unwrap().is_outdated_leaf(id));
+    let live = sample.live_pages();
+    let sample = &sample;
+    let of_kind =
+        |kind: u8| live.iter().copied().filter(move |it| sample.page(*it)[AT_KIND] == kind);
+    let is_short = |page: &usize| read_u32(sample.page(*page), 28) == 1;
+    let kinds: [Vec<usize>; 3] = [
+        of_kind(KIND_LEAF).collect(),
+        of_kind(KIND_INNER).collect(),
+        of_kind(KIND_OVERFLOW).filter(is_short).collect(),
+    ];
+    let firsts = kinds.each_ref().map(|pages| pages[0]);
+    // The older page in this place may have had the same keys or others, and any kind.
+    for &page in kinds.iter().flatten() {
+        for source in firsts.into_iter().chain([page]) {
+            let mut content = sample.page(source).to_vec();
+            content[AT_PAGE..AT_PAGE + 4].copy_from_slice(&(page as u32).to_le_bytes());
+            content[AT_TXN] ^= 64;
+            seal(crate::store::meta::seed_of(99), &mut content);
+            sample.write_page(page, &content);
+            let (store, id) = (sample.open().unwrap(), PageId(page as u32));
+            let found = store.check_paths(0..u32::MAX, Uncached::Skip).map_err(|error| error.page);
+            assert_eq!(found, Err(id), "{source}");
+            assert!(store.is_outdated(id), "page {source} in the place of {page}");
+            sample.restore_page(page);
+            assert!(!sample.open().unwrap().is_outdated(id));
+        }
     }
 }
