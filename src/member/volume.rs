@@ -80,7 +80,7 @@ pub trait Volume {
     fn write(&mut self, file: File, content: &[u8]) -> Result<(), Failure>;
     fn remove(&mut self, file: File) -> Result<(), Failure>;
 
-    /// Moves the data aside as the copy `number`, in place of any copy with that number.
+    /// Moves the data aside as the copy `number`.
     fn set_aside(&mut self, number: usize) -> Result<(), Failure>;
     fn discard(&mut self) -> Result<(), Failure>;
     /// Creates the data. `fill` gets an empty store, and returns it with its first records.

@@ -118,9 +118,9 @@ impl DataDir {
         // Check before locking, because locking creates files in the directory.
         paths.reject_etcd_data()?;
         let lock = paths.lock()?;
-        if !paths.root.exists() {
+        if !paths.has(&paths.root)? {
             // Initializing here would silently start an empty member in place of the restored one.
-            if paths.restoring.exists() {
+            if paths.has(&paths.restoring)? {
                 return Err(DataDirError::Restoring { dir: data_dir.to_owned() });
             }
             paths.create::<(), DataDirError>(initial_store, |_| Ok(()))?;
@@ -131,7 +131,7 @@ impl DataDir {
             tracing::warn!(path = %paths.member.display(), %error, "could not create the file that prevents etcd from starting here");
         }
         let running = paths.root.join("running");
-        let unclean = running.exists();
+        let unclean = files::may_be_present(&running);
         // Rename instead of creating: a full disk may have no space even for an empty file.
         if unclean || files::rename(&paths.root.join("stopped"), &running).is_err() {
             files::write_synced(&running, b"").map_err(paths.unusable(&running))?;
@@ -146,7 +146,8 @@ impl DataDir {
     /// Whether a backup may be restored here: the directory is missing, empty, or left by an interrupted restore.
     pub fn may_be_restored(data_dir: &Path) -> bool {
         let paths = Paths::new(data_dir, None);
-        files::is_missing_or_empty(data_dir) || (paths.restoring.exists() && !paths.root.exists())
+        files::is_missing_or_empty(data_dir)
+            || (paths.restoring.exists() && !files::may_be_present(&paths.root))
     }
 
     /// Resolves a path to a ringd data directory. `path` may be the directory itself, its `member` subdirectory, or
@@ -203,7 +204,7 @@ impl DataDir {
             Err(TryLockError::Error(error)) => return Err(paths.unusable(&paths.lock)(error)),
         }
         paths.check()?;
-        let unclean = paths.root.join("running").exists();
+        let unclean = files::may_be_present(&paths.root.join("running"));
         Ok(DataDir { root: paths.root, wal: paths.wal, unclean, _lock: lock })
     }
 
@@ -328,6 +329,10 @@ impl Paths {
         self.root.exists() && log_format(&self.wal).ends_with(RETIRED_FORMAT)
     }
 
+    fn has(&self, path: &Path) -> Result<bool, DataDirError> {
+        files::is_present(path).map_err(self.unusable(path))
+    }
+
     fn unusable(&self, path: &Path) -> impl FnOnce(io::Error) -> DataDirError + use<> {
         let (dir, path) = (self.data_dir.clone(), path.to_owned());
         move |error| DataDirError::Unusable { dir, path, error }
@@ -373,7 +378,11 @@ impl Paths {
     pub fn reject_etcd_data(&self) -> Result<(), DataDirError> {
         let dir = || self.data_dir.clone();
         let db = self.member.join("snap/db");
-        if db.exists() {
+        // Locking reports a directory that this user may not enter.
+        let is_denied = |error: &io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+        let found =
+            files::is_present(&db).or_else(|it| if is_denied(&it) { Ok(false) } else { Err(it) });
+        if found.map_err(self.unusable(&self.member))? {
             return Err(DataDirError::Etcd { dir: dir(), found: db });
         }
         if let Some(found) = first_etcd_log(&self.member.join("wal")) {
@@ -423,10 +432,7 @@ To restore from the data directory of a stopped member, or from a copy of all of
     /// Fails if the `--wal-dir` of a new member already contains a log.
     pub fn reject_existing_log(&self) -> Result<(), DataDirError> {
         let used = self.wal_is_separate
-            && std::fs::read_dir(&self.wal).is_ok_and(|mut entries| {
-                entries
-                    .any(|entry| entry.is_ok_and(|entry| segments::is_of_log(&entry.file_name())))
-            });
+            && !log_files(&self.wal).map_err(self.unusable(&self.wal))?.is_empty();
         if used { Err(self.mismatch("it contains the log of another member")) } else { Ok(()) }
     }
 
@@ -520,6 +526,17 @@ To restore from the data directory of a stopped member, or from a copy of all of
             what: what.to_owned(),
         }
     }
+}
+
+/// The names of the log's segments in `dir`, which may be missing.
+pub(super) fn log_files(dir: &Path) -> io::Result<Vec<std::ffi::OsString>> {
+    if !files::is_present(dir)? {
+        return Ok(Vec::new());
+    }
+    let names = std::fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
+    let mut names = names.collect::<io::Result<Vec<_>>>()?;
+    names.retain(|name| segments::is_of_log(name));
+    Ok(names)
 }
 
 /// The file with the identity of the log in `wal`. `format` wins, because the other one may be left from a former member.

@@ -21,6 +21,19 @@ pub fn is_missing_or_empty(dir: &Path) -> bool {
     }
 }
 
+/// Like [`Path::exists`], but a read error is not taken for a missing file.
+pub(super) fn is_present(path: &Path) -> io::Result<bool> {
+    match path.try_exists() {
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Ok(false),
+        found => found,
+    }
+}
+
+/// Whether `path` exists, or a read error hides it.
+pub(super) fn may_be_present(path: &Path) -> bool {
+    is_present(path).unwrap_or(true)
+}
+
 #[cfg(test)]
 pub mod test_recorder;
 

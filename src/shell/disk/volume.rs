@@ -17,7 +17,7 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::data_dir::{Paths, RETIRED_FORMAT, remove_tree};
+use super::data_dir::{Paths, RETIRED_FORMAT, log_files, remove_tree};
 use super::{files, segments};
 use crate::member::volume::{Contents, File, Space, has_room_for_log_copy};
 
@@ -98,15 +98,16 @@ impl MemberFiles {
             "" => Some(1),
             rest => rest.strip_prefix('-')?.parse().ok(),
         };
-        let complete = asides(&self.0.member).filter(|path| path.join("member/ringd").exists());
+        let complete =
+            asides(&self.0.member).filter(|path| files::may_be_present(&path.join("member/ringd")));
         // A person may have moved the first half of a copy away. Its log must not be replaced either.
         let logs = asides(&self.0.wal).filter(|_| self.0.wal_is_separate);
         let numbers = complete.chain(logs).filter_map(|path| number(path.file_name()?.to_str()?));
-        let has_data = self.0.root.exists();
+        let has_data = files::may_be_present(&self.0.root);
         Contents {
             has_data,
             last_aside: numbers.max().unwrap_or(0),
-            is_half_made: !has_data && self.0.restoring.exists(),
+            is_half_made: !has_data && files::may_be_present(&self.0.restoring),
         }
     }
 
@@ -141,15 +142,22 @@ impl MemberFiles {
         self.0.lock().map_err(|error| error.to_string())
     }
 
-    /// Moves the member's data aside as the copy `number`. After a crash, a second call finishes the work.
+    /// Moves the member's data aside as the copy `number`. After a crash, a second call finishes the work. Fails if that
+    /// copy has other data.
     pub fn set_aside(&self, number: usize) -> Result<(), String> {
         let Paths { root, wal, wal_is_separate, .. } = &self.0;
         let name = if number == 1 { ASIDE.to_owned() } else { format!("{ASIDE}-{number}") };
         let (aside, log_aside) = (self.0.member.join(&name), wal.join(&name));
-        if root.exists() {
+        if *wal_is_separate && are_two_logs(wal, &log_aside).map_err(at(&log_aside))? {
+            let (wal, earlier) = (wal.display(), log_aside.display());
+            return Err(format!(
+                "{earlier} has another log already; move the log files in {wal} away"
+            ));
+        }
+        if files::is_present(root).map_err(at(root))? {
             tracing::warn!(path = %aside.display(), "setting the old data aside");
+            // The rename cannot replace a directory with content.
             let member = aside.join("member");
-            remove_tree(&aside).and_then(|()| remove_tree(&log_aside)).map_err(at(&aside))?;
             let moved = files::create_dir_durably(&member)
                 .and_then(|()| files::write_synced(&member.join("lock"), b""))
                 .and_then(|()| files::rename(root, &member.join("ringd")))
@@ -157,7 +165,7 @@ impl MemberFiles {
                 .and_then(|()| files::sync_dir(&self.0.member));
             moved.map_err(at(&aside))?;
         }
-        if *wal_is_separate && aside.exists() {
+        if *wal_is_separate && files::is_present(&aside).map_err(at(&aside))? {
             move_log(wal, &log_aside).map_err(at(&log_aside))?;
         }
         Ok(())
@@ -166,13 +174,13 @@ impl MemberFiles {
     /// Deletes the files of a member that has never had any data. After a crash, a second call finishes the work.
     pub fn discard(&self) -> Result<(), String> {
         let Paths { root, member, wal, wal_is_separate, .. } = &self.0;
-        if root.exists() {
+        if files::is_present(root).map_err(at(root))? {
             // The rename makes the deletion atomic. Creating the next member clears this directory.
             let trash = member.join("ringd.tmp");
             let moved = remove_tree(&trash).and_then(|()| files::rename(root, &trash));
             moved.and_then(|()| files::sync_dir(member)).map_err(at(root))?;
         }
-        if *wal_is_separate && wal.exists() {
+        if *wal_is_separate {
             let trash = wal.join("discarded");
             move_log(wal, &trash).and_then(|()| remove_tree(&trash)).map_err(at(wal))?;
         }
@@ -182,18 +190,26 @@ impl MemberFiles {
 
 /// Moves the files of the log in `from` to `to`, if it has segments.
 fn move_log(from: &Path, to: &Path) -> io::Result<()> {
-    let names = std::fs::read_dir(from)?.map(|entry| Ok(entry?.file_name()));
-    let mut names = names.collect::<io::Result<Vec<_>>>()?;
-    names.retain(|name| segments::is_of_log(name));
+    let names = log_files(from)?;
     if names.is_empty() {
         return Ok(());
     }
     files::create_dir_durably(to)?;
     let small = ["format", RETIRED_FORMAT, STARTS].map(Into::into);
-    for name in small.into_iter().chain(names).filter(|name| from.join(name).exists()) {
-        files::rename(&from.join(&name), &to.join(&name))?;
+    for name in small.into_iter().chain(names) {
+        if files::is_present(&from.join(&name))? {
+            files::rename(&from.join(&name), &to.join(&name))?;
+        }
     }
     files::sync_dir(to).and_then(|()| files::sync_dir(from))
+}
+
+/// Whether `from` and `to` have different logs, and not two parts of one that [`move_log`] has begun to move.
+fn are_two_logs(from: &Path, to: &Path) -> io::Result<bool> {
+    let has_format = |dir: &Path| -> io::Result<bool> {
+        Ok(files::is_present(&dir.join("format"))? || files::is_present(&dir.join(RETIRED_FORMAT))?)
+    };
+    Ok(!log_files(from)?.is_empty() && has_format(from)? && !log_files(to)?.is_empty())
 }
 
 fn at(path: &Path) -> impl Fn(io::Error) -> String + use<'_> {
@@ -209,7 +225,9 @@ pub fn keep_store(store: &Path, wal: &Path, ends: &[wal::Position]) -> io::Resul
     }
     let member = store.ancestors().nth(2).ok_or(io::ErrorKind::NotFound)?;
     let mut names = (1..).map(|number| member.join(format!("{ASIDE}-store-{number}")));
-    let path = names.find(|path| !path.exists()).expect("there are always more names");
+    let is_free =
+        |path: PathBuf| files::is_present(&path).map(|it| (!it).then_some(path)).transpose();
+    let path = names.find_map(is_free).expect("there are always more names")?;
     tracing::warn!(path = %path.display(), "setting the old store aside");
     let (root, format) =
         (path.join("member/ringd"), std::fs::read(store.with_file_name("format"))?);
@@ -265,4 +283,47 @@ fn free_bytes(dir: &Path) -> Option<u64> {
     };
     // Some file systems report no size at all.
     (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn write(path: PathBuf, content: &str) {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+
+    #[test]
+    fn data_that_was_set_aside_is_not_replaced_if_its_number_is_used_again() {
+        for has_store in [true, false] {
+            let dir = tempfile::tempdir().unwrap();
+            let (data, wal) = (dir.path().join("data"), dir.path().join("wal"));
+            let (files, segment) = (MemberFiles::new(&data, Some(&wal)), "0000000000000001.log");
+            for content in ["first", "second"] {
+                if has_store || content == "first" {
+                    write(data.join("member/ringd/store"), content);
+                }
+                ["format", segment].into_iter().for_each(|name| write(wal.join(name), content));
+                assert_eq!(files.set_aside(1).is_ok(), content == "first");
+            }
+            for path in
+                [data.join("member/aside/member/ringd/store"), wal.join("aside").join(segment)]
+            {
+                assert_eq!(std::fs::read_to_string(path).unwrap(), "first");
+            }
+        }
+    }
+
+    #[test]
+    fn data_that_cannot_be_looked_up_does_not_count_as_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join("member/aside/member")).unwrap();
+        // Looking up a link to itself fails.
+        for path in ["member/ringd", "member/aside/member/ringd"] {
+            std::os::unix::fs::symlink("ringd", dir.path().join(path)).unwrap();
+        }
+        let contents = MemberFiles::new(dir.path(), None).contents();
+        assert_eq!((contents.has_data, contents.last_aside), (true, 1));
+    }
 }
