@@ -225,8 +225,15 @@ impl Serving {
         if let Some(entries) = node.poll_dropped() {
             return Some(Save { file: File::Dropped, content: Content::Dropped(entries) });
         }
-        let content = Content::Whole(with_checksum(node.poll_outline()?));
-        Some(Save { file: File::Outline, content })
+        if let Some(outline) = node.poll_outline() {
+            let content = Content::Whole(with_checksum(outline));
+            return Some(Save { file: File::Outline, content });
+        }
+        // A leader has seen this member resume, and has begun no repair before that. So the request is void.
+        let is_void = self.has_asked_to_join
+            && node.is_start_stored()
+            && node.applier.spec().repair_of(id).is_none();
+        is_void.then_some(Save { file: File::Joining, content: Content::Removed })
     }
 
     /// Reports the end of a write. A failed one, as on a full disk, is repeated later.
@@ -237,6 +244,7 @@ impl Serving {
             Some(File::Retired) => {
                 tracing::error!("cannot remove the file `retired`; trying again")
             }
+            Some(File::Joining) => self.has_asked_to_join &= !is_durable,
             Some(File::Dropped) => node.dropped_saved(is_durable),
             Some(File::Outline) => node.outline_saved(is_durable),
             Some(File::NextOutline) => node.next_outline_saved(),

@@ -94,6 +94,14 @@ impl Node {
         StartStatus { stored: self.applier.starts().clone(), ..self.integrity.copies.own.clone() }
     }
 
+    /// Whether the cluster has stored the start of this process.
+    pub(crate) fn is_start_stored(&self) -> bool {
+        let stored = self.applier.starts().of(self.raft.id().0);
+        let own = &self.integrity.copies.own;
+        // On a full disk, a process keeps the start of its predecessor.
+        own.is_confirmed && stored.is_some() && stored == own.chain.last()
+    }
+
     /// Whether to admit the messages of a connection on which the member `from` has sent `status`. `dialled` is the status
     /// of the process at that member's address, if this member is connected to it.
     pub(crate) fn admits_process(

@@ -319,3 +319,24 @@ fn member_that_was_removed_while_it_was_down_shows_its_commits_before_it_exits()
     let alarms = world.process(successor).server.node().applier.alarms.get(SPLIT_ALARM).alarms;
     assert_eq!(alarms.len(), 1);
 }
+
+#[test]
+fn member_that_has_resumed_withdraws_its_request_to_join() {
+    let (mut world, leader) = running_cluster();
+    (0..20).for_each(|_| _ = write(&mut world, leader));
+    let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+    others.iter().for_each(|id| keep_stopped(&mut world, *id));
+    let (id, member_id) = (others[0], world.members[&others[0]].facts.id);
+    world.doubt(member_id);
+    for damage in 0..20 {
+        world.member(id).log_disk.rot(&mut Random::new(damage), false);
+    }
+    start(&mut world, id);
+    world.run_until(world.now_us + 1_000_000);
+    assert!(world.members[&id].files.contains_key(&File::Joining), "{}", world.describe());
+    world.member(id).log_disk.end_passing_errors();
+    world.run_until(world.now_us + 15_000_000);
+    let host = &world.members[&id];
+    assert!(host.facts.id == member_id && host.node().is_some(), "{}", world.describe());
+    assert!(!host.files.contains_key(&File::Joining));
+}
