@@ -51,7 +51,7 @@ fn name_order(name: &str) -> (usize, &str) {
     (name.len(), name)
 }
 
-fn join_member_names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+pub(crate) fn join_member_names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     // With etcd's flags, a member has no name until it has served.
     let name_of =
         |it: &Member| if it.name.is_empty() { format!("{:x}", it.id) } else { it.name.clone() };

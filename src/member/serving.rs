@@ -59,11 +59,13 @@ pub struct Round {
     pub report: Report,
     pub urls: Vec<String>,
     pub(crate) kept: Option<KeptTerms>,
+    /// The value of `--ringd-restore-backup`, if the sender is empty and that value asks for a restore.
+    pub restore: Option<String>,
 }
 
 impl Round {
     pub fn new(report: Report, urls: Vec<String>) -> Round {
-        Round { report, urls, kept: None }
+        Round { report, urls, kept: None, restore: None }
     }
 }
 
@@ -267,7 +269,7 @@ impl Serving {
         }
         self.last_round = Some((now_ms, leader));
         urls.extend_from_slice(node.leader_urls());
-        Some(Round { report: node.report(), urls, kept: Some(node.running_terms()) })
+        Some(Round { kept: Some(node.running_terms()), ..Round::new(node.report(), urls) })
     }
 
     pub fn end_round(

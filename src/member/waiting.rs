@@ -96,6 +96,10 @@ pub struct Waiting {
     joining: Joining,
     has_data: bool,
     kept: Option<KeptTerms>,
+    /// See [`Round::restore`].
+    restore: Option<String>,
+    /// The IDs of the peers that have asked for another restore than this process, oldest first.
+    other_restores: Vec<u64>,
     /// Why the process does not ask for its own replacement, if it does not.
     obstacle: Option<String>,
     may_ask_for_successor: bool,
@@ -131,6 +135,8 @@ impl Waiting {
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
             kept: kept_terms(life, volume),
+            restore: life.settings.wanted_restore().filter(|_| !has_data),
+            other_restores: Vec::new(),
             reason,
             own,
             joining,
@@ -157,7 +163,12 @@ impl Waiting {
         let asks_former_peers = self.own.size == 0 || (self.reason == Reason::Removed && is_due);
         let former_peers = self.joining.urls.iter().filter(|_| asks_former_peers);
         let urls = self.joiner.leader_urls().iter().chain(former_peers).cloned().collect();
-        Round { report: self.report(), urls, kept: self.kept.clone() }
+        Round {
+            report: self.report(),
+            urls,
+            kept: self.kept.clone(),
+            restore: self.restore.clone(),
+        }
     }
 
     /// A waiting report is the request for a replacement. Any other says only that the process is not empty.
@@ -169,6 +180,17 @@ impl Waiting {
     pub fn respond(&mut self, request: &Report, now_ms: u64) -> Report {
         self.joiner.receive(request, now_ms);
         if self.obstacle.is_some() { self.own.clone() } else { self.joiner.response_to(request) }
+    }
+
+    /// Records the restore that a peer's request asks for. A founder agrees only after such a request.
+    pub fn note_restore(&mut self, request: &Report, restore: Option<String>) {
+        self.other_restores.retain(|id| *id != request.id);
+        if restore.is_some() && restore != self.restore {
+            if self.other_restores.len() == autopilot::REPORTS_MAX {
+                self.other_restores.remove(0);
+            }
+            self.other_restores.push(request.id);
+        }
     }
 
     /// Records that a member has tried to open a Raft connection to this process.
@@ -214,6 +236,14 @@ impl Waiting {
             }
             Decision::Join(cluster) => Action::Join(cluster),
             Decision::Found(cluster) => {
+                // Only this process creates the first state.
+                let others = cluster.members().filter(|it| self.other_restores.contains(&it.id));
+                let names = autopilot::join_member_names(others);
+                if !names.is_empty() {
+                    let status =
+                        format!("waiting for {names} to have the same --ringd-restore-backup");
+                    return self.wait(status, now_ms);
+                }
                 "founding the cluster".clone_into(&mut self.status);
                 Action::Found(cluster)
             }
@@ -473,6 +503,8 @@ mod tests {
             joining,
             has_data: true,
             kept: None,
+            restore: None,
+            other_restores: Vec::new(),
             obstacle: None,
             may_ask_for_successor: true,
             began_ms: 0,

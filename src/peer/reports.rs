@@ -17,18 +17,24 @@ use crate::node::KeptTerms;
 
 pub(super) const REPORT: u8 = 8;
 
-/// The JSON of a request. `R` is the report, or `IgnoredAny` to read only `kept`.
+/// The JSON of a request. `R` is the report, or `IgnoredAny` to read only the other fields.
 #[derive(Serialize, Deserialize)]
 struct Request<R> {
     #[serde(flatten)]
     report: R,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     kept: Option<KeptTerms>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    restore: Option<String>,
 }
 
-pub(crate) fn request(report: &Report, kept: Option<KeptTerms>) -> Vec<u8> {
+pub(crate) fn request(
+    report: &Report,
+    kept: Option<KeptTerms>,
+    restore: Option<String>,
+) -> Vec<u8> {
     // This cannot fail: there are only strings, numbers and lists.
-    let json = serde_json::to_vec(&Request { report, kept }).unwrap_or_default();
+    let json = serde_json::to_vec(&Request { report, kept, restore }).unwrap_or_default();
     let mut out = frame::MAGIC.to_vec();
     frame::put(&mut out, REPORT, |out| out.extend(json));
     out
@@ -52,7 +58,8 @@ pub(super) fn decode(frame: &Frame) -> Result<Report, PeerError> {
 /// The first frame of a connection.
 #[derive(Debug)]
 pub(crate) enum First {
-    Report(Box<Report>),
+    /// A report, and in a request the backup that its sender wants to restore.
+    Report(Box<Report>, Option<String>),
     /// A member wants to open a Raft connection.
     Hello,
 }
@@ -74,7 +81,13 @@ impl Reader {
         self.0.feed(chunk);
         let Some(frame) = self.0.next()? else { return Ok(None) };
         match frame.kind {
-            REPORT => Ok(Some(First::Report(Box::new(decode(&frame)?)))),
+            REPORT => {
+                let request = serde_json::from_slice::<Request<IgnoredAny>>(&frame.body).ok();
+                Ok(Some(First::Report(
+                    Box::new(decode(&frame)?),
+                    request.and_then(|it| it.restore),
+                )))
+            }
             HELLO => Ok(Some(First::Hello)),
             kind => Err(PeerError::OutOfPlace { kind }),
         }
@@ -97,7 +110,7 @@ mod tests {
         };
         for kept in [None, Some(terms)] {
             let mut frames = Frames::of_dialler();
-            frames.feed(request(&report, kept.clone()).into());
+            frames.feed(request(&report, kept.clone(), Some("latest".to_owned())).into());
             let frame = frames.next().unwrap().unwrap();
             assert_eq!((decode(&frame).unwrap(), kept_terms(&frame)), (report.clone(), kept));
         }

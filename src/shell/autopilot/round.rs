@@ -35,14 +35,16 @@ impl ReportClient {
     }
 
     /// Sends the report to the peers of the flags and to the round's URLs. Returns within [`ROUND_TIMEOUT_MS`].
-    pub fn round(&self, Round { report, urls, kept }: &Round) -> Vec<Response> {
+    pub fn round(&self, Round { report, urls, kept, restore }: &Round) -> Vec<Response> {
         let deadline = Instant::now() + Duration::from_millis(ROUND_TIMEOUT_MS);
         let more = urls.iter().filter_map(|url| Url::parse(url).ok()).map(Peer::Url);
         let more = more.filter(|peer| !self.peers.contains(peer));
         let peers: Vec<Peer> =
             self.peers.iter().cloned().chain(more).take(ROUND_PEERS_MAX).collect();
-        let (client, request) =
-            (self.clone(), Arc::<[u8]>::from(reports::request(report, kept.clone())));
+        let (client, request) = (
+            self.clone(),
+            Arc::<[u8]>::from(reports::request(report, kept.clone(), restore.clone())),
+        );
         let ask = move |peer: Peer| match peer {
             Peer::Url(url) => vec![client.ask(&url, &url, &request, deadline)],
             Peer::Name(name) => client.ask_addresses(&name, &request, deadline),
@@ -80,7 +82,7 @@ impl ReportClient {
             };
             wire.write_all(request)?;
             match read_first(wire, Reader::of_response())? {
-                First::Report(report) => Ok(*report),
+                First::Report(report, _) => Ok(*report),
                 First::Hello => Err(io::Error::other("its response is no report")),
             }
         };

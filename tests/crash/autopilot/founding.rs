@@ -107,6 +107,16 @@ fn latest_waits_for_a_backup_and_if_present_does_not() {
 }
 
 #[test]
+fn first_founder_without_the_flag_founds_no_empty_cluster_for_members_that_want_a_restore() {
+    let mut managed = Managed::stopped(3, 3);
+    managed.launch(0);
+    let url = format!("--ringd-backup-url=file://{}", managed.path("archive").display());
+    managed.flags = vec![url, "--ringd-restore-backup=latest".to_owned()];
+    (1..3).for_each(|at| managed.launch(at));
+    managed.wait_for_reason(0, "to have the same --ringd-restore-backup");
+}
+
+#[test]
 fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_one() {
     let mut managed = Managed::start(3, 3);
     ctl_ok(&managed.cluster, 1, "put a 1");
