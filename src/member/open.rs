@@ -367,7 +367,9 @@ fn expect_listed(node: &Node, settings: &Settings) -> Result<(), Failure> {
 
 /// Fails if the newest segments of the log are gone. The member would vote without knowing what it has acknowledged.
 fn expect_whole_log(node: &Node, volume: &dyn Volume, data: &dyn Data) -> Result<(), Failure> {
-    let known: KnownPeers = read_json(volume, File::Peers).unwrap_or_default();
+    // A read error must not skip this check.
+    let file = volume.read(File::Peers)?.unwrap_or_default();
+    let known: KnownPeers = serde_json::from_slice(&file).unwrap_or_default();
     known.lost_segment(node.durable_segment()).map_or(Ok(()), |loss| {
         Err(Failure { kind: Kind::Log, line: format!("{}: {loss}", data.names().1) })
     })
