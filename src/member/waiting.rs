@@ -248,7 +248,8 @@ impl Waiting {
                 Action::Found(cluster)
             }
             Decision::NewId => Action::NewId,
-            Decision::Removed if self.reason == Reason::Removed && self.own.size == 0 => {
+            // Without data, only the file keeps the old flags from founding a cluster.
+            Decision::Removed if self.reason != Reason::Empty && self.own.size == 0 => {
                 Action::Leave
             }
             Decision::Removed => return Step::End(End::Removed { was_ready: false }),
