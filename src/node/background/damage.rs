@@ -44,7 +44,8 @@ pub(super) struct Damage {
 impl Damage {
     fn add(&mut self, page: PageId) -> bool {
         self.verifying_pass = None;
-        let is_new = !self.pages.contains(&page) && self.pages.len() < PAGES_MAX;
+        let has_room = self.pages.len() < PAGES_MAX || page == PageId::NONE;
+        let is_new = !self.pages.contains(&page) && has_room;
         self.pages.extend(is_new.then_some(page));
         is_new
     }
@@ -123,6 +124,11 @@ impl Node {
             damage.verifying_pass = None;
         }
         let is_due = damage.propose_ms <= self.now_ms;
+        // An alarm for a checksum would end by itself after a restart, which forgets a malformed record.
+        let is_raised = match damage.pages.contains(&PageId::NONE) {
+            true => alarms.is_raised_without_checksum(own),
+            false => alarms.raised_by(own, AlarmType::Corrupt),
+        };
         if damage.pages.is_empty() {
             if is_due
                 && alarms.is_raised_by_checksum(own)
@@ -130,7 +136,7 @@ impl Node {
             {
                 self.verify_and_disarm();
             }
-        } else if alarms.raised_by(own, AlarmType::Corrupt) {
+        } else if is_raised {
             // If a person disarms the alarm and the damage is still there, it is raised again at once.
             damage.propose_ms = 0;
         } else if is_due && !self.expects_store() {

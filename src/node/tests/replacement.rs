@@ -667,6 +667,20 @@ fn corrupt_ends_by_itself_only_if_a_checksum_has_raised_it() {
 }
 
 #[test]
+fn contradiction_keeps_corrupt_from_ending_although_a_checksum_has_raised_it() {
+    let (mut net, leader, follower, _) = cluster();
+    net.node(follower).set_free_disk_bytes(0);
+    damage(&mut net, follower);
+    net.until("the alarm", |net| corrupt_members(net, leader) == [follower]);
+    net.node(follower).report_damage(store::Corruption::contradiction("a key is missing"));
+    flip(&mut net, follower);
+    net.run(2_000);
+    restart(&mut net, follower);
+    net.run(8_000);
+    assert_eq!(corrupt_members(&mut net, leader), [follower]);
+}
+
+#[test]
 fn members_that_differ_are_replaced_only_at_a_persons_request() {
     let (mut net, leader, follower, other) = cluster();
     plant(&mut net, leader, ("k", "right"), ("k", "wrong"));
