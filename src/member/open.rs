@@ -218,6 +218,8 @@ fn open_store(
             "one of the store's two meta pages is torn or damaged; only the log has the entries after this index"
         );
     }
+    let damaged = |error| Failure { kind: Kind::Store, line: format!("{name}: {error}") };
+    store.check_fallback().map_err(damaged)?;
     let known = apply::identity(&store).map_err(in_store)?;
     let is_new = known.is_none();
     let InitialMembership { cluster, member_id, joins } = match known {

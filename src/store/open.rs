@@ -132,6 +132,15 @@ impl Store {
             || page.map_or(true, |page| may_hide_checkpoint(&Meta::decode(page, other), opened))
     }
 
+    /// If the store may have opened with an older checkpoint, verifies all of it. Later checkpoints may have reused its
+    /// pages, and the next one would erase the only meta page that leads to a whole store.
+    pub(crate) fn check_fallback(&self) -> Result<(), String> {
+        let checked = self.may_have_lost_checkpoint().then(|| self.check()).transpose();
+        checked.map(drop).map_err(|error| {
+            format!("a meta page is damaged, and the other one leads to no whole store: {error}")
+        })
+    }
+
     /// The keys of all intact leaves in the file, including those that no meta page leads to.
     pub(crate) fn keys_in_file(&self) -> impl Iterator<Item = (Tree, Vec<u8>)> {
         let is_leaf = |page: &&Page| {

@@ -276,6 +276,35 @@ fn store_with_a_damaged_meta_page_is_not_restored_without_its_log() {
 }
 
 #[test]
+fn damaged_meta_page_is_not_erased_if_the_other_one_leads_to_no_whole_store() {
+    let mut cluster = Cluster::start_direct(1, FAST);
+    let endpoints = format!("--endpoints={}", cluster.members[0].client);
+    // Both checkpoints get the value. It has pages of its own, which a start does not read.
+    let value: String =
+        (0..4_000_u32).map(|n| format!("{:08x}", n.wrapping_mul(0x9e37_79b9))).collect();
+    ringd(&["ctl", &endpoints, "put", "victim", &value]);
+    for is_last in [false, true] {
+        write(&cluster, 0, 1);
+        cluster.signal(0, libc::SIGTERM);
+        cluster.wait_end(0);
+        if !is_last {
+            cluster.run(0);
+        }
+    }
+    let path = cluster.data_dir(0).join("member/ringd/store");
+    let mut image = std::fs::read(&path).expect("the store");
+    let at = image.windows(16).position(|part| part == &value.as_bytes()[800..816]);
+    image[at.expect("the value")] ^= 1;
+    image[200] ^= 1;
+    std::fs::write(&path, &image).expect("two bits flip");
+    assert_eq!(exit_code(&["utl", "defrag", "--data-dir"], &cluster.data_dir(0)), Some(1));
+    cluster.launch(0);
+    cluster.wait_for_line(0, "the other one leads to no whole store");
+    assert!(!cluster.wait_end(0).success());
+    assert!(std::fs::read(&path).expect("the store") == image, "the store has changed");
+}
+
+#[test]
 fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding() {
     let dir = TempDir::new().expect("a temporary directory");
     let mut cluster = restored_cluster(&dir);

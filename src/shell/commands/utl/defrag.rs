@@ -35,6 +35,7 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
     if apply::may_be_incomplete(&file.store).map_err(|it| format!("{}: {it}", path.display()))? {
         return Err(format!("{}: {LOST_CHECKPOINT}", path.display()));
     }
+    file.store.check_fallback().map_err(|error| format!("{}: {error}", path.display()))?;
     // The store may have opened with an older checkpoint. It then needs its log, as after an unclean stop.
     let needs_log = file.store.may_have_lost_checkpoint();
     if needs_log {
