@@ -235,7 +235,10 @@ pub fn keep_store(store: &Path, wal: &Path, ends: &[wal::Position]) -> io::Resul
     files::write_synced(&path.join("member/lock"), b"")?;
     files::write_synced(&root.join("wal").join(RETIRED_FORMAT), &format)?;
     files::write_synced(&root.join("format"), &format)?;
-    std::fs::hard_link(store, root.join("store"))?;
+    let kept = root.join("store");
+    // Some file systems have no hard links.
+    let copy = |_| std::fs::copy(store, &kept).and_then(|_| std::fs::File::open(&kept)?.sync_all());
+    std::fs::hard_link(store, &kept).or_else(copy).inspect_err(|_| _ = remove_tree(&path))?;
     let log = root.join("wal");
     [&log, &root, &path.join("member")].into_iter().try_for_each(|dir| files::sync_dir(dir))?;
     let free = free_bytes(&log).unwrap_or(u64::MAX);
