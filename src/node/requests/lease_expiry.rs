@@ -22,6 +22,7 @@ impl Node {
         self.raft.is_accepting()
             && self.cluster.leadership.led_term == self.raft.term()
             && self.has_store()
+            && !self.refuses_writes()
     }
 
     pub(in crate::node) fn expire_leases(&mut self, now_ms: u64) {
