@@ -48,10 +48,9 @@ impl Store {
         of_runs
     }
 
-    /// Whether `page` has a valid checksum, but is older than the page that its tree refers to.
-    pub(crate) fn is_outdated(&self, page: PageId) -> bool {
-        let result = self.check_paths(page.0..page.0.saturating_add(1), Uncached::Wait);
-        result.is_err_and(|error| error.page == page)
+    /// Checks the path to `page`. An error for another page leaves open whether this one is outdated.
+    pub(crate) fn check_path_to(&self, page: PageId) -> Result<(), Corruption> {
+        self.check_paths(page.0..page.0.saturating_add(1), Uncached::Wait)
     }
 
     /// Looks up the key of the run at `id`, which must lead back to it.

@@ -101,20 +101,23 @@ impl Node {
             return;
         }
         damage.recheck_ms = self.now_ms + RETRY_MS;
+        let mut other = None;
         for page in std::mem::take(&mut damage.pages) {
             // No checksum can clear a malformed record.
             if page == PageId::NONE {
                 damage.add(page);
             } else if let Err(corruption) = self.applier.store.scrub_step(page, 1) {
                 damage.add(PageId(corruption.page.0.max(META_PAGE.0)));
-            } else if self.applier.store.is_outdated(page) {
+            } else if let Err(corruption) = self.applier.store.check_path_to(page) {
                 damage.add(page);
+                other = other.or((corruption.page != page).then_some(corruption));
             }
         }
         if damage.pages.is_empty() {
             damage.findings.1 = self.now_ms + RELAPSE_MS;
             tracing::warn!("the corrupt store pages verify again, or are no longer in use");
         }
+        other.into_iter().for_each(|corruption| self.report_damage(corruption));
     }
 
     pub(super) fn update_corrupt_alarm(&mut self) {

@@ -408,9 +408,9 @@ fn outdated_page_is_ordinary_damage() {
             let (store, id) = (sample.open().unwrap(), PageId(page as u32));
             let found = store.check_paths(0..u32::MAX, Uncached::Skip).map_err(|error| error.page);
             assert_eq!(found, Err(id), "{source}");
-            assert!(store.is_outdated(id), "page {source} in the place of {page}");
+            assert_eq!(store.check_path_to(id).map_err(|error| error.page), Err(id), "{source}");
             sample.restore_page(page);
-            assert!(!sample.open().unwrap().is_outdated(id));
+            assert_eq!(sample.open().unwrap().check_path_to(id), Ok(()));
         }
     }
 }
