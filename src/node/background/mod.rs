@@ -168,9 +168,10 @@ impl Node {
         self.check_hashes();
         let idle = self.requests.proposals.len() == 0 && self.background.is_idle(now_ms);
         self.keep_pace()?;
+        let may_be_damaged = self.may_be_damaged();
         let background = &mut self.background;
         // Skip a corrupt store: changing it reads pages first, and a corrupt page found there ends the process.
-        if (idle || now_ms > background.last_slice_ms) && !background.is_damaged() {
+        if (idle || now_ms > background.last_slice_ms) && !may_be_damaged {
             background.last_slice_ms = now_ms;
             // Compaction goes first, because it frees the pages that a defragmentation can then fill.
             if self.applier.mvcc.compaction_pending() {
@@ -190,12 +191,21 @@ impl Node {
         Ok(())
     }
 
+    /// Whether the store has known damage. After a restart, only this member's alarm tells of it. An alarm without a cause
+    /// may be for damage too, so it counts until the scrubber has read everything.
+    pub(crate) fn may_be_damaged(&self) -> bool {
+        let (own, alarms) = (self.raft.id().0, &self.applier.alarms);
+        self.background.is_damaged()
+            || alarms.is_raised_by_checksum(own)
+            || (alarms.is_raised_without_checksum(own) && self.background.scrub.counts.passes == 0)
+    }
+
     /// Does extra work on a running MVCC compaction, so that the compaction keeps up with client writes. The work is
     /// proportional to the number of key versions just written. So a slow disk, by throttling the writes, also
     /// throttles the compaction.
     fn keep_pace(&mut self) -> Result<(), Corruption> {
         let mvcc = &self.applier.mvcc;
-        let is_damaged = self.background.is_damaged();
+        let is_damaged = self.may_be_damaged();
         let pace = &mut self.background.pace;
         // Step even without a compaction, so that the next one does not start with a backlog of earlier writes.
         let changes = pace.step(mvcc.counts.changes);
@@ -264,7 +274,7 @@ impl Node {
         if background.pace.behind > 0 && !is_loading {
             return now_ms;
         }
-        if !background.is_damaged() && !is_loading {
+        if !self.may_be_damaged() && !is_loading {
             let works = compacts || background.defrag.is_moving();
             if works && self.background.checkpoint.allows_background_work(store) {
                 let idle = self.requests.proposals.len() == 0 && background.is_idle(now_ms);
@@ -300,7 +310,7 @@ impl Node {
 
     pub fn defragmented(&self, ticket: u64) -> bool {
         // A corrupt store is never defragmented, so do not keep the caller waiting.
-        self.background.defrag.is_past(ticket) || self.background.is_damaged()
+        self.background.defrag.is_past(ticket) || self.may_be_damaged()
     }
 
     pub fn defrag_counts(&self) -> DefragCounts {

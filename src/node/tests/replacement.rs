@@ -695,6 +695,23 @@ fn contradiction_keeps_corrupt_from_ending_although_a_checksum_has_raised_it() {
 }
 
 #[test]
+fn alarm_pauses_the_background_work_of_a_member_that_has_forgotten_its_damage() {
+    for is_raised_by_hand in [false, true] {
+        let (mut net, leader, follower, _) = cluster();
+        net.node(follower).set_free_disk_bytes(0);
+        damage(&mut net, follower);
+        net.until("the alarm", |net| corrupt_members(net, follower) == [follower]);
+        if is_raised_by_hand {
+            alarm(&mut net, leader, AlarmAction::Activate, follower);
+        }
+        net.run(500);
+        checkpoint(&mut net, follower);
+        restart(&mut net, follower);
+        assert!(net.node(follower).may_be_damaged());
+    }
+}
+
+#[test]
 fn members_that_differ_are_replaced_only_at_a_persons_request() {
     let (mut net, leader, follower, other) = cluster();
     plant(&mut net, leader, ("k", "right"), ("k", "wrong"));
