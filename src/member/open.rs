@@ -58,7 +58,7 @@ impl Life {
                 recovery
             }
             _ => {
-                let (applier, basis) = open_store(settings, volume, data, moment.now_ms)?;
+                let (applier, basis) = open_store(settings, volume, data, moment)?;
                 recover(settings, (applier, basis), data, moment)?
             }
         };
@@ -205,9 +205,10 @@ fn open_store(
     settings: &Settings,
     volume: &dyn Volume,
     data: &mut dyn Data,
-    now_ms: u64,
+    Moment { now_ms, random, .. }: Moment,
 ) -> Result<(Applier, Basis), Failure> {
     let (mut store, (name, _)) = (data.open_store()?, data.names());
+    store.skip_transactions(random);
     let in_store = |error| Failure::at(&name, &error);
     if apply::is_half_filled(&store).map_err(in_store)? {
         return Err(incomplete(data));

@@ -62,6 +62,9 @@ pub fn initial_image(options: &Options) -> Vec<u8> {
     [meta.encode(), Page::ZERO, space].map(|page| page.0).concat()
 }
 
+/// A 64-bit ID lasts for billions of starts that each skip up to this many.
+const SKIPPED_TRANSACTIONS_MAX: u64 = 1 << 30;
+
 impl Store {
     /// Opens the store in the mapped file, which is `file_len` bytes long. The caller must have synced the file.
     pub fn open(map: Map, file_len: u64, _options: Options) -> Result<Store, OpenError> {
@@ -130,6 +133,13 @@ impl Store {
         // A read error may have passed since the store was opened.
         self.checkpoints.has_unusable_meta
             || page.map_or(true, |page| may_hide_checkpoint(&Meta::decode(page, other), opened))
+    }
+
+    /// Skips a random number of transaction IDs. Call it before the first write. An interrupted checkpoint may have left
+    /// pages with the next IDs, and after a lost write such a page would pass for the new one.
+    pub(crate) fn skip_transactions(&mut self, random: u64) {
+        assert!(!self.uncommitted, "no page has the old ID");
+        self.txn = TxnId(self.txn.0 + random % SKIPPED_TRANSACTIONS_MAX);
     }
 
     /// If the store may have opened with an older checkpoint, verifies all of it. Later checkpoints may have reused its

@@ -305,6 +305,24 @@ fn damaged_meta_page_is_not_erased_if_the_other_one_leads_to_no_whole_store() {
 }
 
 #[test]
+fn start_skips_the_transaction_ids_that_an_interrupted_checkpoint_may_have_used() {
+    let mut cluster = Cluster::stopped(1, FAST);
+    let ids = [(); 2].map(|()| {
+        cluster.run(0);
+        write(&cluster, 0, 1);
+        cluster.signal(0, libc::SIGTERM);
+        cluster.wait_end(0);
+        let image =
+            std::fs::read(cluster.data_dir(0).join("member/ringd/store")).expect("the store");
+        let id = |page: usize| {
+            u64::from_le_bytes(*image[page * 8192 + 8..].first_chunk().expect("a page"))
+        };
+        id(0).max(id(1))
+    });
+    assert!(ids[1] > ids[0] + 100, "{ids:?}");
+}
+
+#[test]
 fn restored_cluster_raises_an_alarm_if_its_member_returns_from_an_empty_founding() {
     let dir = TempDir::new().expect("a temporary directory");
     let mut cluster = restored_cluster(&dir);

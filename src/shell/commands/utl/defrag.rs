@@ -7,6 +7,7 @@ use crate::ctl::print::size;
 use crate::member::open::LOST_CHECKPOINT;
 use crate::shell::commands::offline;
 use crate::shell::disk::data_dir::{DataDir, DataDirError};
+use crate::shell::disk::files;
 use crate::shell::disk::store_file::{self, StoreFile, Sync};
 use crate::store::{DefragState, PackPosition};
 use std::path::Path;
@@ -44,6 +45,8 @@ pub fn run(data_dir: &Path, wal_dir: Option<&Path>, timeout: Duration) -> Result
             .map_err(|error| format!("a meta page is damaged, and {error}"))?;
     }
     let is_clean = !dir.was_unclean() && !needs_log;
+    let random = files::random().map_err(|error| format!("/dev/urandom: {error}"))?;
+    file.store.skip_transactions(u64::from_be_bytes(random));
     let before = file.store.file_len();
     shrink(&mut file).map_err(|Failure { line, .. }| format!("{}: {line}", path.display()))?;
     let after = file.store.file_len();
