@@ -3,8 +3,9 @@
 use serde::{Deserialize, Serialize};
 
 use super::failure::{Failure, Kind};
+use super::open;
 use super::settings::{Repair, Settings};
-use super::volume::{File, Joining, KnownPeers, Volume, read_json, to_json};
+use super::volume::{File, KnownPeers, Volume, read_joining, read_peers, to_json};
 use super::waiting::Reason;
 use crate::apply::terms::Committed;
 use crate::mutants::{self, OldRule};
@@ -109,6 +110,12 @@ impl From<String> for End {
     }
 }
 
+impl From<Failure> for End {
+    fn from(failure: Failure) -> End {
+        End::Failed(failure.line)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Begin {
     Open,
@@ -134,15 +141,15 @@ impl Life {
         let contents = volume.contents();
         if let Some(retirement) = self.retirement(volume)? {
             // Even a member that is not replaced waits a moment, so that its peers can compare its entries.
-            let waits = retirement.may_be_replaced && self.has_peers(volume);
+            let waits = retirement.may_be_replaced && self.has_peers(volume)?;
             let line = retirement.explain(&self.settings);
             // A repair that release 0.3.0 or another flag has begun must be finished.
-            return match waits || self.has_asked_to_join(volume) {
+            return match waits || self.has_asked_to_join(volume)? {
                 true => Ok(Begin::Wait(Reason::Retired(line))),
                 false => Err(End::Failed(line)),
             };
         }
-        let joining: Option<Joining> = read_json(volume, File::Joining);
+        let joining = read_joining(volume)?;
         // Joining or founding would hide a restore by hand that was interrupted.
         let is_restore = contents.is_half_made && joining.is_none();
         // A crash may have come between setting the old data aside and creating the new member.
@@ -164,7 +171,7 @@ impl Life {
             Some(Cause::Removed(_)) => Begin::Wait(Reason::Removed),
             // The real volume may have been mounted since, or the configuration may name another directory.
             Some(Cause::Orphaned) if volume.has_stateless_store() => Begin::Wait(Reason::Orphaned),
-            _ if contents.has_data && self.given_way(volume).is_some() => {
+            _ if contents.has_data && self.given_way(volume)?.is_some() => {
                 Begin::Wait(Reason::Removed)
             }
             _ if !contents.has_data && is_joining => Begin::Wait(Reason::Empty),
@@ -178,7 +185,7 @@ impl Life {
         !volume.contents().has_data && !self.settings.is_self_managed()
     }
 
-    pub(super) fn retirement(&self, volume: &dyn Volume) -> Result<Option<Retirement>, End> {
+    pub(super) fn retirement(&self, volume: &dyn Volume) -> Result<Option<Retirement>, Failure> {
         if let Some(Cause::Retired(retirement)) = &self.cause {
             return Ok(Some(retirement.clone()));
         }
@@ -186,8 +193,7 @@ impl Life {
         if self.settings.force_new_cluster {
             return Ok(None);
         }
-        let file = volume.read(File::Retired).map_err(|failure| End::Failed(failure.line))?;
-        Ok(file.map(|bytes| {
+        Ok(volume.read(File::Retired)?.map(|bytes| {
             serde_json::from_slice(&bytes).unwrap_or_else(|_| Retirement {
                 evidence: "this member has lost acknowledged writes, or is a copy".to_owned(),
                 may_be_replaced: true,
@@ -244,31 +250,38 @@ impl Life {
     pub fn may_be_repaired(&self, volume: &dyn Volume) -> bool {
         self.settings.repair > Repair::Nothing
             && !self.settings.force_new_cluster
-            && self.has_peers(volume)
+            && self.has_peers(volume).unwrap_or(false)
     }
 
     /// Whether the process may ask its peers to replace the member whose data is on `volume`.
-    pub(super) fn may_ask_for_successor(&self, volume: &dyn Volume) -> bool {
-        self.settings.repair == Repair::Members || self.has_asked_to_join(volume)
+    pub(super) fn may_ask_for_successor(&self, volume: &dyn Volume) -> Result<bool, Failure> {
+        Ok(self.settings.repair == Repair::Members || self.has_asked_to_join(volume)?)
     }
 
-    pub(super) fn has_peers(&self, volume: &dyn Volume) -> bool {
-        let known: Option<KnownPeers> = read_json(volume, File::Peers);
-        known.map_or(self.settings.size > 1, |known| !known.urls.is_empty())
+    /// The IDs and the peers of the member whose data is on `volume`. If their file is lost or damaged, they are from the outline.
+    pub(super) fn known_peers(&self, volume: &dyn Volume) -> Result<Option<KnownPeers>, Failure> {
+        match read_peers(volume)? {
+            None => open::peers_in_outline(&self.settings, volume),
+            known => Ok(known),
+        }
+    }
+
+    pub(super) fn has_peers(&self, volume: &dyn Volume) -> Result<bool, Failure> {
+        Ok(self.known_peers(volume)?.map_or(self.settings.size > 1, |known| !known.urls.is_empty()))
     }
 
     /// Whether an earlier process has asked for the replacement of the member whose data is on `volume`.
-    pub(super) fn has_asked_to_join(&self, volume: &dyn Volume) -> bool {
-        let former = read_json::<Joining>(volume, File::Joining).and_then(|it| it.former);
-        let known: Option<KnownPeers> = read_json(volume, File::Peers);
-        former.zip(known).is_some_and(|(former, known)| former.id == known.id)
+    pub(super) fn has_asked_to_join(&self, volume: &dyn Volume) -> Result<bool, Failure> {
+        let Some(former) = read_joining(volume)?.and_then(|it| it.former) else { return Ok(false) };
+        Ok(self.known_peers(volume)?.is_some_and(|known| former.id == known.id))
     }
 
     /// The entries of the member whose data is on `volume`, if it has given way to a forced cluster and is not forced itself.
-    pub(super) fn given_way(&self, volume: &dyn Volume) -> Option<Committed> {
-        let committed = read_json::<Joining>(volume, File::Joining)?.given_way?;
-        let applies = self.settings.is_self_managed() && !self.settings.force_new_cluster;
-        (applies && self.has_asked_to_join(volume)).then_some(committed)
+    pub(super) fn given_way(&self, volume: &dyn Volume) -> Result<Option<Committed>, Failure> {
+        let applies = self.settings.is_self_managed()
+            && !self.settings.force_new_cluster
+            && self.has_asked_to_join(volume)?;
+        Ok(read_joining(volume)?.and_then(|it| it.given_way).filter(|_| applies))
     }
 
     pub(super) fn waited_ms(&self) -> u64 {

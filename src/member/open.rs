@@ -6,11 +6,10 @@ use super::failure::{Failure, Kind};
 use super::life::{Cause, Life, Retirement};
 use super::serving::Serving;
 use super::settings::{Repair, Settings};
-use super::volume::{Data, File, Joining, KnownPeers, Volume};
-use super::volume::{read_checked, read_json, to_json, with_checksum};
+use super::volume::{Data, File, KnownPeers, Volume};
+use super::volume::{read_checked, read_joining, read_peers, to_json, with_checksum};
 use crate::apply::history::{EMPTY_ORIGIN, Mark, Record};
 use crate::apply::starts::Chain;
-use crate::apply::terms::Committed;
 use crate::apply::{self, Applier, FOUNDING_INDEX};
 use crate::node::{self, ClockId, Metadata, Node, Recovered};
 use crate::raft::{EntryKind, Term};
@@ -67,7 +66,7 @@ impl Life {
             false => expect_whole_log(&node, volume, data)?,
         }
         configure(&mut node, settings);
-        let known: KnownPeers = read_json(volume, File::Peers).unwrap_or_default();
+        let known = read_peers(volume)?.unwrap_or_default();
         if known.is_split_alarm_due {
             node.note_due_split_alarm();
         }
@@ -79,7 +78,7 @@ impl Life {
             node.note_received_store();
         }
         let id = node.metadata().member_id;
-        if read_json::<Joining>(volume, File::Joining).is_none_or(|joining| joining.id == id) {
+        if read_joining(volume)?.is_none_or(|joining| joining.id == id) {
             // Even if the file is gone: an earlier process may have removed it without a sync.
             volume.remove(File::Joining)?;
         }
@@ -96,7 +95,7 @@ impl Life {
             let _ = volume.write(File::NextOutline, &with_checksum(outline));
         }
         node.set_start(chain, settings.peer_urls.clone());
-        let serving = Serving::new(self.clone(), &node, volume);
+        let serving = Serving::new(self.clone(), &node, volume)?;
         Ok(Opened { node, serving, wait_ms, log_records })
     }
 
@@ -104,7 +103,7 @@ impl Life {
     /// even if it stops before its log has the new cluster.
     fn retire_until_forced(&self, node: &mut Node, volume: &mut dyn Volume) -> Result<(), Failure> {
         if volume.read(File::Retired)?.is_none() {
-            if !self.has_peers(volume) {
+            if !self.has_peers(volume)? {
                 return Ok(());
             }
             let evidence = "a start with --force-new-cluster was interrupted".to_owned();
@@ -126,10 +125,25 @@ fn applier_options(settings: &Settings, joins: bool) -> apply::Options {
     apply::Options { lease_ttl_min_s, joins, level_max }
 }
 
-pub(super) fn committed_in_outline(settings: &Settings, volume: &dyn Volume) -> Option<Committed> {
-    let outline = read_checked(volume, File::Outline).ok()??;
-    let applier = node::open_outline(&outline, applier_options(settings, false), 0).ok()?;
-    Some(applier.committed())
+/// Opens the outline. One that is missing or damaged gives `None`.
+pub(super) fn read_outline(
+    settings: &Settings,
+    volume: &dyn Volume,
+) -> Result<Option<Applier>, Failure> {
+    let outline = read_checked(volume, File::Outline)?;
+    Ok(outline.and_then(|it| node::open_outline(&it, applier_options(settings, false), 0).ok()))
+}
+
+pub(super) fn peers_in_outline(
+    settings: &Settings,
+    volume: &dyn Volume,
+) -> Result<Option<KnownPeers>, Failure> {
+    Ok(read_outline(settings, volume)?.map(|outline| {
+        let (id, history) = (outline.member_id(), outline.history().map_or(0, |it| it.id));
+        let others = outline.cluster.members().filter(|member| member.id != id);
+        let urls = others.flat_map(|member| member.peer_urls.clone()).collect();
+        KnownPeers { cluster: outline.cluster.id, id, history, urls, ..KnownPeers::default() }
+    }))
 }
 
 fn outlines(settings: &Settings, volume: &dyn Volume) -> impl Iterator<Item = Applier> {
@@ -250,7 +264,7 @@ fn open_store(
         store = applier.map_err(in_store)?.store;
     }
     let applier = Applier::open(store, cluster, member_id, options, now_ms).map_err(in_store)?;
-    let restored = restored_basis(&applier, &read_json(volume, File::Peers).unwrap_or_default());
+    let restored = restored_basis(&applier, &read_peers(volume)?.unwrap_or_default());
     Ok((applier, restored.unwrap_or(basis)))
 }
 
@@ -281,7 +295,7 @@ fn first_membership(
     volume: &dyn Volume,
     data: &mut dyn Data,
 ) -> Result<InitialMembership, Failure> {
-    let Some(known) = read_json::<KnownPeers>(volume, File::Peers) else {
+    let Some(known) = read_peers(volume)? else {
         // Self-managed flags list no members, so they would make this one a cluster of its own.
         if settings.size > 1 {
             let line = format!(
@@ -370,9 +384,7 @@ fn expect_listed(node: &Node, settings: &Settings) -> Result<(), Failure> {
 
 /// Fails if the newest segments of the log are gone. The member would vote without knowing what it has acknowledged.
 fn expect_whole_log(node: &Node, volume: &dyn Volume, data: &dyn Data) -> Result<(), Failure> {
-    // A read error must not skip this check.
-    let file = volume.read(File::Peers)?.unwrap_or_default();
-    let known: KnownPeers = serde_json::from_slice(&file).unwrap_or_default();
+    let known = read_peers(volume)?.unwrap_or_default();
     known.lost_segment(node.durable_segment()).map_or(Ok(()), |loss| {
         Err(Failure { kind: Kind::Log, line: format!("{}: {loss}", data.names().1) })
     })

@@ -1,9 +1,10 @@
 //! A running member: the files that it keeps ready for a repair, the reports that it exchanges, and why it ends.
 
 use super::dropped;
+use super::failure::Failure;
 use super::life::{Cause, End, Life, Retirement};
 use super::settings::Repair;
-use super::volume::{File, KnownPeers, Volume, read_json, to_json, with_checksum};
+use super::volume::{File, KnownPeers, Volume, read_peers, to_json, with_checksum};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::autopilot::{self, Report, Response};
 use crate::config::Url;
@@ -113,16 +114,16 @@ pub struct Serving {
 }
 
 impl Serving {
-    pub(super) fn new(life: Life, node: &Node, volume: &dyn Volume) -> Serving {
-        Serving {
-            has_asked_to_join: life.has_asked_to_join(volume),
+    pub(super) fn new(life: Life, node: &Node, volume: &dyn Volume) -> Result<Serving, Failure> {
+        Ok(Serving {
+            has_asked_to_join: life.has_asked_to_join(volume)?,
             replay_end: life.may_be_repaired(volume).then(|| node.raft().last_index().0),
-            saved_peers: read_json(volume, File::Peers),
+            saved_peers: read_peers(volume)?,
             saving_peers: None,
             saving: None,
             last_round: None,
             life,
-        }
+        })
     }
 
     pub fn life(&self) -> &Life {
@@ -292,15 +293,15 @@ impl Serving {
 }
 
 /// The round that must precede `--force-new-cluster` in a self-managed cluster, if one is needed.
-pub fn round_before_force(life: &Life, volume: &dyn Volume) -> Option<Round> {
-    let KnownPeers { urls, .. } = read_json(volume, File::Peers).unwrap_or_default();
+pub fn round_before_force(life: &Life, volume: &dyn Volume) -> Result<Option<Round>, End> {
+    let KnownPeers { urls, .. } = life.known_peers(volume)?.unwrap_or_default();
     let is_needed = life.settings.force_new_cluster && life.settings.is_self_managed();
-    is_needed.then(|| Round::new(Report::of_command(0, None), urls))
+    Ok(is_needed.then(|| Round::new(Report::of_command(0, None), urls)))
 }
 
 /// Fails if the cluster still has a majority. `--force-new-cluster` would drop its latest writes.
-pub fn allow_force(volume: &dyn Volume, responses: &[Response]) -> Result<(), End> {
-    let KnownPeers { cluster, id, .. } = read_json(volume, File::Peers).unwrap_or_default();
+pub fn allow_force(life: &Life, volume: &dyn Volume, responses: &[Response]) -> Result<(), End> {
+    let KnownPeers { cluster, id, .. } = life.known_peers(volume)?.unwrap_or_default();
     let reports: Vec<&Report> = responses.iter().filter_map(|it| it.report.as_ref().ok()).collect();
     autopilot::running_majority(cluster, id, &reports).map_or(Ok(()), |names| {
         Err(End::Failed(format!(

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::bootstrap::InitialMembership;
@@ -164,9 +163,19 @@ pub struct Joining {
     pub(super) given_way: Option<Committed>,
 }
 
-/// Reads a file of JSON. One that is missing or cannot be read gives `None`.
-pub fn read_json<T: DeserializeOwned>(volume: &dyn Volume, file: File) -> Option<T> {
-    serde_json::from_slice(&volume.read(file).ok()??).ok()
+/// Reads [`File::Peers`]. One that is missing or damaged gives `None`, but a read error may pass, and must decide nothing.
+pub fn read_peers(volume: &dyn Volume) -> Result<Option<KnownPeers>, Failure> {
+    Ok(volume.read(File::Peers)?.and_then(|file| serde_json::from_slice(&file).ok()))
+}
+
+/// Reads [`File::Joining`]. It may be all that keeps old data or old flags from being used, so damage is an error.
+pub fn read_joining(volume: &dyn Volume) -> Result<Option<Joining>, Failure> {
+    let joining = volume.read(File::Joining)?.map(|file| serde_json::from_slice(&file));
+    joining.transpose().map_err(|_| {
+        Failure::refused(
+            "the file member/joining in the data directory is damaged; move the directory away, and replace the member",
+        )
+    })
 }
 
 pub(super) fn to_json(content: &impl Serialize) -> Vec<u8> {

@@ -9,7 +9,7 @@ use super::life::{Cause, End, Life};
 use super::open;
 use super::serving::Round;
 use super::settings::Settings;
-use super::volume::{File, Joining, KnownPeers, Space, Volume, read_json, to_json};
+use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining, to_json};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
 use crate::autopilot::{self, Decision, FORCED, Former, Joiner, Report, Response, State};
@@ -120,12 +120,12 @@ impl Waiting {
         now_ms: u64,
     ) -> Result<Waiting, Failure> {
         let Settings { node, peer_urls, size, .. } = &life.settings;
-        let obstacle = obstacle(life, &reason, volume);
+        let obstacle = obstacle(life, &reason, volume)?;
+        let known = life.known_peers(volume)?;
         let joining = match obstacle {
-            None => begin_joining(&node.name, &reason, volume)?,
+            None => begin_joining(&node.name, &reason, known.clone().unwrap_or_default(), volume)?,
             Some(_) => {
-                let KnownPeers { urls, .. } = read_json(volume, File::Peers).unwrap_or_default();
-                Joining { urls, ..Joining::default() }
+                Joining { urls: known.clone().unwrap_or_default().urls, ..Joining::default() }
             }
         };
         let contents = volume.contents();
@@ -134,7 +134,7 @@ impl Waiting {
         let own = Report { name, peer_urls, size: *size, ..Report::of_command(0, None) };
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
-            kept: kept_terms(life, volume),
+            kept: kept_terms(life, known, volume)?,
             restore: life.settings.wanted_restore().filter(|_| !has_data),
             other_restores: Vec::new(),
             reason,
@@ -142,7 +142,7 @@ impl Waiting {
             joining,
             has_data,
             obstacle,
-            may_ask_for_successor: life.may_ask_for_successor(volume),
+            may_ask_for_successor: life.may_ask_for_successor(volume)?,
             began_ms: now_ms,
             elapsed_ms: 0,
             refusal: None,
@@ -378,25 +378,31 @@ impl Plan {
 }
 
 /// Returns the committed terms of a retired, suspended or removed member. Damaged data may hide the latest ones.
-fn kept_terms(life: &Life, volume: &dyn Volume) -> Option<KeptTerms> {
-    let known = match (life.retirement(volume).ok()?, &life.cause) {
-        (Some(retirement), _) => retirement.committed,
+fn kept_terms(
+    life: &Life,
+    peers: Option<KnownPeers>,
+    volume: &dyn Volume,
+) -> Result<Option<KeptTerms>, Failure> {
+    let known = match (life.retirement(volume)?, &life.cause) {
+        (Some(retirement), _) => Some(retirement.committed),
         (_, Some(Cause::Suspended { committed, .. } | Cause::Removed(committed))) => {
-            committed.clone()
+            Some(committed.clone())
         }
         _ => life.given_way(volume)?,
     };
-    let outlined = open::committed_in_outline(&life.settings, volume);
+    let Some((known, KnownPeers { cluster, history, id, .. })) = known.zip(peers) else {
+        return Ok(None);
+    };
+    let outlined = open::read_outline(&life.settings, volume)?.map(|it| it.committed());
     let committed = outlined.filter(|it| it.index > known.index).unwrap_or(known);
-    let KnownPeers { cluster, history, id, .. } = read_json(volume, File::Peers)?;
-    Some(KeptTerms { cluster, history, member: id, was_compared: false, committed })
+    Ok(Some(KeptTerms { cluster, history, member: id, was_compared: false, committed }))
 }
 
 /// Returns why a process must not ask for the removal of the member that it was.
-fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String> {
-    if !matches!(reason, Reason::Suspended { .. } | Reason::Retired(_)) {
+fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Result<Option<String>, Failure> {
+    Ok(if !matches!(reason, Reason::Suspended { .. } | Reason::Retired(_)) {
         None
-    } else if !life.may_ask_for_successor(volume) {
+    } else if !life.may_ask_for_successor(volume)? {
         let remedy =
             "replace it with `etcdctl member`, or start all members with --ringd-repair=true";
         Some(match reason {
@@ -409,7 +415,7 @@ fn obstacle(life: &Life, reason: &Reason, volume: &dyn Volume) -> Option<String>
         None
     } else {
         lack_of_room(volume.space(), life.settings.wal.segment_bytes)
-    }
+    })
 }
 
 fn lack_of_room(Space { free, store, log_free }: Space, segment_bytes: u64) -> Option<String> {
@@ -428,11 +434,15 @@ fn lack_of_room(Space { free, store, log_free }: Space, segment_bytes: u64) -> O
     })
 }
 
-fn begin_joining(name: &str, reason: &Reason, volume: &mut dyn Volume) -> Result<Joining, Failure> {
-    let KnownPeers { cluster, id, history, urls, .. } =
-        read_json(volume, File::Peers).unwrap_or_default();
+fn begin_joining(
+    name: &str,
+    reason: &Reason,
+    known: KnownPeers,
+    volume: &mut dyn Volume,
+) -> Result<Joining, Failure> {
+    let KnownPeers { cluster, id, history, urls, .. } = known;
     // An ID from an interrupted attempt may be in the member list by now, unless its member has been created.
-    let earlier = read_json::<Joining>(volume, File::Joining);
+    let earlier = read_joining(volume)?;
     let earlier = earlier.filter(|earlier| earlier.id != id).unwrap_or_default();
     let left = |is_damaged| {
         let former = Some(Former { cluster, id, history, is_damaged });

@@ -192,8 +192,8 @@ fn serve(
     restart::prepare(&life.store_damaged("a page of the store cannot be read".to_owned(), None));
     restart::set_repairable(life.may_be_repaired(&directory));
     let client = ReportClient::new(config, extensions, &tls);
-    if let Some(round) = serving::round_before_force(&life, &directory) {
-        serving::allow_force(&directory, &client.round(&round))?;
+    if let Some(round) = serving::round_before_force(&life, &directory)? {
+        serving::allow_force(&life, &directory, &client.round(&round))?;
     }
     let (mut server, peers, serving) = open::server(
         (config, extensions),

@@ -11,7 +11,7 @@ use crate::autopilot::{Report, Response, State, View};
 use crate::member::failure::{Failure, Kind};
 use crate::member::life::{Begin, Cause, End, Life, Retirement};
 use crate::member::settings::{Repair, Settings};
-use crate::member::volume::{File, Joining, Volume, read_json};
+use crate::member::volume::{File, Volume, read_joining};
 use crate::member::waiting::{Step, Waiting};
 
 const LATE_MS: u64 = 100_000;
@@ -208,7 +208,7 @@ impl<'a> Run<'a> {
                 // As `Serving::must_stop`, which needs a whole node.
                 let data = self.host.serving().expect("a member");
                 let is_repaired = self.settings.repair > Repair::Nothing
-                    && (life.has_asked_to_join(&self.volume)
+                    && (life.has_asked_to_join(&self.volume).expect("files")
                         || data.applied.spec.repair_of(data.id).is_some());
                 self.end(match self.settings.is_self_managed() || is_repaired {
                     true => End::Restart(Cause::Removed(Default::default())),
@@ -258,7 +258,7 @@ impl<'a> Run<'a> {
             return self.end(life.after_failure(failure, &self.volume));
         }
         self.volume.expect(!data.has_retired, Violation::RetiredMemberVotes);
-        if read_json::<Joining>(&self.volume, File::Joining).is_some_and(|it| it.id == data.id) {
+        if read_joining(&self.volume).expect("a file").is_some_and(|it| it.id == data.id) {
             self.volume.remove(File::Joining).expect("a file");
         }
         self.volume.disk.data = Some(Data { has_run: true, ..data });

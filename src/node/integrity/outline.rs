@@ -22,6 +22,8 @@ pub(in crate::node) struct Outlines {
     /// The index of the outline that the driver is saving.
     saving: Option<u64>,
     retry_ms: u64,
+    /// The history ID at the last poll. A new one needs a new outline.
+    history: u64,
     /// Whether the driver saves next outlines.
     is_polled: bool,
     next: Option<NextOutline>,
@@ -59,7 +61,8 @@ impl Node {
 
     /// Returns an outline to save beside the store, if one is due: what the member needs to run without its store.
     pub(crate) fn poll_outline(&mut self) -> Option<Vec<u8>> {
-        let outlines = &self.integrity.outlines;
+        let (history, outlines) = (self.history_id(), &mut self.integrity.outlines);
+        outlines.is_current &= std::mem::replace(&mut outlines.history, history) == history;
         if !outlines.is_current && outlines.taken.is_none() && outlines.saving.is_none() {
             self.take_outline();
         }

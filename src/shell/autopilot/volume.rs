@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::archive::Catalog;
 use crate::config::{Config, Extensions};
 use crate::member::failure::Failure;
-use crate::member::volume::{Contents, File, Joining, Space, Volume, read_json};
+use crate::member::volume::{Contents, File, Space, Volume, read_joining};
 use crate::membership::Cluster;
 use crate::shell::archive::{Location, ObjectBucket};
 use crate::shell::disk::data_dir::{DataDir, DataDirError};
@@ -33,7 +33,7 @@ impl<'a> Directory<'a> {
     }
 
     pub fn lock(&mut self) -> Result<(), String> {
-        let joining: Option<Joining> = read_json(self, File::Joining);
+        let joining = read_joining(self).map_err(|failure| failure.line)?;
         let has_own_log = joining.is_some_and(|it| it.former.is_some() || it.is_discarding);
         self.lock = Some(self.files.lock(has_own_log)?);
         Ok(())

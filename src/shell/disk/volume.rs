@@ -104,9 +104,12 @@ impl MemberFiles {
         let logs = asides(&self.0.wal).filter(|_| self.0.wal_is_separate);
         let numbers = complete.chain(logs).filter_map(|path| number(path.file_name()?.to_str()?));
         let has_data = files::may_be_present(&self.0.root);
+        // A directory that cannot be listed may have a copy.
+        let is_hidden =
+            std::fs::read_dir(&self.0.member).is_err() && files::may_be_present(&self.0.member);
         Contents {
             has_data,
-            last_aside: numbers.max().unwrap_or(0),
+            last_aside: numbers.max().unwrap_or(is_hidden.into()),
             is_half_made: !has_data && files::may_be_present(&self.0.restoring),
         }
     }

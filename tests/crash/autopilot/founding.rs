@@ -117,6 +117,21 @@ fn first_founder_without_the_flag_founds_no_empty_cluster_for_members_that_want_
 }
 
 #[test]
+fn request_to_join_that_cannot_be_read_founds_no_cluster() {
+    let mut managed = Managed::stopped(1, 1);
+    // Reading a directory fails.
+    std::fs::create_dir_all(managed.cluster.data_dir(0).join("member/joining"))
+        .expect("a directory");
+    managed.launch(0);
+    managed.cluster.wait_for_line(0, "member/joining: ");
+    std::fs::remove_dir(managed.cluster.data_dir(0).join("member/joining")).expect("it is empty");
+    assert!(!managed.cluster.wait_end(0).success());
+    std::fs::write(managed.cluster.data_dir(0).join("member/joining"), "{").expect("a file");
+    managed.launch(0);
+    managed.cluster.wait_for_line(0, "member/joining in the data directory is damaged");
+}
+
+#[test]
 fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_one() {
     let mut managed = Managed::start(3, 3);
     ctl_ok(&managed.cluster, 1, "put a 1");

@@ -1,7 +1,7 @@
 //! Faults of disks, directories, clocks and flags.
 
 use ringd::internals;
-use ringd::internals::volume::{File, KnownPeers, Volume, read_json};
+use ringd::internals::volume::{File, Volume, read_peers};
 use ringd::node::{ENTRY, SNAPSHOT};
 
 use super::checks::scrub;
@@ -315,7 +315,7 @@ impl World {
         let has_empty_log = wal::recover(&mut log, &mut visit).is_ok() && has_empty_log;
         let has_outline = member.files.contains_key(&File::Outline);
         // A member that has recorded no peers can only exit.
-        let known: KnownPeers = read_json(&self.mounted(id), File::Peers).unwrap_or_default();
+        let known = read_peers(&self.mounted(id)).expect("no read error").unwrap_or_default();
         if !has_outline || is_stale || has_empty_log || known.urls.is_empty() {
             self.doubt(self.members[&id].facts.id);
         }
@@ -347,7 +347,7 @@ impl World {
     /// Flips a bit in the log, or takes its newest files away. If the directory has not recorded one of them, their loss
     /// is a rollback, which [`LifeFault::RollBack`] covers.
     fn damage_log(&mut self, id: u64, is_lasting: bool) -> bool {
-        let known: KnownPeers = read_json(&self.mounted(id), File::Peers).unwrap_or_default();
+        let known = read_peers(&self.mounted(id)).expect("no read error").unwrap_or_default();
         let checkpoint = self.mounted(id).store().map_or(0, |store| store.committed_mark());
         let applied = self.members[&id].facts.applied;
         let writes = self.life.ledger.acknowledged_between(checkpoint, applied);

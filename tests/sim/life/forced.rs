@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use ringd::autopilot::Response;
 use ringd::internals::life::Life;
 use ringd::internals::serving::{allow_force, round_before_force};
-use ringd::internals::volume::{File, KnownPeers, read_json};
+use ringd::internals::volume::{File, read_peers};
 use ringd::node::Node;
 use ringd::proto::etcdserverpb::AlarmType;
 
@@ -73,7 +73,7 @@ impl World {
         {
             let retired: serde_json::Value = serde_json::from_slice(retired).expect("JSON");
             let has_entries = retired["index"].as_u64() > Some(1);
-            let known: Option<KnownPeers> = read_json(&self.mounted(id), File::Peers);
+            let known = read_peers(&self.mounted(id)).expect("no read error");
             let has_peers = known.is_some_and(|known| !known.urls.is_empty());
             self.require_that(
                 has_entries && (has_peers || !had_peers),
@@ -192,12 +192,12 @@ impl World {
     /// A self-managed member must refuse the flag while the others are a majority.
     fn expect_force_refused(&mut self, id: u64) {
         let life = Life::new(self.member(id).begin_process(), None);
-        let Some(round) = round_before_force(&life, &self.mounted(id)) else { return };
+        let Ok(Some(round)) = round_before_force(&life, &self.mounted(id)) else { return };
         let responses: Vec<Response> = (self.member_ids().into_iter())
             .filter_map(|other| Some((other, self.ask(other, round.clone())?)))
             .map(|(other, report)| Response { address: other.to_string(), report: Ok(report) })
             .collect();
-        let is_refused = allow_force(&self.mounted(id), &responses).is_err();
+        let is_refused = allow_force(&life, &self.mounted(id), &responses).is_err();
         self.require_that(is_refused, "--force-new-cluster is allowed beside a majority");
     }
 }

@@ -340,3 +340,22 @@ fn member_that_has_resumed_withdraws_its_request_to_join() {
     assert!(host.facts.id == member_id && host.node().is_some(), "{}", world.describe());
     assert!(!host.files.contains_key(&File::Joining));
 }
+
+#[test]
+fn suspended_member_with_a_damaged_list_of_peers_still_knows_its_history() {
+    let (mut world, leader) = running_cluster();
+    (0..20).for_each(|_| _ = write(&mut world, leader));
+    world.checkpoint_all();
+    world.member_ids().into_iter().for_each(|id| keep_stopped(&mut world, id));
+    let member_id = world.members[&leader].facts.id;
+    world.life.injected.lost.insert(member_id);
+    for damage in 0..20 {
+        world.member(leader).log_disk.rot(&mut Random::new(damage), true);
+    }
+    world.member(leader).files.get_mut(&File::Peers).expect("its peers")[0] ^= 1;
+    start(&mut world, leader);
+    world.run_until(world.now_us + 1_000_000);
+    let request = world.members[&leader].waiting.as_ref().expect("it is suspended").1.request();
+    let former = request.report.waiting().and_then(|it| it.former).expect("its old IDs");
+    assert!(former.id == member_id && former.history != 0, "{former:?}");
+}
