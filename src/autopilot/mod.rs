@@ -47,11 +47,11 @@ pub const REPAIRS_ALARM: i32 = 3;
 pub(crate) const SPLIT_ALARM: i32 = 4;
 
 /// The key that sorts names, so that `ringd-9` precedes `ringd-10`.
-fn name_order(name: &str) -> (usize, &str) {
+pub(crate) fn name_order(name: &str) -> (usize, &str) {
     (name.len(), name)
 }
 
-pub(crate) fn join_member_names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+fn join_member_names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
     // With etcd's flags, a member has no name until it has served.
     let name_of =
         |it: &Member| if it.name.is_empty() { format!("{:x}", it.id) } else { it.name.clone() };

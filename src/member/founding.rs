@@ -18,6 +18,30 @@ pub(super) enum Founded {
     Never(String),
 }
 
+const NO_BACKUP: &str = "no-backup";
+
+/// What this process would do as the first founder, for the other founders to compare.
+pub(super) fn choice(settings: &Settings) -> String {
+    match &settings.restore {
+        _ if !settings.backs_up => NO_BACKUP,
+        RestoreBackup::Stop => "stop",
+        RestoreBackup::Ignore => "none",
+        RestoreBackup::Latest => "latest",
+        RestoreBackup::IfPresent => "if-present",
+        RestoreBackup::Timeline(id) => id,
+    }
+    .to_owned()
+}
+
+/// Whether a founder whose [`choice`] is `own` accepts the choice of the `first` one, which alone creates the state.
+pub(super) fn accepts(own: &str, first: &str) -> bool {
+    match own {
+        NO_BACKUP | "none" => true,
+        "stop" => first != NO_BACKUP,
+        _ => first == own,
+    }
+}
+
 /// Creates the data of the member `id` from the backup, if the flags ask for that.
 pub(super) fn restore(
     settings: &Settings,

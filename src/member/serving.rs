@@ -60,7 +60,7 @@ pub struct Round {
     pub report: Report,
     pub urls: Vec<String>,
     pub(crate) kept: Option<KeptTerms>,
-    /// The value of `--ringd-restore-backup`, if the sender is empty and that value asks for a restore.
+    /// What an empty sender would do with the backup if it founded the cluster. Release 0.3.0 does not say.
     pub restore: Option<String>,
 }
 

@@ -71,20 +71,9 @@ impl Settings {
         self.size > 0
     }
 
-    /// The value of `--ringd-restore-backup`, if it asks for a restore.
-    pub(super) fn wanted_restore(&self) -> Option<String> {
-        let value = match &self.restore {
-            RestoreBackup::Stop | RestoreBackup::Ignore => None,
-            RestoreBackup::Latest => Some("latest"),
-            RestoreBackup::IfPresent => Some("if-present"),
-            RestoreBackup::Timeline(id) => Some(id.as_str()),
-        };
-        value.filter(|_| self.backs_up).map(str::to_owned)
-    }
-
     /// Whether empty members restore the backup without a person.
     pub(super) fn restores_by_itself(&self) -> bool {
-        self.wanted_restore().is_some()
+        self.backs_up && !matches!(self.restore, RestoreBackup::Stop | RestoreBackup::Ignore)
     }
 
     /// The level at which a new cluster of one member begins. The highest would end the way back to release 0.2.0.

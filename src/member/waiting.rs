@@ -12,7 +12,9 @@ use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining, to_json};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
-use crate::autopilot::{self, Decision, FORCED, Former, Joiner, Report, Response, State};
+use crate::autopilot::{
+    self, Decision, FORCED, FRESH_MS, Former, Joiner, Report, Response, State, name_order,
+};
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
 use crate::node::StopReason;
@@ -98,8 +100,8 @@ pub struct Waiting {
     kept: Option<KeptTerms>,
     /// See [`Round::restore`].
     restore: Option<String>,
-    /// The IDs of the peers that have asked for another restore than this process, oldest first.
-    other_restores: Vec<u64>,
+    /// The last peer whose restore and this one's prevent a founding, and when it asked.
+    other_restore: Option<(String, u64)>,
     /// Why the process does not ask for its own replacement, if it does not.
     obstacle: Option<String>,
     may_ask_for_successor: bool,
@@ -135,8 +137,8 @@ impl Waiting {
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
             kept: kept_terms(life, known, volume)?,
-            restore: life.settings.wanted_restore().filter(|_| !has_data),
-            other_restores: Vec::new(),
+            restore: (*size > 0 && !has_data).then(|| founding::choice(&life.settings)),
+            other_restore: None,
             reason,
             own,
             joining,
@@ -176,21 +178,27 @@ impl Waiting {
         if self.obstacle.is_some() { self.own.clone() } else { self.joiner.report() }
     }
 
-    /// Handles a peer's request, and returns the response.
-    pub fn respond(&mut self, request: &Report, now_ms: u64) -> Report {
+    /// Handles a peer's request, and returns the response. See [`Round::restore`] for `restore`.
+    pub fn respond(&mut self, request: &Report, restore: Option<&str>, now_ms: u64) -> Report {
         self.joiner.receive(request, now_ms);
-        if self.obstacle.is_some() { self.own.clone() } else { self.joiner.response_to(request) }
-    }
-
-    /// Records the restore that a peer's request asks for. A founder agrees only after such a request.
-    pub fn note_restore(&mut self, request: &Report, restore: Option<String>) {
-        self.other_restores.retain(|id| *id != request.id);
-        if restore.is_some() && restore != self.restore {
-            if self.other_restores.len() == autopilot::REPORTS_MAX {
-                self.other_restores.remove(0);
+        let mut response = if self.obstacle.is_some() {
+            self.own.clone()
+        } else {
+            self.joiner.response_to(request)
+        };
+        let is_first = name_order(&self.own.name) < name_order(&request.name);
+        let agrees =
+            self.restore.as_deref().zip(restore).is_none_or(|(own, other)| match is_first {
+                true => founding::accepts(other, own),
+                false => founding::accepts(own, other),
+            });
+        if !agrees {
+            self.other_restore = Some((request.name.clone(), now_ms));
+            if let (State::Waiting(waiting), false) = (&mut response.state, is_first) {
+                waiting.founders.clear();
             }
-            self.other_restores.push(request.id);
         }
+        response
     }
 
     /// Records that a member has tried to open a Raft connection to this process.
@@ -236,14 +244,6 @@ impl Waiting {
             }
             Decision::Join(cluster) => Action::Join(cluster),
             Decision::Found(cluster) => {
-                // Only this process creates the first state.
-                let others = cluster.members().filter(|it| self.other_restores.contains(&it.id));
-                let names = autopilot::join_member_names(others);
-                if !names.is_empty() {
-                    let status =
-                        format!("waiting for {names} to have the same --ringd-restore-backup");
-                    return self.wait(status, now_ms);
-                }
                 "founding the cluster".clone_into(&mut self.status);
                 Action::Found(cluster)
             }
@@ -279,6 +279,13 @@ impl Waiting {
             Reason::Removed if self.own.size == 0 => (StopReason::Removed.to_string(), 0),
             Reason::Empty | Reason::Removed | Reason::Orphaned => {
                 self.status = status;
+                if let Some((name, _)) =
+                    self.other_restore.as_ref().filter(|(_, ms)| now_ms < ms + FRESH_MS)
+                {
+                    self.status += &format!(
+                        " ({name} needs the same backup and the same --ringd-restore-backup)"
+                    );
+                }
                 return Step::Wait;
             }
         };
@@ -515,7 +522,7 @@ mod tests {
             has_data: true,
             kept: None,
             restore: None,
-            other_restores: Vec::new(),
+            other_restore: None,
             obstacle: None,
             may_ask_for_successor: true,
             began_ms: 0,

@@ -58,7 +58,7 @@ pub(super) fn decode(frame: &Frame) -> Result<Report, PeerError> {
 /// The first frame of a connection.
 #[derive(Debug)]
 pub(crate) enum First {
-    /// A report, and in a request the backup that its sender wants to restore.
+    /// A report, and in a request what its sender would do with the backup.
     Report(Box<Report>, Option<String>),
     /// A member wants to open a Raft connection.
     Hello,

@@ -190,7 +190,7 @@ impl<'a> Run<'a> {
             }
             (Event::Request(report), Process::Waiting(waiting, _)) => {
                 let mut waiting = Waiting::clone(waiting);
-                waiting.respond(report, 0);
+                waiting.respond(report, None, 0);
                 keep_waiting(waiting)
             }
             (Event::Retire, _) => {

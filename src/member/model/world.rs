@@ -246,7 +246,11 @@ impl Model {
                 _ if own.is_cut_off || machine.is_cut_off => None,
                 Process::Waiting(peer, _) => {
                     Some(self.responses.get((peer.clone(), waiting.clone()), |_| {
-                        Shared::new(Waiting::clone(peer).respond(&waiting.request().report, 0))
+                        Shared::new(Waiting::clone(peer).respond(
+                            &waiting.request().report,
+                            None,
+                            0,
+                        ))
                     }))
                 }
                 _ => reports[other].clone(),

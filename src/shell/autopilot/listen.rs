@@ -117,10 +117,11 @@ fn to_peer(wire: &mut dyn Read, shared: &Shared) -> io::Result<Vec<u8>> {
     let first = read_first(wire, Reader::of_request())?;
     let mut waiting = lock(&shared.waiting);
     match first {
-        First::Report(report, restore) => {
-            waiting.note_restore(&report, restore);
-            Ok(reports::response(&waiting.respond(&report, shared.clock.now_ms())))
-        }
+        First::Report(report, restore) => Ok(reports::response(&waiting.respond(
+            &report,
+            restore.as_deref(),
+            shared.clock.now_ms(),
+        ))),
         First::Hello => {
             waiting.greeted(shared.clock.now_ms());
             Ok(Vec::new())

@@ -107,13 +107,16 @@ fn latest_waits_for_a_backup_and_if_present_does_not() {
 }
 
 #[test]
-fn first_founder_without_the_flag_founds_no_empty_cluster_for_members_that_want_a_restore() {
+fn first_founder_without_a_backup_founds_no_empty_cluster_for_members_that_have_one() {
     let mut managed = Managed::stopped(3, 3);
     managed.launch(0);
     let url = format!("--ringd-backup-url=file://{}", managed.path("archive").display());
-    managed.flags = vec![url, "--ringd-restore-backup=latest".to_owned()];
+    managed.flags = vec![url];
     (1..3).for_each(|at| managed.launch(at));
-    managed.wait_for_reason(0, "to have the same --ringd-restore-backup");
+    managed.wait_for_reason(0, "needs the same backup and the same --ringd-restore-backup");
+    // The others have named their founders by now, and only withhold that from the first.
+    managed.wait_for_reason(1, "to found the cluster");
+    managed.wait_for_reason(0, "to find the same first members");
 }
 
 #[test]
