@@ -321,8 +321,12 @@ impl Node {
             return;
         }
         let own = &self.applier.cluster;
-        let is_duplicate = other.leader.is_some()
-            && other.members.iter().filter(|it| !it.is_learner).count() > own.voters().count()
+        // A follower's list may be old, and a replacement lowers the number of voters for a moment.
+        let size = own.voters().count().max(self.wanted_size());
+        let is_duplicate = self.raft.is_leader()
+            && self.is_informed()
+            && other.leader.is_some()
+            && other.members.iter().filter(|it| !it.is_learner).count() > size
             && other.members.iter().any(|it| own.by_name(&it.name).is_some());
         if self.raise_warning_alarm(self.split_alarm()) {
             tracing::error!(

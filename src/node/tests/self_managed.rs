@@ -166,3 +166,21 @@ fn member_gives_way_only_after_its_replay() {
         net.run(500);
     }
 }
+
+#[test]
+fn only_the_leader_stops_its_cluster_and_only_for_one_above_the_wanted_size() {
+    for (is_leader, size) in [(false, 3), (true, 5), (true, 3)] {
+        let (mut net, leader, follower) = Net::with_value("k", "v");
+        let id = if is_leader { leader } else { follower };
+        let now_ms = net.fixture(id).now_ms;
+        let node = net.node(id);
+        node.manage_members(size, member(id).peer_urls);
+        let mut report = stranger(node, 1, Vec::new());
+        let State::Member(view) = &mut report.state else { unreachable!() };
+        view.cluster += 1;
+        view.members.extend(node.applier.cluster.members().cloned());
+        node.receive_report(report, now_ms);
+        net.run(500);
+        assert_eq!(corrupt_members(&mut net, leader).len(), usize::from(is_leader && size == 3));
+    }
+}
