@@ -259,6 +259,7 @@ impl Serving {
     pub fn next_round(&mut self, node: &Node, now_ms: u64) -> Option<Round> {
         let mut urls = node.urls_to_verify();
         urls.extend_from_slice(node.urls_of_remover());
+        urls.extend(node.urls_of_foreign_processes().cloned());
         let interval_ms = match (urls.is_empty(), self.life.settings.is_self_managed()) {
             (false, _) => VERIFY_INTERVAL_MS,
             (true, true) => node.report_interval_ms(),

@@ -77,6 +77,8 @@ pub struct Links {
     links: BTreeMap<NodeId, Link>,
     attempts: u64,
     events: Vec<Event>,
+    /// The members at whose address another process has refused a connection, with its ID if it has this cluster's ID.
+    foreign: BTreeMap<NodeId, Option<NodeId>>,
     /// The connections whose sockets the caller still has to close.
     closing: Vec<OutboundId>,
     /// The oldest peer protocol version that an outbound connection may use.
@@ -90,6 +92,7 @@ impl Links {
             links: BTreeMap::new(),
             attempts: 0,
             events: Vec::new(),
+            foreign: BTreeMap::new(),
             closing: Vec::new(),
             minimum: VERSION_MIN,
         }
@@ -472,6 +475,15 @@ impl Links {
                 if *error == PeerError::Refused(Refusal::Removed) {
                     self.events.push(Event::Removed { by: id.member });
                 }
+                match error {
+                    PeerError::Refused(Refusal::Cluster(_)) => {
+                        _ = self.foreign.insert(id.member, None)
+                    }
+                    PeerError::Refused(Refusal::Member(own)) => {
+                        _ = self.foreign.insert(id.member, Some(*own))
+                    }
+                    _ => {}
+                }
                 if let PeerError::Refused(Refusal::Cluster(theirs)) = error
                     && self.links.get(&id.member).is_some_and(|link| link.next_warning_us <= now_us)
                 {
@@ -522,6 +534,10 @@ impl Links {
 
     pub fn drain_events(&mut self) -> impl Iterator<Item = Event> + '_ {
         self.events.drain(..)
+    }
+
+    pub(super) fn take_foreign(&mut self) -> BTreeMap<NodeId, Option<NodeId>> {
+        std::mem::take(&mut self.foreign)
     }
 
     pub fn drain_closing(&mut self) -> impl Iterator<Item = OutboundId> + '_ {

@@ -645,6 +645,9 @@ impl Transport {
                 Event::Removed { by } => self.take(node, by, PeerMessage::Gone),
             }
         }
+        for (member, found) in self.links.take_foreign() {
+            node.note_foreign_process(member, found);
+        }
         for (member, _, counters) in self.links.members() {
             self.effects
                 .push_back(Effect::Measured(member, Measurement::DroppedTotal(counters.dropped)));

@@ -30,6 +30,8 @@ pub(in crate::node) struct Autopilot {
     reached: BTreeMap<String, (u64, u64)>,
     /// The member whose refusal of a connection was last doubted, and when.
     doubted_removal: Option<(NodeId, u64)>,
+    /// When a process at each member's address has last refused a connection as one of another cluster.
+    foreign_ms: BTreeMap<NodeId, u64>,
     /// Whether this member, as the leader, finishes repairs that it would not begin.
     finishes_repairs: bool,
     /// The earliest time at which to propose an alarm that stops no request again.
@@ -218,6 +220,14 @@ impl Node {
                 return self.receive_report(Report { state, ..report }, now_ms);
             }
             State::Member(view) if self.is_self_managed() => return self.meet_other_cluster(view),
+            // With etcd's flags, an empty first member founds a cluster with the old IDs, also after its replacement.
+            State::Member(view)
+                if view.cluster == self.applier.cluster.id
+                    && view.leader.is_some()
+                    && self.is_other_history(view) =>
+            {
+                return self.meet_other_leader(NodeId(id));
+            }
             _ => return,
         }
         let report = if self.is_self_managed() { report } else { Report { size: 0, ..report } };
@@ -298,6 +308,25 @@ impl Node {
         let doubted = self.cluster.autopilot.doubted_removal;
         let remover = doubted.filter(|(_, ms)| self.now_ms < ms + FRESH_MS).map(|(id, _)| id);
         self.peers().find(|(id, _)| Some(*id) == remover).map_or(&[], |(_, urls)| urls)
+    }
+
+    /// Records that the process at the address of `member` has refused a connection, because it has the member ID `found`
+    /// or, without that, another cluster ID. It may serve a second cluster, which only its report can show.
+    pub(crate) fn note_foreign_process(&mut self, member: NodeId, found: Option<NodeId>) {
+        if found.map_or(self.is_self_managed(), |id| self.applier.cluster.is_removed(id.0)) {
+            let (foreign_ms, now_ms) = (&mut self.cluster.autopilot.foreign_ms, self.now_ms);
+            foreign_ms.retain(|_, ms| now_ms < *ms + FRESH_MS);
+            foreign_ms.insert(member, now_ms);
+        }
+    }
+
+    /// The URLs at which [`Node::note_foreign_process`] has lately found one.
+    pub(crate) fn urls_of_foreign_processes(&self) -> impl Iterator<Item = &String> {
+        let is_due = |id: &NodeId| {
+            let found_ms = self.cluster.autopilot.foreign_ms.get(id);
+            found_ms.is_some_and(|ms| self.now_ms < ms + FRESH_MS)
+        };
+        self.peers().filter(move |(id, _)| is_due(id)).flat_map(|(_, urls)| urls)
     }
 
     /// Handles another process of this member. Peers refuse one of the two, but a sole voter needs no peer.

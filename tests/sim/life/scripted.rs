@@ -359,3 +359,22 @@ fn suspended_member_with_a_damaged_list_of_peers_still_knows_its_history() {
     let former = request.report.waiting().and_then(|it| it.former).expect("its old IDs");
     assert!(former.id == member_id && former.history != 0, "{former:?}");
 }
+
+#[test]
+fn second_cluster_at_a_members_address_raises_the_alarm_although_dns_hides_it() {
+    let (mut world, _) = running_cluster();
+    world.member_ids().into_iter().for_each(|id| keep_stopped(&mut world, id));
+    world.life.injected.may_have_forked = true;
+    world.lose_volume(1);
+    (world.member(1).size, world.member(1).knows_only_itself) = (1, true);
+    world.dns.push((world.now_us, [2, 3].map(|id| world.members[&id].address).into()));
+    start(&mut world, 1);
+    world.run_until(world.now_us + 5_000_000);
+    assert!(world.members[&1].node().is_some(), "{}", world.describe());
+    [2, 3].into_iter().for_each(|id| start(&mut world, id));
+    world.run_until(world.now_us + 10_000_000);
+    for (id, node) in world.nodes() {
+        let is_alarmed = !node.applier.alarms.get(SPLIT_ALARM).alarms.is_empty();
+        assert!(is_alarmed, "host {id}{}", world.describe());
+    }
+}
