@@ -150,6 +150,9 @@ impl World {
         else {
             return;
         };
+        if let Change::Remove(id) = change.change {
+            life.removal_us.insert(id, self.now_us);
+        }
         let mut voters: BTreeSet<u64> = node.applier.cluster.voters().map(|it| it.id).collect();
         let is_by_hand = matches!(life.task, Some(Task::Replace { .. }));
         let changes_voters = match &change.change {
@@ -209,8 +212,9 @@ impl World {
             return Err(format!("member {id} is removed, although it can go on"));
         }
         // A copy on another machine may have asked, and then the successor runs there.
+        let appended_us = self.life.removal_us.get(&id).copied().unwrap_or(u64::MAX);
         let is_full = |it: &Member| {
-            it.nearly_full_since_us.is_some_and(|since_us| since_us < it.last_served_us)
+            it.nearly_full_since_us.is_some_and(|us| us < it.last_served_us.min(appended_us))
         };
         let has_asked = |it: &&Member| it.facts.id == id && it.is_stray && it.waiting.is_some();
         match is_full(host) && self.members.values().filter(has_asked).all(is_full) {

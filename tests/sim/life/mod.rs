@@ -256,6 +256,8 @@ pub struct LifeState {
     unhealthy_us: BTreeMap<u64, u64>,
     /// The removals that were checked.
     removed: BTreeSet<u64>,
+    /// When a leader last appended each member's removal. No later fault can keep that entry from being committed.
+    removal_us: BTreeMap<u64, u64>,
     /// When each member was first seen in a list.
     listed_us: BTreeMap<u64, u64>,
     /// The time of the last turn of each member.
