@@ -423,10 +423,15 @@ fn record_start(
     is_forced: bool,
 ) -> Result<Chain, Failure> {
     let earlier = read_checked(volume, File::Starts)?;
-    let has = |file| volume.read(file).is_ok_and(|content| content.is_some());
+    let has = |file| volume.read(file).map(|content| content.is_some());
+    // A new chain would hide a rollback. Without peers, nobody could notice one.
+    if earlier.is_none() && has(File::Starts)? && node.peers().next().is_some() {
+        let line = "the file `starts` beside the log is damaged".to_owned();
+        return Err(Failure { kind: Kind::Log, line });
+    }
     // Release 0.3.0 writes only the first of these files, and the offline commands none.
-    let is_inherited =
-        has(File::Peers) && ![File::Starts, File::Outline, File::NextOutline].into_iter().any(has);
+    let is_inherited = has(File::Peers)?
+        && !(has(File::Starts)? || has(File::Outline)? || has(File::NextOutline)?);
     let empty = if is_inherited && !is_forced { Chain::inherited() } else { Chain::default() };
     let earlier: Chain = earlier.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(empty);
     let chain = earlier.extended(random, node.applier.starts().of(node.metadata().member_id));

@@ -378,3 +378,17 @@ fn second_cluster_at_a_members_address_raises_the_alarm_although_dns_hides_it() 
         assert!(is_alarmed, "host {id}{}", world.describe());
     }
 }
+
+#[test]
+fn member_is_suspended_while_its_record_of_starts_is_damaged() {
+    let mut world = empty_cluster_with(3, false, None);
+    world.run_until(5_000_000);
+    keep_stopped(&mut world, 1);
+    world.doubt(1);
+    for is_damaged in [true, false] {
+        world.member(1).files.get_mut(&File::Starts).expect("its starts")[3] ^= 1;
+        start(&mut world, 1);
+        world.run_until(world.now_us + 5_000_000);
+        assert_eq!(world.members[&1].waiting.is_some(), is_damaged, "{}", world.describe());
+    }
+}
