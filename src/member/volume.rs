@@ -163,6 +163,24 @@ pub struct Joining {
     pub(super) given_way: Option<Committed>,
 }
 
+/// The last field of [`File::Joining`]: the CRC-32C of the bytes before it. Release 0.3.0 neither writes nor reads it.
+const CRC_FIELD: &str = ",\"crc\":";
+
+impl Joining {
+    pub(super) fn encode(&self) -> Vec<u8> {
+        let mut file = to_json(self);
+        file.pop();
+        file.extend(format!("{CRC_FIELD}{}}}", crc32c::crc32c(&file)).bytes());
+        file
+    }
+}
+
+fn has_right_crc(file: &[u8]) -> bool {
+    memchr::memmem::rfind(file, CRC_FIELD.as_bytes()).is_none_or(|at| {
+        file[at..] == *format!("{CRC_FIELD}{}}}", crc32c::crc32c(&file[..at])).as_bytes()
+    })
+}
+
 /// Reads [`File::Peers`]. One that is missing or damaged gives `None`, but a read error may pass, and must decide nothing.
 pub fn read_peers(volume: &dyn Volume) -> Result<Option<KnownPeers>, Failure> {
     Ok(volume.read(File::Peers)?.and_then(|file| serde_json::from_slice(&file).ok()))
@@ -170,10 +188,12 @@ pub fn read_peers(volume: &dyn Volume) -> Result<Option<KnownPeers>, Failure> {
 
 /// Reads [`File::Joining`]. It may be all that keeps old data or old flags from being used, so damage is an error.
 pub fn read_joining(volume: &dyn Volume) -> Result<Option<Joining>, Failure> {
-    let joining = volume.read(File::Joining)?.map(|file| serde_json::from_slice(&file));
-    joining.transpose().map_err(|_| {
+    let Some(file) = volume.read(File::Joining)? else { return Ok(None) };
+    let joining = serde_json::from_slice(&file).ok().filter(|_| has_right_crc(&file));
+    joining.map(Some).ok_or_else(|| {
         Failure::refused(
-            "the file member/joining in the data directory is damaged; move the directory away, and replace the member",
+            "the file member/joining in the data directory is damaged; move the directory away, or delete the \
+             file if the cluster needs this data",
         )
     })
 }
@@ -208,6 +228,22 @@ mod tests {
         assert!(has_room_for_log_copy(800, &ends, 50));
         assert!(!has_room_for_log_copy(799, &ends, 50));
         assert!(has_room_for_log_copy(0, &[], 50));
+    }
+
+    #[test]
+    fn no_flipped_bit_changes_a_request_to_join_unnoticed() {
+        let joining =
+            Joining { id: 12, given_way: Some(Committed::default()), ..Joining::default() };
+        let read = |file: &[u8]| serde_json::from_slice(file).ok().filter(|_| has_right_crc(file));
+        assert_eq!(
+            [read(&joining.encode()), read(&to_json(&joining))],
+            [(); 2].map(|()| Some(joining.clone()))
+        );
+        for bit in 0..joining.encode().len() * 8 {
+            let mut file = joining.encode();
+            file[bit / 8] ^= 1 << (bit % 8);
+            assert!(read(&file).is_none_or(|found: Joining| found == joining), "bit {bit}");
+        }
     }
 
     #[test]

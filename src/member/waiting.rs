@@ -9,7 +9,7 @@ use super::life::{Cause, End, Life};
 use super::open;
 use super::serving::Round;
 use super::settings::Settings;
-use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining, to_json};
+use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
 use crate::autopilot::{
@@ -340,13 +340,13 @@ impl Plan {
         let (cluster, joins) = match action {
             Action::NewId => {
                 let id = volume.new_member_id()?;
-                volume.write(File::Joining, &to_json(&Joining { id, ..joining }))?;
+                volume.write(File::Joining, &Joining { id, ..joining }.encode())?;
                 return Ok(Done::NewId(id));
             }
             Action::GiveWay(committed) => {
                 let joining = Joining { given_way: Some(committed.clone()), ..joining };
                 // On a full disk, the process waits all the same.
-                let _ = volume.write(File::Joining, &to_json(&joining));
+                let _ = volume.write(File::Joining, &joining.encode());
                 return Ok(Done::GaveWay(committed));
             }
             Action::Leave => {
@@ -464,10 +464,10 @@ fn begin_joining(
     if joining.id == 0 || joining.name != name {
         (joining.id, joining.name) = (volume.new_member_id()?, name.to_owned());
     }
-    volume.write(File::Joining, &to_json(&joining))?;
+    volume.write(File::Joining, &joining.encode())?;
     if std::mem::take(&mut joining.is_discarding) {
         volume.discard()?;
-        volume.write(File::Joining, &to_json(&joining))?;
+        volume.write(File::Joining, &joining.encode())?;
     }
     Ok(joining)
 }
