@@ -19,11 +19,15 @@ use std::path::{Path, PathBuf};
 
 use super::data_dir::{Paths, RETIRED_FORMAT, log_files, remove_tree};
 use super::{files, segments};
+use crate::member::failure::is_bad_sector;
 use crate::member::volume::{Contents, File, Space, has_room_for_log_copy};
 
 /// Every name of data that was set aside begins like this.
 const ASIDE: &str = "aside";
 const STARTS: &str = "starts";
+/// A read error may pass, and would end the process.
+const READ_RETRIES: u32 = 10;
+const READ_RETRY_PAUSE: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub struct MemberFiles(Paths);
 
@@ -51,7 +55,15 @@ impl MemberFiles {
 
     pub fn read(&self, file: File) -> Result<Option<Vec<u8>>, String> {
         use io::ErrorKind::{NotADirectory, NotFound};
-        match std::fs::read(self.path(file)) {
+        let mut read = std::fs::read(self.path(file));
+        for _ in 0..READ_RETRIES {
+            if !read.as_ref().is_err_and(is_bad_sector) {
+                break;
+            }
+            std::thread::sleep(READ_RETRY_PAUSE);
+            read = std::fs::read(self.path(file));
+        }
+        match read {
             Err(error) if matches!(error.kind(), NotFound | NotADirectory) => {
                 Ok((file == File::Retired && self.0.is_retired()).then(Vec::new))
             }
