@@ -350,12 +350,18 @@ impl Node {
             return;
         }
         let own = &self.applier.cluster;
-        // A follower's list may be old, and a replacement lowers the number of voters for a moment.
-        let size = own.voters().count().max(self.wanted_size());
-        let is_duplicate = self.raft.is_leader()
-            && self.is_informed()
+        // A replacement lowers the number of voters for a moment, and a swap raises it.
+        let (voters, wanted) = (own.voters().count(), self.wanted_size());
+        let size = if voters > wanted / 2 { voters.max(wanted) } else { voters };
+        let voters = other.members.iter().filter(|it| !it.is_learner).count();
+        let other_size = if other.spec.size > 0 { voters.min(other.spec.size) } else { voters };
+        // The list of a member that has just returned may be old.
+        let is_current = self.is_informed()
+            && self.hears_leader()
+            && (self.raft.is_leader() || self.is_start_stored());
+        let is_duplicate = is_current
             && other.leader.is_some()
-            && other.members.iter().filter(|it| !it.is_learner).count() > size
+            && other_size > size
             && other.members.iter().any(|it| own.by_name(&it.name).is_some());
         if self.raise_warning_alarm(self.split_alarm()) {
             tracing::error!(

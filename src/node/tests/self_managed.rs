@@ -168,7 +168,7 @@ fn member_gives_way_only_after_its_replay() {
 }
 
 #[test]
-fn only_the_leader_stops_its_cluster_and_only_for_one_above_the_wanted_size() {
+fn only_an_informed_member_stops_its_cluster_and_only_for_one_above_the_wanted_size() {
     for (is_leader, size) in [(false, 3), (true, 5), (true, 3)] {
         let (mut net, leader, follower) = Net::with_value("k", "v");
         let id = if is_leader { leader } else { follower };
