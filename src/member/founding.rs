@@ -19,12 +19,24 @@ pub(super) enum Founded {
 }
 
 const NO_BACKUP: &str = "no-backup";
+pub(super) const STOP: &str = "stop";
+const HAS_DATA: &str = "all members are empty, but the backup has data; give --ringd-restore-backup=latest to restore it, \
+                        or --ringd-restore-backup=none to start empty";
+
+/// Looks at the backup for a founder that is not the first. The first one may not see it, as before a volume is mounted.
+pub(super) fn expect_empty(volume: &mut dyn Volume) -> Founded {
+    match volume.list_backup() {
+        Ok(Some(catalog)) if !catalog.timelines().is_empty() => Founded::Never(HAS_DATA.to_owned()),
+        Ok(_) => Founded::Empty,
+        Err(failure) => Founded::Later(failure.line),
+    }
+}
 
 /// What this process would do as the first founder, for the other founders to compare.
 pub(super) fn choice(settings: &Settings) -> String {
     match &settings.restore {
         _ if !settings.backs_up => NO_BACKUP,
-        RestoreBackup::Stop => "stop",
+        RestoreBackup::Stop => STOP,
         RestoreBackup::Ignore => "none",
         RestoreBackup::Latest => "latest",
         RestoreBackup::IfPresent => "if-present",
@@ -37,7 +49,7 @@ pub(super) fn choice(settings: &Settings) -> String {
 pub(super) fn accepts(own: &str, first: &str) -> bool {
     match own {
         NO_BACKUP | "none" => true,
-        "stop" => first != NO_BACKUP,
+        STOP => first != NO_BACKUP,
         _ => first == own,
     }
 }
@@ -71,11 +83,7 @@ pub(super) fn restore(
             latest(timelines).map(|id| format!("{id:016x}"))
         }
         (RestoreBackup::Stop | RestoreBackup::Ignore | RestoreBackup::Timeline(_), _) => {
-            return Founded::Never(
-                "all members are empty, but the backup has data; give --ringd-restore-backup=latest to restore it, \
-                 or --ringd-restore-backup=none to start empty"
-                    .to_owned(),
-            );
+            return Founded::Never(HAS_DATA.to_owned());
         }
     };
     match timeline.and_then(|it| volume.restore(&it, cluster, id).map_err(|failure| failure.line)) {

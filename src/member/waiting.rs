@@ -72,6 +72,7 @@ enum Action {
     Found(Cluster),
     NewId,
     GiveWay(Committed),
+    CheckBackup,
     Leave,
 }
 
@@ -84,6 +85,7 @@ enum Done {
     Created,
     NewId(u64),
     GaveWay(Committed),
+    BackupIsEmpty,
     Left,
     Postponed(String),
     Refused(String),
@@ -102,6 +104,9 @@ pub struct Waiting {
     restore: Option<String>,
     /// The last peer whose restore and this one's prevent a founding, and when it asked.
     other_restore: Option<(String, u64)>,
+    /// Whether the first founder has asked for an agreement that needs an empty backup.
+    must_check_backup: bool,
+    is_backup_empty: bool,
     /// Why the process does not ask for its own replacement, if it does not.
     obstacle: Option<String>,
     may_ask_for_successor: bool,
@@ -139,6 +144,8 @@ impl Waiting {
             kept: kept_terms(life, known, volume)?,
             restore: (*size > 0 && !has_data).then(|| founding::choice(&life.settings)),
             other_restore: None,
+            must_check_backup: false,
+            is_backup_empty: false,
             reason,
             own,
             joining,
@@ -194,7 +201,15 @@ impl Waiting {
             });
         if !agrees {
             self.other_restore = Some((request.name.clone(), now_ms));
-            if let (State::Waiting(waiting), false) = (&mut response.state, is_first) {
+        }
+        if let State::Waiting(waiting) = &mut response.state
+            && waiting.founders.first() == Some(&request.name)
+            && !is_first
+        {
+            let both_stop = [self.restore.as_deref(), restore] == [Some(founding::STOP); 2];
+            self.must_check_backup =
+                both_stop && !self.is_backup_empty && request.id != self.joining.id;
+            if !agrees || self.must_check_backup {
                 waiting.founders.clear();
             }
         }
@@ -234,6 +249,7 @@ impl Waiting {
             Decision::Wait(_) if has_met_forced == (false, true) => Action::GiveWay(
                 self.kept.as_ref().map(|kept| kept.committed.clone()).unwrap_or_default(),
             ),
+            Decision::Wait(_) if std::mem::take(&mut self.must_check_backup) => Action::CheckBackup,
             Decision::Wait(status) if has_met_forced == (true, false) => {
                 return self.wait(format!("{status} (earlier, {FORCED})"), now_ms);
             }
@@ -315,6 +331,7 @@ impl Waiting {
                 self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
             }
             Ok(Done::GaveWay(committed)) => self.joining.given_way = Some(committed),
+            Ok(Done::BackupIsEmpty) => self.is_backup_empty = true,
             Ok(Done::Left) => return Step::End(End::Removed { was_ready: false }),
             // Peers and anonymous clients see these texts, and they may quote a flag.
             Ok(Done::Postponed(why)) => self.status = redact::message(&why),
@@ -348,6 +365,15 @@ impl Plan {
                 // On a full disk, the process waits all the same.
                 let _ = volume.write(File::Joining, &joining.encode());
                 return Ok(Done::GaveWay(committed));
+            }
+            Action::CheckBackup => {
+                return Ok(match founding::expect_empty(volume) {
+                    Founded::Never(why) => Done::Refused(why),
+                    Founded::Later(why) => {
+                        Done::Postponed(format!("waiting for the backup: {why}"))
+                    }
+                    Founded::Empty | Founded::FromBackup => Done::BackupIsEmpty,
+                });
             }
             Action::Leave => {
                 // The file would keep a person from adding a new member in this directory.
@@ -523,6 +549,8 @@ mod tests {
             kept: None,
             restore: None,
             other_restore: None,
+            must_check_backup: false,
+            is_backup_empty: false,
             obstacle: None,
             may_ask_for_successor: true,
             began_ms: 0,

@@ -76,10 +76,18 @@ fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
     };
     assert_eq!(write_and_destroy(&mut managed, "k1"), "k1");
 
-    managed.launch_first();
-    for at in 0..3 {
-        managed.cluster.wait_for_line(at, "give --ringd-restore-backup=latest");
-        assert_eq!(managed.cluster.wait_end(at).code(), Some(1));
+    // The second time, the first founder's volume is not mounted.
+    let unmounted = format!("file://{}", managed.path("unmounted").display());
+    for first_url in [&url, &unmounted] {
+        for at in 0..3 {
+            managed.flags =
+                vec![format!("--ringd-backup-url={}", if at == 0 { first_url } else { &url })];
+            managed.launch(at);
+        }
+        for at in 0..3 {
+            managed.cluster.wait_for_line(at, "give --ringd-restore-backup=latest");
+            assert_eq!(managed.cluster.wait_end(at).code(), Some(1));
+        }
     }
 
     managed.flags.push("--ringd-restore-backup=latest".to_owned());
