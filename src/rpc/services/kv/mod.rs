@@ -12,7 +12,7 @@ use prost::encoding::{bool, int64};
 use crate::apply::ApplyError;
 use crate::apply::envelope::Kind;
 use crate::mvcc::{LargeResponse, MvccError, is_serializable};
-use crate::proto::etcdserverpb::{CompactionRequest, RangeRequest, TxnRequest};
+use crate::proto::etcdserverpb::{AlarmType, CompactionRequest, RangeRequest, TxnRequest};
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
@@ -112,6 +112,15 @@ impl Core {
             for (caller, revision) in std::mem::take(&mut self.kv.physical) {
                 let message = Message::new(&self.header(revision), b"");
                 self.reply(connections, caller, Ok(message));
+            }
+        }
+        // Damage pauses the compaction, perhaps for ever.
+        if !self.kv.physical.is_empty()
+            && self.node.may_be_damaged()
+            && self.node.applier.alarms.active(AlarmType::Corrupt)
+        {
+            for (caller, _) in std::mem::take(&mut self.kv.physical) {
+                self.reply(connections, caller, Err(error::CORRUPT));
             }
         }
     }
