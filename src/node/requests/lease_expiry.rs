@@ -22,10 +22,14 @@ impl Node {
         self.raft.is_accepting()
             && self.cluster.leadership.led_term == self.raft.term()
             && self.has_store()
-            && !self.refuses_writes()
+            && self.requests.expiry_held_until_ms <= self.now_ms
     }
 
     pub(in crate::node) fn expire_leases(&mut self, now_ms: u64) {
+        // If a person disarms the alarm too early, the damaged member must raise it again before a revocation reaches it.
+        if self.refuses_writes() {
+            self.requests.expiry_held_until_ms = now_ms + 2 * self.options.election_ms;
+        }
         if !self.may_expire_leases() {
             return;
         }

@@ -39,6 +39,8 @@ pub(super) struct Requests {
     pub leases: LeaseRequests,
     /// Number of expired leases that this member has proposed to revoke as leader, for metrics.
     expired_leases: u64,
+    /// No lease expires before this time.
+    expiry_held_until_ms: u64,
     cold: Cold,
     /// The earliest time at which to propose the NOSPACE alarm again.
     pub nospace_retry_ms: u64,
@@ -61,6 +63,7 @@ impl Requests {
             next_id: first_id,
             leases: LeaseRequests::new(first_id),
             expired_leases: 0,
+            expiry_held_until_ms: 0,
             cold: Cold::default(),
             nospace_retry_ms: 0,
             root_user: None,

@@ -382,6 +382,8 @@ fn expired_leases_do_not_enlarge_the_log_of_a_damaged_member() {
     damage(&mut net, follower);
     net.until("the alarm", |net| corrupt_members(net, leader) == [follower]);
     net.run(10_000);
+    alarm(&mut net, leader, AlarmAction::Deactivate, follower);
+    net.run(3_000);
     assert_eq!(net.node(leader).expired_leases(), 0);
     flip(&mut net, follower);
     net.until("the expiry", |net| net.node(leader).expired_leases() > 0);
