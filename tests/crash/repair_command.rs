@@ -255,6 +255,15 @@ fn repair_gives_the_majority_the_data_of_one_member_and_then_ends_the_alarm() {
 }
 
 #[test]
+fn repair_waits_for_the_new_store_even_if_the_old_one_has_the_same_keys() {
+    // A replacement takes some heartbeats, and the first comparison comes earlier.
+    let cluster = filled_with(&["--heartbeat-interval=500", "--election-timeout=2500"]);
+    let [_, _, c] = names(&cluster);
+    expect(&cluster, &format!("repair {c} --yes --wait 60s"), 0, &[]);
+    assert!(cluster.data_dir(2).join("member/aside-store-1").exists());
+}
+
+#[test]
 fn repair_reaches_a_member_without_a_store_through_the_source() {
     let mut cluster = filled();
     let [a, _, c] = names(&cluster);

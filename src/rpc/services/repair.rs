@@ -1,9 +1,10 @@
 //! `ringdpb.Repair`: replaces a member's store, because a person has decided so.
 
 use bytes::Bytes;
+use prost::Message as _;
 
 use crate::grpc::Code;
-use crate::proto::repairpb::ReplaceStoreRequest;
+use crate::proto::repairpb::{ReplaceStoreRequest, ReplaceStoreResponse};
 use crate::raft::NodeId;
 use crate::rpc::Core;
 use crate::rpc::encode::{Message, decode};
@@ -23,6 +24,11 @@ impl Core {
         if member_id != own && source_id != own {
             return OTHER_MEMBER.into();
         }
+        let body = ReplaceStoreResponse { header: None, store_id: applier.store.id() };
+        let response = Message::new(&self.current_header(), &body.encode_to_vec());
+        if source_id == 0 {
+            return UnaryResult::Now(Ok(response));
+        }
         if source_id == member_id {
             return OWN_SOURCE.into();
         }
@@ -34,7 +40,7 @@ impl Core {
             false => self.node.offer_store(NodeId(member_id)),
         };
         match result {
-            Ok(()) => UnaryResult::Now(Ok(Message::new(&self.current_header(), b""))),
+            Ok(()) => UnaryResult::Now(Ok(response)),
             Err(refusal) => RpcError::with(Code::FailedPrecondition, refusal.to_string()).into(),
         }
     }

@@ -13,11 +13,13 @@ use crate::ctl::repair::{Item, Kind};
 use crate::grpc::Code;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
+use crate::proto::repairpb::{ReplaceStoreRequest, ReplaceStoreResponse};
 use crate::shell::client::Client;
 use crate::shell::client::error::Error;
 use crate::shell::commands::ctl::Context;
 use crate::text::escape;
 
+pub const REPLACE_STORE: &str = "/ringdpb.Repair/ReplaceStore";
 /// The time limit of a hash without `--command-timeout`. A store that is not in memory is read from the disk.
 const HASH_TIMEOUT: Duration = Duration::from_secs(600);
 /// A page of keys should have about this size.
@@ -129,6 +131,13 @@ impl Member {
     pub fn hash(&mut self, revision: i64) -> Result<pb::HashKvResponse, Unread> {
         let until = Instant::now() + self.hash_timeout;
         Ok(self.client()?.call(Method::HashKv, &pb::HashKvRequest { revision }, until)?)
+    }
+
+    /// An ID that changes when the store is replaced.
+    pub fn store_id(&mut self) -> Result<u64, Unread> {
+        let request = ReplaceStoreRequest { member_id: self.listed.id, source_id: 0 };
+        let until = Instant::now() + self.timeout;
+        Ok(self.client()?.read::<ReplaceStoreResponse>(REPLACE_STORE, &request, until)?.store_id)
     }
 
     /// Reads what has no revisions, and so can only be compared as it is now.

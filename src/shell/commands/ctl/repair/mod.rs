@@ -20,10 +20,9 @@ use crate::shell::client::error::Error;
 use crate::shell::commands::out;
 use crate::text::escape;
 use compare::{Comparison, Extent, compare};
-use member::Member;
+use member::{Member, REPLACE_STORE};
 
 pub const NAME: &str = "ringd repair";
-const REPLACE_STORE: &str = "/ringdpb.Repair/ReplaceStore";
 /// The first and the longest pause between two comparisons while a store is being replaced.
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -58,6 +57,7 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
             let source = choose_source(&members, &comparison, target, source)?;
             warn_of_unknown_data(&members, &comparison, target, source);
             confirm(&asked, &members[target], &members[source])?;
+            let old_store = members[target].store_id().ok();
             // A member without a store serves no client, so the source passes the request on.
             let is_silent = !comparison.compared.contains(&target);
             if !is_silent
@@ -65,7 +65,7 @@ pub fn run(args: Vec<OsString>, env: &[(OsString, OsString)]) -> Ended {
             {
                 request_replacement(&context, &mut members, target, target, source)?;
             }
-            comparison = wait(&mut members, target, source, asked.wait)?;
+            comparison = wait(&mut members, (target, old_store), source, asked.wait)?;
             out::print(comparison.text(&members));
             end_alarm(&mut context, &comparison)?;
         }
@@ -226,10 +226,11 @@ fn request_replacement(
     })
 }
 
-/// Waits until `target` has the same data as `source`. Returns a comparison of all members that shows this.
+/// Waits until `target` has the same data as `source`. Returns a comparison of all members that shows this. Its
+/// `old_store` must be gone too, because a damaged store can have the right keys.
 fn wait(
     members: &mut [Member],
-    target: usize,
+    (target, old_store): (usize, Option<u64>),
     source: usize,
     limit: Duration,
 ) -> Result<Comparison, Failure> {
@@ -239,8 +240,10 @@ fn wait(
     loop {
         std::thread::sleep(pause);
         pause = (2 * pause).min(PAUSE_MAX);
+        let is_replaced =
+            old_store.is_none_or(|old| members[target].store_id().is_ok_and(|id| id != old));
         let mut comparison = compare(members, vec![target, source], Extent::UntilDifferent);
-        if comparison.is_equal() {
+        if is_replaced && comparison.is_equal() {
             comparison = compare_all(members);
             if comparison.are_equal(target, source) {
                 return Ok(comparison);
@@ -249,6 +252,7 @@ fn wait(
         if began.elapsed() >= limit {
             let state = match comparison.unread.first() {
                 Some((at, why)) => format!("{} was not compared: {why}", members[*at].name),
+                None if !is_replaced => format!("{name} still has its old store"),
                 None => format!("{name} still differs from {source_name}"),
             };
             return Err(Failure::error(format!("the time of --wait is over, and {state}"))
