@@ -141,8 +141,9 @@ fn check(arguments: &Arguments) -> Result<Report, String> {
     let start = store.map(|store| PartialMember::new(&data_dir, store)).transpose()?.flatten();
     let mut recovered = match &start {
         Some(start) => start.recovered(),
-        // The log is verified even if the store is damaged or has no member yet.
-        None => node::Recovered::new((0, 0), 0, 0),
+        // The log is verified even if the store is damaged or has no member yet. All entries count as applied, so that
+        // a log whose beginning was released has no gap.
+        None => node::Recovered::new((u64::MAX, 0), 0, 0),
     };
     let verified = wal::verify(&mut log, &mut |record| {
         recovered.visit(record.kind, record.index, record.bytes());
