@@ -171,3 +171,12 @@ fn writes_that_corrupt_refuses_do_not_enlarge_the_log_of_a_damaged_member() {
     assert_eq!(finish(&mut fixture, &mut peer, stream), DATA_LOSS);
     assert_eq!(fixture.server.node().raft().last_index(), last);
 }
+
+#[test]
+fn defragment_fails_on_a_damaged_store() {
+    let (mut fixture, mut peer) = rotten(false);
+    for method in ["HashKV", "Defragment"] {
+        let stream = peer.call(&mut fixture, &format!("/etcdserverpb.Maintenance/{method}"), &());
+        assert_eq!(finish(&mut fixture, &mut peer, stream), DATA_LOSS, "{method}");
+    }
+}

@@ -29,6 +29,9 @@ use crate::rpc::transport::connection::{Caller, Connections, StreamKey};
 use crate::rpc::unary::{AfterApply, UnaryResult, attempt};
 use crate::version;
 
+const NOT_DEFRAGMENTED: RpcError =
+    RpcError::new(Code::DataLoss, "the store may be damaged, so it is not defragmented");
+
 /// Maximum number of revisions that a Hash or HashKV call reads in one step. Chosen so that a step takes far less than
 /// a millisecond.
 const HASH_SLICE: usize = 512;
@@ -384,6 +387,10 @@ impl Core {
         let done =
             self.maintenance.defragments.extract_if(.., |(_, ticket)| node.defragmented(*ticket));
         for (caller, _) in done.collect::<Vec<_>>() {
+            if self.node.may_be_damaged() {
+                self.reply(connections, caller, Err(NOT_DEFRAGMENTED));
+                continue;
+            }
             tracing::info!("finished defragment");
             self.metrics.observe(Timing::Defrag, self.seconds_since(&caller));
             // This response has no header.
