@@ -164,6 +164,32 @@ fn check_command_prints_file_and_offset_of_corruption() {
 }
 
 #[test]
+fn check_command_finds_the_last_entry_of_a_shortened_log_without_the_store() {
+    let mut server = Server::start(Kind::Ringd, &[]);
+    let dir = server.data_dir();
+    let first = dir.join("member/ringd/wal/0000000000000001.log");
+    block_on(async {
+        let (client, mut random) = (Client::connect(server.client).await, seeded::Random::new(1));
+        for _ in (0..300).take_while(|_| first.exists()) {
+            let value = (0..1 << 17).flat_map(|_| random.next_u64().to_le_bytes()).collect();
+            let put = pb::PutRequest { key: "key".into(), value, ..Default::default() };
+            client.call("/etcdserverpb.KV/Put", &put).await;
+            client.call("/etcdserverpb.Maintenance/Defragment", &pb::DefragmentRequest {}).await;
+        }
+    });
+    server.stop();
+    assert!(!first.exists());
+    let last_entry = || {
+        let json: serde_json::Value =
+            serde_json::from_slice(&check(&dir, &["--json"]).stdout).expect("JSON");
+        json["log"]["last_entry"].as_u64().expect("a number")
+    };
+    let with_store = last_entry();
+    fs::write(dir.join("member/ringd/store"), []).expect("written");
+    assert_eq!(last_entry(), with_store);
+}
+
+#[test]
 fn check_command_refuses_etcd_data_directory_or_missing_directory() {
     let home = TempDir::new().expect("a temporary directory");
     let etcd = home.path().join("etcd");
