@@ -2,12 +2,12 @@
 
 use super::fixture::{Fixture, Peer};
 use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, HashKvRequest, LeaseGrantRequest, PutRequest, RangeRequest,
-    RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
+    AlarmRequest, AlarmResponse, CompactionRequest, HashKvRequest, LeaseGrantRequest, PutRequest,
+    RangeRequest, RequestOp, SnapshotRequest, TxnRequest, request_op::Request,
 };
 use crate::proto::v3lockpb::LockRequest;
 use crate::rpc::IoWorker;
-use crate::store::Op;
+use crate::store::{Op, PageId};
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const DATA_LOSS: &str = "15";
@@ -179,4 +179,17 @@ fn defragment_fails_on_a_damaged_store() {
         let stream = peer.call(&mut fixture, &format!("/etcdserverpb.Maintenance/{method}"), &());
         assert_eq!(finish(&mut fixture, &mut peer, stream), DATA_LOSS, "{method}");
     }
+}
+
+#[test]
+fn physical_compact_ends_if_damage_pauses_the_compaction() {
+    let (mut fixture, mut peer) = rotten(false);
+    let compact = CompactionRequest { revision: 2, physical: true };
+    let stream = peer.call(&mut fixture, "/etcdserverpb.KV/Compact", &compact);
+    fixture.turn();
+    let node = fixture.server.node_mut();
+    let corruption = node.applier.store.scrub_step(PageId::NONE, u32::MAX).unwrap_err();
+    node.report_damage(corruption);
+    assert_eq!(finish(&mut fixture, &mut peer, stream), DATA_LOSS);
+    assert!(fixture.server.node().applier.mvcc.compaction_pending(), "the request was applied");
 }
