@@ -163,6 +163,29 @@ fn second_cluster_with_the_same_secret_raises_alarms_that_stop_only_the_smaller_
     assert!(ctl(&managed.cluster, 0, "put b 1").is_err());
 }
 
+#[test]
+fn replaced_first_member_that_founds_again_with_its_old_flags_raises_an_alarm() {
+    let mut cluster = Cluster::stopped_at(&[free_ports()], &["--strict-reconfig-check=false"]);
+    let add = |cluster: &Cluster, through: usize, at: usize| {
+        let (name, url) = (&cluster.members[at].name, cluster.members[at].peer_url());
+        ctl_ok(cluster, through, &format!("member add {name} --peer-urls={url}"));
+    };
+    cluster.run(0);
+    for name in ["m1", "m2"] {
+        let at = cluster.prepare_joining(name);
+        add(&cluster, 0, at);
+        cluster.run(at);
+    }
+    let first_id = block_on(cluster.id(0));
+    cluster.kill(0);
+    std::fs::remove_dir_all(cluster.data_dir(0)).expect("removed");
+    eventually("a write of the others", || ctl(&cluster, 1, "put a 1").ok());
+    ctl_ok(&cluster, 1, &format!("member remove {first_id:x}"));
+    add(&cluster, 1, 0);
+    cluster.run(0);
+    eventually("the alarm", || ctl(&cluster, 1, "alarm list").ok()?.find("alarm:4"));
+}
+
 /// The third member runs release 0.3.0, and is down while the others meet a second cluster. With `is_rolled_back`, it has
 /// run this release in between.
 fn meet_second_cluster_during_upgrade(is_rolled_back: bool) {
