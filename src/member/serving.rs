@@ -140,7 +140,8 @@ impl Serving {
         };
         let is_managed = self.life.settings.is_self_managed();
         if let Some(evidence) = node.evidence_of_copy() {
-            return retire(evidence, true);
+            // With etcd's flags, a blank directory may only hide a volume that is not mounted yet.
+            return retire(evidence, is_managed || !node.is_blank());
         }
         let Some(reason) = node.stop_reason() else {
             return if node.has_replaced_store() {

@@ -233,6 +233,9 @@ impl Node {
         if mutants::is_on(Mutant::HistoriesMix) {
             return true;
         }
+        if self.has_lost_everything(from, claim) {
+            return false;
+        }
         let own = self.history();
         if let Some(conflict) = conflict(own, claim) {
             self.refuse(from, conflict);
@@ -532,7 +535,8 @@ impl Node {
     /// publish its client URLs before that. Peers take published URLs as proof that it has the entry, and would
     /// conclude after a crash that it has lost its data.
     pub(in crate::node) fn has_durable_history(&self) -> bool {
-        self.applier.history().is_none_or(|record| {
+        let has_entry = self.raft.persisted_index() > LogIndex(0);
+        self.applier.history().map_or(has_entry, |record| {
             // Without an ID, `index` is the last empty entry, and the first request follows it.
             let first_request = record.index + u64::from(record.id == 0);
             self.applier.applied_index() >= first_request

@@ -423,6 +423,22 @@ impl Node {
         }
     }
 
+    /// Whether this member was created to join a cluster, and has neither a state nor an entry.
+    pub(crate) fn is_blank(&self) -> bool {
+        self.has_store() && self.applier.applied_index() == 0 && self.raft.last_index().0 == 0
+    }
+
+    /// Whether `claim` shows that this member has served, although it is blank. It has then forgotten all that it has
+    /// acknowledged, and would vote for anyone.
+    pub(super) fn has_lost_everything(&mut self, from: NodeId, claim: Claim) -> bool {
+        let is_lost =
+            claim.knows_receiver && self.is_blank() && !mutants::follows(OldRule::CopiesAccepted);
+        if is_lost {
+            self.integrity.copies.served_beside = Some(from);
+        }
+        is_lost
+    }
+
     /// Describes the proof, if this member's data directory is a copy or was rolled back.
     pub(crate) fn evidence_of_copy(&self) -> Option<String> {
         let Copies { own, refused_by, served_beside, .. } = &self.integrity.copies;

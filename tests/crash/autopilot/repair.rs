@@ -500,6 +500,34 @@ fn member_whose_log_directory_was_rolled_back_retires_without_a_leader() {
 }
 
 #[test]
+fn copy_from_before_the_first_snapshot_retires_without_a_leader() {
+    let mut cluster = Cluster::start_direct(2, &["--strict-reconfig-check=false"]);
+    let (leader, new) = (block_on(cluster.leader()), cluster.prepare_joining("m2"));
+    let url = cluster.members[new].peer_url();
+    ctl_ok(&cluster, 1 - leader, &format!("member add m2 --learner --peer-urls={url}"));
+    cluster.kill(leader);
+    cluster.launch(new);
+    let (dir, saved) = (cluster.data_dir(new), cluster.data_dir(leader).join("saved"));
+    eventually("its start", || dir.join("member/ringd/wal/starts").exists().then_some(()));
+    cluster.kill(new);
+    output(Command::new("cp").arg("-a").arg(&dir).arg(&saved)).unwrap();
+
+    [leader, new].into_iter().for_each(|at| cluster.launch(at));
+    let has_served = |member: &Value| member["clientURLs"].is_array();
+    eventually("it serves", || {
+        let served = member_list(&cluster, 1 - leader).into_iter().filter(has_served);
+        (served.count() == 3).then_some(())
+    });
+    [leader, new].into_iter().for_each(|at| cluster.kill(at));
+    std::fs::remove_dir_all(&dir)
+        .and_then(|()| std::fs::rename(&saved, &dir))
+        .expect("rolled back");
+    cluster.launch(new);
+    cluster.wait_for_line(new, "has seen its member serve");
+    assert!(!cluster.wait_end(new).success());
+}
+
+#[test]
 fn copy_from_before_the_cluster_grew_raises_an_alarm() {
     let mut managed = Managed::start(3, 1);
     let dir = managed.cluster.data_dir(0);
