@@ -221,6 +221,10 @@ impl Joiner {
             return Decision::NewId;
         }
         if let Some((view, listed)) = views.iter().rev().find_map(|it| Some((it, it.member(id)?))) {
+            // The successor has run, so this directory is from before its own replacement.
+            if !is_managed && !listed.client_urls.is_empty() {
+                return Decision::Removed;
+            }
             // A copy has the ID that its original has drawn. The flags alone prove nothing, because they may be outdated.
             if !is_managed && !self.is_reached && !self.is_at_address_of(listed) {
                 return Decision::Wait(format!(
