@@ -294,8 +294,12 @@ impl Joiner {
             }
             Some(old) => format!(
                 "waiting for the leader {leader} to replace member {:x}, which needs a healthy majority of the others, \
-                 and a minute of silence if its address was another",
-                old.id
+                 and {}",
+                old.id,
+                match own.size {
+                    0 => "--ringd-repair=true on them",
+                    _ => "a minute of silence if its address was another",
+                }
             ),
             None if own.size > 0 && is_spare && !spec.names.is_empty() => format!(
                 "waiting as a spare: `ringd resize` has asked for the members {}",
