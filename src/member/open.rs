@@ -84,8 +84,6 @@ impl Life {
         }
         if settings.force_new_cluster {
             self.retire_until_forced(&mut node, volume)?;
-            // The store may know of a later start, which must not count against the new cluster's only member.
-            volume.remove(File::Starts)?;
             // The member may have given way to another forced one.
             volume.remove(File::Joining)?;
         }
@@ -422,24 +420,31 @@ fn record_start(
     random: u64,
     is_forced: bool,
 ) -> Result<Chain, Failure> {
-    let earlier = read_checked(volume, File::Starts)?;
+    // The store may know of a later start, which must not count against the new cluster's only member.
+    let earlier = if is_forced { None } else { read_checked(volume, File::Starts)? };
     let has = |file| volume.read(file).map(|content| content.is_some());
     // A new chain would hide a rollback. Without peers, nobody could notice one.
-    if earlier.is_none() && has(File::Starts)? && node.peers().next().is_some() {
-        let line = "the file `starts` beside the log is damaged".to_owned();
+    let stored = node.applier.starts().of(node.metadata().member_id);
+    let has_existed = !is_forced && (has(File::Starts)? || stored.is_some());
+    if earlier.is_none() && has_existed && node.peers().next().is_some() {
+        let line = "the file `starts` beside the log is damaged or missing".to_owned();
         return Err(Failure { kind: Kind::Log, line });
     }
     // Release 0.3.0 writes only the first of these files, and the offline commands none.
-    let is_inherited = has(File::Peers)?
+    let is_inherited = !is_forced
+        && has(File::Peers)?
         && !(has(File::Starts)? || has(File::Outline)? || has(File::NextOutline)?);
-    let empty = if is_inherited && !is_forced { Chain::inherited() } else { Chain::default() };
+    let empty = if is_inherited { Chain::inherited() } else { Chain::default() };
     let earlier: Chain = earlier.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(empty);
-    let chain = earlier.extended(random, node.applier.starts().of(node.metadata().member_id));
+    let chain = earlier.extended(random, stored);
     match volume.write(File::Starts, &with_checksum(to_json(&chain))) {
         Ok(()) => Ok(chain),
         // A member must start on a full disk. The cluster must never learn of a token that the directory lacks.
         Err(error) => {
             tracing::warn!(%error, "could not record this start; a copy of the directory may go unnoticed");
+            if is_forced {
+                volume.remove(File::Starts)?;
+            }
             Ok(earlier)
         }
     }

@@ -392,3 +392,16 @@ fn member_is_suspended_while_its_record_of_starts_is_damaged() {
         assert_eq!(world.members[&1].waiting.is_some(), is_damaged, "{}", world.describe());
     }
 }
+
+#[test]
+fn member_is_suspended_if_its_record_of_starts_is_deleted() {
+    let mut world = empty_cluster_with(3, false, None);
+    world.run_until(5_000_000);
+    world.checkpoint_all();
+    keep_stopped(&mut world, 1);
+    world.doubt(1);
+    world.member(1).files.remove(&File::Starts);
+    start(&mut world, 1);
+    world.run_until(world.now_us + 5_000_000);
+    assert!(world.members[&1].waiting.is_some(), "{}", world.describe());
+}
