@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! report.rs     what processes tell each other about themselves
+//! restore.rs    what a founder would do with the backup
 //! spec.rs       the replicated record of the wanted members and of repairs
 //! joiner.rs     a process without a cluster: it waits, joins, or founds one
 //! reconcile.rs  the leader's next step towards the wanted members
@@ -17,6 +18,7 @@
 mod joiner;
 mod reconcile;
 mod report;
+pub(crate) mod restore;
 mod spec;
 #[cfg(test)]
 mod tests;

@@ -1,8 +1,10 @@
 //! Decides whether a new self-managed cluster starts from the backup: `--ringd-restore-backup`.
 
+use super::failure::Failure;
 use super::settings::Settings;
 use super::volume::Volume;
 use crate::archive::{Catalog, Timeline};
+use crate::autopilot::restore::{BackupEnd, Choice};
 use crate::config::RestoreBackup;
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
@@ -18,39 +20,28 @@ pub(super) enum Founded {
     Never(String),
 }
 
-const NO_BACKUP: &str = "no-backup";
-pub(super) const STOP: &str = "stop";
-const HAS_DATA: &str = "all members are empty, but the backup has data; give --ringd-restore-backup=latest to restore it, \
-                        or --ringd-restore-backup=none to start empty";
+pub(super) const HAS_DATA: &str = "all members are empty, but the backup has data; give --ringd-restore-backup=latest to restore it, \
+                                   or --ringd-restore-backup=none to start empty";
 
-/// Looks at the backup for a founder that is not the first. The first one may not see it, as before a volume is mounted.
-pub(super) fn expect_empty(volume: &mut dyn Volume) -> Founded {
-    match volume.list_backup() {
-        Ok(Some(catalog)) if !catalog.timelines().is_empty() => Founded::Never(HAS_DATA.to_owned()),
-        Ok(_) => Founded::Empty,
-        Err(failure) => Founded::Later(failure.line),
-    }
+/// Looks at the backup. Founders may see different ones, as before a volume is mounted.
+pub(super) fn backup_end(volume: &mut dyn Volume) -> Result<Option<BackupEnd>, Failure> {
+    let catalog = volume.list_backup()?;
+    let timelines = catalog.as_ref().map_or(&[][..], Catalog::timelines);
+    let chains = timelines.iter().flat_map(Timeline::chains);
+    let unix_ms = chains.map(|chain| chain.last_ms()).max().unwrap_or(0);
+    let revisions = timelines.iter().map(Timeline::revision).fold(0, i64::saturating_add);
+    Ok((!timelines.is_empty()).then_some(BackupEnd { unix_ms, revisions }))
 }
 
-/// What this process would do as the first founder, for the other founders to compare.
-pub(super) fn choice(settings: &Settings) -> String {
+/// What this process would do as the first founder.
+pub(super) fn choice(settings: &Settings) -> Choice {
     match &settings.restore {
-        _ if !settings.backs_up => NO_BACKUP,
-        RestoreBackup::Stop => STOP,
-        RestoreBackup::Ignore => "none",
-        RestoreBackup::Latest => "latest",
-        RestoreBackup::IfPresent => "if-present",
-        RestoreBackup::Timeline(id) => id,
-    }
-    .to_owned()
-}
-
-/// Whether a founder whose [`choice`] is `own` accepts the choice of the `first` one, which alone creates the state.
-pub(super) fn accepts(own: &str, first: &str) -> bool {
-    match own {
-        NO_BACKUP | "none" => true,
-        STOP => first != NO_BACKUP,
-        _ => first == own,
+        _ if !settings.backs_up => Choice::NoBackup,
+        RestoreBackup::Stop => Choice::Stop,
+        RestoreBackup::Ignore => Choice::Ignore,
+        RestoreBackup::Latest => Choice::Latest,
+        RestoreBackup::IfPresent => Choice::IfPresent,
+        RestoreBackup::Timeline(id) => Choice::Timeline(id.clone()),
     }
 }
 

@@ -6,6 +6,7 @@ use super::life::{Cause, End, Life, Retirement};
 use super::settings::Repair;
 use super::volume::{File, KnownPeers, Volume, read_peers, to_json, with_checksum};
 use crate::apply::terms::{Committed, KeptTerms};
+use crate::autopilot::restore::Restore;
 use crate::autopilot::{self, Report, Response};
 use crate::config::Url;
 use crate::node::{History, Metadata, Node, StopReason};
@@ -61,7 +62,7 @@ pub struct Round {
     pub urls: Vec<String>,
     pub(crate) kept: Option<KeptTerms>,
     /// What an empty sender would do with the backup if it founded the cluster. Release 0.3.0 does not say.
-    pub restore: Option<String>,
+    pub(crate) restore: Option<Restore>,
 }
 
 impl Round {

@@ -12,6 +12,7 @@ use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
+use crate::autopilot::restore::{BackupEnd, Choice, Restore};
 use crate::autopilot::{
     self, Decision, FORCED, FRESH_MS, Former, Joiner, Report, Response, State, name_order,
 };
@@ -72,8 +73,17 @@ enum Action {
     Found(Cluster),
     NewId,
     GiveWay(Committed),
-    CheckBackup,
+    ListBackup(Listing),
     Leave,
+}
+
+/// Why a founder looks at the backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Listing {
+    /// The first founder would restore it, and must see all that the others see.
+    Compare,
+    /// The first founder would found an empty cluster, which this one allows only without a backup.
+    ExpectEmpty,
 }
 
 /// The result of a [`Plan`].
@@ -85,7 +95,7 @@ enum Done {
     Created,
     NewId(u64),
     GaveWay(Committed),
-    BackupIsEmpty,
+    Listed(Option<BackupEnd>),
     Left,
     Postponed(String),
     Refused(String),
@@ -101,12 +111,12 @@ pub struct Waiting {
     has_data: bool,
     kept: Option<KeptTerms>,
     /// See [`Round::restore`].
-    restore: Option<String>,
+    restore: Option<Restore>,
     /// The last peer whose restore and this one's prevent a founding, and when it asked.
     other_restore: Option<(String, u64)>,
-    /// Whether the first founder has asked for an agreement that needs an empty backup.
-    must_check_backup: bool,
-    is_backup_empty: bool,
+    due_listing: Option<Listing>,
+    /// When this founder has last looked at the backup.
+    listed_ms: Option<u64>,
     /// Why the process does not ask for its own replacement, if it does not.
     obstacle: Option<String>,
     may_ask_for_successor: bool,
@@ -142,10 +152,11 @@ impl Waiting {
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
             kept: kept_terms(life, known, volume)?,
-            restore: (*size > 0 && !has_data).then(|| founding::choice(&life.settings)),
+            restore: (*size > 0 && !has_data)
+                .then(|| Restore { choice: founding::choice(&life.settings), end: None }),
             other_restore: None,
-            must_check_backup: false,
-            is_backup_empty: false,
+            due_listing: None,
+            listed_ms: None,
             reason,
             own,
             joining,
@@ -185,35 +196,53 @@ impl Waiting {
         if self.obstacle.is_some() { self.own.clone() } else { self.joiner.report() }
     }
 
-    /// Handles a peer's request, and returns the response. See [`Round::restore`] for `restore`.
-    pub fn respond(&mut self, request: &Report, restore: Option<&str>, now_ms: u64) -> Report {
-        self.joiner.receive(request, now_ms);
-        let mut response = if self.obstacle.is_some() {
-            self.own.clone()
-        } else {
-            self.joiner.response_to(request)
-        };
-        let is_first = name_order(&self.own.name) < name_order(&request.name);
-        let agrees =
-            self.restore.as_deref().zip(restore).is_none_or(|(own, other)| match is_first {
-                true => founding::accepts(other, own),
-                false => founding::accepts(own, other),
-            });
-        if !agrees {
-            self.other_restore = Some((request.name.clone(), now_ms));
+    /// Handles a peer's request, and returns the response.
+    pub fn respond(&mut self, request: &Round, now_ms: u64) -> Report {
+        let Round { report, restore, .. } = request;
+        self.joiner.receive(report, now_ms);
+        if self.obstacle.is_some() {
+            return self.own.clone();
         }
-        if let State::Waiting(waiting) = &mut response.state
-            && waiting.founders.first() == Some(&request.name)
-            && !is_first
-        {
-            let both_stop = [self.restore.as_deref(), restore] == [Some(founding::STOP); 2];
-            self.must_check_backup =
-                both_stop && !self.is_backup_empty && request.id != self.joining.id;
-            if !agrees || self.must_check_backup {
+        let mut response = self.joiner.response_to(report);
+        if let (State::Waiting(waiting), Some(restore)) = (&mut response.state, restore) {
+            let is_first = waiting.founders.first() == Some(&report.name);
+            if report.id != self.joining.id
+                && !self.compare_restores(&report.name, restore, is_first, now_ms)
+                && is_first
+            {
                 waiting.founders.clear();
             }
         }
         response
+    }
+
+    /// Compares this founder's restore with the `other` one of the founder `name`. Returns whether they fit.
+    fn compare_restores(
+        &mut self,
+        name: &str,
+        other: &Restore,
+        is_first: bool,
+        now_ms: u64,
+    ) -> bool {
+        let Some(own) = &self.restore else { return true };
+        let is_earlier = name_order(&self.own.name) < name_order(name);
+        let agrees = if is_earlier { other.accepts(own) } else { own.accepts(other) };
+        if !agrees {
+            self.other_restore = Some((name.to_owned(), now_ms));
+        }
+        let has_listed = self.listed_ms.is_some();
+        // A volume may have been mounted since.
+        let may_see_more = is_earlier
+            && own.choice.restores()
+            && own.end < other.end
+            && self.listed_ms.is_none_or(|ms| ms + FRESH_MS <= now_ms);
+        let is_asked = is_first && own.choice.heeds_backup() && own.choice.accepts(&other.choice);
+        if is_asked && own.choice == Choice::Stop && !other.choice.restores() {
+            self.due_listing = (!has_listed || !agrees).then_some(Listing::ExpectEmpty);
+        } else if (is_asked && !has_listed) || may_see_more {
+            self.due_listing = Some(Listing::Compare);
+        }
+        agrees && (has_listed || !is_asked)
     }
 
     /// Records that a member has tried to open a Raft connection to this process.
@@ -249,7 +278,9 @@ impl Waiting {
             Decision::Wait(_) if has_met_forced == (false, true) => Action::GiveWay(
                 self.kept.as_ref().map(|kept| kept.committed.clone()).unwrap_or_default(),
             ),
-            Decision::Wait(_) if std::mem::take(&mut self.must_check_backup) => Action::CheckBackup,
+            Decision::Wait(_) if let Some(listing) = self.due_listing.take() => {
+                Action::ListBackup(listing)
+            }
             Decision::Wait(status) if has_met_forced == (true, false) => {
                 return self.wait(format!("{status} (earlier, {FORCED})"), now_ms);
             }
@@ -331,7 +362,10 @@ impl Waiting {
                 self.joiner = joiner(&self.own, &self.joining, self.has_data, now_ms);
             }
             Ok(Done::GaveWay(committed)) => self.joining.given_way = Some(committed),
-            Ok(Done::BackupIsEmpty) => self.is_backup_empty = true,
+            Ok(Done::Listed(end)) => {
+                self.listed_ms = Some(now_ms);
+                self.restore.iter_mut().for_each(|restore| restore.end = end);
+            }
             Ok(Done::Left) => return Step::End(End::Removed { was_ready: false }),
             // Peers and anonymous clients see these texts, and they may quote a flag.
             Ok(Done::Postponed(why)) => self.status = redact::message(&why),
@@ -366,13 +400,13 @@ impl Plan {
                 let _ = volume.write(File::Joining, &joining.encode());
                 return Ok(Done::GaveWay(committed));
             }
-            Action::CheckBackup => {
-                return Ok(match founding::expect_empty(volume) {
-                    Founded::Never(why) => Done::Refused(why),
-                    Founded::Later(why) => {
-                        Done::Postponed(format!("waiting for the backup: {why}"))
+            Action::ListBackup(listing) => {
+                return Ok(match founding::backup_end(volume) {
+                    Ok(Some(_)) if listing == Listing::ExpectEmpty => {
+                        Done::Refused(founding::HAS_DATA.to_owned())
                     }
-                    Founded::Empty | Founded::FromBackup => Done::BackupIsEmpty,
+                    Ok(end) => Done::Listed(end),
+                    Err(why) => Done::Postponed(format!("waiting for the backup: {why}")),
                 });
             }
             Action::Leave => {
@@ -549,8 +583,8 @@ mod tests {
             kept: None,
             restore: None,
             other_restore: None,
-            must_check_backup: false,
-            is_backup_empty: false,
+            due_listing: None,
+            listed_ms: None,
             obstacle: None,
             may_ask_for_successor: true,
             began_ms: 0,

@@ -13,6 +13,7 @@ use super::PeerError;
 use super::frame::{self, Frame, Frames};
 use super::hello::HELLO;
 use crate::autopilot::Report;
+use crate::autopilot::restore::Restore;
 use crate::node::KeptTerms;
 
 pub(super) const REPORT: u8 = 8;
@@ -25,13 +26,13 @@ struct Request<R> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     kept: Option<KeptTerms>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    restore: Option<String>,
+    restore: Option<Restore>,
 }
 
 pub(crate) fn request(
     report: &Report,
     kept: Option<KeptTerms>,
-    restore: Option<String>,
+    restore: Option<Restore>,
 ) -> Vec<u8> {
     // This cannot fail: there are only strings, numbers and lists.
     let json = serde_json::to_vec(&Request { report, kept, restore }).unwrap_or_default();
@@ -59,7 +60,7 @@ pub(super) fn decode(frame: &Frame) -> Result<Report, PeerError> {
 #[derive(Debug)]
 pub(crate) enum First {
     /// A report, and in a request what its sender would do with the backup.
-    Report(Box<Report>, Option<String>),
+    Report(Box<Report>, Option<Restore>),
     /// A member wants to open a Raft connection.
     Hello,
 }
@@ -97,6 +98,7 @@ impl Reader {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::autopilot::restore::Choice;
 
     #[test]
     fn request_with_terms_is_still_a_report() {
@@ -110,7 +112,10 @@ mod tests {
         };
         for kept in [None, Some(terms)] {
             let mut frames = Frames::of_dialler();
-            frames.feed(request(&report, kept.clone(), Some("latest".to_owned())).into());
+            frames.feed(
+                request(&report, kept.clone(), Some(Restore { choice: Choice::Latest, end: None }))
+                    .into(),
+            );
             let frame = frames.next().unwrap().unwrap();
             assert_eq!((decode(&frame).unwrap(), kept_terms(&frame)), (report.clone(), kept));
         }

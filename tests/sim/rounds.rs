@@ -113,7 +113,7 @@ impl World {
         let member = self.members.get_mut(&id)?;
         let now_ms = member.clock.ms(self.now_us);
         if let Some(waiting) = &mut member.waiting {
-            return Some(waiting.1.respond(&request.report, request.restore.as_deref(), now_ms));
+            return Some(waiting.1.respond(&request, now_ms));
         }
         let process = member.process.as_mut().filter(|it| it.paused_until_us <= self.now_us)?;
         Some(ringd::internals::respond(process.server.node_mut(), request, now_ms))

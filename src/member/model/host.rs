@@ -10,6 +10,7 @@ use super::{Model, Violation};
 use crate::autopilot::{Report, Response, State, View};
 use crate::member::failure::{Failure, Kind};
 use crate::member::life::{Begin, Cause, End, Life, Retirement};
+use crate::member::serving::Round;
 use crate::member::settings::{Repair, Settings};
 use crate::member::volume::{File, Volume, read_joining};
 use crate::member::waiting::{Step, Waiting};
@@ -190,7 +191,7 @@ impl<'a> Run<'a> {
             }
             (Event::Request(report), Process::Waiting(waiting, _)) => {
                 let mut waiting = Waiting::clone(waiting);
-                waiting.respond(report, None, 0);
+                waiting.respond(&Round::new(Report::clone(report), Vec::new()), 0);
                 keep_waiting(waiting)
             }
             (Event::Retire, _) => {

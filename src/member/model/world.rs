@@ -13,6 +13,7 @@ use super::{Model, Violation};
 use crate::apply::starts::Chain;
 use crate::autopilot::{Report, Step};
 use crate::config::RestoreBackup;
+use crate::member::serving::Round;
 use crate::member::waiting::Waiting;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -246,11 +247,8 @@ impl Model {
                 _ if own.is_cut_off || machine.is_cut_off => None,
                 Process::Waiting(peer, _) => {
                     Some(self.responses.get((peer.clone(), waiting.clone()), |_| {
-                        Shared::new(Waiting::clone(peer).respond(
-                            &waiting.request().report,
-                            None,
-                            0,
-                        ))
+                        let request = Round::new(waiting.request().report, Vec::new());
+                        Shared::new(Waiting::clone(peer).respond(&request, 0))
                     }))
                 }
                 _ => reports[other].clone(),

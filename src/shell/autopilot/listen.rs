@@ -13,6 +13,7 @@ use socket2::Socket;
 
 use super::round::read_first;
 use crate::autopilot::ROUND_TIMEOUT_MS;
+use crate::member::serving::Round;
 use crate::member::waiting::Waiting;
 use crate::peer::reports::{self, First, Reader};
 use crate::shell::client::socket::{ByteStream, Timed};
@@ -117,11 +118,10 @@ fn to_peer(wire: &mut dyn Read, shared: &Shared) -> io::Result<Vec<u8>> {
     let first = read_first(wire, Reader::of_request())?;
     let mut waiting = lock(&shared.waiting);
     match first {
-        First::Report(report, restore) => Ok(reports::response(&waiting.respond(
-            &report,
-            restore.as_deref(),
-            shared.clock.now_ms(),
-        ))),
+        First::Report(report, restore) => {
+            let request = Round { restore, ..Round::new(*report, Vec::new()) };
+            Ok(reports::response(&waiting.respond(&request, shared.clock.now_ms())))
+        }
         First::Hello => {
             waiting.greeted(shared.clock.now_ms());
             Ok(Vec::new())

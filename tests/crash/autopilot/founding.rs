@@ -90,6 +90,15 @@ fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
         }
     }
 
+    let if_present = "--ringd-restore-backup=if-present".to_owned();
+    for (at, url) in [&unmounted, &url, &url].into_iter().enumerate() {
+        managed.flags = vec![format!("--ringd-backup-url={url}"), if_present.clone()];
+        managed.launch(at);
+    }
+    managed.wait_for_reason(0, "needs the same backup");
+    (0..3).for_each(|at| managed.wipe(at));
+    managed.flags.pop();
+
     managed.flags.push("--ringd-restore-backup=latest".to_owned());
     assert_eq!(write_and_destroy(&mut managed, "k2"), "k1k2");
     assert_eq!(write_and_destroy(&mut managed, "k3"), "k1k2k3", "the newest of two timelines");
