@@ -127,6 +127,15 @@ impl Export {
         budget: usize,
         visit: &mut dyn FnMut(Item<'_>),
     ) -> Result<bool, MvccError> {
+        view.verified_twice(|| self.visit_next(view, budget, visit))
+    }
+
+    fn visit_next(
+        &mut self,
+        view: View<'_>,
+        budget: usize,
+        visit: &mut dyn FnMut(Item<'_>),
+    ) -> Result<bool, MvccError> {
         let mut left = budget;
         let mut entry = |key: &[u8], value: &[u8]| {
             left = left.saturating_sub(key.len() + value.len());

@@ -95,7 +95,7 @@ impl HashKv {
             *self = HashKv::begin(reader, self.revision)?;
         }
         let mut check = IndexCheck::default();
-        let value = self.add_changes(reader, budget, &mut check)?;
+        let value = reader.view.verified_twice(|| self.add_changes(reader, budget, &mut check))?;
         check.run(reader).map(|()| value)
     }
 
@@ -202,6 +202,14 @@ impl HashBucket {
 
     /// Hashes up to `budget` changes. Returns the CRC once it is complete.
     pub fn step(&mut self, reader: &Reader<'_>, budget: usize) -> Result<Option<u32>, MvccError> {
+        reader.view.verified_twice(|| self.add_changes(reader, budget))
+    }
+
+    fn add_changes(
+        &mut self,
+        reader: &Reader<'_>,
+        budget: usize,
+    ) -> Result<Option<u32>, MvccError> {
         let mut cursor = reader.view.cursor(REV);
         cursor.read_ahead();
         let mut found = cursor.seek(&self.next.to_bytes())?;

@@ -478,7 +478,7 @@ fn former_value(
     if !request.ignore_value {
         return Ok(Vec::new());
     }
-    Ok(stored.value()?.into_owned())
+    reader.view.verified_twice(|| Ok(reader.stored(live.revision)?.value()?.into_owned()))
 }
 
 impl Mvcc {

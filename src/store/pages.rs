@@ -36,6 +36,8 @@ pub struct Pages {
     seed: u32,
     pub(super) table: Table,
     pub(super) recent: Recent,
+    /// The mapped pages that were verified so far, during `PageReader::verified_twice`.
+    pub(super) used: RefCell<Option<Vec<PageId>>>,
     frames: Frames,
     reclaimer: Reclaimer,
     /// Number of pages that stay on the heap only because readers still need them.
@@ -78,6 +80,7 @@ impl Pages {
             seed,
             table,
             recent: Recent::default(),
+            used: RefCell::default(),
             frames: Frames::default(),
             reclaimer: Reclaimer::default(),
             kept_pages: 0,

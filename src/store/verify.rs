@@ -6,6 +6,7 @@
 //! - A write verifies each mapped page that it reads. Copy-on-write verifies the copy.
 //! - A [`View`](super::View) verifies each mapped page that it reads, except a few that it has just verified itself. It
 //!   borrows the store, so it does not outlive a step of work.
+//! - Work that copies bytes under a new checksum verifies its pages again afterwards ([`PageReader::verified_twice`]).
 //! - Only a view for a client's read may trust a *mark*: the time at which such a view last verified the page. A mark
 //!   expires by comparison with the reader's time, so nothing has to visit or clear it.
 //!
@@ -47,6 +48,11 @@ impl Trust {
 pub(super) struct Recent([Cell<PageId>; RECENTLY_VERIFIED_PAGES]);
 
 impl Recent {
+    #[inline]
+    fn clear(&self) {
+        self.0.iter().for_each(|page| page.set(PageId::NONE));
+    }
+
     fn place(&self, page: PageId) -> &Cell<PageId> {
         &self.0[page.0 as usize % RECENTLY_VERIFIED_PAGES]
     }
@@ -70,6 +76,23 @@ impl Deref for PageReader<'_> {
 impl<'a> PageReader<'a> {
     pub fn trusts_marks(self) -> bool {
         matches!(self.trust, Trust::Marks(_))
+    }
+
+    /// Runs `read`, and then verifies the mapped pages that it has read once more. One of them may have been dropped from
+    /// the cache and read wrongly between its verification and its use.
+    pub fn verified_twice<T, E: From<Corruption>>(
+        self,
+        read: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        assert!(!self.trusts_marks(), "a trusted page is not verified even once");
+        self.recent.clear();
+        assert!(self.used.replace(Some(Vec::new())).is_none(), "these calls are not nested");
+        let (result, used) = (read(), self.used.take().unwrap_or_default());
+        let value = result?;
+        for page in used {
+            self.verify_mapped(page, false).inspect_err(|_| self.table.remove_mark(page))?;
+        }
+        Ok(value)
     }
 
     /// Reads a page of any kind. `state` is its entry in the page table.
@@ -100,6 +123,7 @@ impl<'a> PageReader<'a> {
         }
         self.verify_mapped(page, is_first).inspect_err(|_| self.table.remove_mark(page))?;
         recent.set(page);
+        self.used.borrow_mut().iter_mut().for_each(|used| used.push(page));
         match self.trust {
             Trust::Marks(now) => self.table.replace(page, state, State::Marked(now)),
             _ if is_first => self.table.replace(page, state, State::Validated),
@@ -183,8 +207,11 @@ impl<'a> PageReader<'a> {
         }
         let count = self.run_length(page, first)?;
         // Each page fault would read a single page. Asking whether the run is cached is cheaper than advising the
-        // kernel on every read.
-        if count >= RUN_AHEAD_PAGES && !self.map.is_in_memory(page.0..page.0 + count) {
+        // kernel on every read. A verification has asked already.
+        if self.trusts_marks()
+            && count >= RUN_AHEAD_PAGES
+            && !self.map.is_in_memory(page.0..page.0 + count)
+        {
             self.read_ahead(page.0..page.0 + count);
         }
         Ok(self.pages.map.pages(page.0, count as usize))
@@ -223,7 +250,7 @@ impl Pages {
     /// A reader for a new view.
     #[inline]
     pub(super) fn for_view(&self) -> PageReader<'_> {
-        self.recent.0.iter().for_each(|page| page.set(PageId::NONE));
+        self.recent.clear();
         PageReader { pages: self, trust: Trust::Recent }
     }
 

@@ -36,6 +36,15 @@ impl<'a> View<'a> {
         self
     }
 
+    /// Runs `read`, which copies bytes from this view, and then verifies its pages again. After an error, the copy must not
+    /// be used.
+    pub(crate) fn verified_twice<T, E: From<Corruption>>(
+        self,
+        read: impl FnOnce() -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.pages.verified_twice(read)
+    }
+
     pub(super) fn root(self, tree: Tree) -> &'a Root {
         &self.roots[usize::from(tree.0)]
     }

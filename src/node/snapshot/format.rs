@@ -105,7 +105,7 @@ impl Reader {
                 self.is_done = true;
                 return Ok(());
             }
-            self.read_tree(view, end, out)?;
+            view.verified_twice(|| self.read_tree(view, end, out))?;
         }
         // The checksum covers only what this call has added: `out` may still hold earlier bytes.
         self.crc = crc32c::crc32c_append(self.crc, &out[begin..]);

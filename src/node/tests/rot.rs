@@ -6,6 +6,7 @@ use std::sync::OnceLock;
 use bytes::BytesMut;
 use seeded::Random;
 
+use crate::apply::export::{Export, Item, Versions};
 use crate::apply::{self, Applier};
 use crate::archive::{Point, SnapshotName, SnapshotWriter};
 use crate::membership::{Cluster, Member};
@@ -323,6 +324,24 @@ fn bit_flip_after_a_read_reaches_no_backup_or_hash() {
 }
 
 #[test]
+fn bit_flip_between_the_verification_and_the_copy_reaches_no_backup() {
+    let (disk, mut applier) = verified();
+    let versions = Versions { cluster: "3.7.0".to_owned(), downgrade: None };
+    let (mut export, witness) = (Export::begin(&mut applier, versions), value(7, 1));
+    let at = memchr::memmem::find(image(), &witness).unwrap();
+    // The first scan reads only the lengths.
+    export.rewind();
+    let mut copy = |item: Item<'_>| match item {
+        Item::Entry(_, bytes) if memchr::memmem::find(bytes, &witness).is_some() => {
+            write(&disk, at, &[image()[at] ^ 1])
+        }
+        _ => {}
+    };
+    let mut steps = std::iter::repeat_with(|| export.step(&applier.store, usize::MAX, &mut copy));
+    assert!(steps.find(|step| !matches!(step, Ok(true))).unwrap().is_err());
+}
+
+#[test]
 fn bit_flip_reaches_no_client_after_a_second() {
     assert_damage_goes_nowhere(read_a_second_later);
 }
@@ -428,9 +447,9 @@ fn put_verifies_only_the_pages_that_it_copies() {
 }
 
 #[test]
-fn hash_verifies_each_page_about_once() {
+fn hash_verifies_each_page_about_twice() {
     let (_disk, mut applier) = verified();
     let pages = live_pages(&applier).len() as u64;
     let count = verifications(&mut applier, |it| _ = it.digest().unwrap());
-    assert!(count <= pages + pages / 4, "{count} checksums for {pages} pages");
+    assert!(count <= 2 * pages, "{count} checksums for {pages} pages");
 }
