@@ -67,6 +67,10 @@ pub enum DataDirError {
     #[error("data directory {dir} holds no data of a member; give the one that --data-dir names")]
     Missing { dir: PathBuf },
     #[error(
+        "the member still uses the store in {dir}, because its replacement was interrupted; give the member's data directory"
+    )]
+    StillInUse { dir: PathBuf },
+    #[error(
         "data directory {dir} cannot be used: {path}: {error}; make it a directory this user may write to"
     )]
     Unusable { dir: PathBuf, path: PathBuf, error: io::Error },
@@ -92,7 +96,9 @@ impl Classified for DataDirError {
             | OtherFormat { .. }
             | Restoring { .. }
             | Mismatch { .. } => Kind::Refused,
-            Locked { .. } | Missing { .. } | Unusable { .. } => Kind::Environment,
+            Locked { .. } | Missing { .. } | StillInUse { .. } | Unusable { .. } => {
+                Kind::Environment
+            }
         }
     }
 }
@@ -483,6 +489,9 @@ To restore from the data directory of a stopped member, or from a copy of all of
         }
         let store = self.root.join("store");
         match std::fs::metadata(&store) {
+            Ok(found) if self.is_store_of_enclosing_member(&found) => {
+                return Err(DataDirError::StillInUse { dir: self.data_dir.clone() });
+            }
             Ok(found) if found.is_file() => {}
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(self.unreadable(&store, error));
@@ -504,6 +513,13 @@ To restore from the data directory of a stopped member, or from a copy of all of
             }
             Err(error) => Err(self.unreadable(&log_format, error)),
         }
+    }
+
+    /// Whether this directory was set aside, and its `store` is only a link to the file that was to be replaced.
+    fn is_store_of_enclosing_member(&self, store: &std::fs::Metadata) -> bool {
+        use std::os::unix::fs::MetadataExt;
+        let live = std::fs::metadata(self.data_dir.join("../ringd/store"));
+        store.nlink() > 1 && live.is_ok_and(|it| (it.dev(), it.ino()) == (store.dev(), store.ino()))
     }
 
     /// A wrong owner or a wrong path is no damage, and must not begin a repair.
