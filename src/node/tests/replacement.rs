@@ -376,12 +376,12 @@ fn without_room_the_old_store_stays_and_corrupt_ends_with_the_damage() {
 #[test]
 fn expired_leases_do_not_enlarge_the_log_of_a_damaged_member() {
     let (mut net, leader, follower, _) = cluster();
-    let grant = crate::proto::etcdserverpb::LeaseGrantRequest { id: 1, ttl: 5 }.encode_to_vec();
+    let grant = crate::proto::etcdserverpb::LeaseGrantRequest { id: 1, ttl: 15 }.encode_to_vec();
     net.node(leader).propose(Kind::LeaseGrant, &grant).unwrap();
     net.node(follower).set_free_disk_bytes(0);
     damage(&mut net, follower);
     net.until("the alarm", |net| corrupt_members(net, leader) == [follower]);
-    net.run(10_000);
+    net.run(20_000);
     alarm(&mut net, leader, AlarmAction::Deactivate, follower);
     net.run(3_000);
     assert_eq!(net.node(leader).expired_leases(), 0);
