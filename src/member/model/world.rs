@@ -387,7 +387,13 @@ impl Model {
                 (world.has_committed, world.resize) = (false, self.setup.resize);
             }
         }
-        world.set_host(at, host.clone());
+        // A removed member draws an ID at each start, and gives it up. The next one can have its number.
+        let is_given_up = old_disk.joining_file.is_some()
+            && host.disk.joining_file.is_none()
+            && old_id.is_some_and(|id| id != host.last_id)
+            && old.log.cluster.member(host.last_id).is_none()
+            && !old.log.cluster.is_removed(host.last_id);
+        world.set_host(at, Host { last_id: host.last_id - u64::from(is_given_up), ..host.clone() });
         world.note_voters();
         if old.has_last_copy() && !world.has_last_copy() {
             return Err(Violation::LastCopyLost);
