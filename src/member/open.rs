@@ -430,10 +430,8 @@ fn record_start(
         let line = "the file `starts` beside the log is damaged or missing".to_owned();
         return Err(Failure { kind: Kind::Log, line });
     }
-    // Release 0.3.0 writes only the first of these files, and the offline commands none.
-    let is_inherited = !is_forced
-        && has(File::Peers)?
-        && !(has(File::Starts)? || has(File::Outline)? || has(File::NextOutline)?);
+    // Either release 0.3.0 has run here, or the log's volume has gone back to that time. The offline commands write neither file.
+    let is_inherited = !is_forced && has(File::Peers)? && !has(File::Starts)?;
     let empty = if is_inherited { Chain::inherited() } else { Chain::default() };
     let earlier: Chain = earlier.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or(empty);
     let chain = earlier.extended(random, stored);
