@@ -37,6 +37,8 @@ impl Choice {
 /// How far a backup reaches. That of an older copy is less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct BackupEnd {
+    /// The timeline that ends last. That of another cluster's backup differs.
+    pub timeline: u64,
     pub unix_ms: u64,
     /// The sum over all timelines. It still rises after a clock was set back.
     pub revisions: i64,
@@ -52,6 +54,33 @@ pub(crate) struct Restore {
 impl Restore {
     /// Whether the `first` founder would ignore nothing of this founder's backup.
     pub fn accepts(&self, first: &Restore) -> bool {
-        self.choice.accepts(&first.choice) && self.end <= first.end
+        let is_covered =
+            |own: BackupEnd| first.end.is_some_and(|it| it.timeline == own.timeline && own <= it);
+        self.choice.accepts(&first.choice) && self.end.is_none_or(is_covered)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn first_founder_must_see_the_same_backup_at_least_as_far() {
+        let restore = |end: Option<(u64, u64, i64)>| Restore {
+            choice: Choice::Latest,
+            end: end.map(|(timeline, unix_ms, revisions)| BackupEnd {
+                timeline,
+                unix_ms,
+                revisions,
+            }),
+        };
+        let own = restore(Some((1, 50, 7)));
+        for end in [(1, 50, 7), (1, 50, 8), (1, 60, 2)] {
+            assert!(own.accepts(&restore(Some(end))), "{end:?}");
+        }
+        for end in [None, Some((1, 40, 7)), Some((1, 50, 6)), Some((2, 60, 9))] {
+            assert!(!own.accepts(&restore(end)), "{end:?}");
+        }
+        assert!(restore(None).accepts(&own));
     }
 }

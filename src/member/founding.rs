@@ -27,10 +27,11 @@ pub(super) const HAS_DATA: &str = "all members are empty, but the backup has dat
 pub(super) fn backup_end(volume: &mut dyn Volume) -> Result<Option<BackupEnd>, Failure> {
     let catalog = volume.list_backup()?;
     let timelines = catalog.as_ref().map_or(&[][..], Catalog::timelines);
-    let chains = timelines.iter().flat_map(Timeline::chains);
-    let unix_ms = chains.map(|chain| chain.last_ms()).max().unwrap_or(0);
+    let last_ms =
+        |it: &Timeline| it.chains().iter().map(|chain| chain.last_ms()).max().unwrap_or(0);
+    let last = timelines.iter().map(|it| (last_ms(it), it.id())).max();
     let revisions = timelines.iter().map(Timeline::revision).fold(0, i64::saturating_add);
-    Ok((!timelines.is_empty()).then_some(BackupEnd { unix_ms, revisions }))
+    Ok(last.map(|(unix_ms, timeline)| BackupEnd { timeline, unix_ms, revisions }))
 }
 
 /// What this process would do as the first founder.

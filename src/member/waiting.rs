@@ -12,7 +12,7 @@ use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
-use crate::autopilot::restore::{BackupEnd, Choice, Restore};
+use crate::autopilot::restore::{BackupEnd, Restore};
 use crate::autopilot::{
     self, Decision, FORCED, FRESH_MS, Former, Joiner, Report, Response, State, name_order,
 };
@@ -230,19 +230,16 @@ impl Waiting {
         if !agrees {
             self.other_restore = Some((name.to_owned(), now_ms));
         }
-        let has_listed = self.listed_ms.is_some();
-        // A volume may have been mounted since.
-        let may_see_more = is_earlier
-            && own.choice.restores()
-            && own.end < other.end
-            && self.listed_ms.is_none_or(|ms| ms + FRESH_MS <= now_ms);
         let is_asked = is_first && own.choice.heeds_backup() && own.choice.accepts(&other.choice);
-        if is_asked && own.choice == Choice::Stop && !other.choice.restores() {
-            self.due_listing = (!has_listed || !agrees).then_some(Listing::ExpectEmpty);
-        } else if (is_asked && !has_listed) || may_see_more {
+        let may_see_more = is_earlier && own.choice.restores() && other.end.is_some() && !agrees;
+        // A volume may be mounted at any time.
+        let is_old = self.listed_ms.is_none_or(|ms| ms + FRESH_MS <= now_ms);
+        if is_old && is_asked && !other.choice.restores() {
+            self.due_listing = Some(Listing::ExpectEmpty);
+        } else if is_old && (is_asked || may_see_more) {
             self.due_listing = Some(Listing::Compare);
         }
-        agrees && (has_listed || !is_asked)
+        agrees && (self.listed_ms.is_some() || !is_asked)
     }
 
     /// Records that a member has tried to open a Raft connection to this process.
@@ -363,7 +360,7 @@ impl Waiting {
             }
             Ok(Done::GaveWay(committed)) => self.joining.given_way = Some(committed),
             Ok(Done::Listed(end)) => {
-                self.listed_ms = Some(now_ms);
+                (self.listed_ms, self.due_listing) = (Some(now_ms), None);
                 self.restore.iter_mut().for_each(|restore| restore.end = end);
             }
             Ok(Done::Left) => return Step::End(End::Removed { was_ready: false }),
