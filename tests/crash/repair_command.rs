@@ -332,3 +332,25 @@ fn backup_gets_the_right_data_after_a_repair_even_if_all_members_restart() {
         eventually("a right backup", || backup_has(&cluster, &url, "secret77").then_some(()));
     }
 }
+
+#[test]
+fn backup_gets_the_right_data_if_the_repaired_member_leads_again() {
+    let archive = tempfile::TempDir::new().expect("a temporary directory");
+    let (mut cluster, url) = (filled(), format!("file://{}", archive.path().display()));
+    // No other member has the flag, and no alarm is raised.
+    cluster.members[0].own_args = vec![format!("--ringd-backup-url={url}")];
+    falsify(&mut cluster, 0, "secret77", "forged77");
+    let id = block_on(cluster.id(0));
+    let expect_backup = |text: &str| {
+        eventually(text, || {
+            let leader = cluster.members[block_on(cluster.leader())].client;
+            let mut command = Command::new(Kind::Ringd.binary().expect("the binary"));
+            command.args(format!("ctl move-leader {id:x} --endpoints={leader}").split(' '));
+            command.output().expect("a process");
+            backup_has(&cluster, &url, text).then_some(())
+        })
+    };
+    expect_backup("forged77");
+    expect(&cluster, &format!("repair {} --yes --wait 60s", cluster.members[0].name), 0, &[]);
+    expect_backup("secret77");
+}

@@ -296,7 +296,8 @@ impl Node {
             broken_since_ms: None,
             snapshot: None,
             snapshot_ms: 0,
-            distrusted_to: None,
+            // The store that this member had before its restart may have been wrong, and is in the backup if it led.
+            distrusted_to: self.has_uncompared_store().then(|| self.raft.last_index().0),
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

@@ -36,6 +36,10 @@ impl Node {
         self.integrity.received.own = Some(self.options.seed ^ self.fresh_id());
     }
 
+    pub(in crate::node) fn has_uncompared_store(&self) -> bool {
+        self.integrity.received.own.is_some()
+    }
+
     /// The ID of this member's store, unless that is missing or an uncompared copy.
     pub(crate) fn independent_store_id(&self) -> Option<u64> {
         (self.has_store() && self.integrity.received.own.is_none()).then(|| self.applier.store.id())
