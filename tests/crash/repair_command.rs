@@ -333,24 +333,44 @@ fn backup_gets_the_right_data_after_a_repair_even_if_all_members_restart() {
     }
 }
 
-#[test]
-fn backup_gets_the_right_data_if_the_repaired_member_leads_again() {
+/// The first member is wrong and has made the backup. After `replace`, the member `next` leads. No alarm is raised.
+fn expect_new_backup(next: usize, replace: fn(&mut Cluster)) {
     let archive = tempfile::TempDir::new().expect("a temporary directory");
     let (mut cluster, url) = (filled(), format!("file://{}", archive.path().display()));
-    // No other member has the flag, and no alarm is raised.
-    cluster.members[0].own_args = vec![format!("--ringd-backup-url={url}")];
-    falsify(&mut cluster, 0, "secret77", "forged77");
-    let id = block_on(cluster.id(0));
-    let expect_backup = |text: &str| {
+    let expect_backup = |cluster: &Cluster, at: usize, text: &str| {
+        let id = block_on(cluster.id(at));
         eventually(text, || {
             let leader = cluster.members[block_on(cluster.leader())].client;
             let mut command = Command::new(Kind::Ringd.binary().expect("the binary"));
             command.args(format!("ctl move-leader {id:x} --endpoints={leader}").split(' '));
             command.output().expect("a process");
-            backup_has(&cluster, &url, text).then_some(())
+            backup_has(cluster, &url, text).then_some(())
         })
     };
-    expect_backup("forged77");
-    expect(&cluster, &format!("repair {} --yes --wait 60s", cluster.members[0].name), 0, &[]);
-    expect_backup("secret77");
+    for at in [0, next] {
+        cluster.members[at].own_args = vec![format!("--ringd-backup-url={url}")];
+    }
+    falsify(&mut cluster, 0, "secret77", "forged77");
+    expect_backup(&cluster, 0, "forged77");
+    if next != 0 {
+        cluster.kill(next);
+        cluster.run(next);
+    }
+    replace(&mut cluster);
+    expect_backup(&cluster, next, "secret77");
+}
+
+#[test]
+fn backup_gets_the_right_data_if_the_repaired_member_leads_again() {
+    expect_new_backup(0, |cluster| _ = expect(cluster, "repair m0 --yes --wait 60s", 0, &[]));
+}
+
+#[test]
+fn backup_gets_the_right_data_after_a_wrong_store_was_lost() {
+    expect_new_backup(1, |cluster| {
+        cluster.kill(0);
+        std::fs::remove_file(cluster.data_dir(0).join("member/ringd/store")).expect("removed");
+        cluster.members[0].own_args.clear();
+        cluster.run(0);
+    });
 }

@@ -58,9 +58,12 @@ impl Node {
     /// Whether such a store is set aside even if it equals its successor. A member that is merely down is no reason to
     /// keep the store of a lagging one.
     pub(super) fn keeps_second_opinion(&self) -> bool {
+        self.may_be_last_second_opinion() && (self.needs_store() || self.has_uncompared_peer())
+    }
+
+    pub(in crate::node) fn has_uncompared_peer(&self) -> bool {
         let is_copy = |id| self.status_of(id).is_some_and(|it| it.store.uncompared.is_some());
-        self.may_be_last_second_opinion()
-            && (self.needs_store() || self.peers().any(|(id, _)| is_copy(id)))
+        self.peers().any(|(id, _)| is_copy(id))
     }
 
     /// On the leader: whether only the store of the member `id` could show that an uncompared copy and its source are wrong.
