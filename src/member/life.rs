@@ -267,7 +267,9 @@ impl Life {
     }
 
     pub(super) fn has_peers(&self, volume: &dyn Volume) -> Result<bool, Failure> {
-        Ok(self.known_peers(volume)?.map_or(self.settings.size > 1, |known| !known.urls.is_empty()))
+        // The outline of an interrupted forced start lists nobody else, so the flags count too.
+        let is_assumed = self.settings.size > 1 && read_peers(volume)?.is_none();
+        Ok(is_assumed || self.known_peers(volume)?.is_some_and(|known| !known.urls.is_empty()))
     }
 
     /// Whether an earlier process has asked for the replacement of the member whose data is on `volume`.
