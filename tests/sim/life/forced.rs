@@ -97,6 +97,7 @@ impl World {
         self.member(id).is_forced = false;
         // A forced start saves the writes whose commit its log does not record.
         let forced = self.writes_of(id).expect("it serves");
+        let history = self.members[&id].node().map(Node::history_id);
         let lost = &(&writes - &forced) - &self.dropped_writes();
         self.require_that(lost.is_empty(), format_args!("the forced start has lost {lost:?}"));
 
@@ -126,6 +127,13 @@ impl World {
             }
         }
         self.run_until(self.now_us + 10_000_000);
+        // A request of `ringd resize` stays in force, and may hand the forced cluster to a member that it names.
+        let is_heir = |node: &Node| {
+            Some(node.history_id()) == history
+                && node.applier.cluster.is_removed(own)
+                && !node.applier.spec().names.is_empty()
+        };
+        let id = self.nodes().find(|(_, node)| is_heir(node)).map_or(id, |(heir, _)| heir);
         let node = self.members.get(&id).and_then(Member::node);
         let serves =
             node.is_some_and(|it| it.is_ready() || it.applier.alarms.active(AlarmType::Corrupt));
