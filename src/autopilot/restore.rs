@@ -44,6 +44,13 @@ pub(crate) struct BackupEnd {
     pub revisions: i64,
 }
 
+impl BackupEnd {
+    /// Whether `other` is the same backup, and reaches at least as far.
+    pub fn is_covered_by(self, other: Option<BackupEnd>) -> bool {
+        other.is_some_and(|other| other.timeline == self.timeline && self <= other)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restore {
     pub choice: Choice,
@@ -54,9 +61,7 @@ pub(crate) struct Restore {
 impl Restore {
     /// Whether the `first` founder would ignore nothing of this founder's backup.
     pub fn accepts(&self, first: &Restore) -> bool {
-        let is_covered =
-            |own: BackupEnd| first.end.is_some_and(|it| it.timeline == own.timeline && own <= it);
-        self.choice.accepts(&first.choice) && self.end.is_none_or(is_covered)
+        self.choice.accepts(&first.choice) && self.end.is_none_or(|it| it.is_covered_by(first.end))
     }
 }
 

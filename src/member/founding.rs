@@ -16,6 +16,8 @@ pub(super) enum Founded {
     Empty,
     /// The backup cannot be reached, or is not there yet. The founder tries again.
     Later(String),
+    /// The backup has less than the other founders have agreed to. It now reaches this far.
+    Changed(Option<BackupEnd>),
     /// The backup must not or cannot be restored. The founders stop.
     Never(String),
 }
@@ -25,13 +27,15 @@ pub(super) const HAS_DATA: &str = "all members are empty, but the backup has dat
 
 /// Looks at the backup. Founders may see different ones, as before a volume is mounted.
 pub(super) fn backup_end(volume: &mut dyn Volume) -> Result<Option<BackupEnd>, Failure> {
-    let catalog = volume.list_backup()?;
-    let timelines = catalog.as_ref().map_or(&[][..], Catalog::timelines);
+    Ok(volume.list_backup()?.and_then(|catalog| end_of(catalog.timelines())))
+}
+
+fn end_of(timelines: &[Timeline]) -> Option<BackupEnd> {
     let last_ms =
         |it: &Timeline| it.chains().iter().map(|chain| chain.last_ms()).max().unwrap_or(0);
     let last = timelines.iter().map(|it| (last_ms(it), it.id())).max();
     let revisions = timelines.iter().map(Timeline::revision).fold(0, i64::saturating_add);
-    Ok(last.map(|(unix_ms, timeline)| BackupEnd { timeline, unix_ms, revisions }))
+    last.map(|(unix_ms, timeline)| BackupEnd { timeline, unix_ms, revisions })
 }
 
 /// What this process would do as the first founder.
@@ -46,12 +50,13 @@ pub(super) fn choice(settings: &Settings) -> Choice {
     }
 }
 
-/// Creates the data of the member `id` from the backup, if the flags ask for that.
+/// Creates the data of the member `id` from the backup, if the flags ask for that. The other founders have agreed to `end`.
 pub(super) fn restore(
     settings: &Settings,
     volume: &mut dyn Volume,
     cluster: &Cluster,
     id: u64,
+    end: Option<BackupEnd>,
 ) -> Founded {
     if !settings.backs_up || settings.restore == RestoreBackup::Ignore {
         return Founded::Empty;
@@ -61,6 +66,9 @@ pub(super) fn restore(
         Err(failure) => return Founded::Later(failure.line),
     };
     let timelines = catalog.as_ref().map_or(&[][..], Catalog::timelines);
+    if end.is_some_and(|agreed| !agreed.is_covered_by(end_of(timelines))) {
+        return Founded::Changed(end_of(timelines));
+    }
     let timeline = match (&settings.restore, timelines) {
         (RestoreBackup::Timeline(id), _) if catalog.is_some() => Ok(id.clone()),
         // A volume that is not mounted yet looks like an empty backup.

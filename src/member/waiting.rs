@@ -70,7 +70,8 @@ pub struct Plan {
 #[derive(Clone, Debug)]
 enum Action {
     Join(Cluster),
-    Found(Cluster),
+    /// With the end of the backup that the other founders have agreed to.
+    Found(Cluster, Option<BackupEnd>),
     NewId,
     GiveWay(Committed),
     ListBackup(Listing),
@@ -289,7 +290,7 @@ impl Waiting {
             Decision::Join(cluster) => Action::Join(cluster),
             Decision::Found(cluster) => {
                 "founding the cluster".clone_into(&mut self.status);
-                Action::Found(cluster)
+                Action::Found(cluster, self.restore.as_ref().and_then(|it| it.end))
             }
             Decision::NewId => Action::NewId,
             // Without data, only the file keeps the old flags from founding a cluster.
@@ -385,7 +386,7 @@ impl Plan {
 
     fn run(self, settings: &Settings, volume: &mut dyn Volume) -> Result<Done, Failure> {
         let Plan { action, joining } = self;
-        let (cluster, joins) = match action {
+        let (cluster, joins, end) = match action {
             Action::NewId => {
                 let id = volume.new_member_id()?;
                 volume.write(File::Joining, &Joining { id, ..joining }.encode())?;
@@ -411,8 +412,8 @@ impl Plan {
                 let _ = volume.remove(File::Joining);
                 return Ok(Done::Left);
             }
-            Action::Join(cluster) => (cluster, true),
-            Action::Found(cluster) => (cluster, false),
+            Action::Join(cluster) => (cluster, true, None),
+            Action::Found(cluster, end) => (cluster, false, end),
         };
         let (cluster_id, member_id) = (format!("{:x}", cluster.id), format!("{:x}", joining.id));
         if joining.former.is_some() {
@@ -423,12 +424,13 @@ impl Plan {
             create(settings, volume, &cluster, joining.id, true)?;
             return Ok(Done::Created);
         }
-        match founding::restore(settings, volume, &cluster, joining.id) {
+        match founding::restore(settings, volume, &cluster, joining.id, end) {
             Founded::FromBackup => {}
             Founded::Empty => create(settings, volume, &cluster, joining.id, false)?,
             Founded::Later(why) => {
                 return Ok(Done::Postponed(format!("waiting for the backup: {why}")));
             }
+            Founded::Changed(end) => return Ok(Done::Listed(end)),
             Founded::Never(why) => return Ok(Done::Refused(why)),
         }
         let members = cluster.members().len();
