@@ -18,13 +18,32 @@ pub(super) const RECORD: &[u8] = b"starts";
 const TOKENS_MAX: usize = 64;
 
 /// One start of a member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Eq, Serialize, Deserialize)]
 pub(crate) struct Start {
     /// The first token of the data directory.
     origin: u64,
     /// The number of starts before this one.
     number: u64,
     pub token: u64,
+    /// In a stored start: the origin of the member's directory before this one. It is no part of the start's identity.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    former_origin: Option<u64>,
+}
+
+impl PartialEq for Start {
+    fn eq(&self, other: &Start) -> bool {
+        (self.origin, self.number, self.token) == (other.origin, other.number, other.token)
+    }
+}
+
+impl Start {
+    /// This start, as it is stored in the place of `old`.
+    fn after(self, old: Option<Start>) -> Start {
+        let former = |old: Start| {
+            if old.origin == self.origin { old.former_origin } else { Some(old.origin) }
+        };
+        Start { former_origin: old.and_then(former), ..self }
+    }
 }
 
 /// The latest starts of a data directory, from the last one that the cluster is known to have stored.
@@ -68,7 +87,7 @@ impl Chain {
 
     fn get(&self, number: u64) -> Option<Start> {
         let token = *self.tokens.get(usize::try_from(number.checked_sub(self.first)?).ok()?)?;
-        Some(Start { origin: self.origin, number, token })
+        Some(Start { origin: self.origin, number, token, former_origin: None })
     }
 
     pub fn last(&self) -> Option<Start> {
@@ -81,11 +100,11 @@ impl Chain {
     }
 
     /// Whether the directory has missed the start `stored`. One of another origin is from before the upgrade, or was made
-    /// anew, as by `ringd adopt`. In the second case its chain shows nothing.
+    /// anew, as by `ringd adopt`. In the second case only the directory that it has replaced is known to be old.
     pub fn has_missed(&self, stored: Start) -> bool {
         match self.origin == stored.origin {
             true => stored.number >= self.first && self.get(stored.number) != Some(stored),
-            false => self.is_inherited,
+            false => self.is_inherited || stored.former_origin == Some(self.origin),
         }
     }
 }
@@ -126,7 +145,9 @@ impl Applier {
 
     pub(super) fn apply_starts(&mut self, entry: &[u8]) -> Result<(), Corruption> {
         let Some(Starts(new)) = Starts::in_entry(entry) else { return Ok(()) };
-        self.starts.0.extend(new);
+        for (id, start) in new {
+            self.starts.0.insert(id, start.after(self.starts.of(id)));
+        }
         self.starts.0.retain(|id, _| self.cluster.member(*id).is_some());
         self.store.put(META, RECORD, &serde_json::to_vec(&self.starts).unwrap_or_default(), false)
     }
@@ -147,6 +168,18 @@ mod tests {
             copy = copy.extended(token, common);
         }
         assert_eq!(copy.tokens.len(), TOKENS_MAX);
+    }
+
+    #[test]
+    fn directory_has_missed_the_starts_of_the_one_that_has_replaced_it() {
+        let (old, adopted) =
+            (Chain::default().extended(1, None), Chain::default().extended(2, None));
+        assert!(!adopted.has_missed(old.last().unwrap()));
+        let first = adopted.last().unwrap().after(old.last());
+        let adopted = adopted.extended(3, Some(first));
+        for stored in [first, adopted.last().unwrap().after(Some(first))] {
+            assert!(old.has_missed(stored) && !adopted.has_missed(stored));
+        }
     }
 
     #[test]
