@@ -84,8 +84,9 @@ pub(super) struct Backup {
     snapshot_ms: u64,
     /// A snapshot up to this index may have the data of a wrong member, so a later one must follow.
     distrusted_to: Option<u64>,
-    /// Whether a peer needed a new store at the last turn.
-    has_damaged_peer: bool,
+    /// The index at which a member was found to have received a store, until that is compared. Its old store may have
+    /// been wrong, and be in the backup. But so far the new one may be wrong too.
+    replaced_at: Option<u64>,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -145,11 +146,12 @@ impl Backup {
     /// Returns whether it has requested a read, which Raft must send.
     fn turn(&mut self, node: &mut Node) -> bool {
         let timeline = node.applier.history().map_or(0, |record| record.id);
-        // A store that has failed a checksum may have been wrong elsewhere too, and nothing can compare it any more.
-        let had_damaged_peer =
-            std::mem::replace(&mut self.has_damaged_peer, node.has_damaged_peer());
-        let was_replaced = had_damaged_peer && !self.has_damaged_peer && node.has_uncompared_peer();
-        if node.may_have_wrong_member() || was_replaced {
+        if node.has_uncompared_store() || node.has_uncompared_peer() {
+            self.replaced_at.get_or_insert(node.applier.applied_index());
+        } else {
+            self.distrusted_to = self.distrusted_to.max(self.replaced_at.take());
+        }
+        if node.may_have_wrong_member() {
             self.distrusted_to = Some(node.applier.applied_index());
         }
         self.leadership.observe(node);
@@ -302,9 +304,9 @@ impl Node {
             broken_since_ms: None,
             snapshot: None,
             snapshot_ms: 0,
-            // The store that this member had before its restart may have been wrong, and is in the backup if it led.
-            distrusted_to: self.has_uncompared_store().then(|| self.raft.last_index().0),
-            has_damaged_peer: false,
+            distrusted_to: None,
+            // The new store may be older than a snapshot that this member took of its old one.
+            replaced_at: self.has_uncompared_store().then(|| self.raft.last_index().0),
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

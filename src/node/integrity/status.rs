@@ -80,12 +80,6 @@ impl Node {
         members.filter(|(id, _)| self.is_running(**id)).map(|(_, status)| &**status)
     }
 
-    /// Whether a peer has last said that it needs a new store.
-    pub(in crate::node) fn has_damaged_peer(&self) -> bool {
-        let mut stores = self.integrity.statuses.peers.values().map(|status| &status.store);
-        stores.any(|store| store.is_damaged || store.is_outline)
-    }
-
     /// Whether the member `id` is running. Followers exchange no messages, so an open connection counts too.
     pub(in crate::node) fn is_running(&self, id: NodeId) -> bool {
         self.is_heard(id) || self.is_connected_since(id, self.now_ms)
