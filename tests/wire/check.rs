@@ -176,6 +176,9 @@ fn check_command_finds_the_last_entry_of_a_shortened_log_without_the_store() {
             client.call("/etcdserverpb.KV/Put", &put).await;
             client.call("/etcdserverpb.Maintenance/Defragment", &pb::DefragmentRequest {}).await;
         }
+        // The first entry that is left must not be the last.
+        let put = pb::PutRequest { key: "last".into(), ..Default::default() };
+        client.call("/etcdserverpb.KV/Put", &put).await;
     });
     server.stop();
     assert!(!first.exists());
