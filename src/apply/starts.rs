@@ -42,7 +42,7 @@ impl Start {
         let former = |old: Start| {
             if old.origin == self.origin { old.former_origin } else { Some(old.origin) }
         };
-        Start { former_origin: old.and_then(former), ..self }
+        Start { former_origin: old.and_then(former).or(self.former_origin), ..self }
     }
 }
 
@@ -127,6 +127,14 @@ impl Starts {
     pub fn of(&self, member: u64) -> Option<Start> {
         self.0.get(&member).copied()
     }
+
+    /// The starts to store for `new` ones. A directory that was made anew, as by `ringd adopt`, has lost this record, so
+    /// its first start brings all others along.
+    pub fn completed(&self, new: BTreeMap<u64, Start>) -> BTreeMap<u64, Start> {
+        let is_anew =
+            |(id, start): (&u64, &Start)| self.of(*id).is_some_and(|it| it.origin != start.origin);
+        if new.iter().any(is_anew) { self.0.clone().into_iter().chain(new).collect() } else { new }
+    }
 }
 
 /// Builds the entry that stores starts. etcd and earlier releases read it as a request to list the alarms.
@@ -180,6 +188,19 @@ mod tests {
         for stored in [first, adopted.last().unwrap().after(Some(first))] {
             assert!(old.has_missed(stored) && !adopted.has_missed(stored));
         }
+    }
+
+    #[test]
+    fn first_start_of_an_adopted_directory_stores_all_starts_again() {
+        let chain = |token| Chain::default().extended(token, None);
+        let start = |chain: Chain| chain.last().unwrap();
+        let stored = Starts([(1, start(chain(1))), (2, start(chain(2)))].into());
+        let (restarted, adopted) = (start(chain(2).extended(3, None)), start(chain(4)));
+        assert_eq!(stored.completed([(2, restarted)].into()), [(2, restarted)].into());
+        assert_eq!(
+            stored.completed([(2, adopted)].into()),
+            [(1, start(chain(1))), (2, adopted)].into()
+        );
     }
 
     #[test]

@@ -499,7 +499,7 @@ impl Node {
         if !self.raft.is_accepting() {
             self.integrity.copies.proposed_index = 0;
         } else if is_informed && !self.has_older_members() {
-            let new = self.new_starts();
+            let new = self.applier.starts().completed(self.new_starts());
             if !new.is_empty() && self.raft.propose(starts::entry(new).into()).is_ok() {
                 self.integrity.copies.proposed_index = self.raft.last_index().0;
             }
