@@ -87,6 +87,8 @@ pub(super) struct Backup {
     /// The index at which a member was found to have received a store, until that is compared. Its old store may have
     /// been wrong, and be in the backup. But so far the new one may be wrong too.
     replaced_at: Option<u64>,
+    /// The value of [`Node::uncompared_stores`] at the last turn.
+    uncompared: Option<u64>,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -146,10 +148,11 @@ impl Backup {
     /// Returns whether it has requested a read, which Raft must send.
     fn turn(&mut self, node: &mut Node) -> bool {
         let timeline = node.applier.history().map_or(0, |record| record.id);
-        if node.has_uncompared_store() || node.has_uncompared_peer() {
-            self.replaced_at.get_or_insert(node.applier.applied_index());
-        } else {
+        let before = std::mem::replace(&mut self.uncompared, node.uncompared_stores());
+        if self.uncompared.is_none() {
             self.distrusted_to = self.distrusted_to.max(self.replaced_at.take());
+        } else if self.uncompared != before {
+            self.replaced_at = self.replaced_at.max(Some(node.applier.applied_index()));
         }
         if node.may_have_wrong_member() {
             self.distrusted_to = Some(node.applier.applied_index());
@@ -306,7 +309,8 @@ impl Node {
             snapshot_ms: 0,
             distrusted_to: None,
             // The new store may be older than a snapshot that this member took of its old one.
-            replaced_at: self.has_uncompared_store().then(|| self.raft.last_index().0),
+            replaced_at: self.uncompared_stores().map(|_| self.raft.last_index().0),
+            uncompared: None,
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

@@ -36,8 +36,10 @@ impl Node {
         self.integrity.received.own = Some(self.options.seed ^ self.fresh_id());
     }
 
-    pub(in crate::node) fn has_uncompared_store(&self) -> bool {
-        self.integrity.received.own.is_some()
+    /// A number that changes with the uncompared copies among all members' stores, if there are any.
+    pub(in crate::node) fn uncompared_stores(&self) -> Option<u64> {
+        let of_peers = self.peers().filter_map(|(id, _)| self.status_of(id)?.store.uncompared);
+        of_peers.chain(self.integrity.received.own).reduce(u64::wrapping_add)
     }
 
     /// The ID of this member's store, unless that is missing or an uncompared copy.
@@ -61,7 +63,7 @@ impl Node {
         self.may_be_last_second_opinion() && (self.needs_store() || self.has_uncompared_peer())
     }
 
-    pub(in crate::node) fn has_uncompared_peer(&self) -> bool {
+    fn has_uncompared_peer(&self) -> bool {
         let is_copy = |id| self.status_of(id).is_some_and(|it| it.store.uncompared.is_some());
         self.peers().any(|(id, _)| is_copy(id))
     }
