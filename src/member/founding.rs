@@ -17,7 +17,7 @@ pub(super) enum Founded {
     /// The backup cannot be reached, or is not there yet. The founder tries again.
     Later(String),
     /// The backup has less than the other founders have agreed to. It now reaches this far.
-    Changed(Option<BackupEnd>),
+    Changed(BackupEnd),
     /// The backup must not or cannot be restored. The founders stop.
     Never(String),
 }
@@ -67,7 +67,9 @@ pub(super) fn restore(
     };
     let timelines = catalog.as_ref().map_or(&[][..], Catalog::timelines);
     if end.is_some_and(|agreed| !agreed.is_covered_by(end_of(timelines))) {
-        return Founded::Changed(end_of(timelines));
+        let gone =
+            "its data has disappeared; mount it again, or restart all members to accept that";
+        return end_of(timelines).map_or_else(|| Founded::Later(gone.to_owned()), Founded::Changed);
     }
     let timeline = match (&settings.restore, timelines) {
         (RestoreBackup::Timeline(id), _) if catalog.is_some() => Ok(id.clone()),

@@ -362,7 +362,8 @@ impl Waiting {
             Ok(Done::GaveWay(committed)) => self.joining.given_way = Some(committed),
             Ok(Done::Listed(end)) => {
                 (self.listed_ms, self.due_listing) = (Some(now_ms), None);
-                self.restore.iter_mut().for_each(|restore| restore.end = end);
+                // A backup that has been seen is not empty, but no longer mounted.
+                self.restore.iter_mut().for_each(|restore| restore.end = end.or(restore.end));
             }
             Ok(Done::Left) => return Step::End(End::Removed { was_ready: false }),
             // Peers and anonymous clients see these texts, and they may quote a flag.
@@ -430,7 +431,7 @@ impl Plan {
             Founded::Later(why) => {
                 return Ok(Done::Postponed(format!("waiting for the backup: {why}")));
             }
-            Founded::Changed(end) => return Ok(Done::Listed(end)),
+            Founded::Changed(end) => return Ok(Done::Listed(Some(end))),
             Founded::Never(why) => return Ok(Done::Refused(why)),
         }
         let members = cluster.members().len();
