@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! report.rs     what processes tell each other about themselves
-//! restore.rs    what a founder would do with the backup
+//! restore.rs    the restore settings that founders exchange
 //! spec.rs       the replicated record of the wanted members and of repairs
 //! joiner.rs     a process without a cluster: it waits, joins, or founds one
 //! reconcile.rs  the leader's next step towards the wanted members

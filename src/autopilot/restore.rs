@@ -1,4 +1,4 @@
-//! What a founder would do with the backup. Only the first founder restores it, so the others check its choice.
+//! The restore settings that founders exchange. Only the first founder restores the backup, so the others check its settings.
 
 use serde::{Deserialize, Serialize};
 

@@ -38,7 +38,7 @@ fn end_of(timelines: &[Timeline]) -> Option<BackupEnd> {
     last.map(|(unix_ms, timeline)| BackupEnd { timeline, unix_ms, revisions })
 }
 
-/// What this process would do as the first founder.
+/// Returns the restore setting that follows from the flags of this process.
 pub(super) fn choice(settings: &Settings) -> Choice {
     match &settings.restore {
         _ if !settings.backs_up => Choice::NoBackup,

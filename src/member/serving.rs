@@ -61,7 +61,7 @@ pub struct Round {
     pub report: Report,
     pub urls: Vec<String>,
     pub(crate) kept: Option<KeptTerms>,
-    /// What an empty sender would do with the backup if it founded the cluster. Release 0.3.0 does not say.
+    /// The restore settings of an empty sender. Release 0.3.0 sends none.
     pub(crate) restore: Option<Restore>,
 }
 

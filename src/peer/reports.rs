@@ -59,7 +59,7 @@ pub(super) fn decode(frame: &Frame) -> Result<Report, PeerError> {
 /// The first frame of a connection.
 #[derive(Debug)]
 pub(crate) enum First {
-    /// A report, and in a request what its sender would do with the backup.
+    /// A report. A request may also have its sender's restore settings.
     Report(Box<Report>, Option<Restore>),
     /// A member wants to open a Raft connection.
     Hello,

@@ -13,7 +13,7 @@ use super::overflow::{self, OverflowRef};
 use super::page::{Corruption, KIND_OVERFLOW, Page, PageId};
 use super::verify::PageReader;
 
-/// What a check does if it needs a page that is not in memory.
+/// The handling of pages that a check needs, and that are not in the page cache.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Uncached {
     /// It asks the kernel to load the page, and passes. The next checks find the page in memory.
