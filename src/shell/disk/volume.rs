@@ -314,12 +314,12 @@ mod tests {
 
     #[test]
     fn store_that_was_set_aside_is_refused_until_the_member_has_another_one() {
-        use crate::shell::disk::data_dir::DataDir;
+        use crate::shell::disk::data_dir::{DataDir, DataDirError};
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(dir.path(), None, |_| b"old".to_vec()).unwrap();
         keep_store(&data.store_path(), data.wal_path(), &[]).unwrap();
         let inspect = || DataDir::inspect(&dir.path().join("member/aside-store-1"), None).map(drop);
-        assert!(inspect().unwrap_err().to_string().contains("the member still uses the store"));
+        assert!(matches!(inspect(), Err(DataDirError::StillInUse { .. })));
         std::fs::remove_file(data.store_path()).unwrap();
         write(data.store_path(), "new");
         inspect().unwrap();
