@@ -200,7 +200,8 @@ impl World {
     /// A self-managed member must refuse the flag while the others are a majority.
     fn expect_force_refused(&mut self, id: u64) {
         let life = Life::new(self.member(id).begin_process(), None);
-        let Ok(Some(round)) = round_before_force(&life, &self.mounted(id)) else { return };
+        let round = round_before_force(&life, &self.mounted(id)).expect("no read error");
+        let Some(round) = round else { return };
         let responses: Vec<Response> = (self.member_ids().into_iter())
             .filter_map(|other| Some((other, self.ask(other, round.clone())?)))
             .map(|(other, report)| Response { address: other.to_string(), report: Ok(report) })
