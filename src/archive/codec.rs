@@ -8,10 +8,12 @@ use bytes::{Buf, Bytes};
 use super::Bucket;
 
 /// The zstd level of snapshots and of small or merged segments.
-pub(super) const LEVEL: i32 = 3;
+const LEVEL: i32 = 3;
 /// The level of large segments, which only a busy cluster has. It takes half as much space again for Kubernetes'
 /// objects, and a sixth of the time for values that do not compress.
-pub(super) const FAST_LEVEL: i32 = -3;
+const FAST_LEVEL: i32 = -3;
+/// Bytes of a large segment that become one zstd frame. That takes less than a millisecond.
+const FRAME_BYTES: usize = 1 << 20;
 /// Bytes that are compressed without a pause: one block of zstd, or a fraction of a millisecond.
 const STEP_BYTES: usize = 128 << 10;
 /// Bytes of an object that one request reads, so that a timeout or a retry never covers more.
@@ -58,7 +60,7 @@ impl Recipients {
             words.sort_unstable();
             recipients.id = crc32c::crc32c(words.concat().as_bytes()).max(1);
             // age refuses some combinations, such as classic keys with post-quantum keys.
-            Encoder::new(&recipients, &[], LEVEL).map_err(|error| error.to_string())?;
+            Encoder::new(&recipients, &[]).map_err(|error| error.to_string())?;
         }
         Ok(recipients)
     }
@@ -155,11 +157,11 @@ pub(super) struct Encoder {
 
 impl Encoder {
     /// Begins an object. `prefix` goes before the compressed data, and is encrypted too.
-    pub fn new(recipients: &Recipients, prefix: &[u8], level: i32) -> io::Result<Encoder> {
+    pub fn new(recipients: &Recipients, prefix: &[u8]) -> io::Result<Encoder> {
         let out = Shared::default();
         let mut sink = Sink::new(recipients, &out)?;
         sink.write_all(prefix)?;
-        let mut zstd = zstd::Encoder::new(sink, level)?;
+        let mut zstd = zstd::Encoder::new(sink, LEVEL)?;
         zstd.include_checksum(true)?;
         Ok(Encoder { zstd, out })
     }
@@ -186,6 +188,32 @@ impl Encoder {
     pub fn finish(self) -> io::Result<Bytes> {
         self.zstd.finish()?.finish(&self.out)
     }
+}
+
+/// Produces an object from `chunks`, as several frames. zstd compresses a whole buffer much faster than a stream.
+pub(super) fn encode_fast<'a>(
+    recipients: &Recipients,
+    chunks: impl Iterator<Item = &'a [u8]>,
+    bucket: &dyn Bucket,
+) -> io::Result<Bytes> {
+    let out = Shared::default();
+    let mut sink = Sink::new(recipients, &out)?;
+    let mut zstd = zstd::bulk::Compressor::new(FAST_LEVEL)?;
+    // age authenticates what it encrypts.
+    zstd.include_checksum(recipients.keys.is_empty())?;
+    let mut plain = Vec::with_capacity(FRAME_BYTES);
+    let mut frame = Vec::with_capacity(zstd::zstd_safe::compress_bound(FRAME_BYTES));
+    let mut steps = chunks.flat_map(|chunk| chunk.chunks(STEP_BYTES)).peekable();
+    while steps.peek().is_some() {
+        plain.clear();
+        while let Some(step) = steps.next_if(|step| plain.len() + step.len() <= FRAME_BYTES) {
+            plain.extend_from_slice(step);
+        }
+        zstd.compress_to_buffer(&plain, &mut frame)?;
+        sink.write_all(&frame)?;
+        bucket.give_way();
+    }
+    sink.finish(&out)
 }
 
 /// Reads an object from its start, one request after another.

@@ -3,12 +3,13 @@
 //! Its content is a sequence of records, so segments are merged by joining them.
 
 use std::io::{self, Read};
+use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 use prost::encoding::{decode_varint, encode_varint};
 
 use super::Bucket;
-use super::codec::{Encoder, FAST_LEVEL, LEVEL, Recipients, damaged};
+use super::codec::{self, Encoder, Recipients, damaged};
 use super::names::{Point, SegmentName};
 use crate::apply::checksum::Running;
 
@@ -20,6 +21,8 @@ const LEASE_TTL_MIN: u8 = 3;
 const CONTENT_BYTES_MAX: u64 = 1 << 30;
 /// A segment of this size is compressed fast.
 const LARGE_BYTES: usize = 1 << 20;
+/// The event loop does not copy an entry of this size. The segment shares it with the log.
+const SHARED_BYTES_MIN: usize = 1 << 10;
 
 /// The state after the entry at `index`, and the Unix time by which the entry was applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,10 +35,34 @@ pub(crate) struct Mark {
     pub checksum: Running,
 }
 
+/// A sequence of records. The data of large entries is kept apart.
+#[derive(Default)]
+struct Records {
+    copied: Vec<u8>,
+    /// Each with the offset in `copied` at which it belongs.
+    shared: Vec<(usize, Bytes)>,
+    shared_bytes: usize,
+}
+
+impl Records {
+    fn bytes(&self) -> usize {
+        self.copied.len() + self.shared_bytes
+    }
+
+    fn chunks(&self) -> impl Iterator<Item = &[u8]> {
+        let mut done = 0;
+        let rest = &self.copied[self.shared.last().map_or(0, |(offset, _)| *offset)..];
+        let pairs = self.shared.iter().flat_map(move |(offset, data)| {
+            [&self.copied[std::mem::replace(&mut done, *offset)..*offset], &data[..]]
+        });
+        pairs.chain([rest])
+    }
+}
+
 /// The records of a segment that is being collected.
 #[derive(Default)]
 pub(crate) struct Body {
-    records: Vec<u8>,
+    records: Records,
     /// The index, term and data of the last entry.
     last: Option<(u64, u64, Bytes)>,
     has_request: bool,
@@ -43,14 +70,20 @@ pub(crate) struct Body {
 
 impl Body {
     pub fn push(&mut self, index: u64, term: u64, data: Bytes) {
-        record(&mut self.records, ENTRY, &[term, data.len() as u64]);
-        self.records.extend_from_slice(&data);
+        let Records { copied, shared, shared_bytes } = &mut self.records;
+        record(copied, ENTRY, &[term, data.len() as u64]);
+        if data.len() < SHARED_BYTES_MIN {
+            copied.extend_from_slice(&data);
+        } else {
+            shared.push((copied.len(), data.clone()));
+            *shared_bytes += data.len();
+        }
         self.has_request |= !data.is_empty();
         self.last = Some((index, term, data));
     }
 
     pub fn bytes(&self) -> usize {
-        self.records.len()
+        self.records.bytes()
     }
 
     /// Whether an entry has more than the beginning of a term or a membership change, which a restore does not need.
@@ -65,12 +98,13 @@ impl Body {
 
     /// Completes the segment. `lease_ttl_min_s` is the only setting of a member that changes the effect of an entry.
     pub fn seal(mut self, name: SegmentName, marks: Vec<Mark>, lease_ttl_min_s: i64) -> Segment {
-        record(&mut self.records, LEASE_TTL_MIN, &[lease_ttl_min_s as u64]);
-        if self.records.len() < LARGE_BYTES {
-            // The buffer may be that of a large segment.
-            self.records.shrink_to_fit();
+        record(&mut self.records.copied, LEASE_TTL_MIN, &[lease_ttl_min_s as u64]);
+        if self.bytes() < LARGE_BYTES {
+            // A small segment waits minutes for its merge, and must not hold larger buffers meanwhile.
+            let copied = self.records.chunks().collect::<Vec<_>>().concat();
+            self.records = Records { copied, ..Records::default() };
         }
-        Segment { name, records: vec![self.records.into()], marks }
+        Segment { name, records: vec![Arc::new(self.records)], marks }
     }
 }
 
@@ -83,7 +117,7 @@ fn record(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
 #[derive(Clone)]
 pub(crate) struct Segment {
     pub name: SegmentName,
-    records: Vec<Bytes>,
+    records: Vec<Arc<Records>>,
     marks: Vec<Mark>,
 }
 
@@ -97,7 +131,7 @@ impl Segment {
     }
 
     pub fn bytes(&self) -> usize {
-        self.records.iter().map(Bytes::len).sum()
+        self.records.iter().map(|records| records.bytes()).sum()
     }
 
     /// Appends the segment that follows this one.
@@ -111,9 +145,9 @@ impl Segment {
 
     /// Makes an empty body with the buffer of this segment. New memory would cost the event loop more than the copy.
     pub fn into_body(mut self) -> Body {
-        let mut records = Vec::from(self.records.pop().unwrap_or_default());
-        records.clear();
-        Body { records, ..Body::default() }
+        let mut copied = self.records.pop().and_then(Arc::into_inner).unwrap_or_default().copied;
+        copied.clear();
+        Body { records: Records { copied, ..Records::default() }, ..Body::default() }
     }
 
     pub fn is_merged(&self) -> bool {
@@ -135,10 +169,13 @@ impl Segment {
             ];
             record(&mut head, MARK, &numbers);
         }
-        let level = if self.is_merged() || self.bytes() < LARGE_BYTES { LEVEL } else { FAST_LEVEL };
-        let mut encoder = Encoder::new(recipients, &[], level)?;
-        encoder.write(&head, bucket)?;
-        self.records.iter().try_for_each(|records| encoder.write(records, bucket))?;
+        let mut chunks =
+            std::iter::once(&head[..]).chain(self.records.iter().flat_map(|it| it.chunks()));
+        if !self.is_merged() && self.bytes() >= LARGE_BYTES {
+            return codec::encode_fast(recipients, chunks, bucket);
+        }
+        let mut encoder = Encoder::new(recipients, &[])?;
+        chunks.try_for_each(|chunk| encoder.write(chunk, bucket))?;
         encoder.finish()
     }
 }

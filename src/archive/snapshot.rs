@@ -8,7 +8,7 @@ use std::io::{self, BufRead, Read, Write};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::codec::{Encoder, LEVEL, damaged};
+use super::codec::{Encoder, damaged};
 use super::names::SnapshotName;
 use super::{Bucket, Settings};
 use crate::apply::Applier;
@@ -201,7 +201,7 @@ impl SnapshotWriter {
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
             None => {
-                let encoder = Encoder::new(&settings.recipients, &self.manifest.frame()?, LEVEL)?;
+                let encoder = Encoder::new(&settings.recipients, &self.manifest.frame()?)?;
                 Upload { encoder, sha: Sha256::new(), has_parts: false }
             }
         };

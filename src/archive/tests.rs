@@ -212,6 +212,20 @@ fn parts_of_a_merged_segment_go_unless_another_leader_has_continued_from_one() {
 }
 
 #[test]
+fn segment_round_trips_with_entries_of_any_size() {
+    for lengths in [&[0, 5, 2_000, 7][..], &[3, 900_000, 1_024, 0, 2_500_000, 1_023]] {
+        let entries: Vec<(u64, Bytes)> =
+            (1..).zip(lengths).map(|(term, len)| (term, vec![term as u8; *len].into())).collect();
+        let mut body = Body::default();
+        entries.iter().for_each(|(term, data)| body.push(*term, *term, data.clone()));
+        let name = segment(0, entries.len() as u64, 1);
+        let object = body.seal(name, Vec::new(), 2).encode(&Recipients::default(), &Unread);
+        let content = segment::Content::read(&name, &object.unwrap()[..]).unwrap();
+        assert!((content.entries, content.lease_ttl_min_s) == (entries, 2));
+    }
+}
+
+#[test]
 fn recipients_are_checked_and_never_quoted() {
     let secret = "AGE-SECRET-KEY-1QQQQQQQQ";
     for text in [secret, "age1qqqq", "ssh-ed25519 AAAA", ","] {
