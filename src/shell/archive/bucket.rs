@@ -11,18 +11,11 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
+use super::errors::describe;
+use super::location::Opened;
+use super::options::Origin;
 use super::panics::{self, Stops};
 use crate::archive::Bucket;
-use crate::redact;
-
-/// Maximum length of an error message. It may quote a whole page of a proxy.
-const ERROR_CHARS_MAX: usize = 1_000;
-/// How the names of the environment variables begin that the client reads.
-const VARIABLE_PREFIXES: [&str; 4] = ["AWS_", "AZURE_", "GOOGLE_", "SERVICE_ACCOUNT"];
-/// How the names of those variables end that name a file with credentials.
-const FILE_VARIABLE_SUFFIXES: [&str; 4] = ["_FILE", "_PATH", "_CREDENTIALS", "SERVICE_ACCOUNT"];
-/// A shorter value, such as `true`, is no credential and may be part of any message.
-const SECRET_BYTES_MIN: usize = 8;
 
 pub struct ObjectBucket {
     location: Location,
@@ -36,6 +29,7 @@ struct Client {
     /// The unfinished upload in parts. It is dropped before the runtime.
     upload: Option<(Path, Box<dyn MultipartUpload>)>,
     store: Arc<dyn ObjectStore>,
+    endpoint_variable: Option<Origin>,
     runtime: Runtime,
 }
 
@@ -55,17 +49,25 @@ impl ObjectBucket {
         }
         // Only the threads of a running member write.
         let stops = if self.writes { Stops::Thread } else { Stops::Process };
-        panics::guard(stops, || self.client().and_then(work))
+        panics::guard(stops, || {
+            let client = self.client()?;
+            work(client).map_err(|error| match &client.endpoint_variable {
+                Some(origin) => {
+                    io::Error::new(error.kind(), format!("{error}; {origin} names the server"))
+                }
+                None => error,
+            })
+        })
     }
 
     fn client(&mut self) -> io::Result<&mut Client> {
         let client = match self.client.take() {
             Some(client) => client,
-            None => Client {
-                upload: None,
-                store: self.location.open()?,
-                runtime: tokio::runtime::Builder::new_current_thread().enable_all().build()?,
-            },
+            None => {
+                let Opened { store, endpoint_variable } = self.location.open()?;
+                let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+                Client { upload: None, store, endpoint_variable, runtime }
+            }
         };
         Ok(self.client.insert(client))
     }
@@ -115,7 +117,7 @@ impl Bucket for ObjectBucket {
 
     fn put_part(&mut self, name: &str, part: Bytes, is_last: bool) -> io::Result<()> {
         let path = self.path(name);
-        self.call(|Client { store, runtime, upload: unfinished }| {
+        self.call(|Client { store, runtime, upload: unfinished, .. }| {
             runtime.block_on(async {
                 // Aborting only frees the parts. A rule of the bucket must do that after a crash anyway.
                 if let Some((_, mut abandoned)) = unfinished.take_if(|(other, _)| *other != path) {
@@ -159,54 +161,4 @@ impl Bucket for ObjectBucket {
             })
         })
     }
-}
-
-/// Converts an error, and adds the causes that its text leaves out, such as a refused connection.
-pub(super) fn describe(error: object_store::Error) -> io::Error {
-    let mut text = error.to_string();
-    for cause in std::iter::successors(std::error::Error::source(&error), |cause| cause.source()) {
-        let cause = cause.to_string();
-        if !text.contains(&cause) {
-            text = format!("{text}: {cause}");
-        }
-    }
-    // After its code and message, S3 may quote the request with its session token.
-    if let Some(end) =
-        ["</Message>", "</Code>"].iter().find_map(|tag| Some(text.find(tag)? + tag.len()))
-    {
-        text.truncate(end);
-    }
-    let text = without_credentials(text);
-    let is_missing = matches!(error, object_store::Error::NotFound { .. });
-    let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
-    let plain = text.chars().map(|it| if it.is_control() { ' ' } else { it });
-    io::Error::new(kind, plain.take(ERROR_CHARS_MAX).collect::<String>())
-}
-
-/// Removes the credentials that the client's errors, or the responses in them, may quote.
-fn without_credentials(mut text: String) -> String {
-    for (name, value) in std::env::vars_os() {
-        let (name, value) = (name.to_string_lossy(), value.to_string_lossy());
-        let is_read = VARIABLE_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
-        if !is_read || value.len() < SECRET_BYTES_MIN {
-            continue;
-        }
-        if FILE_VARIABLE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix)) {
-            text = text.replace(&*value, &redact::secret_path(value.as_ref().as_ref()));
-        } else if redact::is_credential(&name) {
-            text = text.replace(&*value, &name);
-        }
-    }
-    // The JSON parser quotes a string that stands where it expects the object of a credentials file.
-    text.truncate(text.find(" string \"").unwrap_or(text.len()));
-    // The PEM parser quotes a damaged line as a list of numbers, however short.
-    if let Some(at) = text.find("reading pem file") {
-        text.truncate(text[at..].find(": [").map_or(text.len(), |length| at + length));
-    }
-    // The query of a request to Azure may hold a signature.
-    let words = text.split(' ').map(|word| match word.split_once('?') {
-        Some((url, _)) if url.contains("://") => url,
-        _ => word,
-    });
-    redact::message(&words.collect::<Vec<_>>().join(" "))
 }

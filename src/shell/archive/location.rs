@@ -15,7 +15,9 @@ use object_store::path::Path;
 use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
-use super::bucket::describe;
+use super::errors::describe;
+use super::options::{self, CA_BUNDLE, Key, Origin, Setting, check_endpoint};
+use super::trust::Trust;
 use crate::{archive, redact};
 
 const FORMS: &str =
@@ -23,6 +25,8 @@ const FORMS: &str =
 /// The client repeats a request this often. After that, the member decides when to try again.
 const RETRIES_MAX: usize = 3;
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Options whose names sound like credentials, but that are none.
+const PUBLIC_OPTIONS: [&str; 2] = ["sse_kms_key_id", "sse_bucket_key_enabled"];
 
 #[derive(Clone, Debug)]
 pub struct Location {
@@ -55,7 +59,10 @@ impl Location {
         let mut url = Url::parse(text.trim()).map_err(|_| FORMS)?;
         let options: Vec<(String, String)> = url.query_pairs().into_owned().collect();
         // The command line is no place for a credential.
-        let has_secret = options.iter().any(|(name, _)| redact::is_credential(name));
+        let has_secret = options.iter().any(|(name, _)| {
+            redact::is_credential(name)
+                && !PUBLIC_OPTIONS.contains(&name.trim_start_matches("aws_"))
+        });
         if !url.username().is_empty() || url.password().is_some() || has_secret {
             return Err("credentials belong in the environment, not in the URL".to_owned());
         }
@@ -96,45 +103,67 @@ impl Location {
     }
 
     /// Builds the client, which sends no request yet.
-    pub(super) fn open(&self) -> io::Result<Arc<dyn ObjectStore>> {
+    pub(super) fn open(&self) -> io::Result<Opened> {
         // The HTTP client takes its cryptography from this process-wide setting. It fails only if it is set already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let backoff = BackoffConfig::default();
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
+        let variables = options::variables();
+        let bundle =
+            options::ca_bundle(&self.options, &variables, matches!(self.kind, Kind::S3(_)));
+        let trust = bundle.map(|(path, origin)| {
+            Trust::read(&path).map_err(|error| io::Error::other(format!("{origin}: {error}")))
+        });
+        let trust = trust.transpose()?;
+        let trust = trust.or_else(|| Trust::read(&options::system_bundle(&variables)?).ok());
         // The three builders have the same methods, but no common trait.
         macro_rules! build {
-            ($builder:expr) => {{
-                // An endpoint with http:// is a decision of the operator. No default endpoint uses it.
-                let mut builder = $builder.with_retry(retry).with_config("allow_http".parse()?, "true");
-                for (name, value) in &self.options {
-                    builder = builder.with_config(name.parse()?, value);
-                }
-                Arc::new(builder.build().map_err(describe)?)
-            }};
+            ($settings:expr, $builder:expr) => {
+                build_with(&$settings, |settings| {
+                    let mut builder = $builder.with_retry(retry.clone());
+                    if let Some(trust) = &trust {
+                        builder = builder.with_http_connector(trust.clone());
+                    }
+                    for Setting { key, value, .. } in settings {
+                        builder = builder.with_config(*key, value);
+                    }
+                    // An endpoint with http:// is a decision of the operator. No default endpoint uses it.
+                    if !self.options.iter().any(|(name, _)| name.ends_with("allow_http")) {
+                        builder = builder.with_config("allow_http".parse()?, "true");
+                    }
+                    Ok(Arc::new(builder.build()?))
+                })
+            };
         }
-        Ok(match &self.kind {
+        let options = &self.options;
+        match &self.kind {
             Kind::S3(bucket) => {
-                check_environment::<AmazonS3ConfigKey>("AWS_")?;
-                let builder = AmazonS3Builder::from_env().with_bucket_name(bucket);
-                let endpoint = [AmazonS3ConfigKey::Endpoint, AmazonS3ConfigKey::S3Endpoint];
-                // The HTTP client panics on an endpoint that is no URL.
-                let mut urls = endpoint.iter().filter_map(|key| builder.get_config_value(key));
-                urls.try_for_each(|url| check_endpoint(&url)).map_err(io::Error::other)?;
-                build!(builder)
+                let mut settings =
+                    options::resolve(options, &variables).map_err(io::Error::other)?;
+                settings.retain(|it| it.key != AmazonS3ConfigKey::Bucket || is_option(it));
+                options::complete_s3(&mut settings, bucket).map_err(io::Error::other)?;
+                build!(settings, AmazonS3Builder::new().with_bucket_name(bucket))
             }
             Kind::Google(bucket) => {
-                build!(GoogleCloudStorageBuilder::from_env().with_bucket_name(bucket))
+                let mut settings =
+                    options::resolve(options, &variables).map_err(io::Error::other)?;
+                settings.retain(|it| it.key != GoogleConfigKey::Bucket || is_option(it));
+                build!(settings, GoogleCloudStorageBuilder::new().with_bucket_name(bucket))
             }
             Kind::Azure(name) => {
-                check_environment::<AzureConfigKey>("AZURE_")?;
-                build!(MicrosoftAzureBuilder::from_env().with_container_name(name))
+                let mut settings =
+                    options::resolve(options, &variables).map_err(io::Error::other)?;
+                settings.retain(|it| it.key != AzureConfigKey::ContainerName || is_option(it));
+                options::complete_azure(&mut settings);
+                build!(settings, MicrosoftAzureBuilder::new().with_container_name(name))
             }
             Kind::Directory(path) => {
                 path.read_dir()
                     .map_err(|error| io::Error::other(format!("{}: {error}", path.display())))?;
-                Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true))
+                let store = Arc::new(LocalFileSystem::new_with_prefix(path)?.with_fsync(true));
+                Ok(Opened { store, endpoint_variable: None })
             }
-        })
+        }
     }
 
     /// Whether this is a directory that the first upload will create.
@@ -158,26 +187,37 @@ impl Location {
     }
 }
 
-/// Refuses a line break in a variable that the client reads, as a secret made with `echo` has one. The client would
-/// panic.
-fn check_environment<Key: std::str::FromStr>(prefix: &str) -> io::Result<()> {
-    for (name, value) in std::env::vars_os() {
-        let name = name.to_string_lossy();
-        let is_read = name.starts_with(prefix) && name.to_lowercase().parse::<Key>().is_ok();
-        if is_read
-            && value.to_string_lossy().contains(char::is_control)
-            && !name.contains("CERTIFICATE")
-        {
-            return Err(io::Error::other(format!(
-                "the variable {name} contains a line break or a tab"
-            )));
+pub(super) struct Opened {
+    pub store: Arc<dyn ObjectStore>,
+    /// The variable that names the server, if the URL does not.
+    pub endpoint_variable: Option<Origin>,
+}
+
+fn is_option<K>(setting: &Setting<K>) -> bool {
+    matches!(setting.origin, Origin::Option(_))
+}
+
+/// Calls `build`. The client's errors name no setting, so an error names the one without which it works.
+fn build_with<K: Key>(
+    settings: &[Setting<K>],
+    build: impl Fn(&[Setting<K>]) -> object_store::Result<Arc<dyn ObjectStore>>,
+) -> io::Result<Opened> {
+    let store = build(settings).map_err(|error| {
+        let error = describe(error);
+        let is_cause =
+            |at: &usize| build(&[&settings[..*at], &settings[at + 1..]].concat()).is_ok();
+        match (0..settings.len()).find(is_cause) {
+            Some(at) => io::Error::other(format!("{}: {error}", settings[at].origin)),
+            None => error,
         }
-    }
-    Ok(())
+    })?;
+    let endpoint = options::find(settings, K::ENDPOINT).filter(|it| !is_option(it));
+    Ok(Opened { store, endpoint_variable: endpoint.map(|it| it.origin.clone()) })
 }
 
 fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
     let is_known = match kind {
+        Kind::S3(_) | Kind::Google(_) | Kind::Azure(_) if name == CA_BUNDLE => true,
         Kind::S3(_) => name.parse::<AmazonS3ConfigKey>().is_ok(),
         Kind::Google(_) => name.parse::<GoogleConfigKey>().is_ok(),
         Kind::Azure(_) => name.parse::<AzureConfigKey>().is_ok(),
@@ -199,18 +239,6 @@ fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
     if name.contains("endpoint") || name.ends_with("url") { check_endpoint(value) } else { Ok(()) }
 }
 
-fn check_endpoint(text: &str) -> Result<(), String> {
-    let is_usable = |url: &Url| {
-        ["http", "https"].contains(&url.scheme())
-            && url.password().is_none()
-            && url.username().is_empty()
-    };
-    match Url::parse(text) {
-        Ok(url) if is_usable(&url) && text.bytes().all(|byte| byte.is_ascii_graphic()) => Ok(()),
-        _ => Err("the endpoint must be https://HOST[:PORT] or http://HOST[:PORT]".to_owned()),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -220,6 +248,7 @@ mod tests {
         for (text, name, folder) in [
             ("s3://b/a/x%20y/?region=eu&endpoint=http://127.0.0.1:1", "s3://b/a/x%20y/", "a/x y"),
             ("s3://b/R&D/keycloak?region=eu", "s3://b/R&D/keycloak", "R&D/keycloak"),
+            ("s3://b?sse_kms_key_id=arn:aws:kms:eu:1:key/a&ca_bundle=/c", "s3://b", ""),
             (" gs://b ", "gs://b", ""),
             ("az://c/p?account_name=a", "az://c/p", "p"),
             ("file:///var/b", "file:///var/b", ""),

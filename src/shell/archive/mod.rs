@@ -2,15 +2,21 @@
 //!
 //! ```text
 //! location.rs   the URL of an archive
+//! options.rs    the settings from the URL and from variables
+//! trust.rs      trusted certificates from a file
 //! bucket.rs     blocking calls to the crate `object_store`
+//! errors.rs     that crate's errors
 //! panics.rs     that crate's panics
 //! threads.rs    runs a member's jobs
 //! ```
 
 mod bucket;
+mod errors;
 mod location;
+mod options;
 mod panics;
 mod threads;
+mod trust;
 
 use crate::archive::{Recipients, Settings};
 use crate::{config, redact};

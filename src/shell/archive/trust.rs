@@ -1,0 +1,68 @@
+//! An HTTP client that trusts the certificates in one file. As in Go, a server's own certificate may be among them,
+//! which the default client refuses if it has `CA:TRUE`.
+
+use std::path::Path;
+use std::time::Duration;
+
+use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
+use object_store::{ClientConfigKey as Key, ClientOptions};
+use rustls::ClientConfig;
+
+use crate::tls::{Content, Contents, Material, Policy, Rules};
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+#[derive(Clone, Debug)]
+pub(super) struct Trust(ClientConfig);
+
+impl Trust {
+    pub fn read(path: &Path) -> Result<Trust, String> {
+        let name = crate::redact::secret_path(path);
+        let bytes = std::fs::read(path).map_err(|error| format!("{name}: {error}"))?;
+        let contents =
+            Contents { trusted: Some(Content { path: name, bytes }), ..Contents::default() };
+        let material = Material::new(&contents, &Rules::default(), &Policy::default())?;
+        Ok(Trust(ClientConfig::clone(&material.client)))
+    }
+
+    fn client(&self, options: &ClientOptions) -> Result<reqwest::Client, Failure> {
+        let get = |key| options.get_config_value(&key);
+        let duration = |key| -> Result<Option<Duration>, Failure> {
+            let parsed = get(key).map(|text| text.parse::<jiff::SignedDuration>()).transpose()?;
+            Ok(parsed.map(|it| it.unsigned_abs()))
+        };
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(self.0.clone())
+            .https_only(get(Key::AllowHttp).as_deref() != Some("true"))
+            .user_agent(get(Key::UserAgent).unwrap_or("ringd".to_owned()))
+            .http1_only();
+        if let Some(timeout) = duration(Key::Timeout)? {
+            builder = builder.timeout(timeout);
+        }
+        if let Some(timeout) = duration(Key::ConnectTimeout)? {
+            builder = builder.connect_timeout(timeout);
+        }
+        if let Some(timeout) = duration(Key::ReadTimeout)? {
+            builder = builder.read_timeout(timeout);
+        }
+        if let Some(url) = get(Key::ProxyUrl) {
+            let excluded =
+                get(Key::ProxyExcludes).and_then(|it| reqwest::NoProxy::from_string(&it));
+            builder = builder.proxy(reqwest::Proxy::all(url)?.no_proxy(excluded));
+        }
+        Ok(builder.build()?)
+    }
+}
+
+impl HttpConnector for Trust {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let get = |key| options.get_config_value(&key);
+        let has_other_trust = get(Key::AllowInvalidCertificates).as_deref() != Some("false")
+            || get(Key::ProxyCaCertificate).is_some();
+        if has_other_trust {
+            return ReqwestConnector::default().connect(options);
+        }
+        let client = self.client(options).map(HttpClient::new);
+        client.map_err(|source| object_store::Error::Generic { store: "HTTP", source })
+    }
+}
