@@ -35,6 +35,7 @@ pub(crate) enum Task {
     /// Tests that this member may write.
     Probe {
         member: u64,
+        number: u64,
     },
     /// Finds where a timeline ends, as far as that is at or after the index `from`.
     Tail {
@@ -101,12 +102,15 @@ impl Job {
         }
     }
 
+    pub(crate) fn prunes(&self) -> bool {
+        matches!(self.task, Task::Inventory { .. })
+    }
+
     pub fn run(self, bucket: &mut dyn Bucket) -> Outcome {
         let (lane, settings) = (self.lane(), &*self.settings);
         let (action, result) = match self.task {
-            Task::Probe { member } => {
-                let written = bucket.put(&names::probe(member), Bytes::from_static(b"ringd\n"));
-                ("write a test object", written.map(|()| TaskResult::Probed))
+            Task::Probe { member, number } => {
+                ("write a test object", probe(bucket, names::probe(member, number)))
             }
             Task::Tail { timeline, from } => ("list objects", tail(bucket, timeline, from)),
             Task::Upload(segment) => {
@@ -132,10 +136,30 @@ impl Job {
     }
 }
 
+fn probe(bucket: &mut dyn Bucket, name: String) -> io::Result<TaskResult> {
+    bucket.put(&name, Bytes::from_static(b"ringd\n"))?;
+    // The bucket may forbid this. Pruning reports that.
+    let _ = bucket.delete(&[name]);
+    Ok(TaskResult::Probed)
+}
+
+/// Takes the `error` of an upload for a success if the object is there. A write-once bucket refuses the repetition of a
+/// request whose response was lost.
+fn unless_stored(bucket: &mut dyn Bucket, name: &str, error: io::Error) -> io::Result<()> {
+    let (folder, _) = name.rsplit_once('/').unwrap_or_default();
+    let mut is_stored = false;
+    let _ = bucket.list(folder, &name[..name.len() - 1], &mut |it, _| is_stored |= it == name);
+    if is_stored { Ok(()) } else { Err(error) }
+}
+
+fn put(bucket: &mut dyn Bucket, name: &str, content: Bytes) -> io::Result<()> {
+    bucket.put(name, content).or_else(|error| unless_stored(bucket, name, error))
+}
+
 fn upload(bucket: &mut dyn Bucket, settings: &Settings, segment: &Segment) -> io::Result<u64> {
     let object = segment.encode(&settings.recipients, bucket)?;
     let bytes = object.len() as u64;
-    bucket.put(&segment.name.to_string(), object).map(|()| bytes)
+    put(bucket, &segment.name.to_string(), object).map(|()| bytes)
 }
 
 fn snapshot_step(
@@ -149,7 +173,9 @@ fn snapshot_step(
     }
     // The guard holds the member's memory, and must not wait for the network.
     drop(guarded);
-    let is_done = writer.send(bucket, settings)?;
+    let sent = writer.send(bucket, settings);
+    let is_done = sent
+        .or_else(|error| unless_stored(bucket, &writer.name.to_string(), error).map(|()| true))?;
     Ok(if is_done {
         TaskResult::SnapshotDone(writer.name)
     } else {

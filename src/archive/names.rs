@@ -117,9 +117,9 @@ pub(super) fn snapshots_folder(timeline: u64) -> String {
     format!("{}/{SNAPSHOTS}", timeline_folder(timeline))
 }
 
-/// The object with which a member tests that it may write.
-pub(super) fn probe(member: u64) -> String {
-    format!("{ROOT}/probes/{member:016x}")
+/// The object with which a member tests that it may write. Each test has a new `number`.
+pub(super) fn probe(member: u64, number: u64) -> String {
+    format!("{ROOT}/probes/{member:016x}-{number:016x}")
 }
 
 pub(super) enum Name {

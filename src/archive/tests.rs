@@ -63,7 +63,7 @@ fn foreign_and_altered_names_are_ignored() {
         name.replace("v1", "v2"),
         name.replace("entries", "x"),
     ];
-    for text in others.into_iter().chain([segment(2, 2, 1).to_string(), names::probe(1)]) {
+    for text in others.into_iter().chain([segment(2, 2, 1).to_string(), names::probe(1, 1)]) {
         assert!(Name::parse(&text, 1).is_none(), "{text}");
     }
     assert!((0..name.len()).all(|len| Name::parse(&name[..len], 1).is_none()));

@@ -262,7 +262,8 @@ impl Backup {
                 });
             }
             if self.needs_probe {
-                return Some(Task::Probe { member: node.options.metadata.member_id });
+                let number = u64::from(self.writer) << 32 | self.status.failures & 0xffff_ffff;
+                return Some(Task::Probe { member: node.options.metadata.member_id, number });
             }
             self.begin_snapshot(node);
             self.date_objects(node);

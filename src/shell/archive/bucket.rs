@@ -11,16 +11,19 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
-use super::errors::describe;
+use super::errors::{asks_for_checksum, describe};
 use super::location::Opened;
-use super::options::Origin;
+use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
 use crate::archive::Bucket;
+
+const NEVER_WRITTEN: &str = "v1/probes/absent";
 
 pub struct ObjectBucket {
     location: Location,
     /// Whether a missing directory is created.
     writes: bool,
+    demands: Demands,
     /// `None` until the first call, and while the client cannot be built.
     client: Option<Client>,
 }
@@ -35,7 +38,12 @@ struct Client {
 
 impl ObjectBucket {
     pub fn for_reading(location: &Location) -> ObjectBucket {
-        ObjectBucket { location: location.clone(), writes: false, client: None }
+        ObjectBucket {
+            location: location.clone(),
+            writes: false,
+            demands: Demands::default(),
+            client: None,
+        }
     }
 
     pub(super) fn for_writing(location: &Location) -> ObjectBucket {
@@ -60,11 +68,42 @@ impl ObjectBucket {
         })
     }
 
+    /// Runs `work`. If it fails with an error that `is_cause` accepts, runs it again with other `demands`, and keeps those
+    /// if that helps.
+    fn adapt(
+        &mut self,
+        (demands, is_cause): (Demands, fn(&io::Error) -> bool),
+        work: impl Fn(&mut Client) -> io::Result<()>,
+    ) -> io::Result<()> {
+        match self.call(&work) {
+            Err(error) if self.location.is_s3() && demands != self.demands && is_cause(&error) => {
+                let before = std::mem::replace(&mut self.demands, demands);
+                self.client = None;
+                self.call(&work).inspect_err(|_| (self.demands, self.client) = (before, None))
+            }
+            result => result,
+        }
+    }
+
+    /// Like [`ObjectBucket::call`], for the first request of an upload.
+    fn begin_upload(&mut self, work: impl Fn(&mut Client) -> io::Result<()>) -> io::Result<()> {
+        self.adapt((Demands { checksums: true, ..self.demands }, asks_for_checksum), work)
+    }
+
+    /// Fails if the server has an object of any name. The client takes the page of a proxy for an empty listing.
+    fn expect_object_store(&mut self) -> io::Result<()> {
+        let path = self.path(NEVER_WRITTEN);
+        self.call(|Client { store, runtime, .. }| match runtime.block_on(store.get(&path)) {
+            Ok(_) => Err(io::Error::other("the server is no object store; check the endpoint")),
+            Err(_) => Ok(()),
+        })
+    }
+
     fn client(&mut self) -> io::Result<&mut Client> {
         let client = match self.client.take() {
             Some(client) => client,
             None => {
-                let Opened { store, endpoint_variable } = self.location.open()?;
+                let Opened { store, endpoint_variable } = self.location.open(self.demands)?;
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 Client { upload: None, store, endpoint_variable, runtime }
             }
@@ -86,6 +125,7 @@ impl Bucket for ObjectBucket {
     ) -> io::Result<()> {
         let (folder, offset) = (self.path(folder), (!after.is_empty()).then(|| self.path(after)));
         let root = self.location.folder.to_string();
+        let mut is_empty = true;
         self.call(|Client { store, runtime, .. }| {
             runtime.block_on(async {
                 let mut objects = match &offset {
@@ -95,10 +135,16 @@ impl Bucket for ObjectBucket {
                 while let Some(object) = objects.try_next().await.map_err(describe)? {
                     let name = object.location.as_ref().strip_prefix(&root).unwrap_or_default();
                     visit(name.trim_start_matches('/'), object.size);
+                    is_empty = false;
                 }
                 Ok(())
             })
-        })
+        })?;
+        if is_empty && offset.is_none() && !self.writes {
+            self.expect_object_store()
+        } else {
+            Ok(())
+        }
     }
 
     fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes> {
@@ -110,14 +156,16 @@ impl Bucket for ObjectBucket {
 
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
         let path = self.path(name);
-        self.call(|Client { store, runtime, .. }| {
-            runtime.block_on(store.put(&path, content.into())).map(drop).map_err(describe)
+        self.begin_upload(|Client { store, runtime, .. }| {
+            runtime.block_on(store.put(&path, content.clone().into())).map(drop).map_err(describe)
         })
     }
 
     fn put_part(&mut self, name: &str, part: Bytes, is_last: bool) -> io::Result<()> {
         let path = self.path(name);
-        self.call(|Client { store, runtime, upload: unfinished, .. }| {
+        let unfinished = self.client.as_ref().and_then(|client| client.upload.as_ref());
+        let is_first = unfinished.is_none_or(|(other, _)| *other != path);
+        let work = |Client { store, runtime, upload: unfinished, .. }: &mut Client| {
             runtime.block_on(async {
                 // Aborting only frees the parts. A rule of the bucket must do that after a crash anyway.
                 if let Some((_, mut abandoned)) = unfinished.take_if(|(other, _)| *other != path) {
@@ -127,18 +175,20 @@ impl Bucket for ObjectBucket {
                     Some((_, upload)) => upload,
                     None => store.put_multipart(&path).await.map_err(describe)?,
                 };
-                let mut result = upload.put_part(part.into()).await;
+                let mut result = upload.put_part(part.clone().into()).await;
                 if result.is_ok() && is_last {
                     result = upload.complete().await.map(drop);
                 }
                 match result {
                     Err(_) => _ = upload.abort().await,
-                    Ok(()) if !is_last => *unfinished = Some((path, upload)),
+                    Ok(()) if !is_last => *unfinished = Some((path.clone(), upload)),
                     Ok(()) => {}
                 }
                 result.map_err(describe)
             })
-        })
+        };
+        // After an error, a second attempt would begin a new object with this part.
+        if is_first { self.begin_upload(work) } else { self.call(work) }
     }
 
     fn give_way(&self) {
@@ -147,10 +197,12 @@ impl Bucket for ObjectBucket {
     }
 
     fn delete(&mut self, names: &[String]) -> io::Result<()> {
-        let paths: Vec<_> = names.iter().map(|name| Ok(self.path(name))).collect();
-        self.call(|Client { store, runtime, .. }| {
+        let paths: Vec<_> = names.iter().map(|name| self.path(name)).collect();
+        // Stores without bulk deletion agree on no error.
+        let single = Demands { single_deletions: true, ..self.demands };
+        self.adapt((single, |_| true), |Client { store, runtime, .. }| {
             runtime.block_on(async {
-                let mut deleted = store.delete_stream(stream::iter(paths).boxed());
+                let mut deleted = store.delete_stream(stream::iter(paths.clone()).map(Ok).boxed());
                 while let Some(result) = deleted.next().await {
                     match result {
                         Ok(_) | Err(object_store::Error::NotFound { .. }) => {}

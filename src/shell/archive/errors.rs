@@ -65,3 +65,9 @@ fn without_credentials(mut text: String) -> String {
     });
     redact::message(&words.collect::<Vec<_>>().join(" "))
 }
+
+/// Whether S3 has refused an upload for want of a checksum, as with Object Lock. Its error code is only `InvalidRequest`.
+pub(super) fn asks_for_checksum(error: &io::Error) -> bool {
+    let text = error.to_string().to_lowercase();
+    ["content-md5", "contentmd5", "x-amz-checksum"].iter().any(|it| text.contains(it))
+}

@@ -16,7 +16,7 @@ use object_store::{BackoffConfig, ObjectStore, RetryConfig};
 use url::Url;
 
 use super::errors::describe;
-use super::options::{self, CA_BUNDLE, Key, Origin, Setting, check_endpoint};
+use super::options::{self, CA_BUNDLE, Demands, Key, Origin, Setting, check_endpoint};
 use super::trust::Trust;
 use crate::{archive, redact};
 
@@ -103,14 +103,13 @@ impl Location {
     }
 
     /// Builds the client, which sends no request yet.
-    pub(super) fn open(&self) -> io::Result<Opened> {
+    pub(super) fn open(&self, demands: Demands) -> io::Result<Opened> {
         // The HTTP client takes its cryptography from this process-wide setting. It fails only if it is set already.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let backoff = BackoffConfig::default();
         let retry = RetryConfig { backoff, max_retries: RETRIES_MAX, retry_timeout: RETRY_TIMEOUT };
         let variables = options::variables();
-        let bundle =
-            options::ca_bundle(&self.options, &variables, matches!(self.kind, Kind::S3(_)));
+        let bundle = options::ca_bundle(&self.options, &variables, self.is_s3());
         let trust = bundle.map(|(path, origin)| {
             Trust::read(&path).map_err(|error| io::Error::other(format!("{origin}: {error}")))
         });
@@ -141,7 +140,7 @@ impl Location {
                 let mut settings =
                     options::resolve(options, &variables).map_err(io::Error::other)?;
                 settings.retain(|it| it.key != AmazonS3ConfigKey::Bucket || is_option(it));
-                options::complete_s3(&mut settings, bucket).map_err(io::Error::other)?;
+                options::complete_s3(&mut settings, bucket, demands).map_err(io::Error::other)?;
                 build!(settings, AmazonS3Builder::new().with_bucket_name(bucket))
             }
             Kind::Google(bucket) => {
@@ -164,6 +163,14 @@ impl Location {
                 Ok(Opened { store, endpoint_variable: None })
             }
         }
+    }
+
+    pub(super) fn is_s3(&self) -> bool {
+        matches!(self.kind, Kind::S3(_))
+    }
+
+    pub(super) fn directory(&self) -> Option<&std::path::Path> {
+        if let Kind::Directory(path) = &self.kind { Some(path) } else { None }
     }
 
     /// Whether this is a directory that the first upload will create.

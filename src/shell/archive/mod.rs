@@ -7,6 +7,7 @@
 //! bucket.rs     blocking calls to the crate `object_store`
 //! errors.rs     that crate's errors
 //! panics.rs     that crate's panics
+//! staging.rs    files that crashed uploads leave in a directory
 //! threads.rs    runs a member's jobs
 //! ```
 
@@ -15,6 +16,7 @@ mod errors;
 mod location;
 mod options;
 mod panics;
+mod staging;
 mod threads;
 mod trust;
 

@@ -144,8 +144,28 @@ pub(super) fn find<K: Key>(settings: &[Setting<K>], group: K) -> Option<&Setting
     settings.iter().find(|it| it.key.group() == group)
 }
 
+/// The demands of an S3 bucket that its errors have shown. Other stores refuse checksums, or charge for each deletion.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Demands {
+    pub checksums: bool,
+    pub single_deletions: bool,
+}
+
 /// Completes the settings that the client would otherwise ignore or misread.
-pub(super) fn complete_s3(settings: &mut Vec<Setting<S3>>, bucket: &str) -> Result<(), String> {
+pub(super) fn complete_s3(
+    settings: &mut Vec<Setting<S3>>,
+    bucket: &str,
+    demands: Demands,
+) -> Result<(), String> {
+    for (is_demanded, key, value) in [
+        (demands.checksums, S3::Checksum, "sha256"),
+        (demands.single_deletions, S3::DisableBulkDelete, "true"),
+    ] {
+        if is_demanded && find(settings, key).is_none() {
+            let origin = Origin::Option(key.as_ref().to_owned());
+            settings.push(Setting { key, value: value.to_owned(), origin });
+        }
+    }
     let key = |name: &str| name.parse::<S3>().map_err(|error| error.to_string());
     let (encryption, kms_key) = (key("server_side_encryption")?, key("sse_kms_key_id")?);
     if let (None, Some(id)) = (find(settings, encryption), find(settings, kms_key)) {
@@ -225,7 +245,7 @@ mod tests {
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
         };
         let mut settings = resolve::<S3>(&pairs(options), &pairs(variables))?;
-        complete_s3(&mut settings, "b")?;
+        complete_s3(&mut settings, "b", Demands::default())?;
         let mut values: Vec<_> = settings.into_iter().map(|it| it.value).collect();
         values.sort();
         Ok(values)
