@@ -1,6 +1,7 @@
 //! Compresses objects with zstd, and encrypts them with age.
 
 use std::io::{self, BufRead, Read, Write};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
@@ -216,11 +217,17 @@ pub(super) fn encode_fast<'a>(
     sink.finish(&out)
 }
 
+/// The requests with which [`open`] reads the object `name`, which has `bytes` bytes.
+pub(super) fn requests(name: String, bytes: u64) -> impl Iterator<Item = (String, Range<u64>)> {
+    let starts = (0..bytes).step_by(READ_BYTES as usize);
+    starts.map(move |start| (name.clone(), start..bytes.min(start + READ_BYTES)))
+}
+
 /// Reads an object from its start, one request after another.
 struct Download<'a> {
     bucket: &'a mut dyn Bucket,
     name: &'a str,
-    left: std::ops::Range<u64>,
+    left: Range<u64>,
     ready: Bytes,
     progress: &'a dyn Fn(u64),
 }

@@ -1,6 +1,9 @@
 //! Chooses the objects from which a moment is restored.
 
+use std::ops::Range;
+
 use super::catalog::Chain;
+use super::codec;
 use super::names::{SegmentName, SnapshotName};
 
 /// The moment to restore.
@@ -86,8 +89,21 @@ impl Plan {
         }
     }
 
+    /// The name and the range of each read of a restore, in their order.
+    pub(crate) fn requests(&self) -> impl Iterator<Item = (String, Range<u64>)> + use<> {
+        codec::requests(self.snapshot.to_string(), self.snapshot.bytes)
+            .chain(segment_requests(self.segments.clone()))
+    }
+
     /// The size of all objects.
     pub fn bytes(&self) -> u64 {
         self.snapshot.bytes + self.segments.iter().map(|segment| segment.bytes).sum::<u64>()
     }
+}
+
+/// The same as [`Plan::requests`], for segments alone.
+pub(crate) fn segment_requests(
+    segments: Vec<SegmentName>,
+) -> impl Iterator<Item = (String, Range<u64>)> {
+    segments.into_iter().flat_map(|it| codec::requests(it.to_string(), it.bytes))
 }

@@ -15,6 +15,7 @@ use super::errors::{asks_for_checksum, describe};
 use super::location::Opened;
 use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
+use super::prefetch::{self, Prefetch};
 use crate::archive::Bucket;
 
 const NEVER_WRITTEN: &str = "v1/probes/absent";
@@ -26,6 +27,7 @@ pub struct ObjectBucket {
     demands: Demands,
     /// `None` until the first call, and while the client cannot be built.
     client: Option<Client>,
+    prefetch: Option<Prefetch>,
 }
 
 struct Client {
@@ -43,11 +45,30 @@ impl ObjectBucket {
             writes: false,
             demands: Demands::default(),
             client: None,
+            prefetch: None,
         }
     }
 
     pub(super) fn for_writing(location: &Location) -> ObjectBucket {
         ObjectBucket { writes: true, ..ObjectBucket::for_reading(location) }
+    }
+
+    /// Announces the next calls of [`Bucket::get`], so that their requests run at the same time.
+    pub(crate) fn expect(
+        &mut self,
+        parts: impl Iterator<Item = (String, Range<u64>)> + Send + Sync + 'static,
+    ) {
+        let start = || {
+            let is_local = self.location.directory().is_some();
+            let window = if is_local { prefetch::FILES_MAX } else { prefetch::REQUESTS_MAX };
+            Prefetch::start(self.location.open(self.demands)?.store, window)
+        };
+        // After an error each part is read by itself, which reports it.
+        self.prefetch = self.prefetch.take().or_else(|| panics::guard(Stops::Process, start).ok());
+        let folder = self.location.folder.clone();
+        if let Some(prefetch) = &mut self.prefetch {
+            prefetch.plan(parts.map(move |(name, range)| (below(&folder, &name), range)));
+        }
     }
 
     /// Runs `work` with the client. Code of `object_store` runs only within this call.
@@ -112,8 +133,12 @@ impl ObjectBucket {
     }
 
     fn path(&self, name: &str) -> Path {
-        name.split('/').fold(self.location.folder.clone(), Path::join)
+        below(&self.location.folder, name)
     }
+}
+
+fn below(folder: &Path, name: &str) -> Path {
+    name.split('/').fold(folder.clone(), Path::join)
 }
 
 impl Bucket for ObjectBucket {
@@ -148,7 +173,11 @@ impl Bucket for ObjectBucket {
     }
 
     fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes> {
-        let path = self.path(name);
+        let wanted = (self.path(name), part);
+        if let Some(content) = self.prefetch.as_mut().and_then(|it| it.take(&wanted)) {
+            return Ok(content);
+        }
+        let (path, part) = wanted;
         self.call(|Client { store, runtime, .. }| {
             runtime.block_on(store.get_range(&path, part)).map_err(describe)
         })

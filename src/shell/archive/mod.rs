@@ -5,6 +5,7 @@
 //! options.rs    the settings from the URL and from variables
 //! trust.rs      trusted certificates from a file
 //! bucket.rs     blocking calls to the crate `object_store`
+//! prefetch.rs   reads the objects of a restore in parallel
 //! errors.rs     that crate's errors
 //! panics.rs     that crate's panics
 //! staging.rs    files that crashed uploads leave in a directory
@@ -16,6 +17,7 @@ mod errors;
 mod location;
 mod options;
 mod panics;
+mod prefetch;
 mod staging;
 mod threads;
 mod trust;

@@ -142,11 +142,10 @@ impl Archive {
         self.reading(ProgressBar::hidden(), |source| archive::choose(source, chains, target))
     }
 
-    pub fn download(
-        &mut self,
-        name: &SnapshotName,
-        place: Place<'_>,
-    ) -> Result<Downloaded, String> {
+    /// Downloads the snapshot of `plan`, and begins with its segments.
+    pub fn download(&mut self, plan: &Plan, place: Place<'_>) -> Result<Downloaded, String> {
+        let name = &plan.snapshot;
+        self.bucket.expect(plan.requests());
         let file = unpack::temporary_file(place.folder())?;
         let mut out = BufWriter::with_capacity(1 << 20, &file);
         let bar = progress_bar::of_step("downloading the snapshot", name.bytes);
@@ -172,11 +171,11 @@ impl Archive {
         place: Place<'_>,
         compresses: bool,
     ) -> Result<(Replay, Output), String> {
-        let (snapshot, plan) = match self.download(&plan.snapshot, place) {
+        let (snapshot, plan) = match self.download(plan, place) {
             Ok(snapshot) => (snapshot, plan.clone()),
             Err(error) => {
                 let previous = plan.from_previous(chain).ok_or(&error)?;
-                let snapshot = self.download(&previous.snapshot, place).map_err(|_| &error)?;
+                let snapshot = self.download(&previous, place).map_err(|_| &error)?;
                 eprintln!("warning: {error}; using the previous snapshot, and more entries");
                 (snapshot, previous)
             }

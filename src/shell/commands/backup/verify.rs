@@ -56,7 +56,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
 /// Restores from a snapshot up to the next one, or to the end of the chain.
 fn verify(archive: &mut Archive, chain: &Chain, plan: &Plan) -> Result<String, String> {
     let (snapshot, place) = (&plan.snapshot, Place::Temporary(None));
-    let downloaded = archive.download(snapshot, place)?;
+    let downloaded = archive.download(plan, place)?;
     let manifest = downloaded.manifest.clone();
     let (mut replay, mut output) = downloaded.import(place, true)?;
     replay.verify(snapshot, &manifest)?;
