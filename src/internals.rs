@@ -5,6 +5,8 @@ pub use crate::mutants::old_rules::OldRule;
 #[cfg(feature = "mutants")]
 pub use crate::mutants::old_rules::set as set_old_rules;
 
+pub use crate::archive::losses::losses;
+pub use crate::archive::selection::{Refusal, select};
 pub use crate::member::{bootstrap, failure, life, open, serving, settings, volume, waiting};
 
 use crate::autopilot::Report;

@@ -170,7 +170,7 @@ const EDGES: Edges = &[
         ],
     ),
     // Re-exports for the tests.
-    ("internals", &["member", "node", "autopilot", "raft", "store", "mutants", "wal"]),
+    ("internals", &["member", "archive", "node", "autopilot", "raft", "store", "mutants", "wal"]),
     ("main", &["shell", "config", "version"]),
 ];
 

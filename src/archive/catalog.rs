@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::Bucket;
-use super::names::{self, Name, Point, SegmentName, SnapshotName};
+use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
 
 /// All timelines of an archive.
 #[derive(Default)]
@@ -22,7 +22,8 @@ impl Catalog {
         bucket.list(names::ROOT, "", &mut |text, bytes| {
             if let Some(name) = Name::parse(text, bytes) {
                 let (Name::Segment(SegmentName { timeline, .. })
-                | Name::Snapshot(SnapshotName { timeline, .. })) = name;
+                | Name::Snapshot(SnapshotName { timeline, .. })
+                | Name::Annotation(Annotation { timeline, .. })) = name;
                 found.entry(timeline).or_default().push(name);
             }
         })?;
@@ -43,9 +44,10 @@ impl Catalog {
 /// The objects of one cluster, from its founding or restore on. The ID is the cluster's history ID.
 pub struct Timeline {
     id: u64,
-    /// Both lists are sorted by index.
+    /// These three lists are sorted by index.
     pub(super) snapshots: Vec<SnapshotName>,
     pub(super) segments: Vec<SegmentName>,
+    pub(super) annotations: Vec<Annotation>,
     /// For each segment that is a part of a merged one, the time of the last entry of that one.
     pub(super) merged_ms: Vec<Option<u64>>,
     /// The points that can be restored, each with the position of the longest segment that leads there from another.
@@ -81,33 +83,30 @@ impl Stranded {
 
     /// The beginning of the missing object's name.
     pub fn missing(&self) -> String {
-        let SegmentName { timeline, from, .. } = self.first;
-        let folder = if from.is_root() { names::snapshots_folder } else { names::entries_folder };
-        format!("{}/{from}-*", folder(timeline))
+        names::leading_to(self.first.timeline, self.first.from)
     }
 }
 
 impl Timeline {
-    /// Lists the snapshots of one timeline, and the segments that end at the index `from` or later.
-    pub(super) fn list(bucket: &mut dyn Bucket, id: u64, from: u64) -> io::Result<Timeline> {
-        let mut found = Vec::new();
-        for (folder, from) in [(names::entries_folder(id), from), (names::snapshots_folder(id), 0)]
-        {
-            let after = format!("{folder}/{from:020}");
-            bucket
-                .list(&folder, &after, &mut |name, bytes| found.extend(Name::parse(name, bytes)))?;
-        }
-        Ok(Timeline::new(id, found))
-    }
-
     pub(super) fn new(id: u64, names: Vec<Name>) -> Timeline {
-        let (mut snapshots, mut segments) = (Vec::new(), Vec::new());
+        let (mut snapshots, mut segments, mut annotations) = (Vec::new(), Vec::new(), Vec::new());
         for name in names {
             match name {
                 Name::Snapshot(name) => snapshots.push(name),
                 Name::Segment(name) => segments.push(name),
+                Name::Annotation(name) => annotations.push(name),
             }
         }
+        Timeline::of(id, snapshots, segments, annotations)
+    }
+
+    pub(super) fn of(
+        id: u64,
+        mut snapshots: Vec<SnapshotName>,
+        mut segments: Vec<SegmentName>,
+        mut annotations: Vec<Annotation>,
+    ) -> Timeline {
+        annotations.sort_unstable();
         snapshots.sort_by_key(|name| (name.at.index, name.ms));
         segments.sort_unstable();
         let mut restorable: BTreeMap<_, _> = snapshots.iter().map(|name| (name.at, None)).collect();
@@ -117,7 +116,14 @@ impl Timeline {
                 restorable.entry(segment.to).or_default().get_or_insert(position);
             }
         }
-        Timeline { id, merged_ms: merged_times(&segments), snapshots, segments, restorable }
+        Timeline {
+            id,
+            merged_ms: merged_times(&segments),
+            snapshots,
+            segments,
+            annotations,
+            restorable,
+        }
     }
 
     pub fn id(&self) -> u64 {
@@ -159,7 +165,10 @@ impl Timeline {
         let segments = self.unmerged().map(|name| (name.to, (name.last_ms, name.revision, true)));
         let points = snapshots.chain(segments).filter(|(at, _)| !begins.contains(at));
         let points: BTreeMap<_, _> = points.collect();
-        let end = |(at, (ms, revision, has_segment))| End { at, ms, revision, has_segment };
+        let end = |(at, (ms, revision, has_segment))| {
+            let idle = annotations_at(&self.annotations, at).iter().filter(|it| it.is_idle());
+            End { at, ms: idle.map(|it| it.until_ms).fold(ms, u64::max), revision, has_segment }
+        };
         points.into_iter().map(end).collect()
     }
 
@@ -181,7 +190,13 @@ impl Timeline {
         let is_passed =
             |at: Point| at == end || segments.binary_search_by_key(&at, |it| it.from).is_ok();
         let snapshots = self.snapshots.iter().filter(|name| is_passed(name.at)).copied().collect();
-        Some(Chain { snapshots, segments })
+        let annotations = self
+            .annotations
+            .iter()
+            .filter(|it| it.event != Event::Snapshot && is_passed(it.at))
+            .copied()
+            .collect();
+        Some(Chain { snapshots, segments, annotations })
     }
 
     /// The gapless ranges that can be restored, in the order in which they end. Branches have the same beginning.
@@ -210,6 +225,12 @@ impl Timeline {
     }
 }
 
+/// Those of the sorted `annotations` that are at `point`.
+pub(super) fn annotations_at(annotations: &[Annotation], point: Point) -> &[Annotation] {
+    let later = &annotations[annotations.partition_point(|it| it.at < point)..];
+    &later[..later.partition_point(|it| it.at == point)]
+}
+
 /// For each of the sorted `segments`, finds the last time of a longer one that has the same writer and contains it.
 fn merged_times(segments: &[SegmentName]) -> Vec<Option<u64>> {
     let mut order: Vec<usize> = (0..segments.len()).collect();
@@ -234,7 +255,8 @@ fn merged_times(segments: &[SegmentName]) -> Vec<Option<u64>> {
 pub struct Chain {
     /// Never empty.
     snapshots: Vec<SnapshotName>,
-    segments: Vec<SegmentName>,
+    pub(super) segments: Vec<SegmentName>,
+    pub(super) annotations: Vec<Annotation>,
 }
 
 impl Chain {
@@ -249,11 +271,6 @@ impl Chain {
     pub fn segments_after(&self, snapshot: &SnapshotName) -> &[SegmentName] {
         let done = self.segments.partition_point(|segment| segment.to.index <= snapshot.at.index);
         &self.segments[done..]
-    }
-
-    /// The last snapshot up to the Unix time `ms`, or the first one if all are later.
-    pub(super) fn snapshot_for(&self, ms: u64) -> &SnapshotName {
-        self.snapshots.iter().take_while(|name| name.ms <= ms).last().unwrap_or(self.root())
     }
 
     pub(super) fn end(&self) -> Point {
@@ -274,8 +291,30 @@ impl Chain {
         index > self.last_index() || revision > self.last_revision()
     }
 
+    /// The last time at which the last state is known to have been current.
     pub fn last_ms(&self) -> u64 {
-        let snapshot = self.snapshots.last().unwrap_or(self.root()).ms;
-        self.segments.last().map_or(snapshot, |segment| segment.last_ms.max(snapshot))
+        let (end, annotations) = (self.end(), annotations_at(&self.annotations, self.end()));
+        let snapshots =
+            self.snapshots.iter().filter(|it| it.at == end).map(|it| (it.writer, it.ms));
+        let idle = annotations.iter().filter(|it| it.is_idle()).map(|it| (it.writer, it.until_ms));
+        let times =
+            snapshots.chain(idle).chain(self.segments.last().map(|it| (it.writer, it.last_ms)));
+        // A time from before a jump of the clock is the earlier one, whatever its value.
+        let jumped: BTreeSet<u32> =
+            annotations.iter().filter(|it| !it.is_idle()).map(|it| it.writer).collect();
+        times.max_by_key(|(writer, ms)| (!jumped.contains(writer), *ms)).map_or(0, |(_, ms)| ms)
+    }
+
+    /// Whether the last uploader has stopped in an orderly way.
+    pub(crate) fn has_stopped(&self) -> bool {
+        let (annotations, ms) = (annotations_at(&self.annotations, self.end()), self.last_ms());
+        annotations.iter().any(|it| it.event == Event::Stop && it.until_ms == ms)
+    }
+
+    /// Whether any object is encrypted, and whether any is not.
+    pub(crate) fn encryption(&self) -> (bool, bool) {
+        let keys =
+            || self.snapshots.iter().map(|it| it.key).chain(self.segments.iter().map(|it| it.key));
+        (keys().any(|key| key != 0), keys().any(|key| key == 0))
     }
 }

@@ -7,6 +7,7 @@ use super::catalog::Chain;
 use super::names::Point;
 use super::plan::{Plan, Target};
 use super::replay::Source;
+use super::times::{self, Occurs, TOLERANCE_MS};
 
 /// How far the clocks of two members are assumed to differ at most.
 const CLOCK_SKEW_MS: u64 = 5_000;
@@ -23,6 +24,11 @@ pub enum Choice {
 
 /// Finds the chain for `target` among the `chains` of a timeline. It reads a segment for each overlap.
 pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Result<Choice, String> {
+    if let Target::Time(ms) = target
+        && chains.iter().any(|chain| matches!(times::find(chain, ms), Occurs::Repeatedly(..)))
+    {
+        return Ok(Choice::None);
+    }
     let plans: Vec<Option<Plan>> = chains.iter().map(|chain| Plan::new(chain, target)).collect();
     let Some(mut best) = plans.iter().rposition(Option::is_some) else { return Ok(Choice::None) };
     // A chain that continues the best one is better, whatever the clocks say.
@@ -43,7 +49,19 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
             (Some(_), Target::Revision(_) | Target::Index(_)) if !follows(&chains[best], chain) => {
                 true
             }
-            (_, Target::Time(ms)) if ms < chain.root().ms => false,
+            (Some(_), Target::Time(ms)) => {
+                let first_ms = chains[best].root().ms;
+                !follows(&chains[best], chain)
+                    || ms < first_ms
+                    || times::highest_ms(chain).saturating_sub(first_ms) > TOLERANCE_MS
+            }
+            (None, Target::Time(ms)) if ms < chain.root().ms => false,
+            // An old disk that was booted may have overtaken the original.
+            (_, Target::Latest | Target::Time(_))
+                if !follows(&chains[best], chain) && !follows(chain, &chains[best]) =>
+            {
+                true
+            }
             // The best chain has the later times because of a wrong clock, or because an old disk was booted.
             (_, Target::Latest)
                 if chains[best].lacks(chain.last_index(), chain.last_revision()) =>
@@ -74,7 +92,11 @@ fn ran_together(a: &Chain, b: &Chain) -> bool {
 }
 
 /// Whether the entries of `longer` pass through the end of `shorter`.
-fn continues(source: &mut Source<'_>, longer: &Chain, shorter: &Chain) -> Result<bool, String> {
+pub(super) fn continues(
+    source: &mut Source<'_>,
+    longer: &Chain,
+    shorter: &Chain,
+) -> Result<bool, String> {
     let end = shorter.end();
     let segments = longer.segments_after(longer.root());
     let segment = segments.iter().find(|it| (it.from.index + 1..=it.to.index).contains(&end.index));

@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::catalog::Timeline;
-use super::names::{self, Point, SnapshotName};
+use super::listing::{BATCH_MAX, Listing};
+use super::names::{self, Annotation, Point, SnapshotName};
+use super::retention::{Cutoff, Present};
 use super::segment::Segment;
 use super::snapshot::SnapshotWriter;
 use super::{Bucket, Settings, prune};
@@ -15,6 +16,8 @@ use crate::store::Corruption;
 
 /// Maximum number of ends of a timeline that a new leader compares with its log.
 const ENDS_MAX: usize = 8;
+/// The content of objects of which only the name counts. Some stores hide empty objects.
+const PLACEHOLDER: Bytes = Bytes::from_static(b"ringd\n");
 
 /// A member has at most one job in each lane, and each lane needs a [`Bucket`] of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,8 +44,10 @@ pub(crate) enum Task {
     Tail {
         timeline: u64,
         from: u64,
+        leads: bool,
     },
     Upload(Segment),
+    Annotate(Annotation),
     /// Uploads a segment that replaces several small ones.
     Merge(Segment),
     /// Takes the next step of a snapshot.
@@ -51,7 +56,7 @@ pub(crate) enum Task {
     Inventory {
         timeline: u64,
         end: Point,
-        now_ms: u64,
+        present: Present,
     },
 }
 
@@ -69,6 +74,7 @@ pub(crate) enum TaskResult {
     /// The segment, and the size of its object.
     Uploaded(Segment, u64),
     Merged(u64),
+    Annotated(Annotation),
     SnapshotContinues(Box<SnapshotWriter>),
     SnapshotDone(SnapshotName),
     /// The member's own store is damaged.
@@ -91,13 +97,19 @@ pub(crate) struct Inventory {
     pub base: Option<(SnapshotName, u64)>,
     pub oldest_ms: Option<u64>,
     pub objects: usize,
+    /// Whether the listing was too long to keep all names.
+    pub is_partial: bool,
+    /// Whether more objects wait for their deletion.
+    pub has_more: bool,
+    /// Whether the timeline is encrypted, and this member would not encrypt.
+    pub lacks_recipients: bool,
     pub pruned: io::Result<usize>,
 }
 
 impl Job {
     pub fn lane(&self) -> Lane {
         match self.task {
-            Task::Tail { .. } | Task::Upload(_) => Lane::Entries,
+            Task::Tail { .. } | Task::Upload(_) | Task::Annotate(_) => Lane::Entries,
             _ => Lane::Upkeep,
         }
     }
@@ -112,7 +124,13 @@ impl Job {
             Task::Probe { member, number } => {
                 ("write a test object", probe(bucket, names::probe(member, number)))
             }
-            Task::Tail { timeline, from } => ("list objects", tail(bucket, timeline, from)),
+            Task::Tail { timeline, from, leads } => {
+                ("find its end", tail(bucket, timeline, from, leads && settings.lacks_recipients()))
+            }
+            Task::Annotate(it) => (
+                "upload entries",
+                put(bucket, &it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
+            ),
             Task::Upload(segment) => {
                 let bytes = upload(bucket, settings, &segment);
                 ("upload entries", bytes.map(|bytes| TaskResult::Uploaded(segment, bytes)))
@@ -128,8 +146,8 @@ impl Job {
                     end => ("upload a snapshot", end),
                 }
             }
-            Task::Inventory { timeline, end, now_ms } => {
-                ("list objects", inventory(bucket, settings, timeline, end, now_ms))
+            Task::Inventory { timeline, end, present } => {
+                ("list objects", inventory(bucket, settings, timeline, end, present))
             }
         };
         Outcome { lane, action, result }
@@ -137,7 +155,7 @@ impl Job {
 }
 
 fn probe(bucket: &mut dyn Bucket, name: String) -> io::Result<TaskResult> {
-    bucket.put(&name, Bytes::from_static(b"ringd\n"))?;
+    bucket.put(&name, PLACEHOLDER)?;
     // The bucket may forbid this. Pruning reports that.
     let _ = bucket.delete(&[name]);
     Ok(TaskResult::Probed)
@@ -183,8 +201,19 @@ fn snapshot_step(
     })
 }
 
-fn tail(bucket: &mut dyn Bucket, timeline: u64, from: u64) -> io::Result<TaskResult> {
-    let timeline = Timeline::list(bucket, timeline, from)?;
+fn tail(
+    bucket: &mut dyn Bucket,
+    timeline: u64,
+    from: u64,
+    must_be_plain: bool,
+) -> io::Result<TaskResult> {
+    let Listing { timeline, has_encrypted, .. } = Listing::from(bucket, timeline, from)?;
+    if has_encrypted && must_be_plain {
+        return Err(io::Error::other(
+            "the timeline is encrypted, but this member has no recipients, so it uploads nothing; give it \
+             --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
+        ));
+    }
     let mut ends = timeline.ends();
     ends.retain(|end| end.at.index >= from);
     let newest = ends.iter().max_by_key(|end| (end.ms, end.at)).map(|end| end.at.index);
@@ -199,14 +228,25 @@ fn inventory(
     settings: &Settings,
     timeline: u64,
     end: Point,
-    now_ms: u64,
+    present: Present,
 ) -> io::Result<TaskResult> {
-    let timeline = Timeline::list(bucket, timeline, 0)?;
-    let own = timeline.chain_to(end);
-    let cutoff_ms = prune::cutoff_ms(&timeline, settings.retention_ms, now_ms);
-    let merged_ms = now_ms.saturating_sub(settings.merged_grace_ms);
-    let unneeded = prune::unneeded(&timeline, end, cutoff_ms, merged_ms);
-    let pruned = if unneeded.is_empty() { Ok(()) } else { bucket.delete(&unneeded) };
+    let listing = Listing::whole(bucket, timeline)?;
+    let (timeline, own) = (&listing.timeline, listing.timeline.chain_to(end));
+    let cutoff = Cutoff::of(&listing, settings.retention_ms, present);
+    let grace_ms = settings.merged_grace_ms;
+    let merged_ms =
+        if present.steady_ms < grace_ms { 0 } else { present.ms.saturating_sub(grace_ms) };
+    let unneeded = prune::unneeded(&listing, own.as_ref(), cutoff, merged_ms);
+    let pruned = unneeded
+        .batches()
+        .iter()
+        .filter(|it| !it.is_empty())
+        .try_fold(0, |sum, names| bucket.delete(names).map(|()| sum + names.len()));
+    let stays = |it: &&SnapshotName| !unneeded.snapshots.contains(it);
+    let wanted = timeline.snapshots.iter().filter(stays).map(Annotation::of_snapshot);
+    // A full store must not hold up the inventory. The next one repeats this.
+    let _ = (wanted.filter(|it| timeline.annotations.binary_search(it).is_err()))
+        .try_for_each(|it| bucket.put(&it.to_string(), PLACEHOLDER));
     let base = own.as_ref().map(|chain| {
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
@@ -214,8 +254,11 @@ fn inventory(
     Ok(TaskResult::Inventory(Inventory {
         end,
         base,
-        oldest_ms: own.map(|chain| chain.snapshot_for(cutoff_ms).ms),
-        objects: timeline.objects(),
-        pruned: pruned.map(|()| unneeded.len()),
+        oldest_ms: own.and_then(|chain| Some(chain.snapshots().iter().find(stays)?.ms)),
+        objects: listing.objects,
+        is_partial: !listing.oldest.is_empty(),
+        has_more: pruned.is_ok() && unneeded.segments.len() == BATCH_MAX,
+        lacks_recipients: listing.has_encrypted && settings.lacks_recipients(),
+        pruned,
     }))
 }

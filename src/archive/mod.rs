@@ -10,8 +10,13 @@
 //! codec.rs      compression and encryption
 //! jobs.rs       what a member does with the store, on other threads
 //! catalog.rs    which moments a listing can restore
+//! listing.rs    a member's listing, in bounded memory
+//! losses.rs     which objects are missing
+//! retention.rs  what is older than the retention
 //! prune.rs      which objects are no longer needed
+//! times.rs      where a chain has a time
 //! choice.rs     which chain has a moment
+//! selection.rs  whether a moment is restored or refused
 //! plan.rs       which objects a restore needs
 //! replay.rs     turns these objects into a state
 //! moment.rs     times as people type and read them
@@ -25,15 +30,20 @@ mod catalog;
 mod choice;
 mod codec;
 mod jobs;
+mod listing;
+pub(crate) mod losses;
 pub(crate) mod moment;
 mod names;
 mod plan;
-mod prune;
+pub(crate) mod prune;
 mod replay;
+mod retention;
 mod segment;
+pub(crate) mod selection;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+pub(crate) mod times;
 pub(crate) mod undo;
 
 use std::io;
@@ -46,13 +56,17 @@ pub use choice::{Choice, choose};
 pub use codec::{Identities, Recipients};
 pub(crate) use jobs::{Inventory, Tail, Task, TaskResult};
 pub use jobs::{Job, Lane, Outcome};
-pub(crate) use names::ROOT;
+pub(crate) use names::{Annotation, Event, ROOT};
 pub use names::{Point, SegmentName, SnapshotName};
 pub use plan::{Plan, Target};
 pub use replay::{Replay, Source, Workspace};
+pub(crate) use retention::Present;
 pub(crate) use segment::{Body, Mark, Segment};
 pub use snapshot::Manifest;
 pub(crate) use snapshot::SnapshotWriter;
+
+/// Time between two annotations of an idle cluster, with the default settings.
+pub(crate) const IDLE_INTERVAL_MS: u64 = 30_000;
 
 /// An object store. Each call blocks until it has succeeded, failed or timed out. A failed write may still take effect.
 pub trait Bucket {
@@ -100,6 +114,8 @@ pub struct Settings {
     pub part_bytes: usize,
     /// Time between two checks of a follower for how far the archive has come.
     pub follow_interval_ms: u64,
+    /// Whether a person has asked to continue an encrypted timeline without encryption.
+    pub(crate) ends_encryption: bool,
 }
 
 impl Settings {
@@ -113,7 +129,17 @@ impl Settings {
             merged_grace_ms: 120_000,
             part_bytes: 8 << 20,
             follow_interval_ms: 30_000,
+            ends_encryption: false,
         }
+    }
+
+    fn lacks_recipients(&self) -> bool {
+        self.recipients.id() == 0 && !self.ends_encryption
+    }
+
+    /// Time between two annotations of an idle cluster.
+    pub(crate) fn idle_interval_ms(&self) -> u64 {
+        (self.retention_ms / 7).min(IDLE_INTERVAL_MS).max(self.upload_interval_ms)
     }
 
     pub(crate) fn retention_s(&self) -> u32 {

@@ -11,6 +11,9 @@ pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<ZonedDateTime, St
     let text = text.trim();
     let unknown = || format!("{text:?} is not a time; {FORMS}");
     let lower = text.to_ascii_lowercase();
+    if lower == "now" {
+        return Ok(now.clone());
+    }
     if let Some(length) = lower.strip_suffix("ago") {
         let span: Span = length.trim().parse().map_err(|_| unknown())?;
         return now.checked_sub(span.abs()).map_err(|_| unknown());
@@ -63,6 +66,13 @@ pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<ZonedDateTime, St
     })
 }
 
+/// Parses a length of time, such as `90s` or `1d12h`.
+pub(crate) fn parse_length_ms(text: &str) -> Result<u64, &'static str> {
+    let start = Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC);
+    let end = text.trim().parse::<Span>().ok().and_then(|span| start.checked_add(span).ok());
+    end.map(|end| unix_ms(&end)).filter(|ms| *ms > 0).ok_or("write it like 90s, 10m or 2d")
+}
+
 /// The Unix time in milliseconds; 0 for a time before 1970.
 pub(crate) fn unix_ms(time: &ZonedDateTime) -> u64 {
     time.timestamp().as_millisecond().try_into().unwrap_or(0)
@@ -98,6 +108,7 @@ mod tests {
             ("14:05", "24T13:05:00.000"),
             ("9:05Z", "24T09:05:00.000"),
             ("2026-12-24 2:05", "24T01:05:00.000"),
+            ("Now", "24T14:00:00.000"),
             ("10m ago", "24T13:50:00.000"),
             ("1h30m ago", "24T12:30:00.000"),
             ("2 Days ago", "22T14:00:00.000"),

@@ -6,6 +6,8 @@ use crate::apply::checksum::mix;
 
 /// The folder of this version of the format.
 pub(crate) const ROOT: &str = "v1";
+/// This folder is listed first, so a listing that has an annotation also has the objects from before it.
+const ANNOTATIONS: &str = "annotations";
 const ENTRIES: &str = "entries";
 const SNAPSHOTS: &str = "snapshots";
 
@@ -57,7 +59,7 @@ pub struct SegmentName {
     pub is_late: bool,
     /// The retention that the uploader has promised, in seconds.
     pub retention_s: u32,
-    /// A random number of the process that uploaded the object.
+    /// Identifies one run of uploads of one process, during which its clock was not changed.
     pub writer: u32,
     /// Identifies the recipients that the object is encrypted to; 0 if it is not encrypted.
     pub key: u32,
@@ -81,6 +83,61 @@ pub struct SnapshotName {
     pub key: u32,
     pub timeline: u64,
     pub bytes: u64,
+}
+
+/// An object whose name is its whole message: the state at `at` was current from `since_ms` to `until_ms`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Annotation {
+    pub at: Point,
+    pub writer: u32,
+    pub until_ms: u64,
+    pub since_ms: u64,
+    pub event: Event,
+    pub timeline: u64,
+}
+
+/// What happened at the end of an annotation's time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Event {
+    Idle,
+    Stop,
+    /// The clock jumped to this time. Later objects have the next writer number.
+    Jump(u64),
+    /// A snapshot was made. This annotation shows its loss.
+    Snapshot,
+}
+
+impl Annotation {
+    pub(super) fn of_snapshot(name: &SnapshotName) -> Annotation {
+        let SnapshotName { at, ms, writer, timeline, .. } = *name;
+        Annotation { at, writer, since_ms: ms, until_ms: ms, event: Event::Snapshot, timeline }
+    }
+
+    /// Whether a confirmed leader states that nothing was written.
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.event, Event::Idle | Event::Stop)
+    }
+
+    pub(super) fn jumped_to(&self) -> Option<u64> {
+        if let Event::Jump(ms) = self.event { Some(ms) } else { None }
+    }
+}
+
+impl fmt::Display for Annotation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Annotation { at, since_ms, until_ms, writer, .. } = self;
+        write!(
+            f,
+            "{}/{at}-{since_ms}-{until_ms}-{writer:08x}-",
+            annotations_folder(self.timeline)
+        )?;
+        match self.event {
+            Event::Idle => f.write_str("idle"),
+            Event::Stop => f.write_str("stop"),
+            Event::Jump(ms) => write!(f, "jump-{ms}"),
+            Event::Snapshot => f.write_str("snapshot"),
+        }
+    }
 }
 
 impl fmt::Display for SegmentName {
@@ -109,6 +166,16 @@ pub(super) fn timeline_folder(timeline: u64) -> String {
     format!("{ROOT}/{timeline:016x}")
 }
 
+pub(super) fn annotations_folder(timeline: u64) -> String {
+    format!("{}/{ANNOTATIONS}", timeline_folder(timeline))
+}
+
+/// A pattern for the name of the object that leads to `point`.
+pub(super) fn leading_to(timeline: u64, point: Point) -> String {
+    let folder = if point.is_root() { snapshots_folder } else { entries_folder };
+    format!("{}/{point}-*", folder(timeline))
+}
+
 pub(super) fn entries_folder(timeline: u64) -> String {
     format!("{}/{ENTRIES}", timeline_folder(timeline))
 }
@@ -125,6 +192,7 @@ pub(super) fn probe(member: u64, number: u64) -> String {
 pub(super) enum Name {
     Segment(SegmentName),
     Snapshot(SnapshotName),
+    Annotation(Annotation),
 }
 
 impl Name {
@@ -151,6 +219,22 @@ impl Name {
             };
             // A segment that does not lead forwards would make a walk along the segments endless.
             ((name.from.index < name.to.index).then_some(Name::Segment(name))?, name.to_string())
+        } else if folder == ANNOTATIONS {
+            let name = Annotation {
+                at: fields.point()?,
+                since_ms: fields.number(10)?,
+                until_ms: fields.number(10)?,
+                writer: fields.number(16)?,
+                event: match fields.0.next()? {
+                    "idle" => Event::Idle,
+                    "stop" => Event::Stop,
+                    "jump" => Event::Jump(fields.number(10)?),
+                    "snapshot" => Event::Snapshot,
+                    _ => return None,
+                },
+                timeline,
+            };
+            (Name::Annotation(name), name.to_string())
         } else {
             let name = SnapshotName {
                 at: fields.point()?,

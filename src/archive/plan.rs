@@ -5,6 +5,7 @@ use std::ops::Range;
 use super::catalog::Chain;
 use super::codec;
 use super::names::{SegmentName, SnapshotName};
+use super::times::{self, Occurs, Period};
 
 /// The moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,13 +28,15 @@ pub struct Plan {
     pub segments: Vec<SegmentName>,
     /// The segment after those, if the chain has one.
     pub(super) next: Option<SegmentName>,
+    /// Where the chain has the target, if that is a time.
+    pub(super) period: Option<Period>,
 }
 
 impl Plan {
-    /// Returns `None` if the target is outside of the chain.
+    /// Returns `None` if the target is outside of the chain, or is a time that occurs repeatedly.
     pub fn new(chain: &Chain, target: Target) -> Option<Plan> {
         let (root, all) = (chain.root(), chain.segments_after(chain.root()));
-        let last = chain.last_index();
+        let (last, mut period) = (chain.last_index(), None);
         // A snapshot may be used up to the first index, and the segments are needed up to the second.
         let (start_max, end) = match target {
             Target::Latest => (last, last),
@@ -41,12 +44,9 @@ impl Plan {
                 (root.at.index..=last).contains(&index).then_some((index, index))?
             }
             Target::Time(ms) => {
-                (root.ms..=chain.last_ms()).contains(&ms).then_some(())?;
-                match all.iter().rfind(|segment| segment.first_ms <= ms) {
-                    Some(it) if it.last_ms <= ms => (it.to.index, it.to.index),
-                    Some(it) => (it.from.index, it.to.index),
-                    None => (root.at.index, root.at.index),
-                }
+                let Occurs::Once(found) = times::find(chain, ms) else { return None };
+                period = Some(found);
+                (found.first, found.last)
             }
             Target::Revision(revision) => {
                 (root.revision..=chain.last_revision()).contains(&revision).then_some(())?;
@@ -60,7 +60,7 @@ impl Plan {
             }
         };
         let snapshot = chain.snapshots().iter().rfind(|name| name.at.index <= start_max)?;
-        Some(Plan::between(chain, snapshot, end, target))
+        Some(Plan { period, ..Plan::between(chain, snapshot, end, target) })
     }
 
     /// Plans the way from `snapshot` to the next snapshot of the chain, or to its end.
@@ -75,10 +75,15 @@ impl Plan {
         let previous =
             chain.snapshots().iter().take_while(|name| **name != self.snapshot).last()?;
         let end = self.segments.last().map_or(self.snapshot.at, |segment| segment.to).index;
-        Some(Plan::between(chain, previous, end, self.target))
+        Some(Plan { period: self.period, ..Plan::between(chain, previous, end, self.target) })
     }
 
-    fn between(chain: &Chain, snapshot: &SnapshotName, end: u64, target: Target) -> Plan {
+    pub(super) fn between(
+        chain: &Chain,
+        snapshot: &SnapshotName,
+        end: u64,
+        target: Target,
+    ) -> Plan {
         let all = chain.segments_after(snapshot);
         let (segments, later) = all.split_at(all.partition_point(|it| it.from.index < end));
         Plan {
@@ -86,6 +91,7 @@ impl Plan {
             snapshot: *snapshot,
             segments: segments.to_vec(),
             next: later.first().copied(),
+            period: None,
         }
     }
 

@@ -1,45 +1,83 @@
 //! Decides which objects of a timeline can be deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalog::Timeline;
-use super::names::Point;
+use super::catalog::{Chain, Timeline};
+use super::listing::{BATCH_MAX, Listing};
+use super::names::{Annotation, Event, Point, SegmentName, SnapshotName};
+use super::retention::Cutoff;
 
-/// Returns the Unix time from which on everything must stay. A longer retention that an object was uploaded with holds
-/// until it has passed, so that a copy of a member cannot shorten the retention of the original.
-pub(super) fn cutoff_ms(timeline: &Timeline, retention_ms: u64, now_ms: u64) -> u64 {
-    let snapshots = timeline.snapshots.iter().map(|name| (name.ms, name.retention_s));
-    let promises =
-        snapshots.chain(timeline.segments.iter().map(|name| (name.last_ms, name.retention_s)));
-    let promises = promises.map(|(ms, seconds)| (ms, u64::from(seconds) * 1_000));
-    let open = promises.filter(|(ms, promised_ms)| now_ms.saturating_sub(*ms) < *promised_ms);
-    now_ms.saturating_sub(open.map(|(_, promised_ms)| promised_ms).fold(retention_ms, u64::max))
+/// Objects to delete, each list sorted by index.
+pub(crate) struct Unneeded {
+    pub(super) snapshots: Vec<SnapshotName>,
+    pub(super) segments: Vec<SegmentName>,
+    pub(super) annotations: Vec<Annotation>,
 }
 
-/// Returns the names of the objects that no moment from `cutoff_ms` on needs, oldest first. The last state of the
-/// timeline and the state at `own` stay, however old they are. The parts of a merged segment go if that segment ends
-/// before `merged_ms`.
+impl Unneeded {
+    /// The names, in batches that must be deleted in this order. An annotation goes before the snapshot whose loss it would
+    /// show. A jump of the clock stays while a restore can pass it.
+    pub fn batches(&self) -> [Vec<String>; 3] {
+        let annotations = |is_jump: bool| {
+            let all = self.annotations.iter().filter(|it| it.jumped_to().is_some() == is_jump);
+            all.map(ToString::to_string).collect()
+        };
+        let snapshots = self.snapshots.iter().map(ToString::to_string);
+        [
+            annotations(false),
+            snapshots.chain(self.segments.iter().map(ToString::to_string)).collect(),
+            annotations(true),
+        ]
+    }
+}
+
+/// Finds objects that no moment after `cutoff` needs. The last state of the timeline and the chain `own` stay, however old
+/// they are. The parts of a merged segment go if that segment ends before `merged_ms`.
 pub(super) fn unneeded(
-    timeline: &Timeline,
-    own: Point,
-    cutoff_ms: u64,
+    listing: &Listing,
+    own: Option<&Chain>,
+    cutoff: Cutoff,
     merged_ms: u64,
-) -> Vec<String> {
+) -> Unneeded {
+    let timeline = &listing.timeline;
+    let (snapshots, segments) = match listing.oldest.is_empty() {
+        true => unneeded_of_all(timeline, own, cutoff, merged_ms),
+        false => unneeded_of_many(listing, own, cutoff, merged_ms),
+    };
+    let annotations = unneeded_annotations(timeline, &snapshots, cutoff);
+    Unneeded { snapshots, segments, annotations }
+}
+
+fn unneeded_of_all(
+    timeline: &Timeline,
+    own: Option<&Chain>,
+    cutoff: Cutoff,
+    merged_ms: u64,
+) -> (Vec<SnapshotName>, Vec<SegmentName>) {
+    // What leads to an old snapshot is older, whatever the clock said then.
+    let base =
+        own.and_then(|it| it.snapshots().iter().rfind(|it| cutoff.is_old(it.at.index, it.ms)));
+    let is_old = |at: Point, ms: u64| {
+        let is_own = |chain: &Chain| {
+            at == chain.root().at || chain.segments.binary_search_by_key(&at, |it| it.to).is_ok()
+        };
+        cutoff.is_old(at.index, ms)
+            || (base.is_some_and(|it| at <= it.at) && own.is_some_and(is_own))
+    };
     let mut ends = timeline.ends();
     ends.retain(|end| timeline.is_restorable(end.at));
     // After a start from an old disk, or with a wrong clock, the last time is not that of the last state.
     let last = [
-        ends.iter().max_by_key(|end| end.ms),
+        ends.iter().filter(|end| end.ms <= cutoff.future_ms).max_by_key(|end| end.ms),
         ends.iter().max_by_key(|end| end.at.index),
         ends.iter().max_by_key(|end| end.revision),
     ];
-    let last = last.into_iter().flatten();
-    let kept = ends.iter().filter(|end| end.ms >= cutoff_ms).chain(last).map(|end| end.at);
-    // Whether each snapshot from before the cutoff is needed. All later ones are.
-    let old = timeline.snapshots.iter().filter(|name| name.ms <= cutoff_ms);
+    let kept = ends.iter().filter(|end| !is_old(end.at, end.ms)).chain(last.into_iter().flatten());
+    // Whether each old snapshot is needed. All later ones are.
+    let old = timeline.snapshots.iter().filter(|name| is_old(name.at, name.ms));
     let mut old: BTreeMap<Point, bool> = old.map(|name| (name.at, false)).collect();
     let mut is_needed = vec![false; timeline.segments.len()];
-    for mut point in kept.chain([own]) {
+    for mut point in kept.map(|end| end.at).chain(own.map(Chain::end)) {
         // Walk back to the first old snapshot, or to where another branch has been.
         while old.get_mut(&point).map(|is_needed| *is_needed = true).is_none()
             && let Some(at) = timeline.segment_into(point).filter(|at| !is_needed[*at])
@@ -49,16 +87,77 @@ pub(super) fn unneeded(
         }
     }
     let snapshots = timeline.snapshots.iter().filter(|name| old.get(&name.at) == Some(&false));
-    let mut names: Vec<_> = snapshots.map(|name| (name.at.index, name.to_string())).collect();
-    for ((name, merged), is_needed) in
-        timeline.segments.iter().zip(&timeline.merged_ms).zip(is_needed)
-    {
+    let segments = timeline.segments.iter().enumerate().filter(|(at, name)| {
         // A recent segment that no chain has may still get its snapshot.
-        let is_obsolete = name.last_ms < cutoff_ms || merged.is_some_and(|ms| ms < merged_ms);
-        if is_obsolete && !is_needed {
-            names.push((name.from.index, name.to_string()));
+        let is_merged = timeline.merged_ms[*at].is_some_and(|ms| ms < merged_ms);
+        !is_needed[*at] && (is_merged || is_old(name.to, name.last_ms))
+    });
+    (snapshots.copied().collect(), segments.map(|(_, name)| *name).take(BATCH_MAX).collect())
+}
+
+/// Without all names, only a snapshot that no segment bypasses proves that later moments need no earlier object.
+fn unneeded_of_many(
+    listing: &Listing,
+    own: Option<&Chain>,
+    cutoff: Cutoff,
+    merged_ms: u64,
+) -> (Vec<SnapshotName>, Vec<SegmentName>) {
+    let Listing { timeline, intervals, oldest, .. } = listing;
+    let (mut base, mut revision) = (0, 0);
+    for (snapshot, pair) in timeline.snapshots.iter().zip(intervals.windows(2)) {
+        let mut times = pair[0].times.values().map(|(_, last_ms)| *last_ms).chain([snapshot.ms]);
+        if !times.all(|ms| cutoff.is_old(snapshot.at.index, ms)) {
+            break;
+        }
+        revision = revision.max(pair[0].revision);
+        if !pair[1].is_bypassed && revision <= snapshot.revision {
+            base = snapshot.at.index;
         }
     }
-    names.sort_by_key(|(index, _)| *index);
-    names.into_iter().map(|(_, name)| name).collect()
+    // From this snapshot on, the listing has all segments.
+    let first = timeline.segments.first().map_or(0, |it| it.to.index);
+    let mut snapshots = timeline.snapshots.iter().zip(&intervals[1..]);
+    let complete =
+        snapshots.find(|(it, after)| it.at.index > first.max(base) && !after.is_bypassed);
+    let (_, mut parts) = unneeded_of_all(timeline, own, Cutoff::NONE, merged_ms);
+    parts.retain(|part| complete.is_some_and(|(it, _)| it.at.index <= part.from.index));
+    let old = oldest.iter().chain(&timeline.segments).filter(|it| it.to.index <= base).copied();
+    let snapshots = timeline.snapshots.iter().filter(|it| it.at.index < base);
+    (snapshots.copied().collect(), old.chain(parts).take(BATCH_MAX).collect())
+}
+
+fn unneeded_annotations(
+    timeline: &Timeline,
+    pruned: &[SnapshotName],
+    cutoff: Cutoff,
+) -> Vec<Annotation> {
+    let first =
+        timeline.snapshots.iter().find(|it| !pruned.contains(it)).map_or(0, |it| it.at.index);
+    let base = timeline
+        .snapshots
+        .iter()
+        .rfind(|it| cutoff.is_old(it.at.index, it.ms))
+        .map_or(0, |it| it.at.index);
+    let mut indexes = BTreeMap::<u32, (u64, u64)>::new();
+    for it in &timeline.segments {
+        let known = indexes.entry(it.writer).or_insert((it.from.index, 0));
+        *known = (known.0.min(it.from.index), it.to.index);
+    }
+    let late: BTreeSet<Point> =
+        timeline.segments.iter().filter(|it| it.is_late).map(|it| it.from).collect();
+    let mut seen = BTreeSet::new();
+    let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
+        _ if it.at.index < first.min(base) => true,
+        Event::Snapshot => pruned.iter().any(|name| name.at == it.at),
+        Event::Jump(_) => false,
+        // A later annotation, or the segments around this one, say the same.
+        Event::Idle | Event::Stop => {
+            let is_between = |(from, to): &(u64, u64)| (from + 1..*to).contains(&it.at.index);
+            !seen.insert((it.at, it.writer))
+                || (indexes.get(&it.writer).is_some_and(is_between) && !late.contains(&it.at))
+        }
+    });
+    let mut unneeded: Vec<Annotation> = unneeded.copied().collect();
+    unneeded.reverse();
+    unneeded
 }

@@ -5,12 +5,14 @@
 use std::io::{self, Write};
 
 use super::Bucket;
-use super::catalog::Timeline;
+
 use super::codec::{self, Identities};
+use super::listing::Listing;
 use super::names::{SegmentName, SnapshotName};
 use super::plan::{Plan, Target};
 use super::segment::{Content, Mark};
 use super::snapshot::Manifest;
+use super::times::TOLERANCE_MS;
 use crate::apply::import::{Import, NewIdentity};
 use crate::apply::{self, Applier};
 use crate::bbolt::read;
@@ -68,7 +70,7 @@ impl Source<'_> {
             Ok(content) => return Ok((name, content)),
             Err(error) => error,
         };
-        let listed = Timeline::list(self.bucket, name.timeline, name.to.index);
+        let listed = Listing::from(self.bucket, name.timeline, name.to.index).map(|it| it.timeline);
         let contains = |it: &&SegmentName| {
             it.writer == name.writer && it.from <= name.from && it.to >= name.to
         };
@@ -118,6 +120,8 @@ pub struct Replay {
     late_ms: Option<u64>,
     /// Whether the state is that of a snapshot whose last write was applied after the time in its name.
     is_ahead: bool,
+    /// The index, revision and time after the last object that was applied without an error.
+    pub(crate) last_good: (u64, i64, u64),
 }
 
 impl Replay {
@@ -165,7 +169,13 @@ impl Replay {
         applier.mvcc.set_compression(compresses);
         let (ms, is_ahead) =
             (manifest.written_ms.unwrap_or(name.ms), manifest.written_ms.is_some());
-        Ok(Replay { applier, ms, late_ms: None, is_ahead })
+        Ok(Replay {
+            applier,
+            ms,
+            late_ms: None,
+            is_ahead,
+            last_good: (name.at.index, name.revision, ms),
+        })
     }
 
     /// The Unix time at which the cluster had this state, to a tenth of a second.
@@ -186,17 +196,26 @@ impl Replay {
         workspace: &mut dyn Workspace,
         plan: &Plan,
     ) -> Result<(), String> {
-        self.late_ms = plan.next.filter(|next| next.is_late).map(|next| next.first_ms);
-        let Some(last) = plan.segments.last() else { return self.expect_reached(plan.target) };
+        let is_idle = plan.period.is_some_and(|it| it.is_idle);
+        let is_after_jump = plan.period.is_some_and(|it| it.is_after_jump);
+        self.late_ms = plan.next.filter(|next| next.is_late && !is_idle).map(|next| next.first_ms);
         for planned in &plan.segments {
             let (name, content) = source.segment_or_merged(*planned)?;
             // A deposed leader may have applied entries after the last time that its segment covers.
-            let written_ms = content.marks.last().map_or(0, |mark| mark.ms).max(last.last_ms);
+            let written_ms =
+                content.marks.iter().map(|mark| mark.ms).fold(planned.last_ms, u64::max);
+            let is_last = Some(planned) == plan.segments.last();
             let end = match plan.target {
                 Target::Index(index) => index,
-                Target::Time(ms) if planned == last && ms < written_ms => {
-                    let end =
-                        content.marks.iter().rfind(|mark| mark.ms <= ms).map_or(0, |it| it.index);
+                Target::Time(ms) if is_repeated(&content.marks, ms) => {
+                    return Err(format!(
+                        "the leader's clock was set back over this time within the object {name}; \
+                         choose a revision from `ringd backup log`"
+                    ));
+                }
+                Target::Time(ms) if is_last && ms < written_ms && !is_after_jump => {
+                    let earlier = content.marks.iter().take_while(|mark| mark.ms <= ms);
+                    let end = earlier.last().map_or(0, |it| it.index);
                     if let Some(next) = content.marks.iter().find(|mark| mark.index > end) {
                         self.late_ms = next.is_late.then_some(next.ms);
                     }
@@ -205,6 +224,11 @@ impl Replay {
                 _ => u64::MAX,
             };
             self.apply(workspace, &name, &content, end.min(planned.to.index), plan.target)?;
+            self.last_good =
+                (self.applier.applied_index(), self.applier.mvcc.current_revision(), self.ms);
+        }
+        if let (Target::Time(ms), true) = (plan.target, is_after_jump) {
+            self.ms = self.ms.min(ms.saturating_sub(1));
         }
         self.expect_reached(plan.target)
     }
@@ -292,4 +316,11 @@ impl Replay {
             None => Ok(()),
         }
     }
+}
+
+/// Whether the clock went back over the time `ms`. Only release 0.3.0 puts such marks into one segment.
+fn is_repeated(marks: &[Mark], ms: u64) -> bool {
+    marks
+        .windows(2)
+        .any(|it| (it[1].ms..it[0].ms).contains(&ms) && it[0].ms - it[1].ms > TOLERANCE_MS)
 }

@@ -91,6 +91,10 @@ impl Body {
         self.has_request
     }
 
+    pub fn last_index(&self) -> Option<u64> {
+        self.last.as_ref().map(|(index, ..)| *index)
+    }
+
     /// The point after the last entry.
     pub fn end(&self) -> Option<Point> {
         self.last.as_ref().map(|(index, term, data)| Point::after(*index, *term, data))

@@ -1,6 +1,13 @@
 //! The catalog and pruning, on made-up listings. `tests/sim/archive.rs` runs the whole backup.
 
+mod clocks;
+mod missing;
+
+use std::collections::BTreeSet;
+
+use super::listing::Listing;
 use super::names::Name;
+use super::retention::Cutoff;
 use super::*;
 
 const HOUR_MS: u64 = 3_600_000;
@@ -79,10 +86,12 @@ fn short_branch_is_a_range_of_its_own() {
 
 #[test]
 fn promised_retention_holds_until_it_has_passed() {
-    let found =
-        timeline(&[snapshot(10)], &[SegmentName { retention_s: 100, ..segment(10, 20, 1) }]);
-    let cutoffs = [119_000, 120_000].map(|now_ms| prune::cutoff_ms(&found, 5_000, now_ms));
-    assert_eq!(cutoffs, [19_000, 115_000]);
+    for (end, first) in [(110, 10), (130, 120)] {
+        let mut names = Names::run(20, end, 10);
+        names.add(snapshot(10)).add(SegmentName { retention_s: 100, ..segment(10, 20, 1) });
+        names.prune(point(end, 0), end * 1_000, 5_000);
+        assert_eq!(ranges(&names.timeline()), [(first, end)]);
+    }
 }
 
 #[test]
@@ -104,24 +113,85 @@ fn member_with_a_rolled_back_disk_has_the_latest_range() {
     );
 }
 
-/// A bucket for choices that need only the names.
-struct Unread;
+/// A bucket whose objects have no content.
+#[derive(Clone, Default)]
+struct Names(BTreeSet<String>);
 
-impl Bucket for Unread {
-    fn list(&mut self, _: &str, _: &str, _: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
-        unreachable!()
+impl Names {
+    fn add(&mut self, name: impl ToString) -> &mut Names {
+        self.0.insert(name.to_string());
+        self
+    }
+
+    /// Segments of ten entries, and a snapshot at every `step`th index.
+    fn run(from: u64, to: u64, step: usize) -> Names {
+        let segments = (from..to).step_by(10).map(|from| segment(from, from + 10, 1).to_string());
+        Names(
+            segments.chain((from..=to).step_by(step).map(|it| snapshot(it).to_string())).collect(),
+        )
+    }
+
+    fn timeline(&self) -> Timeline {
+        Timeline::new(7, self.0.iter().map(|text| Name::parse(text, 1).unwrap()).collect())
+    }
+
+    /// Runs the inventory of a leader whose uploads end at `end`, and whose clock shows `ms`.
+    fn prune(&mut self, end: Point, ms: u64, retention_ms: u64) -> Inventory {
+        let present = Present { ms, index: end.index, steady_ms: HOUR_MS, silent_ms: 0 };
+        let settings = Settings::new(Recipients::default(), retention_ms).into();
+        match (Job { task: Task::Inventory { timeline: 7, end, present }, settings })
+            .run(self)
+            .result
+        {
+            Ok(TaskResult::Inventory(inventory)) => inventory,
+            _ => panic!("an inventory"),
+        }
+    }
+}
+
+impl Bucket for Names {
+    fn list(&mut self, folder: &str, _: &str, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        self.0.iter().filter(|it| it.starts_with(folder)).for_each(|it| visit(it, 1));
+        Ok(())
     }
     fn get(&mut self, _: &str, _: Range<u64>) -> io::Result<Bytes> {
         unreachable!()
     }
-    fn put(&mut self, _: &str, _: Bytes) -> io::Result<()> {
-        unreachable!()
+    fn put(&mut self, name: &str, _: Bytes) -> io::Result<()> {
+        self.add(name);
+        Ok(())
     }
     fn put_part(&mut self, _: &str, _: Bytes, _: bool) -> io::Result<()> {
         unreachable!()
     }
-    fn delete(&mut self, _: &[String]) -> io::Result<()> {
-        unreachable!()
+    fn delete(&mut self, names: &[String]) -> io::Result<()> {
+        self.0.retain(|it| !names.contains(it));
+        Ok(())
+    }
+}
+
+/// The names that are pruned if everything up to the time `ms` is old.
+fn unneeded(found: &Timeline, own: Point, ms: u64, merged_ms: u64) -> Vec<String> {
+    let snapshots = found.snapshots.iter().map(ToString::to_string);
+    let mut names =
+        Names(snapshots.chain(found.segments.iter().map(ToString::to_string)).collect());
+    let (listing, cutoff) =
+        (Listing::whole(&mut names, 7).unwrap(), Cutoff { index: u64::MAX, ms, ..Cutoff::NONE });
+    prune::unneeded(&listing, found.chain_to(own).as_ref(), cutoff, merged_ms).batches().concat()
+}
+
+#[test]
+fn archive_with_more_names_than_fit_is_pruned_in_batches() {
+    // The branch passes the snapshot at 2000, and so needs the one at 1500.
+    for (branch, first) in [(None, 2_000), (Some(segment(1_990, 2_400, 2)), 1_500)] {
+        let mut names = Names::run(500, 5_000, 500);
+        names.0.extend(branch.map(|it| it.to_string()));
+        let listing = Listing::whole(&mut names, 7).unwrap();
+        assert_eq!((listing.timeline.segments.len(), listing.oldest.len()), (100, 20));
+        let mut prune = || names.prune(point(5_000, 0), 5_000_000, 2_800_000);
+        assert!(prune().base.is_some() && (0..20).any(|_| !prune().has_more));
+        assert_eq!(ranges(&names.timeline()), [(first, 5_000)]);
+        assert_eq!(names.timeline().segments[0].from.index, first);
     }
 }
 
@@ -130,8 +200,11 @@ fn latest_state_is_refused_if_the_last_time_and_the_last_write_are_in_different_
     let choice = |last_ms, revision| {
         let segments = [SegmentName { last_ms, revision, ..segment(10, 20, 1) }];
         let chains = timeline(&[snapshot(10), snapshot(30)], &segments).chains();
-        let mut source =
-            Source { bucket: &mut Unread, identities: &Identities::default(), progress: &|_| {} };
+        let mut source = Source {
+            bucket: &mut Names::default(),
+            identities: &Identities::default(),
+            progress: &|_| {},
+        };
         match choose(&mut source, &chains, Target::Latest).unwrap() {
             Choice::One(at, _) => Ok(chains[at].last_index()),
             other => Err(format!("{other:?}")),
@@ -177,7 +250,7 @@ fn pruning_keeps_the_window_and_the_last_state() {
     let segments = [10, 20, 30, 40, 50].map(|from| segment(from, from + 10, 1));
     let found = timeline(&snapshots, &segments);
     let left = |cutoff_ms| {
-        let gone = prune::unneeded(&found, point(0, 0), cutoff_ms, 0);
+        let gone = unneeded(&found, point(0, 0), cutoff_ms, 0);
         let snapshots: Vec<_> =
             snapshots.into_iter().filter(|it| !gone.contains(&it.to_string())).collect();
         let segments: Vec<_> =
@@ -195,7 +268,7 @@ fn start_from_an_old_disk_prunes_no_later_state() {
     for (index, revision) in [(15, 20), (25, 15)] {
         let again = SnapshotName { at: Point::root(index, 1), ms: HOUR_MS, ..snapshot(revision) };
         let found = timeline(&[snapshot(10), again], &[segment(10, 20, 1)]);
-        assert_eq!(prune::unneeded(&found, again.at, HOUR_MS - 1, 0), [""; 0], "{index}");
+        assert_eq!(unneeded(&found, again.at, HOUR_MS - 1, 0), [""; 0], "{index}");
     }
 }
 
@@ -203,7 +276,7 @@ fn start_from_an_old_disk_prunes_no_later_state() {
 fn parts_of_a_merged_segment_go_unless_another_leader_has_continued_from_one() {
     let mut segments = vec![segment(10, 20, 1), segment(20, 30, 1), segment(10, 30, 1)];
     let gone = |segments: &[SegmentName], merged_ms| {
-        prune::unneeded(&timeline(&[snapshot(10)], segments), point(0, 0), 0, merged_ms)
+        unneeded(&timeline(&[snapshot(10)], segments), point(0, 0), 0, merged_ms)
     };
     assert_eq!(gone(&segments, 30_000), [""; 0]);
     assert_eq!(gone(&segments, 30_001), [segments[0].to_string(), segments[1].to_string()]);
@@ -219,7 +292,8 @@ fn segment_round_trips_with_entries_of_any_size() {
         let mut body = Body::default();
         entries.iter().for_each(|(term, data)| body.push(*term, *term, data.clone()));
         let name = segment(0, entries.len() as u64, 1);
-        let object = body.seal(name, Vec::new(), 2).encode(&Recipients::default(), &Unread);
+        let object =
+            body.seal(name, Vec::new(), 2).encode(&Recipients::default(), &Names::default());
         let content = segment::Content::read(&name, &object.unwrap()[..]).unwrap();
         assert!((content.entries, content.lease_ttl_min_s) == (entries, 2));
     }

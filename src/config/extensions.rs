@@ -9,6 +9,7 @@ use super::{LogRotation, SelfManaged, UsageError};
 
 const DAY_MS: u64 = 86_400_000;
 const RETENTION_MIN_MS: u64 = 1_000;
+const INTERVALS_MS: std::ops::RangeInclusive<u64> = 100..=300_000;
 
 /// The settings of a member that [`super::Config`] does not have.
 #[derive(Clone, Debug)]
@@ -44,6 +45,7 @@ pub struct Backup {
     pub url: String,
     pub recipients: String,
     pub retention_ms: u64,
+    pub(crate) interval_ms: u64,
 }
 
 impl Default for Extensions {
@@ -102,7 +104,7 @@ fn audit(settings: &Settings) -> Result<Option<Audit>, UsageError> {
 }
 
 fn backup(settings: &Settings) -> Result<Option<Backup>, UsageError> {
-    let [url, recipients, retention] = ["url", "recipients", "retention"]
+    let [url, recipients, retention, interval] = ["url", "recipients", "retention", "interval"]
         .map(|name| settings.text(&format!("ringd-backup-{name}")).trim().to_owned());
     let retention_ms = match retention.strip_suffix('d') {
         Some(days) => days.parse::<u32>().ok().map(|days| u64::from(days) * DAY_MS),
@@ -112,9 +114,15 @@ fn backup(settings: &Settings) -> Result<Option<Backup>, UsageError> {
         let rule = "must be days such as 7d, or a duration of at least 1s such as 36h";
         return Err(settings.invalid("ringd-backup-retention", rule));
     };
+    let interval_ms = read_duration(&interval).ok().filter(|ns| *ns > 0).map(ns_to_ms);
+    let Some(interval_ms) = interval_ms.filter(|ms| INTERVALS_MS.contains(ms)) else {
+        return Err(
+            settings.invalid("ringd-backup-interval", "must be a duration from 100ms to 5m")
+        );
+    };
     if url.is_empty() && !recipients.is_empty() {
         // The value is not quoted, because it may be a secret key.
         return Err(super::err("--ringd-backup-recipients needs --ringd-backup-url".to_owned()));
     }
-    Ok((!url.is_empty()).then_some(Backup { url, recipients, retention_ms }))
+    Ok((!url.is_empty()).then_some(Backup { url, recipients, retention_ms, interval_ms }))
 }

@@ -123,7 +123,7 @@ pub const FLAGS: &[Flag] = {
             Text,
             "",
             Member,
-            "Comma-separated age public keys (age1...) to which the backup is encrypted. If empty, it is not encrypted.",
+            "Comma-separated age public keys (age1...) to which the backup is encrypted. If empty, it is not encrypted. Only the value none continues an encrypted backup without encryption.",
         ),
         supported(
             "ringd-backup-retention",
@@ -131,6 +131,13 @@ pub const FLAGS: &[Flag] = {
             "7d",
             Member,
             "For how long each moment stays restorable, in days such as 7d or as a duration such as 36h.",
+        ),
+        supported(
+            "ringd-backup-interval",
+            Text,
+            "1s",
+            Member,
+            "Time between two uploads of new writes, from 100ms to 5m. If all members are destroyed, about that much is lost.",
         ),
         supported(
             "ringd-restore-backup",

@@ -228,7 +228,11 @@ impl Reactor {
     async fn turn(self: &Rc<Self>) {
         let started = Instant::now();
         let now_ms = self.clock.now_ms();
-        self.server.borrow_mut().set_wall_clock(unix_ms(), now_ms);
+        let unix_ms = unix_ms();
+        // A pause between the two readings would look like a jump of the clock.
+        if started.elapsed().as_millis() < 100 {
+            self.server.borrow_mut().set_wall_clock(unix_ms, now_ms);
+        }
         // Collect the input from other threads first, so that it becomes part of this turn's batch.
         self.poll_log_thread();
         self.poll_archive_threads();

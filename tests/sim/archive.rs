@@ -1,8 +1,11 @@
 //! The continuous backup, with an object store that is slow, fails, and completes writes that it has reported as failed.
+//! Some stores refuse to overwrite or to delete, and some members have wrong clocks.
 //!
 //! Whatever a member or the catalog reports as restorable must restore to the state of the reference model.
 
+mod clocks;
 mod deposed;
+mod stale;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -11,9 +14,10 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 use ringd::archive::{
-    Bucket, Catalog, Chain, Choice, Identities, Job, Lane, Plan, Recipients, Replay, Settings,
-    Source, Target, Workspace,
+    Bucket, Catalog, Chain, Identities, Job, Lane, Plan, Recipients, Replay, Settings, Source,
+    Target, Timeline, Workspace,
 };
+use ringd::internals::{losses, select};
 use ringd::node::io::{Done, Io, Queue, Work};
 use ringd::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use ringd::store::{self, MemoryDisk, Store};
@@ -68,6 +72,15 @@ pub struct Archive {
     pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
     applied_ms: BTreeMap<u64, u64>,
+    is_write_once: bool,
+    forbids_deletion: bool,
+    clocks: clocks::Clocks,
+    /// The indexes that were restorable at the last audit.
+    ranges: Vec<(u64, u64)>,
+    /// The value of `--range` for restores.
+    range: Option<usize>,
+    /// Whether another run has written objects, so that the audits do not apply.
+    has_other_history: bool,
 }
 
 impl Archive {
@@ -83,6 +96,12 @@ impl Archive {
             held: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
+            is_write_once: seed % 5 >= 3,
+            forbids_deletion: seed % 10 == 9,
+            clocks: clocks::Clocks::new(seed % 6 == 4),
+            ranges: Vec::new(),
+            range: None,
+            has_other_history: false,
         }
     }
 
@@ -118,34 +137,32 @@ impl Archive {
     pub fn latest_of(&mut self, id: &str) -> Result<ringd::apply::Applier, String> {
         let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
         let timeline = catalog.timelines().iter().find(|it| format!("{:016x}", it.id()) == id);
-        let (_, plan) =
-            self.choose_among(timeline.expect("it was listed").chains(), Target::Latest)?;
+        let (_, plan) = self.choose_in(timeline.expect("it was listed"), Target::Latest)?;
         Ok(self.reliably(|archive| archive.restore(&plan))?.applier)
     }
 
-    fn chains(&mut self) -> Vec<Chain> {
+    fn catalog(&mut self) -> Catalog {
         let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
         assert!(catalog.timelines().len() <= 1, "one cluster has several timelines");
-        catalog.timelines().iter().flat_map(|timeline| timeline.chains()).collect()
+        catalog
     }
 
-    /// Chooses as a restore does. One cluster never has rival chains.
+    fn chains(&mut self) -> Vec<Chain> {
+        self.catalog().timelines().iter().flat_map(Timeline::chains).collect()
+    }
+
+    /// Chooses as a restore does.
     fn choose(&mut self, target: Target) -> Result<(Chain, Plan), String> {
-        let chains = self.chains();
-        self.choose_among(chains, target)
+        let catalog = self.catalog();
+        self.choose_in(catalog.timelines().first().ok_or("refused: the archive is empty")?, target)
     }
 
-    fn choose_among(
-        &mut self,
-        mut chains: Vec<Chain>,
-        target: Target,
-    ) -> Result<(Chain, Plan), String> {
+    fn choose_in(&mut self, timeline: &Timeline, target: Target) -> Result<(Chain, Plan), String> {
+        let range = self.range;
         let mut source =
             Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
-        match ringd::archive::choose(&mut source, &chains, target)? {
-            Choice::One(at, plan) => Ok((chains.swap_remove(at), *plan)),
-            other => Err(format!("the choice is {other:?} among {chains:#?}")),
-        }
+        select(&mut source, timeline, (target, range), &jiff::tz::TimeZone::UTC)
+            .map_err(|refusal| format!("refused: {refusal:?}"))
     }
 
     fn restore(&mut self, plan: &Plan) -> Result<Replay, String> {
@@ -195,6 +212,10 @@ impl Bucket for Archive {
 
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
         let result = self.request();
+        if self.is_write_once && self.objects.contains_key(name) {
+            self.store(name, content);
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         match if result.is_ok() { 0 } else { self.random.below(3) } {
             0 => self.store(name, content),
             1 => self.late.push((name.to_owned(), content)),
@@ -213,6 +234,9 @@ impl Bucket for Archive {
     }
 
     fn delete(&mut self, names: &[String]) -> io::Result<()> {
+        if self.forbids_deletion {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
         let result = self.request();
         for name in names {
             if result.is_ok() || self.random.one_in(2) {
@@ -277,7 +301,7 @@ impl World {
             archive.failures =
                 if self.is_healed { 0 } else { archive.random.pick(&[0, 0, 50, 300, 1_000]) };
         }
-        if !self.params.has_model() {
+        if !self.params.has_model() || archive.has_other_history {
             return;
         }
         let (chains, reported) = (archive.chains(), archive.reported);
@@ -285,18 +309,74 @@ impl World {
         let lost =
             format!("index {reported} was reported as restorable, but the archive ends at {last}");
         self.require(if last >= reported { Ok(()) } else { Err(lost) });
+        let check = self.check_retention(&chains).and_then(|()| self.audit_clocks());
+        self.require_of_archive(check);
         if !chains.is_empty() && self.archive.random.one_in(6) {
             let chain = &chains[self.archive.random.below(chains.len() as u64) as usize];
             let (root, random) = (chain.root(), &mut self.archive.random);
             let target = match random.below(3) {
                 0 => Target::Index(random.between(root.at.index, chain.last_index())),
-                1 => Target::Time(random.between(root.ms, chain.last_ms())),
+                1 if !self.archive.clocks.are_wrong => {
+                    Target::Time(random.between(root.ms.min(chain.last_ms()), chain.last_ms()))
+                }
                 _ => Target::Revision(
                     random.between(root.revision as u64, chain.last_revision() as u64) as i64,
                 ),
             };
-            let check = self.check_restore(target).map(drop);
-            self.require(check.map_err(|error| format!("restoring {target:?}: {error}")));
+            let is_skipped =
+                matches!(target, Target::Time(ms) if self.archive.clocks.skipped.contains(&ms));
+            let check = match self.check_chosen_restore(target, chain) {
+                Err(why) if is_skipped && why.contains("jumped over") => Ok(()),
+                result => result.map(drop),
+            };
+            self.require_of_archive(
+                check.map_err(|error| format!("restoring {target:?}: {error}")),
+            );
+        }
+    }
+
+    fn require_of_archive(&self, check: Check) {
+        self.require(check.map_err(|error| format!("{error}\n{:#?}", self.archive.objects.keys())));
+    }
+
+    /// No state that was current within the retention may have gone since the last audit, whatever the clocks say.
+    fn check_retention(&mut self, chains: &[Chain]) -> Check {
+        let oldest_ms = self.unix_ms() + SKEW_MS - RETENTION_MS;
+        let oldest = self
+            .archive
+            .applied_ms
+            .iter()
+            .rfind(|(_, ms)| **ms <= oldest_ms)
+            .map_or(0, |(index, _)| *index);
+        let ranges: Vec<_> =
+            chains.iter().map(|it| (it.root().at.index, it.last_index())).collect();
+        let before = std::mem::replace(&mut self.archive.ranges, ranges.clone());
+        let mut indexes = before.into_iter().flat_map(|(first, last)| first.max(oldest)..=last);
+        match indexes
+            .find(|index| !ranges.iter().any(|(first, last)| (first..=last).contains(&index)))
+        {
+            Some(index) => Err(format!("index {index} was pruned within the retention")),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`World::check_restore`]. If a wrong clock makes the restore ask for a range, the answer is `chain`.
+    fn check_chosen_restore(&mut self, target: Target, chain: &Chain) -> Result<u64, String> {
+        match self.check_restore(target) {
+            Err(why) if self.archive.clocks.are_wrong && why.contains("with a wrong clock") => {
+                self.archive.range = self
+                    .archive
+                    .chains()
+                    .iter()
+                    .position(|it| {
+                        it.root() == chain.root() && it.last_index() >= chain.last_index()
+                    })
+                    .map(|at| at + 1);
+                let result = self.check_restore(target);
+                self.archive.range = None;
+                result
+            }
+            result => result,
         }
     }
 
@@ -340,14 +420,24 @@ impl World {
         let applied_ms = self.archive.applied_ms.range(since..).next().map_or(0, |(_, ms)| *ms);
         let is_right = match target {
             Target::Time(ms) => {
-                let earlier =
-                    self.archive.applied_ms.iter().rfind(|(_, at_ms)| **at_ms + LATE_MS < ms);
-                let due = earlier.map_or(0, |(index, _)| history.at(*index).current);
-                let is_complete =
-                    at.current >= due || ms == replay.ms() || replay.doubt(ms).is_some();
+                let is_state_at = |true_ms: u64| {
+                    let earlier = self
+                        .archive
+                        .applied_ms
+                        .iter()
+                        .rfind(|(_, at_ms)| **at_ms + LATE_MS < true_ms);
+                    let due = earlier.map_or(0, |(index, _)| history.at(*index).current);
+                    let is_complete =
+                        at.current >= due || ms == replay.ms() || replay.doubt(ms).is_some();
+                    applied_ms <= true_ms + SKEW_MS && is_complete
+                };
                 // The command refuses a time before the last write of a snapshot.
-                let is_refused = replay.ms() > ms && replay.doubt(ms).is_some();
-                is_refused || (applied_ms <= ms + SKEW_MS && is_complete)
+                let is_refused = replay.doubt(ms).is_some()
+                    && (replay.ms() > ms || self.archive.clocks.are_wrong);
+                if replay.doubt(ms).is_none() && is_state_at(ms) {
+                    self.archive.clocks.restored.insert(ms);
+                }
+                is_refused || self.archive.clocks.meanings(ms).into_iter().any(is_state_at)
             }
             Target::Revision(revision) => {
                 index == history.first_with(revision).max(chain.root().at.index)
@@ -382,7 +472,9 @@ impl World {
             return;
         }
         self.run_until_passed(RECOVERY_US, World::find_backup_behind);
-        let check = self.check_restore(Target::Latest).and_then(|index| {
+        let last =
+            self.archive.chains().into_iter().max_by_key(Chain::last_index).expect("a range");
+        let check = self.check_chosen_restore(Target::Latest, &last).and_then(|index| {
             let history = &self.committed_history;
             let state = |index| history.summary(index).map(|it| (it.at, it.leases));
             let is_latest = state(index) == state(history.committed());
@@ -392,7 +484,14 @@ impl World {
                 Err(format!("the archive ends early, at index {index}"))
             }
         });
-        self.require(check);
+        self.require_of_archive(check);
+        let mut missing = losses(&self.archive.catalog().timelines()[0]);
+        missing.retain(|loss| !loss.is_expected);
+        self.require_of_archive(if missing.is_empty() {
+            Ok(())
+        } else {
+            Err(format!("`verify` reports {missing:?}"))
+        });
         *self.counts.entry("objects pruned").or_default() += self.archive.deleted;
     }
 }

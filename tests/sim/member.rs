@@ -372,7 +372,9 @@ impl Member {
         let revision = node.applier.mvcc.current_revision();
         let mut server = serve(node, self.metrics.take(), now_ms);
         if self.params.backs_up {
-            server.set_wall_clock(archive::wall_clock(self.id, now_us), now_ms);
+            let unix_ms =
+                archive::wall_clock(self.id, now_us).saturating_add_signed(self.wall_jump_ms);
+            server.set_wall_clock(unix_ms, now_ms);
             server.node_mut().back_up(archive::settings());
         }
         let own = Identity { cluster: metadata.cluster_id, member: NodeId(metadata.member_id) };

@@ -73,6 +73,11 @@ impl Leadership {
         is_own
     }
 
+    /// The proven time since the monotonic time `ms`.
+    pub fn proven_since(&self, ms: u64) -> u64 {
+        self.proven.ms.saturating_sub(ms)
+    }
+
     /// Whether the monotonic time `ms` is proven.
     pub fn proves(&self, ms: u64) -> bool {
         ms <= self.proven.ms

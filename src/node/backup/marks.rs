@@ -17,9 +17,28 @@ const LAG_MS: u64 = 500;
 /// After any sign that it was behind, a follower distrusts its times for this long.
 const DOUBT_MS: u64 = 2_000;
 
+/// A change of the wall clock by more than this is a jump.
+pub(super) const JUMP_MS: u64 = 500;
+/// Maximum number of jumps that wait for their upload. More leave a gap.
+const JUMPS_MAX: usize = 4_096;
+
+/// A jump of the wall clock after the entry at `index`.
+#[derive(Clone, Copy)]
+pub(super) struct Jump {
+    pub index: u64,
+    pub from_ms: u64,
+    pub to_ms: u64,
+}
+
 #[derive(Default)]
 pub(super) struct Marks {
     marks: VecDeque<Mark>,
+    /// The jumps that no segment has reached yet.
+    jumps: VecDeque<Jump>,
+    /// The index of the last jump that did not fit.
+    lost_jump: u64,
+    /// The index of the last mark that was dropped.
+    dropped: u64,
     /// Marks up to this index are part of a segment, and no longer change.
     sealed: u64,
     written_ms: u64,
@@ -62,9 +81,39 @@ impl Marks {
         self.lacked.take_if(|(index, _)| *index <= own);
     }
 
-    /// Notes that the wall clock has gained `ms` on the monotonic one, as it does while the machine is suspended.
-    pub fn jumped(&mut self, ms: u64) {
-        self.heard_ms.take_if(|_| ms > LAG_MS);
+    pub fn jumped(&mut self, jump: Jump) {
+        // The wall clock also gains on the monotonic one while the machine is suspended.
+        self.heard_ms.take_if(|_| jump.to_ms > jump.from_ms);
+        (self.sealed, self.written_ms) = (self.sealed.max(jump.index), jump.to_ms);
+        if self.jumps.len() >= JUMPS_MAX
+            && let Some(lost) = self.jumps.pop_front()
+        {
+            self.lost_jump = lost.index;
+        }
+        self.jumps.push_back(jump);
+    }
+
+    pub fn next_jump(&self) -> Option<Jump> {
+        self.jumps.front().copied()
+    }
+
+    pub fn pass_jump(&mut self) {
+        self.jumps.pop_front();
+    }
+
+    pub fn has_lost_jump_after(&self, index: u64) -> bool {
+        self.lost_jump > index
+    }
+
+    /// Forgets the marks and jumps up to `index`, at which the uploads of others end.
+    pub fn begin_after(&mut self, index: u64) {
+        while self.jumps.pop_front_if(|jump| jump.index <= index).is_some() {}
+        self.drop_to(index);
+    }
+
+    /// Whether a mark after `index` was dropped, because a listing seemed to have it.
+    pub fn has_dropped_after(&self, index: u64) -> bool {
+        self.dropped > index
     }
 
     fn is_silent(&self, now_ms: u64) -> bool {
@@ -101,7 +150,7 @@ impl Marks {
         self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > ms);
     }
 
-    /// The time of the last mark, even if it was dropped.
+    /// The time of the last mark or jump, even if it was dropped.
     pub fn written_ms(&self) -> u64 {
         self.written_ms
     }
@@ -111,9 +160,10 @@ impl Marks {
         self.marks.front().map(|mark| mark.ms)
     }
 
-    /// The mark that gives the entry at `index` its time: its own, or the next one.
+    /// The mark that gives the entry at `index` its time: its own, or the next one before a jump.
     pub fn of(&self, index: u64) -> Option<&Mark> {
-        self.marks.get(self.marks.partition_point(|mark| mark.index < index))
+        let mark = self.marks.get(self.marks.partition_point(|mark| mark.index < index));
+        mark.filter(|mark| self.next_jump().is_none_or(|jump| mark.index <= jump.index))
     }
 
     /// Returns the marks of the entries after `from` and up to `to`.
@@ -126,7 +176,9 @@ impl Marks {
 
     /// Forgets the marks up to `index`, which the archive has.
     pub fn drop_to(&mut self, index: u64) {
-        while self.marks.pop_front_if(|mark| mark.index <= index).is_some() {}
+        while let Some(mark) = self.marks.pop_front_if(|mark| mark.index <= index) {
+            self.dropped = mark.index;
+        }
     }
 }
 
@@ -154,9 +206,9 @@ mod tests {
         for now_ms in (0..=5_000).step_by(100) {
             marks.heard(&Body::Heartbeat { commit: LogIndex(3), round: 0 }, now_ms);
         }
-        marks.jumped(1);
+
         assert!(!marks.may_be_behind(5_000));
-        marks.jumped(60_000);
+        marks.jumped(Jump { index: 3, from_ms: 5_000, to_ms: 65_000 });
         marks.heard(&Body::Heartbeat { commit: LogIndex(9), round: 0 }, 5_001);
         assert!(marks.may_be_behind(5_002));
     }

@@ -7,6 +7,7 @@
 //! Clients never wait for the archive. If the store fails for too long, the log drops the entries (`consumers.rs`). That
 //! leaves a gap, and a new snapshot follows.
 
+mod annotations;
 mod leadership;
 mod marks;
 mod retry;
@@ -20,7 +21,7 @@ use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
 use leadership::Leadership;
-use marks::Marks;
+use marks::{JUMP_MS, Jump, Marks};
 use retry::Retry;
 use upload::{Snapshot, Upload};
 
@@ -45,6 +46,9 @@ pub struct BackupStatus {
     pub snapshots: u64,
     pub failures: u64,
     pub gaps: u64,
+    pub(crate) clock_jumps: u64,
+    /// The age of the last snapshot, if this member uploads and knows it; 0 if nothing has changed since.
+    pub(crate) snapshot_age_ms: Option<u64>,
 }
 
 enum Stage {
@@ -66,7 +70,7 @@ enum Stage {
 
 pub(super) struct Backup {
     settings: Arc<Settings>,
-    /// A random number of this process, for the names of its objects.
+    /// A number for the names of objects. It begins at random, and rises with each run of uploads and each jump of the clock.
     writer: u32,
     /// The history ID of the cluster; 0 until it is known.
     timeline: u64,
@@ -93,7 +97,12 @@ pub(super) struct Backup {
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
     needs_probe: bool,
-    is_stopping: bool,
+    /// The monotonic times since which this member stops, since which it leads without a jump of its clock, and of its last upload.
+    stopping_ms: Option<u64>,
+    steady_since_ms: u64,
+    uploaded_ms: u64,
+    /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
+    waiting: Option<(u64, u64)>,
     leadership: Leadership,
     status: BackupStatus,
 }
@@ -167,7 +176,7 @@ impl Backup {
         }
         match &mut self.stage {
             Stage::Following { .. } if timeline != 0 && node.may_upload() => {
-                self.stage = Stage::Listing;
+                (self.stage, self.steady_since_ms) = (Stage::Listing, node.now_ms);
                 self.entries.hurry();
             }
             Stage::Matching(ends) => {
@@ -177,7 +186,12 @@ impl Backup {
             _ => {}
         }
         self.collect(node);
-        let waits = self.date_objects(node);
+        self.annotate_pause(node);
+        if self.waiting.map(|(_, ms)| ms) != self.behind_since_ms() {
+            self.waiting = self.behind_since_ms().map(|ms| (node.now_ms, ms));
+        }
+        let waits = self.date_objects(node)
+            || self.stopping_ms.is_some_and(|ms| !self.leadership.proves(ms));
         self.leadership.renew(node, waits)
     }
 
@@ -229,7 +243,11 @@ impl Backup {
             return self.next_maintenance(node);
         }
         let from = self.consumer.map_or(0, |(_, after)| after).max(node.raft.oldest_index().0);
-        let tail = Task::Tail { timeline: self.timeline, from };
+        let tail = Task::Tail {
+            timeline: self.timeline,
+            from,
+            leads: matches!(self.stage, Stage::Listing),
+        };
         match &mut self.stage {
             Stage::Following { listed_ms } => {
                 let interval_ms = match self.unlisted_bytes {
@@ -247,7 +265,7 @@ impl Backup {
                 Some(tail)
             }
             Stage::Listing => Some(tail),
-            Stage::Uploading(upload) => upload.next_segment().map(Task::Upload),
+            Stage::Uploading(upload) => upload.next_task(),
             Stage::Matching(_) | Stage::NeedsSnapshot { .. } => None,
         }
     }
@@ -279,16 +297,28 @@ impl Backup {
             (Stage::Listing, _) if is_empty => self.lose_track(node),
             (Stage::Listing, _) => self.stage = Stage::Matching(ends),
             (Stage::Following { .. }, Some(end)) => {
-                self.marks.drop_to(end);
+                // A short branch may have the last time, because of a wrong clock.
+                let applied =
+                    ends.iter().map(|it| it.index).filter(|it| *it <= node.applier.applied_index());
+                let end = applied.fold(end, u64::max);
+                self.marks.begin_after(end);
                 self.hold_log(node, end);
             }
             _ => {}
         }
     }
 
+    /// The Unix time of the oldest write that cannot be restored.
+    fn behind_since_ms(&self) -> Option<u64> {
+        self.broken_since_ms.or(self.marks.oldest_ms())
+    }
+
     fn age_ms(&self, node: &Node) -> u64 {
-        let since_ms = self.broken_since_ms.or(self.marks.oldest_ms());
-        since_ms.map_or(0, |since_ms| node.unix_ms().saturating_sub(since_ms))
+        let Some(since_ms) = self.behind_since_ms() else { return 0 };
+        // A clock that is set back must not hide the age.
+        let waited_ms =
+            self.waiting.filter(|(_, ms)| *ms == since_ms).map_or(0, |(ms, _)| node.now_ms - ms);
+        node.unix_ms().saturating_sub(since_ms).max(waited_ms).max(1)
     }
 }
 
@@ -314,7 +344,10 @@ impl Node {
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,
-            is_stopping: false,
+            stopping_ms: None,
+            steady_since_ms: 0,
+            uploaded_ms: 0,
+            waiting: None,
             leadership: Leadership::default(),
             status: BackupStatus::default(),
         });
@@ -329,7 +362,12 @@ impl Node {
     /// `None` if the continuous backup is off.
     pub fn backup_status(&self) -> Option<BackupStatus> {
         let backup = self.backup.as_ref()?;
-        Some(match backup.stage {
+        Some(match &backup.stage {
+            Stage::Uploading(upload) => BackupStatus {
+                age_ms: backup.age_ms(self),
+                snapshot_age_ms: upload.snapshot_age_ms(self),
+                ..backup.status
+            },
             Stage::Following { .. } => backup.status,
             _ => BackupStatus { age_ms: backup.age_ms(self), ..backup.status },
         })
@@ -338,8 +376,19 @@ impl Node {
     /// Sets the Unix time in milliseconds at which the monotonic clock was 0.
     pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64) {
         let before = std::mem::replace(&mut self.unix_ms_at_zero, unix_ms_at_zero);
-        if let Some(backup) = &mut self.backup {
-            backup.marks.jumped(unix_ms_at_zero.saturating_sub(before));
+        if let Some(backup) =
+            self.backup.as_mut().filter(|_| before.abs_diff(unix_ms_at_zero) > JUMP_MS)
+        {
+            let [from_ms, to_ms] =
+                [before, unix_ms_at_zero].map(|ms| ms.saturating_add(self.now_ms));
+            let by_ms = to_ms.wrapping_sub(from_ms) as i64;
+            tracing::warn!(
+                by_ms,
+                "the clock has jumped; the backup refuses times that it skips or repeats"
+            );
+            backup.marks.jumped(Jump { index: self.applier.applied_index(), from_ms, to_ms });
+            backup.status.clock_jumps += 1;
+            backup.steady_since_ms = self.now_ms;
         }
     }
 
@@ -428,13 +477,15 @@ impl Node {
 
     /// Uploads the remaining entries without delay, because the member stops.
     pub(super) fn flush_backup(&mut self) {
-        self.with_backup(|backup, _| backup.is_stopping = true);
+        self.with_backup(|backup, node| {
+            backup.stopping_ms = backup.stopping_ms.or(Some(node.now_ms))
+        });
     }
 
     /// Whether this member has no entries left that it could upload now.
     pub(super) fn is_backup_flushed(&self) -> bool {
         self.backup.as_ref().is_none_or(|backup| {
-            let is_done = backup.marks.oldest_ms().is_none() && backup.broken_since_ms.is_none();
+            let is_done = backup.behind_since_ms().is_none() && backup.is_stop_annotated(self);
             is_done
                 || backup.entries.is_failing()
                 || matches!(backup.stage, Stage::Following { .. })

@@ -4,10 +4,12 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
+use super::annotations::{FIRST_IDLE_MS, Pause};
 use super::{Backup, KEPT_BEFORE_END, Stage};
+use crate::apply::checksum::mix;
 use crate::archive::{
-    Body, Inventory, Mark, Point, Segment, SegmentName, SnapshotName, SnapshotWriter, Task,
-    TaskResult,
+    Annotation, Body, Inventory, Mark, Point, Present, Segment, SegmentName, SnapshotName,
+    SnapshotWriter, Task, TaskResult,
 };
 use crate::mutants::{self, Mutant};
 use crate::node::Node;
@@ -24,23 +26,33 @@ const REPLAY_FACTOR: u64 = 4;
 const REPLAY_BYTES_MIN: u64 = 1 << 30;
 /// Each object in the archive delays the next inventory by this time, so that listing costs little.
 const LISTING_MS_PER_OBJECT: u64 = 50;
+/// The pause instead, while objects wait for their deletion.
+const MORE_PRUNING_MS: u64 = 10_000;
 /// An archive that does not grow gets an inventory this many times less often.
 const IDLE_LISTING_FACTOR: u64 = 6;
 /// Attempts of a snapshot with the same time get this many names, each a millisecond later.
 const ATTEMPTS_MAX: u64 = 100;
+/// A segment waits at most this long for the proof of the leadership, if none seems to come.
+const PROOF_WAIT_MS: u64 = 500;
+
+pub(super) enum Queued {
+    /// A segment with a monotonic time waits until the leadership is proven for it.
+    Segment(Segment, Option<u64>),
+    Annotation(Annotation),
+}
 
 /// One gapless run of uploads.
 pub(super) struct Upload {
     /// The end of the last segment that the store has confirmed, and of the last one that is complete.
     pub uploaded: Point,
-    sealed_to: Point,
+    pub sealed_to: Point,
     /// The revision at the last time mark in a complete segment.
     revision: i64,
     open: Body,
     /// The next open segment, with the buffer of the last large one.
     spare: Body,
-    /// Complete segments. Those with a monotonic time wait until the leadership is proven for it.
-    sealed: VecDeque<(Segment, Option<u64>)>,
+    pub queue: VecDeque<Queued>,
+    pub pause: Pause,
     next_seal_ms: u64,
     /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
     merging: Option<(Segment, u64)>,
@@ -81,14 +93,15 @@ pub(super) fn archived(entry: &Entry) -> Bytes {
 }
 
 impl Upload {
-    fn at(end: Point, base: Base) -> Stage {
+    fn at(end: Point, base: Base, pause: Pause) -> Stage {
         Stage::Uploading(Box::new(Upload {
             uploaded: end,
             sealed_to: end,
             revision: 0,
             open: Body::default(),
             spare: Body::default(),
-            sealed: VecDeque::new(),
+            queue: VecDeque::new(),
+            pause,
             next_seal_ms: 0,
             merging: None,
             merged: None,
@@ -98,8 +111,32 @@ impl Upload {
         }))
     }
 
-    pub fn next_segment(&self) -> Option<Segment> {
-        self.sealed.front().filter(|(_, waits)| waits.is_none()).map(|(it, _)| it.clone())
+    pub fn next_task(&self) -> Option<Task> {
+        match self.queue.front()? {
+            Queued::Segment(segment, waits) => {
+                waits.is_none().then(|| Task::Upload(segment.clone()))
+            }
+            Queued::Annotation(annotation) => Some(Task::Annotate(*annotation)),
+        }
+    }
+
+    /// The index of the last entry that was read from the log.
+    fn collected(&self) -> u64 {
+        self.open.last_index().unwrap_or(self.sealed_to.index)
+    }
+
+    /// Whether the archive has all applied requests.
+    pub fn is_idle(&self, node: &Node) -> bool {
+        self.queue.is_empty()
+            && !self.open.has_request()
+            && self.collected() == node.applier.applied_index()
+            && !matches!(self.base, Base::Missing)
+    }
+
+    /// The age of the last snapshot; 0 if it has the last uploaded state.
+    pub fn snapshot_age_ms(&self, node: &Node) -> Option<u64> {
+        let Base::Found(base, _) = &self.base else { return None };
+        Some(if self.uploaded.index > base.at.index { node.unix_ms().abs_diff(base.ms) } else { 0 })
     }
 
     /// Ends the merged segment. It is dropped if the previous one still waits: its parts are in the archive anyway.
@@ -114,7 +151,7 @@ impl Backup {
     /// Continues the archive at `end`.
     pub(super) fn resume(&mut self, node: &mut Node, end: Point) {
         tracing::info!(timeline = self.timeline_name(), index = end.index, "continuing the backup");
-        self.marks.drop_to(end.index);
+
         self.start_at(node, end, Base::Unknown);
     }
 
@@ -122,7 +159,11 @@ impl Backup {
         let skipped = u64::from(mutants::is_on(Mutant::BackupSkipsEntry));
         self.read_from(node, end.index + skipped);
         self.release(node, end);
-        self.stage = Upload::at(end, base);
+        self.marks.begin_after(end.index);
+
+        self.writer = self.writer.wrapping_add(1);
+        let pause = Pause::new(node.unix_ms(), node.now_ms + self.settings.upload_interval_ms);
+        self.stage = Upload::at(end, base, pause);
     }
 
     fn release(&mut self, node: &mut Node, end: Point) {
@@ -137,20 +178,26 @@ impl Backup {
     /// Moves newly applied entries into the open segment, and completes it when it is due.
     pub(super) fn collect(&mut self, node: &mut Node) {
         while let (Stage::Uploading(upload), Some((id, _))) = (&mut self.stage, self.consumer)
-            && upload.sealed.len() < SEALED_MAX
+            && upload.queue.len() < SEALED_MAX
         {
+            let collected = upload.collected();
             let entries = match node.poll_entries(id) {
-                Ok(entries) => entries,
-                Err(Compacted) => return self.record_gap(node),
+                Ok(entries) if !self.marks.has_lost_jump_after(collected) => entries,
+                Ok(_) | Err(Compacted) => return self.record_gap(node),
             };
+            self.annotate_jumps(node, collected);
             for entry in &entries {
-                upload.open.push(entry.index.0, entry.term.0, archived(entry));
+                if let Stage::Uploading(upload) = &mut self.stage {
+                    upload.open.push(entry.index.0, entry.term.0, archived(entry));
+                }
+                self.annotate_jumps(node, entry.index.0);
             }
+            let Stage::Uploading(upload) = &self.stage else { return };
             // Entries that wait behind an upload join one segment, which is sealed when that upload has ended.
             let is_due = entries.is_empty()
                 && upload.open.has_request()
-                && upload.sealed.is_empty()
-                && (self.is_stopping || node.now_ms >= upload.next_seal_ms);
+                && upload.queue.is_empty()
+                && (self.stopping_ms.is_some() || node.now_ms >= upload.next_seal_ms);
             if is_due || upload.open.bytes() >= self.settings.segment_bytes {
                 self.seal(node);
             }
@@ -169,9 +216,10 @@ impl Backup {
         self.lose_track(node);
     }
 
-    fn seal(&mut self, node: &Node) {
+    pub(super) fn seal(&mut self, node: &Node) {
         // The last time at which the applied state is known to have been the cluster's.
         let now_ms = self.leadership.unix_ms(node).max(self.marks.written_ms());
+        let now_ms = self.marks.next_jump().map_or(now_ms, |jump| jump.from_ms);
         let applier = &node.applier;
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let (from, Some(to)) = (upload.sealed_to, upload.open.end()) else { return };
@@ -181,9 +229,12 @@ impl Backup {
             let (revision, checksum) = (applier.mvcc.current_revision(), applier.checksum());
             marks.push(Mark { index: to.index, ms: now_ms, is_late: false, revision, checksum });
         }
+        let has_lost_times = self.marks.has_dropped_after(from.index);
+        marks.iter_mut().take(1).for_each(|mark| mark.is_late |= has_lost_times);
         // After the last mark come only empty entries, unless the segment ends within a batch.
         let last_mark = marks.last().filter(|_| to.index == applier.applied_index());
-        let (first, last) = (self.marks.of(from.index + 1), last_mark.or(self.marks.of(to.index)));
+        let (first, last) =
+            (self.marks.of(from.index + 1), last_mark.or(self.marks.of(to.index)).or(marks.last()));
         upload.revision = marks.last().map_or(upload.revision, |mark| mark.revision);
         let name = SegmentName {
             to,
@@ -191,7 +242,7 @@ impl Backup {
             revision: upload.revision,
             first_ms: first.map_or(now_ms, |mark| mark.ms),
             last_ms: last.map_or(now_ms, |mark| mark.ms),
-            is_late: first.is_some_and(|mark| mark.is_late),
+            is_late: has_lost_times || first.map_or(upload.open.has_request(), |mark| mark.is_late),
             retention_s: self.settings.retention_s(),
             writer: self.writer,
             key: self.settings.recipients.id(),
@@ -200,7 +251,10 @@ impl Backup {
         };
         let body = std::mem::replace(&mut upload.open, std::mem::take(&mut upload.spare));
         let segment = body.seal(name, marks, applier.options().lease_ttl_min_s);
-        upload.sealed.push_back((segment, Some(node.now_ms)));
+        upload.queue.push_back(Queued::Segment(segment, Some(node.now_ms)));
+        let wait_ms =
+            FIRST_IDLE_MS.clamp(self.settings.upload_interval_ms, self.settings.idle_interval_ms());
+        upload.pause = Pause::new(name.last_ms, node.now_ms + wait_ms);
         upload.sealed_to = to;
         upload.next_seal_ms = node.now_ms + self.settings.upload_interval_ms;
     }
@@ -208,15 +262,17 @@ impl Backup {
     /// Releases new objects for the upload once the leadership is proven for their time. If no proof can come, they get the
     /// last proven time. Returns whether one still waits.
     pub(super) fn date_objects(&mut self, node: &Node) -> bool {
-        let may_wait = node.raft.is_leader() && !self.is_stopping;
+        let may_wait = node.raft.is_leader() && self.stopping_ms.is_none();
         let (proven_ms, successor_ms) =
             (self.leadership.unix_ms(node), self.leadership.successor_ms(node));
         let mut waits = false;
         if let Stage::Uploading(upload) = &mut self.stage {
-            for (segment, undated) in &mut upload.sealed {
+            for queued in &mut upload.queue {
+                let Queued::Segment(segment, undated) = queued else { continue };
                 let Some(ms) = *undated else { continue };
                 // A lost majority must not hold up acknowledged writes, unless a late proof would give their times back.
-                let is_overdue = node.now_ms >= ms + self.settings.upload_interval_ms / 2
+                let is_overdue = node.now_ms
+                    >= ms + PROOF_WAIT_MS.min(self.settings.upload_interval_ms / 2)
                     && segment.name.last_ms <= successor_ms;
                 if self.leadership.proves(ms) {
                     *undated = None;
@@ -230,7 +286,13 @@ impl Backup {
         if let Some(Snapshot { writer: Some(writer), name, undated }) = &mut self.snapshot {
             match undated.take_if(|(ms, _)| self.leadership.proves(*ms) || !may_wait) {
                 Some((ms, written_ms)) => {
-                    let ms = if self.leadership.proves(ms) { name.ms } else { proven_ms };
+                    if !self.leadership.proves(ms) {
+                        // The clock may have jumped since the proven time, so that is no time of this writer.
+                        (name.ms, name.writer) =
+                            (proven_ms, mix(name.writer.into(), proven_ms) as u32);
+                        writer.name.writer = name.writer;
+                    }
+                    let ms = name.ms;
                     // Each attempt needs a name of its own.
                     let is_taken = (ms..ms + ATTEMPTS_MAX).contains(&self.snapshot_ms);
                     name.ms = if is_taken { self.snapshot_ms + 1 } else { ms };
@@ -258,7 +320,14 @@ impl Backup {
                 return Some(Task::Inventory {
                     timeline: self.timeline,
                     end,
-                    now_ms: self.leadership.unix_ms(node),
+                    present: Present {
+                        ms: self.leadership.unix_ms(node),
+                        index: node.applier.applied_index(),
+                        steady_ms: self.leadership.proven_since(self.steady_since_ms),
+                        silent_ms: self
+                            .leadership
+                            .proven_since(self.steady_since_ms.max(self.uploaded_ms)),
+                    },
                 });
             }
             if self.needs_probe {
@@ -297,8 +366,13 @@ impl Backup {
             Base::Unknown => false,
             Base::Missing => true,
             Base::Found(base, bytes) => {
-                let is_old = self.leadership.unix_ms(node).saturating_sub(base.ms)
-                    >= self.settings.snapshot_interval_ms();
+                // A time in the future is that of a wrong clock.
+                let age_ms = self
+                    .leadership
+                    .unix_ms(node)
+                    .saturating_sub(base.ms)
+                    .max(base.ms.saturating_sub(node.unix_ms()));
+                let is_old = age_ms >= self.settings.snapshot_interval_ms();
                 let since_base = base.at.index..node.applier.applied_index();
                 let distrusted_to = self.distrusted_to.max(node.applier.alarms.differed_until());
                 distrusted_to.is_some_and(|index| since_base.contains(&index))
@@ -318,13 +392,13 @@ impl Backup {
         }
         match &self.stage {
             Stage::NeedsSnapshot { .. } => {
-                self.marks.drop_to(index);
                 self.start_at(node, Point::root(index, term), Base::Missing);
             }
             Stage::Uploading(upload)
                 if self.is_snapshot_due(node, upload)
-                    && upload.sealed.len() < SEALED_MAX
-                    && upload.open.end().unwrap_or(upload.sealed_to).index == index =>
+                    && upload.queue.len() < SEALED_MAX
+                    && upload.collected() == index
+                    && self.marks.next_jump().is_none() =>
             {
                 self.seal(node)
             }
@@ -360,6 +434,14 @@ impl Backup {
     pub(super) fn handle_upload(&mut self, node: &mut Node, report: TaskResult) {
         match report {
             TaskResult::Uploaded(segment, bytes) => self.uploaded(node, segment, bytes),
+            TaskResult::Annotated(done) => {
+                self.uploaded_ms = node.now_ms;
+                if let Stage::Uploading(upload) = &mut self.stage {
+                    upload
+                        .queue
+                        .pop_front_if(|it| matches!(it, Queued::Annotation(it) if *it == done));
+                }
+            }
             TaskResult::Merged(bytes) => self.status.uploaded_bytes += bytes,
             // The snapshot is gone if its store was replaced.
             TaskResult::SnapshotContinues(writer) => {
@@ -369,7 +451,10 @@ impl Backup {
                     snapshot.writer = Some(writer);
                 }
             }
-            TaskResult::SnapshotDone(name) => self.snapshot_done(name),
+            TaskResult::SnapshotDone(name) => {
+                self.uploaded_ms = node.now_ms;
+                self.snapshot_done(name);
+            }
             TaskResult::SnapshotUnreadable(corruption) => {
                 self.snapshot.take().inspect(|_| node.report_damage(corruption));
             }
@@ -385,10 +470,13 @@ impl Backup {
     }
 
     fn uploaded(&mut self, node: &mut Node, segment: Segment, bytes: u64) {
+        self.uploaded_ms = node.now_ms;
         self.status.uploaded_bytes += bytes;
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The job may be from before a gap or a leader change.
-        if upload.sealed.pop_front_if(|(first, _)| first.name == segment.name).is_none() {
+        let is_done =
+            |it: &mut Queued| matches!(it, Queued::Segment(it, _) if it.name == segment.name);
+        if upload.queue.pop_front_if(is_done).is_none() {
             return;
         }
         let SegmentName { from, to, .. } = segment.name;
@@ -396,9 +484,13 @@ impl Backup {
         if let Base::Found(_, after) = &mut upload.base {
             *after += bytes;
         }
-        let is_small = segment.bytes() < self.settings.segment_bytes / SMALL_SHARE;
-        let is_full = |(it, _): &(Segment, u64)| it.bytes() >= self.settings.segment_bytes / 2;
-        if !is_small || from == upload.cut || upload.merging.as_ref().is_some_and(is_full) {
+        // A segment whose times are in doubt keeps its own name, and the annotation before it.
+        let is_small =
+            segment.bytes() < self.settings.segment_bytes / SMALL_SHARE && !segment.name.is_late;
+        let is_complete = |(it, _): &(Segment, u64)| {
+            it.bytes() >= self.settings.segment_bytes / 2 || it.name.writer != segment.name.writer
+        };
+        if !is_small || from == upload.cut || upload.merging.as_ref().is_some_and(is_complete) {
             upload.end_merging();
         }
         match &mut upload.merging {
@@ -424,11 +516,12 @@ impl Backup {
         }
     }
 
-    fn inventory_taken(
-        &mut self,
-        node: &Node,
-        Inventory { end, base, oldest_ms, objects, pruned }: Inventory,
-    ) {
+    fn inventory_taken(&mut self, node: &mut Node, inventory: Inventory) {
+        let Inventory { end, base, oldest_ms, objects, pruned, .. } = inventory;
+        if inventory.lacks_recipients {
+            // The next listing reports it.
+            return self.follow(node);
+        }
         match pruned {
             Ok(0) => {}
             Ok(objects) => tracing::debug!(objects, "pruned the backup"),
@@ -445,9 +538,10 @@ impl Backup {
         }
         let pause_ms =
             self.settings.inventory_interval_ms().max(objects as u64 * LISTING_MS_PER_OBJECT);
-        upload.inventory = Some((node.now_ms, pause_ms, end));
+        upload.inventory =
+            Some((node.now_ms, if inventory.has_more { MORE_PRUNING_MS } else { pause_ms }, end));
         self.status.oldest_ms = oldest_ms;
-        if base.is_none() && matches!(upload.base, Base::Found(..)) {
+        if base.is_none() && !inventory.is_partial && matches!(upload.base, Base::Found(..)) {
             self.status.gaps += 1;
             tracing::error!(timeline, "objects of the backup are missing; a new snapshot follows");
         }

@@ -274,6 +274,15 @@ const OF_BACKUP: &[BackupValue] = &[
         "The oldest restorable moment since the last gap. Only the leader has it.",
         |status| status.oldest_ms.map(|ms| ms as f64 / 1e3),
     ),
+    (
+        Gauge,
+        "ringd_backup_snapshot_age_seconds",
+        "Age of the last snapshot; 0 if nothing has changed since. Only the leader has it.",
+        |status| status.snapshot_age_ms.map(|ms| ms as f64 / 1e3),
+    ),
+    (Counter, "ringd_backup_clock_jumps_total", "Jumps of this member's wall clock.", |status| {
+        Some(status.clock_jumps as f64)
+    }),
     (Counter, "ringd_backup_uploaded_bytes_total", "Bytes of uploaded objects.", |status| {
         Some(status.uploaded_bytes as f64)
     }),

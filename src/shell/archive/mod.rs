@@ -33,7 +33,9 @@ pub use threads::ArchiveThreads;
 pub fn settings(flags: &config::Backup) -> Result<(Location, Settings), String> {
     let location = Location::parse(&flags.url)
         .map_err(|it| format!("--ringd-backup-url: {}", redact::message(&it)))?;
-    let recipients = Recipients::parse(&flags.recipients);
+    let ends_encryption = flags.recipients.eq_ignore_ascii_case("none");
+    let recipients = Recipients::parse(if ends_encryption { "" } else { &flags.recipients });
     let recipients = recipients.map_err(|it| format!("--ringd-backup-recipients: {it}"))?;
-    Ok((location, Settings::new(recipients, flags.retention_ms)))
+    let defaults = Settings::new(recipients, flags.retention_ms);
+    Ok((location, Settings { ends_encryption, upload_interval_ms: flags.interval_ms, ..defaults }))
 }

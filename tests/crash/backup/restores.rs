@@ -373,7 +373,8 @@ fn member_whose_disk_was_rolled_back_or_forced_harms_no_earlier_range() {
     let again = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("rolled-back"));
     (0..4).for_each(|_| _ = lab.put(&again, "b", "new"));
     let timeline = lab.wait_for(6);
-    assert_eq!(lab.dump(&lab.restore("", &[])), "a 1 b new");
+    lab.refuses("backup restore URL", "choose one with --range");
+    assert_eq!(lab.dump(&lab.restore("--range 2", &[])), "a 1 b new");
     assert_eq!(lab.dump(&lab.restore("--range 1", &[])), "a 1 b lost");
     let forced =
         Server::start_at(Kind::Ringd, &[&lab.flag(), "--force-new-cluster"], &lab.path("forced"));

@@ -8,8 +8,7 @@ use tempfile::NamedTempFile;
 
 use super::choose::show;
 use crate::archive::{
-    self, Catalog, Chain, Choice, Identities, Manifest, Plan, Replay, SnapshotName, Source, Target,
-    Workspace,
+    Catalog, Chain, Identities, Manifest, Plan, Replay, SnapshotName, Source, Target, Workspace,
 };
 use crate::shell::archive::{Location, ObjectBucket};
 use crate::shell::commands::snapshot::{source, unpack};
@@ -21,6 +20,7 @@ use crate::store::Store;
 pub struct Archive {
     bucket: ObjectBucket,
     identities: Identities,
+    location: Location,
 }
 
 /// The file of the store that a restore fills.
@@ -105,7 +105,8 @@ impl Archive {
     pub fn open(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
         let location = Location::parse(url).map_err(|error| format!("URL: {error}"))?;
         let bucket = ObjectBucket::for_reading(&location);
-        let mut archive = Archive { bucket, identities: Identities::default() };
+        let mut archive =
+            Archive { bucket, identities: Identities::default(), location: location.clone() };
         for path in identities {
             if path.to_string_lossy().contains("AGE-SECRET-KEY") {
                 return Err("--identity takes the name of a file, not the key itself".to_owned());
@@ -116,8 +117,7 @@ impl Archive {
             let added = archive.identities.add(&file);
             added.map_err(|error| format!("{}: {error}", path.display()))?;
         }
-        let catalog = Catalog::list(&mut archive.bucket);
-        let catalog = catalog.map_err(|error| format!("cannot list {location}: {error}"))?;
+        let catalog = archive.list()?;
         if catalog.timelines().is_empty() {
             return Err(format!(
                 "{location} has no backup; the URL must be that of --ringd-backup-url"
@@ -126,20 +126,21 @@ impl Archive {
         Ok((archive, catalog))
     }
 
+    pub fn list(&mut self) -> Result<Catalog, String> {
+        Catalog::list(&mut self.bucket)
+            .map_err(|error| format!("cannot list {}: {error}", self.location))
+    }
+
+    pub fn read<T>(&mut self, read: impl FnOnce(&mut Source<'_>) -> T) -> T {
+        self.reading(ProgressBar::hidden(), read)
+    }
+
     fn reading<T>(&mut self, bar: ProgressBar, read: impl FnOnce(&mut Source<'_>) -> T) -> T {
         let progress = &|bytes| bar.inc(bytes);
         let result =
             read(&mut Source { bucket: &mut self.bucket, identities: &self.identities, progress });
         bar.finish_and_clear();
         result
-    }
-
-    pub fn manifest(&mut self, name: &SnapshotName) -> Result<Manifest, String> {
-        self.reading(ProgressBar::hidden(), |source| source.manifest(name))
-    }
-
-    pub fn choose(&mut self, chains: &[Chain], target: Target) -> Result<Choice, String> {
-        self.reading(ProgressBar::hidden(), |source| archive::choose(source, chains, target))
     }
 
     /// Downloads the snapshot of `plan`, and begins with its segments.
@@ -164,24 +165,31 @@ impl Archive {
         self.reading(bar, |source| replay.run(source, output, plan))
     }
 
-    /// Restores the target of `plan`. If its snapshot cannot be read, the previous one of `chain` is used.
+    /// Restores the target of `plan`. If its snapshot cannot be read, an earlier one of `chain` is used.
     pub fn restore(
         &mut self,
         (chain, plan): &(Chain, Plan),
         place: Place<'_>,
         compresses: bool,
     ) -> Result<(Replay, Output), String> {
-        let (snapshot, plan) = match self.download(plan, place) {
-            Ok(snapshot) => (snapshot, plan.clone()),
-            Err(error) => {
-                let previous = plan.from_previous(chain).ok_or(&error)?;
-                let snapshot = self.download(&previous, place).map_err(|_| &error)?;
-                eprintln!("warning: {error}; using the previous snapshot, and more entries");
-                (snapshot, previous)
+        let (mut plan, mut first_error) = (plan.clone(), None);
+        let snapshot = loop {
+            match self.download(&plan, place) {
+                Ok(snapshot) => break snapshot,
+                Err(error) => {
+                    let error = first_error.get_or_insert(error);
+                    plan = plan.from_previous(chain).ok_or(&*error)?;
+                }
             }
         };
+        if let Some(error) = first_error {
+            eprintln!("warning: {error}; using a previous snapshot, and more entries");
+        }
         let (mut replay, mut output) = snapshot.import(place, compresses)?;
-        self.apply(&plan, &mut replay, &mut output)?;
+        self.apply(&plan, &mut replay, &mut output).map_err(|error| {
+let (index, revision, ms) = replay.last_good;
+format!("{error}\nTo restore the last good moment before it, {} at revision {revision}, use --to-index {index}.", show(ms))
+})?;
         if let Target::Time(ms) = plan.target
             && let Some(known_ms) = replay.doubt(ms)
         {

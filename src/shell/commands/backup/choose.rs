@@ -1,6 +1,7 @@
 //! Chooses a timeline and a moment from the flags. Where the flags leave a doubt, the command stops.
 
 use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use clap::Args;
 use jiff::ZonedDateTime;
@@ -8,7 +9,12 @@ use jiff::tz::TimeZone;
 
 use super::archive::Archive;
 use super::list;
-use crate::archive::{Catalog, Chain, Choice, Plan, Target, Timeline, moment};
+use crate::archive::selection::{Refusal, select};
+use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment, times};
+
+/// A successor continues the archive within this time after the orderly stop of a leader.
+const HANDOVER_MS: u64 = 5_000;
+pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Args)]
 pub struct Access {
@@ -22,12 +28,15 @@ pub struct Access {
 
 #[derive(Debug, Default, Args)]
 pub struct Moment {
-    /// A time such as 2026-12-24T14:05:00Z, "2026-12-24 14:05" (local time) or "10m ago"
+    /// A time such as 2026-12-24T14:05:00Z, "2026-12-24 14:05" (local time), "10m ago" or "now"
     #[arg(long, group = "to", value_name = "TIME")]
     pub to_time: Option<String>,
     /// The moment right after the write that made this revision
     #[arg(long, group = "to", value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..))]
     pub to_revision: Option<i64>,
+    /// The moment after this log entry, as an earlier run has printed it
+    #[arg(long, group = "to", value_name = "INDEX")]
+    pub to_index: Option<u64>,
     /// The range as `ringd backup list` numbers it, if several have the moment
     #[arg(long, value_name = "NUMBER")]
     pub range: Option<usize>,
@@ -36,6 +45,20 @@ pub struct Moment {
 /// Formats a Unix time in the local zone.
 pub fn show(ms: u64) -> String {
     moment::show(ms, &TimeZone::system())
+}
+
+pub fn now_ms() -> u64 {
+    moment::unix_ms(&ZonedDateTime::now())
+}
+
+/// Reads the value of `flag`, and prints how it was understood.
+pub fn time(flag: &str, text: &str) -> Result<u64, String> {
+    let time =
+        moment::parse(text, &ZonedDateTime::now()).map_err(|error| format!("{flag}: {error}"))?;
+    let (ms, zone) = (moment::unix_ms(&time), time.time_zone());
+    let name = zone.iana_name().map_or_else(|| time.strftime("%Z").to_string(), str::to_owned);
+    eprintln!("{text:?} is {} in the time zone {name}", moment::show(ms, zone));
+    Ok(ms)
 }
 
 impl Access {
@@ -69,71 +92,70 @@ pub fn only<'a>(timelines: &[&'a Timeline]) -> Result<&'a Timeline, String> {
 impl Moment {
     /// Returns the target, and prints how a time was understood.
     pub fn target(&self) -> Result<Target, String> {
-        let Some(text) = &self.to_time else {
-            return Ok(self.to_revision.map_or(Target::Latest, Target::Revision));
-        };
-        let time = moment::parse(text, &ZonedDateTime::now())
-            .map_err(|error| format!("--to-time: {error}"))?;
-        let (ms, zone) = (moment::unix_ms(&time), time.time_zone());
-        let name = zone.iana_name().map_or_else(|| time.strftime("%Z").to_string(), str::to_owned);
-        eprintln!("{text:?} is {} in the time zone {name}", moment::show(ms, zone));
-        Ok(Target::Time(ms))
+        match (&self.to_time, self.to_index) {
+            (Some(text), _) => time("--to-time", text).map(Target::Time),
+            (_, Some(index)) => Ok(Target::Index(index)),
+            _ => Ok(self.to_revision.map_or(Target::Latest, Target::Revision)),
+        }
     }
 
-    /// Chooses the chain and the objects that restore `target` in `timeline`.
+    /// Chooses the chain and the objects that restore `target` in `timeline`. It waits for a time that a running cluster is
+    /// about to record.
     pub fn plan(
         &self,
         archive: &mut Archive,
         timeline: &Timeline,
         target: Target,
     ) -> Result<(Chain, Plan), String> {
-        let mut chains = timeline.chains();
-        let stranded = timeline.stranded(&chains);
-        if let Some(number) = self.range {
-            chains = chains
-                .into_iter()
-                .zip(1..)
-                .filter(|(_, it)| *it == number)
-                .map(|(it, _)| it)
-                .collect();
-        }
-        let refuse = |why: String| Err(format!("{why}\n{}", list::text([timeline])));
-        let (chain, plan) = match archive.choose(&chains, target)? {
-            Choice::One(at, plan) => (chains.swap_remove(at), *plan),
-            Choice::None => return refuse(why_not(&chains, target)),
-            Choice::Rivals(a, b) => {
-                return refuse(format!(
-                    "ranges {} and {} have different writes, as after a start from a copy of a data directory, or \
-                     with a wrong clock; choose one with --range",
-                    a + 1,
-                    b + 1
-                ));
+        let (mut listed, mut deadline) = (Catalog::default(), None);
+        loop {
+            let timeline =
+                listed.timelines().iter().find(|it| it.id() == timeline.id()).unwrap_or(timeline);
+            let wait_ms = wait_ms(timeline, target);
+            let mut may_wait = || {
+                wait_ms > 0
+                    && Instant::now()
+                        < *deadline.get_or_insert_with(|| {
+                            eprintln!(
+                                "waiting up to {} s for the cluster to record this time",
+                                wait_ms.div_ceil(1_000)
+                            );
+                            // The next annotation may end just before the time.
+                            Instant::now() + Duration::from_millis(wait_ms + IDLE_INTERVAL_MS)
+                        })
+            };
+            match archive
+                .read(|source| select(source, timeline, (target, self.range), &TimeZone::system()))
+            {
+                Ok(found) => {
+                    if matches!(target, Target::Time(_)) && !times::jumps(&found.0).is_empty() {
+                        eprintln!(
+                            "warning: the leader's clock has jumped, so it may have been wrong then; see `ringd backup list`"
+                        );
+                    }
+                    return Ok(found);
+                }
+                // The numbers of the ranges can change with a new listing.
+                Err(Refusal::NotYet(_)) if self.range.is_none() && may_wait() => {
+                    std::thread::sleep(POLL_INTERVAL)
+                }
+                Err(Refusal::NotYet(why) | Refusal::Ranges(why)) => {
+                    return Err(format!("{why}\n{}", list::text([timeline])));
+                }
+                Err(Refusal::Other(why)) => return Err(why),
             }
-        };
-        // The chain's times may be from a clock that was ahead. With `--range`, the other writes are known to be wrong.
-        let later = (stranded.iter()).find(|run| {
-            run.last.last_ms >= chain.last_ms() || (self.range.is_none() && run.goes_beyond(&chain))
-        });
-        if let Some(run) = later.filter(|_| target == Target::Latest) {
-            let (missing, end, index) = (run.missing(), show(run.last.last_ms), chain.last_index());
-            return Err(format!(
-                "the archive has entries until {end}, but the object {missing} before them is missing\n\
-                 To restore the last state that is complete, that of {}, add --to-index {index}.",
-                show(chain.last_ms())
-            ));
+            listed = archive.list()?;
         }
-        Ok((chain, plan))
     }
 }
 
-fn why_not(chains: &[Chain], target: Target) -> String {
-    match (target, chains.last()) {
-        (_, None) => "there is no such range, or no complete snapshot".to_owned(),
-        (Target::Time(ms), Some(last)) if ms > last.last_ms() => format!(
-            "the archive ends at {}, and does not tell whether the cluster was idle or not backed up since; \
-             choose that time or an earlier one",
-            show(last.last_ms())
-        ),
-        _ => "this moment is in no range that can be restored".to_owned(),
+/// The time within which a running cluster would extend `timeline` towards `target`.
+fn wait_ms(timeline: &Timeline, target: Target) -> u64 {
+    match (timeline.chains().last(), target) {
+        (Some(chain), Target::Time(ms)) if ms <= now_ms() => {
+            let limit_ms = HANDOVER_MS + if chain.has_stopped() { 0 } else { IDLE_INTERVAL_MS };
+            chain.last_ms().saturating_add(limit_ms).saturating_sub(now_ms())
+        }
+        _ => 0,
     }
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::archive::Archive;
 use super::choose::show;
-use crate::archive::{Chain, Timeline};
+use crate::archive::{Timeline, times};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -57,8 +57,15 @@ fn lines(timeline: &Timeline) -> Vec<String> {
         } else {
             ""
         };
-        let encrypted = if is_encrypted(chain) { ", encrypted" } else { "" };
+        let encrypted = match chain.encryption() {
+            (true, false) => ", encrypted",
+            (true, true) => ", partly in plain text",
+            _ => "",
+        };
         lines.push(format!("  range {number}: {times}, {revisions}{encrypted}{overlaps}"));
+        for (from_ms, to_ms) in times::jumps(chain) {
+            lines.push(format!("    the clock jumped from {} to {}", show(from_ms), show(to_ms)));
+        }
     }
     for run in timeline.stranded(&chains) {
         let times = format!("{} to {}", show(run.first.first_ms), show(run.last.last_ms));
@@ -67,13 +74,10 @@ fn lines(timeline: &Timeline) -> Vec<String> {
     lines
 }
 
-fn is_encrypted(chain: &Chain) -> bool {
-    chain.snapshots().last().is_some_and(|snapshot| snapshot.key != 0)
-}
-
 fn as_json(timeline: &Timeline) -> Value {
     let chains = timeline.chains();
     let ranges = chains.iter().map(|chain| {
+let jumps = times::jumps(chain).into_iter();
         json!({
             "first_time": show(chain.root().ms),
             "last_time": show(chain.last_ms()),
@@ -81,7 +85,8 @@ fn as_json(timeline: &Timeline) -> Value {
             "last_revision": chain.last_revision(),
             "last_index": chain.last_index(),
             "snapshots": chain.snapshots().len(),
-            "encrypted": is_encrypted(chain),
+            "encrypted": chain.encryption() == (true, false),
+            "clock_jumps": jumps.map(|(from, to)| json!({ "from": show(from), "to": show(to) })).collect::<Value>(),
         })
     });
     let missing: Vec<String> = timeline.stranded(&chains).iter().map(|run| run.missing()).collect();

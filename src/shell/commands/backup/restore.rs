@@ -31,9 +31,6 @@ pub struct Arguments {
     url: String,
     #[command(flatten)]
     moment: Moment,
-    /// The moment after this log entry. An earlier restore prints it, for the other members
-    #[arg(long, group = "to", value_name = "INDEX")]
-    to_index: Option<u64>,
     #[command(flatten)]
     access: Access,
     /// Write an etcd backup to this file, instead of a data directory
@@ -74,8 +71,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     if arguments.mark_compacted.is_some_and(|compacts| compacts != bumps) {
         return Err("a bump always compacts; --bump-revision=0 turns both off".to_owned());
     }
-    let target =
-        arguments.to_index.map_or_else(|| arguments.moment.target(), |it| Ok(Target::Index(it)))?;
+    let target = arguments.moment.target()?;
     let member = match &arguments.output {
         Some(path) if path.exists() => return Err(format!("{} exists", path.display())),
         Some(_) => None,

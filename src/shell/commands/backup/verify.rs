@@ -6,9 +6,13 @@ use std::collections::BTreeSet;
 use clap::Args;
 
 use super::archive::{Archive, Place};
-use super::choose::{Access, show};
-use crate::archive::{Chain, Plan, Timeline};
+use super::choose::{Access, now_ms, show};
+use crate::archive::losses::{Loss, losses};
+use crate::archive::{Chain, Plan, Timeline, moment};
 use crate::shell::commands::out;
+
+/// An archive that ends this far in the future has a wrong clock.
+const AHEAD_MAX_MS: u64 = 60_000;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -20,12 +24,17 @@ pub struct Arguments {
     /// Verify only the last snapshot of each range, and the entries after it
     #[arg(long)]
     latest: bool,
+    /// Fail if the newest restorable moment is older than this, such as 10m. A timeline that a later one continues is exempt
+    #[arg(long, value_name = "DURATION", value_parser = moment::parse_length_ms)]
+    max_age: Option<u64>,
 }
 
 pub fn run(arguments: &Arguments) -> Result<String, String> {
+    let listed_ms = now_ms();
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let mut failures = 0;
-    for timeline in arguments.access.timelines(&catalog)? {
+    let timelines = arguments.access.timelines(&catalog)?;
+    for timeline in &timelines {
         let id = timeline.id();
         let mut report = |result: Result<String, String>| {
             failures += usize::from(result.is_err());
@@ -45,7 +54,16 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             );
         }
         plans.iter().for_each(|(chain, plan)| report(verify(&mut archive, chain, plan)));
-        missing(timeline, &chains, arguments.latest).into_iter().for_each(report);
+        for Loss { object, ms, is_expected, is_latest } in losses(timeline) {
+            let line = format!("the object {object} is missing, which is needed for {}", show(ms));
+            let is_harmless = is_expected || (arguments.latest && !is_latest);
+            report(if is_harmless { Ok(format!("note: {line}")) } else { Err(line) });
+        }
+        if let Some(max_ms) =
+            arguments.max_age.filter(|_| !timelines.iter().any(|it| continues(it, timeline)))
+        {
+            report(check_age(&chains, listed_ms, max_ms));
+        }
     }
     match failures {
         0 => Ok("the archive is sound".to_owned()),
@@ -63,30 +81,30 @@ fn verify(archive: &mut Archive, chain: &Chain, plan: &Plan) -> Result<String, S
     archive.apply(plan, &mut replay, &mut output)?;
     let end = replay.applier.applied_index();
     if let Some(next) = chain.snapshots().iter().find(|it| it.at.index == end && *it != snapshot) {
-        replay.verify(next, &archive.manifest(next)?)?;
+        replay.verify(next, &archive.read(|source| source.manifest(next))?)?;
     }
     let (times, revision) =
         ([snapshot.ms, replay.ms()].map(show), replay.applier.mvcc.current_revision());
     Ok(format!("ok: {} to {}, revisions {} to {revision}", times[0], times[1], snapshot.revision))
 }
 
-/// Reports the entries that lack an object before them.
-fn missing(timeline: &Timeline, chains: &[Chain], is_latest: bool) -> Vec<Result<String, String>> {
-    let reports = timeline.stranded(chains).into_iter().map(|run| {
-        let line = format!(
-            "the entries from {} on lack the object {}",
-            show(run.first.first_ms),
-            run.missing()
-        );
-        // Pruning that was interrupted leaves old entries, and an outage leaves entries whose snapshot has failed.
-        let is_pruned = chains.iter().all(|chain| run.last.last_ms < chain.root().ms);
-        let is_passed = chains
-            .last()
-            .is_some_and(|chain| run.last.last_ms <= chain.last_ms() && !run.goes_beyond(chain));
-        match is_passed && (is_latest || is_pruned || run.lacks_snapshot()) {
-            true => Ok(format!("note: {line}")),
-            false => Err(line),
-        }
-    });
-    reports.collect()
+/// Whether `child` was restored from `parent` after the end of that. A copy for a test runs beside its parent.
+fn continues(child: &Timeline, parent: &Timeline) -> bool {
+    child.origin().is_some_and(|(_, id)| id == Some(parent.id()))
+        && parent.chains().last().map(Chain::last_ms)
+            <= child.chains().iter().map(|it| it.root().ms).min()
+}
+
+fn check_age(chains: &[Chain], listed_ms: u64, max_ms: u64) -> Result<String, String> {
+    let last = chains.last().ok_or("no moment can be restored")?;
+    let Some(ms) = chains.iter().map(Chain::last_ms).rfind(|ms| *ms <= now_ms() + AHEAD_MAX_MS)
+    else {
+        return Err(format!(
+            "it ends in the future, at {}, so a clock is wrong",
+            show(last.last_ms())
+        ));
+    };
+    let age_ms = listed_ms.saturating_sub(ms);
+    let line = format!("the newest restorable moment is {}, {} s ago", show(ms), age_ms / 1_000);
+    if age_ms <= max_ms { Ok(line) } else { Err(format!("{line}, which exceeds --max-age")) }
 }

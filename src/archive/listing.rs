@@ -1,0 +1,140 @@
+//! A member's listing of its timeline. Its memory is bounded, although a bucket that forbids deletion grows for ever: it has
+//! the newest and the oldest names, and a summary of all.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap};
+use std::io;
+
+use super::Bucket;
+use super::catalog::Timeline;
+use super::names::{self, Event, Name, SegmentName, SnapshotName};
+
+/// More segments than there are between two snapshots, with the default settings.
+const NEWEST_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
+/// The number of the oldest segments, and of annotations.
+pub(super) const BATCH_MAX: usize = NEWEST_MAX / 5;
+
+pub(super) struct Listing {
+    /// All snapshots, and the newest other objects.
+    pub timeline: Timeline,
+    /// The oldest of the segments that `timeline` lacks, sorted. It is empty if `timeline` has all.
+    pub oldest: Vec<SegmentName>,
+    /// The objects before the first snapshot, and then those from each snapshot up to the next.
+    pub intervals: Vec<Interval>,
+    /// For each retention in seconds, the highest index and time that were uploaded with it.
+    pub promises: BTreeMap<u32, (u64, u64)>,
+    pub has_encrypted: bool,
+    pub objects: usize,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Interval {
+    /// The first and the last time of each writer.
+    pub times: BTreeMap<u32, (u64, u64)>,
+    pub revision: i64,
+    /// Whether a segment has the index of this interval's snapshot, but does not lead through it.
+    pub is_bypassed: bool,
+}
+
+impl Interval {
+    pub fn add_times(&mut self, writer: u32, (first_ms, last_ms): (u64, u64)) {
+        let known = self.times.entry(writer).or_insert((first_ms, last_ms));
+        *known = (known.0.min(first_ms), known.1.max(last_ms));
+    }
+}
+
+/// Adds `item`, and returns the greatest one if there are more than `max`.
+fn push_bounded<T: Ord>(heap: &mut BinaryHeap<T>, item: T, max: usize) -> Option<T> {
+    heap.push(item);
+    if heap.len() > max { heap.pop() } else { None }
+}
+
+fn list(
+    bucket: &mut dyn Bucket,
+    folder: String,
+    from: u64,
+    mut visit: impl FnMut(Name),
+) -> io::Result<()> {
+    let after = format!("{folder}/{from:020}");
+    bucket.list(&folder, &after, &mut |name, bytes| {
+        Name::parse(name, bytes).into_iter().for_each(&mut visit)
+    })
+}
+
+/// The position of the interval that has the entries after `index`.
+fn position(snapshots: &[SnapshotName], index: u64) -> usize {
+    snapshots.partition_point(|it| it.at.index <= index)
+}
+
+impl Listing {
+    /// Lists the snapshots, and the segments that end at the index `from` or later.
+    pub fn from(bucket: &mut dyn Bucket, id: u64, from: u64) -> io::Result<Listing> {
+        let mut snapshots = Vec::new();
+        list(bucket, names::snapshots_folder(id), 0, |name| {
+            if let Name::Snapshot(name) = name {
+                snapshots.push(name);
+            }
+        })?;
+        snapshots.sort_by_key(|name| (name.at.index, name.ms));
+        let mut intervals = vec![Interval::default(); snapshots.len() + 1];
+        let (mut promises, mut has_encrypted, mut objects) =
+            (BTreeMap::<u32, (u64, u64)>::new(), false, 0);
+        let mut count = |index: u64, ms: u64, retention_s: u32, key: u32| {
+            let promise = promises.entry(retention_s).or_default();
+            *promise = (promise.0.max(index), promise.1.max(ms));
+            has_encrypted |= key != 0;
+            objects += 1;
+        };
+        for (name, interval) in snapshots.iter().zip(&mut intervals[1..]) {
+            count(name.at.index, name.ms, name.retention_s, name.key);
+            interval.add_times(name.writer, (name.ms, name.ms));
+            interval.revision = name.revision;
+        }
+        let (mut newest, mut oldest) = (BinaryHeap::new(), BinaryHeap::new());
+        list(bucket, names::entries_folder(id), from, |name| {
+            let Name::Segment(name) = name else { return };
+            count(name.to.index, name.last_ms, name.retention_s, name.key);
+            let interval = &mut intervals[position(&snapshots, name.from.index)];
+            interval.revision = interval.revision.max(name.revision);
+            // Otherwise the last time may be from before a jump of the clock.
+            if name.first_ms <= name.last_ms {
+                interval.add_times(name.writer, (name.first_ms, name.last_ms));
+            }
+            let first = snapshots.partition_point(|it| it.at.index < name.from.index);
+            for at in first..position(&snapshots, name.to.index) {
+                intervals[at + 1].is_bypassed |= ![name.from, name.to].contains(&snapshots[at].at);
+            }
+            if let Some(Reverse(older)) = push_bounded(&mut newest, Reverse(name), NEWEST_MAX) {
+                push_bounded(&mut oldest, older, BATCH_MAX);
+            }
+        })?;
+        let segments = newest.into_iter().map(|Reverse(name)| name).collect();
+        let timeline = Timeline::of(id, snapshots, segments, Vec::new());
+        Ok(Listing {
+            timeline,
+            oldest: oldest.into_sorted_vec(),
+            intervals,
+            promises,
+            has_encrypted,
+            objects,
+        })
+    }
+
+    /// Lists all objects, with the annotations.
+    pub fn whole(bucket: &mut dyn Bucket, id: u64) -> io::Result<Listing> {
+        let (mut listing, mut newest) = (Listing::from(bucket, id, 0)?, BinaryHeap::new());
+        let Listing { timeline, intervals, objects, .. } = &mut listing;
+        list(bucket, names::annotations_folder(id), 0, |name| {
+            let Name::Annotation(name) = name else { return };
+            *objects += 1;
+            if name.is_idle() {
+                let interval = &mut intervals[position(&timeline.snapshots, name.at.index)];
+                interval.add_times(name.writer, (name.since_ms, name.until_ms));
+            }
+            push_bounded(&mut newest, Reverse((name.event == Event::Snapshot, name)), BATCH_MAX);
+        })?;
+        timeline.annotations = newest.into_iter().map(|Reverse((_, name))| name).collect();
+        timeline.annotations.sort_unstable();
+        Ok(listing)
+    }
+}

@@ -1,0 +1,90 @@
+//! Finds from a listing the objects that a timeline should have and lacks.
+
+use super::catalog::{Chain, Timeline};
+use super::names::{self, Annotation, Event, Point};
+
+#[derive(Debug, PartialEq, Eq)]
+pub struct Loss {
+    /// A pattern for the name of the object.
+    pub object: String,
+    /// A Unix time for which the object is needed.
+    pub ms: u64,
+    /// Whether an interrupted pruning or a failed upload explains it.
+    pub is_expected: bool,
+    /// Whether the latest state needs it.
+    pub is_latest: bool,
+}
+
+pub fn losses(timeline: &Timeline) -> Vec<Loss> {
+    let chains = timeline.chains();
+    let (last, end_ms) = (chains.last(), chains.last().map_or(0, Chain::last_ms));
+    let retention_ms = timeline.snapshots.last().map_or(0, |it| u64::from(it.retention_s) * 1_000);
+    let is_expired = |ms: u64| ms.saturating_add(retention_ms) <= end_ms;
+    let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
+    // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
+    let first_recorded = recorded().next().map(|it| it.at.index);
+    let is_pruned = |index: u64, ms: u64| {
+        first_recorded.is_some_and(|first| index < first)
+            || (is_expired(ms)
+                && timeline.snapshots.iter().any(|it| index < it.at.index && is_expired(it.ms)))
+    };
+    let mut found = Vec::new();
+    let mut add = |object: String, ms: u64, is_explained: bool, is_latest: bool| {
+        found.push(Loss { object, ms, is_expected: is_explained && !is_latest, is_latest });
+    };
+    for it in recorded().filter(|it| timeline.snapshots.iter().all(|name| name.at != it.at)) {
+        add(object_of(it), it.until_ms, is_pruned(it.at.index, it.until_ms), false);
+    }
+    for it in lost_ends(timeline, &chains) {
+        let is_latest = last.is_none_or(|chain| it.at.index > chain.last_index());
+        add(object_of(&it), it.until_ms, is_pruned(it.at.index, it.until_ms), is_latest);
+    }
+    for run in timeline.stranded(&chains) {
+        let has_failed = run.lacks_snapshot() && first_recorded.is_some();
+        let is_latest =
+            last.is_none_or(|chain| run.last.last_ms > end_ms || run.goes_beyond(chain));
+        let is_explained = has_failed || is_pruned(run.last.from.index, run.last.last_ms);
+        add(run.missing(), run.first.first_ms, is_explained, is_latest);
+    }
+    // The last segment before a snapshot leaves no stranded entries behind.
+    for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
+        let before = root.at.index.saturating_sub(1);
+        let earlier = || chains.iter().filter(|it| it.root().at.index <= before);
+        if earlier().map(Chain::last_index).max().is_some_and(|last| last <= before)
+            && !has_segment_to(timeline, root.at)
+        {
+            add(
+                names::leading_to(timeline.id(), root.at),
+                root.ms,
+                is_pruned(before, root.ms),
+                false,
+            );
+        }
+    }
+    found.sort_by_key(|it| (it.object.clone(), it.is_expected, !it.is_latest));
+    found.dedup_by(|a, b| a.object == b.object);
+    found
+}
+
+/// The annotations of states that no object leads to.
+pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation> {
+    let is_known = |at: Point| {
+        chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&at.index))
+            || has_segment_to(timeline, at)
+    };
+    let all = timeline.annotations.iter();
+    all.filter(|it| it.jumped_to().is_none() && !is_known(it.at)).copied().collect()
+}
+
+fn has_segment_to(timeline: &Timeline, point: Point) -> bool {
+    timeline.segments.binary_search_by_key(&point, |it| it.to).is_ok()
+}
+
+/// A pattern for the name of the object that was uploaded before `annotation`.
+pub(super) fn object_of(annotation: &Annotation) -> String {
+    let Annotation { at, timeline, .. } = *annotation;
+    match annotation.event {
+        Event::Snapshot => format!("{}/{at}-*", names::snapshots_folder(timeline)),
+        _ => names::leading_to(timeline, at),
+    }
+}

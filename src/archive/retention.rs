@@ -1,0 +1,82 @@
+//! Decides what is older than the retention, without trusting any one reading of a clock.
+//!
+//! The clock of one writer never jumps, so the time between its first and its last object has really passed. An object is
+//! old only if the leader's clock says so, and the writers after it have also run for the whole retention.
+
+use super::listing::{Interval, Listing};
+
+/// The leader's view of the present.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Present {
+    /// The last Unix time at which a majority has confirmed it, and its applied index.
+    pub ms: u64,
+    pub index: u64,
+    /// For how long it has led without a jump of its clock.
+    pub steady_ms: u64,
+    /// For how much of that time it has uploaded nothing, as when the store is full.
+    pub silent_ms: u64,
+}
+
+/// The boundary between old objects and those that must stay.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Cutoff {
+    pub index: u64,
+    pub ms: u64,
+    /// Later times than this are from a clock that was ahead, and protect nothing.
+    pub future_ms: u64,
+}
+
+impl Cutoff {
+    pub const NONE: Cutoff = Cutoff { index: 0, ms: 0, future_ms: u64::MAX };
+
+    /// A longer retention that an object was uploaded with holds until it has passed, so that a copy of a member cannot
+    /// shorten the retention of the original.
+    pub fn of(listing: &Listing, retention_ms: u64, present: Present) -> Cutoff {
+        let promises = listing
+            .promises
+            .iter()
+            .rev()
+            .map(|(seconds, last)| (u64::from(*seconds) * 1_000, last));
+        let mut longer = promises.filter(|(promised_ms, _)| *promised_ms > retention_ms);
+        let open = longer.find_map(|(promised_ms, (index, ms))| {
+            Some(Cutoff::after(listing, promised_ms, present)).filter(|it| !it.is_old(*index, *ms))
+        });
+        open.unwrap_or_else(|| Cutoff::after(listing, retention_ms, present))
+    }
+
+    /// Finds the last snapshot after which the writers have run for `retention_ms`.
+    fn after(listing: &Listing, retention_ms: u64, present: Present) -> Cutoff {
+        let mut later = Interval::default();
+        for (snapshot, interval) in
+            listing.timeline.snapshots.iter().zip(&listing.intervals[1..]).rev()
+        {
+            interval.times.iter().for_each(|(writer, times)| later.add_times(*writer, *times));
+            let silence = (present.ms.saturating_sub(present.silent_ms), present.ms);
+            let age_ms = covered_ms(later.times.values().copied().chain([silence]).collect());
+            if age_ms >= retention_ms && snapshot.at.index <= present.index {
+                let counted_ms = snapshot.ms.saturating_add(age_ms);
+                return Cutoff {
+                    index: snapshot.at.index,
+                    ms: present.ms.min(counted_ms).saturating_sub(retention_ms),
+                    future_ms: present.ms.max(counted_ms).saturating_add(retention_ms / 7),
+                };
+            }
+        }
+        Cutoff::NONE
+    }
+
+    pub fn is_old(&self, index: u64, ms: u64) -> bool {
+        index <= self.index && (ms <= self.ms || ms > self.future_ms)
+    }
+}
+
+/// The length of the union of `times`. Copies of a member write at the same time.
+fn covered_ms(mut times: Vec<(u64, u64)>) -> u64 {
+    times.sort_unstable();
+    let (mut sum_ms, mut end_ms) = (0, 0);
+    for (first_ms, last_ms) in times {
+        sum_ms += last_ms.saturating_sub(first_ms.max(end_ms));
+        end_ms = end_ms.max(last_ms);
+    }
+    sum_ms
+}

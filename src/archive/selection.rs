@@ -1,0 +1,101 @@
+//! Decides whether a moment of a timeline is restored, and explains a refusal.
+
+use jiff::tz::TimeZone;
+
+use super::catalog::{Chain, Timeline};
+use super::choice::{Choice, choose};
+use super::losses;
+use super::moment::show;
+use super::plan::{Plan, Target};
+use super::replay::Source;
+use super::times::{self, Occurs};
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// The time is after the end of the archive. A running cluster may still get there.
+    NotYet(String),
+    /// The list of ranges explains this refusal.
+    Ranges(String),
+    Other(String),
+}
+
+/// Chooses the chain and the objects for `target`. `range` counts the chains from 1. Messages show times in `zone`.
+pub fn select(
+    source: &mut Source<'_>,
+    timeline: &Timeline,
+    (target, range): (Target, Option<usize>),
+    zone: &TimeZone,
+) -> Result<(Chain, Plan), Refusal> {
+    let mut chains = timeline.chains();
+    let (stranded, lost_ends) = (timeline.stranded(&chains), losses::lost_ends(timeline, &chains));
+    if let Some(number) = range {
+        chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
+    }
+    let choice = choose(source, &chains, target).map_err(|error| {
+        Refusal::Ranges(format!(
+            "{error}\nIt is needed to compare the ranges, unless you choose one with --range."
+        ))
+    })?;
+    let (chain, plan) = match choice {
+        Choice::One(at, plan) => (chains.swap_remove(at), *plan),
+        Choice::None => return Err(why_not(&chains, target, zone)),
+        Choice::Rivals(a, b) => {
+            return Err(Refusal::Ranges(format!(
+                "ranges {} and {} have different writes, as after a start from a copy of a data directory, or \
+                 with a wrong clock; choose one with --range",
+                a.min(b) + 1,
+                a.max(b) + 1
+            )));
+        }
+    };
+    // The chain's times may be from a clock that was ahead. With `range`, the other writes are known to be wrong.
+    let (index, last_ms) = (chain.last_index(), chain.last_ms());
+    let is_later = |ms: u64, goes_beyond: bool| ms >= last_ms || (range.is_none() && goes_beyond);
+    let stranded =
+        stranded.iter().filter(|run| is_later(run.last.last_ms, run.goes_beyond(&chain)));
+    let lost = lost_ends.iter().filter(|it| is_later(it.until_ms, it.at.index > index));
+    let mut missing = (stranded.map(|run| (run.missing(), run.last.last_ms)))
+        .chain(lost.map(|it| (losses::object_of(it), it.until_ms)));
+    if let Some((object, ms)) = missing.next().filter(|_| target == Target::Latest) {
+        return Err(Refusal::Other(format!(
+            "the backup ran until {}, but the object {object} is missing\n\
+             To restore the last state that is complete, that of {}, add --to-index {index}.",
+            show(ms, zone),
+            show(last_ms, zone)
+        )));
+    }
+    Ok((chain, plan))
+}
+
+fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
+    let outside = Refusal::Ranges("this moment is in no range that can be restored".to_owned());
+    let Some(last) = chains.last() else {
+        return Refusal::Ranges("there is no such range, or no complete snapshot".to_owned());
+    };
+    let Target::Time(ms) = target else { return outside };
+    for chain in chains {
+        if let Occurs::Repeatedly(first, last) = times::find(chain, ms) {
+            return Refusal::Ranges(format!(
+                "the leader's clock showed this time more than once: at or after revision {}, and at or after \
+                 revision {}; choose a revision from `ringd backup log`",
+                first.revision, last.revision
+            ));
+        }
+    }
+    if ms > last.last_ms() {
+        return Refusal::NotYet(format!(
+            "the archive ends at {}{}; choose that time or an earlier one",
+            show(last.last_ms(), zone),
+            if last.has_stopped() { ", when the leader was stopped" } else { "" }
+        ));
+    }
+    match chains.iter().flat_map(times::jumps).find(|(from, to)| (*from..*to).contains(&ms)) {
+        Some((from_ms, to_ms)) => Refusal::Ranges(format!(
+            "the leader's clock jumped over this time, from {} to {}; choose one of these times, or a revision \
+             from `ringd backup log`",
+            show(from_ms, zone),
+            show(to_ms, zone)
+        )),
+        None => outside,
+    }
+}

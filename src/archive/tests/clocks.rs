@@ -1,0 +1,99 @@
+//! Restores and pruning with clocks that are wrong.
+
+use super::*;
+
+pub(super) fn annotation(index: u64, writer: u32, seconds: Range<u64>, event: Event) -> Annotation {
+    let (since_ms, until_ms) = (seconds.start * 1_000, seconds.end * 1_000);
+    Annotation { at: point(index, 0), writer, since_ms, until_ms, event, timeline: 7 }
+}
+
+fn shifted(name: SegmentName, seconds: i64) -> SegmentName {
+    let [first_ms, last_ms] =
+        [name.first_ms, name.last_ms].map(|ms| ms.strict_add_signed(seconds * 1_000));
+    SegmentName { first_ms, last_ms, ..name }
+}
+
+/// The last index that a restore reads, or its refusal.
+pub(super) fn restore(names: &mut Names, target: Target) -> String {
+    let timeline = names.timeline();
+    let mut source =
+        Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
+    match selection::select(&mut source, &timeline, (target, None), &jiff::tz::TimeZone::UTC) {
+        Ok((_, plan)) => {
+            format!("index {}.", plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index)
+        }
+        Err(refusal) => format!("{refusal:?}"),
+    }
+}
+
+#[track_caller]
+fn expect(names: &mut Names, results: &[(u64, &str)]) {
+    for (second, wanted) in results {
+        let found = restore(names, Target::Time(second * 1_000));
+        assert!(found.contains(wanted), "second {second}: {found}");
+    }
+}
+
+#[test]
+fn time_that_two_leaders_have_shown_is_refused_unless_they_nearly_agree() {
+    let with = |seconds| Names::run(10, 50, 99).add(shifted(segment(50, 90, 2), seconds)).clone();
+    expect(&mut with(-20), &[(25, "index 30."), (35, "more than once"), (55, "index 90.")]);
+    expect(&mut with(-2), &[(49, "index 50.")]);
+}
+
+#[test]
+fn clock_that_was_ahead_for_a_moment_costs_only_that_moment() {
+    let mut names = Names::run(10, 20, 99);
+    names
+        .add(annotation(20, 1, 20..20, Event::Jump(3_620_000)))
+        .add(shifted(segment(20, 23, 2), 3_600));
+    names.add(annotation(23, 2, 3_623..3_623, Event::Jump(23_000))).add(annotation(
+        23,
+        3,
+        23..40,
+        Event::Idle,
+    ));
+    expect(
+        &mut names,
+        &[(15, "index 20."), (22, "jumped over"), (30, "index 23."), (41, "NotYet")],
+    );
+    names.add(shifted(segment(23, 30, 3), 30));
+    expect(&mut names, &[(41, "index 23."), (55, "index 30.")]);
+}
+
+#[test]
+fn idle_time_counts_against_a_later_leader_with_a_slow_clock() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(annotation(20, 1, 20..90, Event::Idle));
+    expect(&mut names, &[(90, "index 20."), (91, "NotYet")]);
+    expect(names.add(segment(20, 70, 2)), &[(50, "more than once")]);
+}
+
+#[test]
+fn leader_whose_clock_is_far_ahead_prunes_only_by_the_time_that_has_passed() {
+    for (end, first) in [(105, 30), (135, 60)] {
+        let mut names = Names::run(10, 100, 10);
+        names.add(shifted(segment(100, end, 2), 3_600));
+        names.prune(point(end, 0), HOUR_MS + end * 1_000, 70_000);
+        assert_eq!(ranges(&names.timeline()), [(first, end)]);
+    }
+}
+
+#[test]
+fn objects_from_the_future_are_pruned_in_their_turn() {
+    let mut names = Names::run(20, 100, 10);
+    names.add(SnapshotName { ms: HOUR_MS, writer: 2, ..snapshot(10) });
+    names.add(shifted(segment(10, 20, 2), 3_600)).add(shifted(segment(20, 25, 2), 3_600));
+    names.prune(point(100, 0), 100_000, 50_000);
+    assert_eq!(names.timeline().objects(), Names::run(50, 100, 10).0.len());
+}
+
+#[test]
+fn only_the_last_annotation_of_the_last_pause_stays() {
+    let mut names = Names::run(10, 30, 99);
+    let all = [(20, 20..21), (30, 30..40), (30, 30..50)]
+        .map(|(index, it)| annotation(index, 1, it, Event::Idle));
+    all.iter().for_each(|it| _ = names.add(it));
+    names.prune(point(30, 0), 50_000, HOUR_MS);
+    assert_eq!(names.timeline().annotations, [Annotation::of_snapshot(&snapshot(10)), all[2]]);
+}

@@ -1,0 +1,55 @@
+//! Listings that lack an object.
+
+use super::clocks::{annotation, restore};
+use super::*;
+
+/// An archive up to index 60 with a retention of 35 s, before its first inventory.
+fn archive() -> Names {
+    let mut names = Names::default();
+    (10..60).step_by(10).for_each(|from| _ = names.add(segment(from, from + 10, 1)));
+    [10, 30, 50]
+        .iter()
+        .for_each(|it| _ = names.add(SnapshotName { retention_s: 35, ..snapshot(*it) }));
+    names
+}
+
+fn failures(names: &Names) -> Vec<String> {
+    let all = losses::losses(&names.timeline()).into_iter();
+    all.filter(|it| !it.is_expected).map(|it| it.object.replace('*', "")).collect()
+}
+
+#[test]
+fn each_missing_object_is_named() {
+    let mut whole = archive();
+    whole.add(annotation(60, 1, 60..61, Event::Stop)).prune(point(60, 0), 61_000, 35_000);
+    assert_eq!(failures(&whole), [""; 0]);
+    for name in archive().0 {
+        let mut names = whole.clone();
+        names.0.remove(&name);
+        assert!(failures(&names).iter().any(|it| name.starts_with(it)), "{name}");
+        let is_last = name == segment(50, 60, 1).to_string();
+        assert_eq!(
+            restore(&mut names, Target::Latest).contains("--to-index 50"),
+            is_last,
+            "{name}"
+        );
+    }
+}
+
+#[test]
+fn missing_first_snapshot_is_found_without_annotations() {
+    let mut names = archive();
+    names.0.remove(&names.timeline().snapshots[0].to_string());
+    assert_eq!(failures(&names).len(), 1);
+}
+
+#[test]
+fn interrupted_pruning_is_no_loss() {
+    let mut pruned = archive();
+    pruned.add(annotation(60, 1, 60..70, Event::Idle)).prune(point(60, 0), 70_000, 35_000);
+    let gone: Vec<String> = archive().0.difference(&pruned.0).cloned().collect();
+    assert_eq!(gone.len(), 3);
+    for name in gone {
+        assert_eq!(failures(pruned.clone().add(&name)), [""; 0], "{name}");
+    }
+}

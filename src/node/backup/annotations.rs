@@ -1,0 +1,90 @@
+//! What the leader records about the time between its writes: that it was idle, that it stopped, or that its clock jumped.
+
+use super::upload::Queued;
+use super::{Backup, Stage};
+use crate::archive::{Annotation, Event};
+use crate::node::Node;
+
+/// The first annotation after a write follows this soon, because a restore to a recent time waits for it.
+pub(super) const FIRST_IDLE_MS: u64 = 5_000;
+/// A stopping leader waits this long for a majority to confirm it, and this long for the upload of its last annotation.
+const STOP_PROOF_MS: u64 = 200;
+const STOP_UPLOAD_MS: u64 = 2_000;
+
+/// The time since the last segment or jump.
+pub(super) struct Pause {
+    /// Its beginning and the end of its last annotation, as Unix times.
+    since_ms: u64,
+    annotated_ms: u64,
+    /// The monotonic time of the next annotation.
+    due_ms: u64,
+    is_stopped: bool,
+}
+
+impl Pause {
+    pub fn new(since_ms: u64, due_ms: u64) -> Pause {
+        Pause { since_ms, annotated_ms: since_ms, due_ms, is_stopped: false }
+    }
+}
+
+impl Backup {
+    /// Ends the open segment at each jump of the clock after the entry at `index`, which is its last one.
+    pub(super) fn annotate_jumps(&mut self, node: &Node, index: u64) {
+        while let Some(jump) = self.marks.next_jump().filter(|jump| jump.index <= index) {
+            self.seal(node);
+            self.annotate(jump.from_ms, Event::Jump(jump.to_ms));
+            self.marks.pass_jump();
+            self.writer = self.writer.wrapping_add(1);
+            if let Stage::Uploading(upload) = &mut self.stage {
+                upload.pause = Pause::new(jump.to_ms, node.now_ms);
+            }
+        }
+    }
+
+    /// Records that the uploaded state is still current, if that is due.
+    pub(super) fn annotate_pause(&mut self, node: &Node) {
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        let is_due = match self.stopping_ms {
+            Some(_) => !upload.pause.is_stopped,
+            None => node.now_ms >= upload.pause.due_ms,
+        };
+        if !is_due || !upload.is_idle(node) || self.marks.next_jump().is_some() {
+            return;
+        }
+        // The empty entry of a new term gives each leader a point of its own, and so orders their clocks.
+        if upload.uploaded.index < node.applier.applied_index() {
+            return self.seal(node);
+        }
+        let (mut until_ms, mut event) = (self.leadership.unix_ms(node), Event::Idle);
+        if let Some(stopping_ms) = self.stopping_ms {
+            (until_ms, event) =
+                (node.unix_ms().min(self.leadership.successor_ms(node)), Event::Stop);
+            upload.pause.is_stopped = until_ms == node.unix_ms()
+                || !node.raft.is_leader()
+                || node.now_ms >= stopping_ms + STOP_PROOF_MS;
+        }
+        if until_ms > upload.pause.annotated_ms {
+            upload.pause.annotated_ms = until_ms;
+            upload.pause.due_ms = node.now_ms + self.settings.idle_interval_ms();
+            self.annotate(until_ms, event);
+        }
+    }
+
+    /// Whether a stopping member need not wait for its last annotation.
+    pub(super) fn is_stop_annotated(&self, node: &Node) -> bool {
+        self.stopping_ms.is_none_or(|ms| node.now_ms >= ms + STOP_UPLOAD_MS)
+            || matches!(&self.stage, Stage::Uploading(it) if it.pause.is_stopped && it.queue.is_empty())
+    }
+
+    fn annotate(&mut self, until_ms: u64, event: Event) {
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        upload.queue.push_back(Queued::Annotation(Annotation {
+            at: upload.sealed_to,
+            writer: self.writer,
+            since_ms: upload.pause.since_ms.min(until_ms),
+            until_ms,
+            event,
+            timeline: self.timeline,
+        }));
+    }
+}
