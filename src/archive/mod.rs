@@ -21,6 +21,7 @@
 //! replay.rs     turns these objects into a state
 //! moment.rs     times as people type and read them
 //! undo.rs       the writes that return keys to an earlier state
+//! kubernetes.rs the namespaces and the deletion marks of Kubernetes
 //! ```
 //!
 //! Invariants: no name is used for two different contents, so no conditional write is needed. A listing alone tells
@@ -30,6 +31,7 @@ mod catalog;
 mod choice;
 mod codec;
 mod jobs;
+pub(crate) mod kubernetes;
 mod listing;
 pub(crate) mod losses;
 pub(crate) mod moment;
@@ -58,6 +60,7 @@ pub(crate) use jobs::{Inventory, Tail, Task, TaskResult};
 pub use jobs::{Job, Lane, Outcome};
 pub(crate) use names::{Annotation, Event, ROOT};
 pub use names::{Point, SegmentName, SnapshotName};
+pub(crate) use plan::segment_requests;
 pub use plan::{Plan, Target};
 pub use replay::{Replay, Source, Workspace};
 pub(crate) use retention::Present;

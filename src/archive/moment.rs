@@ -66,6 +66,11 @@ pub(crate) fn parse(text: &str, now: &ZonedDateTime) -> Result<ZonedDateTime, St
     })
 }
 
+/// Whether `text` means another time whenever it is read.
+pub(crate) fn is_relative(text: &str) -> bool {
+    text.trim().to_ascii_lowercase().ends_with("ago")
+}
+
 /// Parses a length of time, such as `90s` or `1d12h`.
 pub(crate) fn parse_length_ms(text: &str) -> Result<u64, &'static str> {
     let start = Timestamp::UNIX_EPOCH.to_zoned_datetime(TimeZone::UTC);

@@ -1,9 +1,12 @@
 //! Finds the writes that return keys to an earlier state. Each write is guarded, so that it fails if its key has changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
+use super::kubernetes::{Key, State};
+use super::{SegmentName, Source};
+use crate::apply::envelope;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{self as pb, request_op::Request};
 use crate::proto::mvccpb::KeyValue;
@@ -11,6 +14,10 @@ use crate::proto::mvccpb::KeyValue;
 /// Limits of one transaction: half of what etcd allows by default.
 const TXN_OPS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 768 << 10;
+/// Each transaction also requires that a key has not this impossible revision. So a later undo can find it in the archive.
+const SIGNATURE: i64 = -0x756e_646f;
+/// A key with a lease and one of these segments counts as a lock.
+const LOCK_WORDS: [&str; 6] = ["lock", "locks", "mutex", "leader", "election", "elections"];
 
 /// What undoing does to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,9 +29,50 @@ pub(crate) struct Change {
     pub earlier: Option<(Bytes, i64)>,
     /// The earlier `create_revision`; `i64::MAX` if the key did not exist.
     created: i64,
+    /// Whether the key is or was that of a lock or an election.
+    pub is_lock: bool,
+    /// What Kubernetes makes of the current value.
+    pub state: State,
+}
+
+fn is_lock(kv: &KeyValue) -> bool {
+    let is_word =
+        |segment: &[u8]| LOCK_WORDS.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(segment));
+    match kv.lease {
+        0 => {
+            kv.value.starts_with(b"k8s")
+                && Key::parse(&kv.key).is_some_and(|it| it.resource == "leases")
+        }
+        // etcd's locks and elections name the key after its lease.
+        lease => {
+            kv.key.ends_with(format!("/{lease:x}").as_bytes())
+                || kv.key.split(|it| *it == b'/').any(is_word)
+        }
+    }
 }
 
 impl Change {
+    pub fn earlier_state(&self) -> Option<State> {
+        self.earlier.as_ref().map(|(value, _)| State::of(value))
+    }
+
+    /// The name of the namespace that this key describes.
+    pub fn namespace(&self) -> Option<&str> {
+        Key::parse(&self.key).filter(Key::is_namespace).map(|it| it.namespace)
+    }
+
+    /// Whether the deletion of `namespace` may have caused this difference.
+    pub fn is_lost_with(&self, namespace: &str) -> bool {
+        let (Some(key), Some(earlier)) = (Key::parse(&self.key), self.earlier_state()) else {
+            return false;
+        };
+        // A controller replaces this account with an empty one.
+        let is_replaced = (key.resource, key.name) == ("serviceaccounts", "default");
+        let is_deleted =
+            earlier != State::Terminating && (self.seen == 0 || self.state != State::Live);
+        key.namespace == namespace && (key.is_namespace() || is_replaced || is_deleted)
+    }
+
     fn bytes(&self) -> usize {
         3 * self.key.len() + self.earlier.as_ref().map_or(0, |(value, _)| value.len())
     }
@@ -48,13 +96,16 @@ impl Difference {
         for now in page {
             let earlier = self.earlier.remove(&now.key);
             let created = earlier.as_ref().map_or(i64::MAX, |kv| kv.create_revision);
-            let earlier = earlier.map(|kv| (kv.value, kv.lease));
-            if earlier != Some((now.value, now.lease)) {
+            if earlier.as_ref().is_none_or(|kv| (&kv.value, kv.lease) != (&now.value, now.lease)) {
+                let (is_lock, state) =
+                    (earlier.iter().chain([&now]).any(is_lock), State::of(&now.value));
                 // Copies let go of the page that the key and the value are part of.
                 let key = Bytes::copy_from_slice(&now.key);
-                let earlier = earlier.map(|(value, lease)| (Bytes::copy_from_slice(&value), lease));
-                self.changes
-                    .insert(key.clone(), Change { key, seen: now.mod_revision, earlier, created });
+                let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));
+                self.changes.insert(
+                    key.clone(),
+                    Change { key, seen: now.mod_revision, earlier, created, is_lock, state },
+                );
             }
         }
     }
@@ -62,18 +113,27 @@ impl Difference {
     /// The changes, in key order.
     pub fn finish(mut self) -> Vec<Change> {
         for (key, kv) in self.earlier {
-            let earlier = Some((kv.value, kv.lease));
-            self.changes
-                .insert(key.clone(), Change { key, seen: 0, earlier, created: kv.create_revision });
+            let (is_lock, earlier) = (is_lock(&kv), Some((kv.value, kv.lease)));
+            self.changes.insert(
+                key.clone(),
+                Change {
+                    key,
+                    seen: 0,
+                    earlier,
+                    created: kv.create_revision,
+                    is_lock,
+                    state: State::Live,
+                },
+            );
         }
         self.changes.into_values().collect()
     }
 }
 
 /// Sorts the changes into the order in which their keys were first created, with deletions last. Kubernetes deletes an
-/// object whose owner is missing, and owners are older.
+/// object whose owner is missing, and owners are older. Namespaces come after all that, so that controllers create nothing too early.
 pub(crate) fn sort_for_writing(changes: &mut [Change]) {
-    changes.sort_by_key(|change| change.created);
+    changes.sort_by_key(|change| (change.namespace().is_some(), change.created));
 }
 
 /// Takes as many of the first `changes` as fit into one transaction, but at least one.
@@ -84,16 +144,6 @@ pub(crate) fn batch(changes: &[Change]) -> &[Change] {
         bytes <= TXN_BYTES_MAX
     });
     &changes[..fitting.count().max(1).min(changes.len())]
-}
-
-/// Whether the failed transaction for one `change` has found its key as the change would leave it.
-pub(crate) fn is_done_already(change: &Change, response: &pb::TxnResponse) -> bool {
-    match response.responses.first().and_then(|op| op.response.as_ref()) {
-        Some(pb::response_op::Response::ResponseRange(found)) => {
-            found.kvs.first().map(|kv| (kv.value.clone(), kv.lease)) == change.earlier
-        }
-        _ => false,
-    }
 }
 
 /// A transaction that makes all `changes` if none of their keys has changed, and nothing otherwise.
@@ -117,10 +167,43 @@ pub(crate) fn transaction(changes: &[Change]) -> pb::TxnRequest {
         };
         txn.success.push(pb::RequestOp { request: Some(request) });
     }
-    if let [Change { key, .. }] = changes {
-        let read =
-            Request::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() });
-        txn.failure.push(pb::RequestOp { request: Some(read) });
-    }
     txn
+}
+
+/// Marks a transaction for [`find_earlier_undo`].
+pub(crate) fn signed(mut txn: pb::TxnRequest) -> pb::TxnRequest {
+    let (result, target_union) =
+        (CompareResult::NotEqual as i32, Some(TargetUnion::ModRevision(SIGNATURE)));
+    txn.compare.extend(txn.compare.first().cloned().map(|it| pb::Compare {
+        result,
+        target_union,
+        ..it
+    }));
+    txn
+}
+
+/// Returns a key of `changes` that an undo has written in `segments`, after the index `after`.
+pub(crate) fn find_earlier_undo(
+    source: &mut Source<'_>,
+    (segments, after): (&[SegmentName], u64),
+    changes: &[Change],
+) -> Result<Option<Bytes>, String> {
+    let keys: BTreeSet<&Bytes> = changes.iter().map(|it| &it.key).collect();
+    for segment in segments {
+        let (name, content) = source.segment_or_merged(*segment)?;
+        for (_, data) in
+            content.entries.into_iter().skip(after.saturating_sub(name.from.index) as usize)
+        {
+            if let Ok(envelope::Request::Txn(txn)) = envelope::unwrap(data).map(|it| it.request)
+                && txn
+                    .compare
+                    .last()
+                    .is_some_and(|it| it.target_union == Some(TargetUnion::ModRevision(SIGNATURE)))
+                && let Some(found) = txn.compare.iter().find(|it| keys.contains(&it.key))
+            {
+                return Ok(Some(found.key.clone()));
+            }
+        }
+    }
+    Ok(None)
 }

@@ -104,3 +104,89 @@ fn undo_creates_keys_in_their_first_order() {
         super::json(&lab.ctl(&server, "get owner -w json"))["kvs"][0]["create_revision"].clone();
     assert_eq!(first, revision + 2);
 }
+
+#[test]
+fn repeated_undo_to_a_relative_time_does_not_revert_the_first() {
+    let lab = Lab::new();
+    let server = lab.server(&[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    let before = moment();
+    lab.ctl(&server, "del a");
+    let deleted = std::time::Instant::now();
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    let undo = format!("backup undo URL --endpoints {} --prefix a --yes", server.endpoint());
+    lab.run(&format!("{undo} --to-time {before}"));
+    let ago = deleted.elapsed().as_millis() - 200;
+    lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "an earlier undo");
+    assert_eq!(lab.dump(&server), "a 1");
+}
+
+#[test]
+fn undo_leaves_locks_alone_unless_it_is_asked() {
+    let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let [released, held] =
+        [(); 2].map(|()| grant(&lab, &server).trim_start_matches('0').to_owned());
+    let lock =
+        |lease: &str| lab.put(&server, &format!("/job/{lease}"), &format!("x --lease {lease}"));
+    let revision = lock(&released);
+    lab.ctl(&server, "del --prefix /job/");
+    lock(&held);
+    let undo = format!(
+        "backup undo --endpoints {} --prefix / --to-revision {revision} --yes",
+        server.endpoint()
+    );
+    assert!(lab.run(&undo).contains("2 skipped, because they belong to locks"));
+    assert_eq!(lab.dump(&server), format!("/job/{held} x"));
+    lab.run(&format!("{undo} --include-locks"));
+    assert_eq!(lab.dump(&server), format!("/job/{released} x"));
+}
+
+#[test]
+fn value_at_the_size_limit_holds_up_no_other_key() {
+    for kind in kinds() {
+        let (lab, server) = (Lab::new(), Server::start(kind, &["--max-request-bytes=2000"]));
+        let (key, value) = ("k".repeat(200), "v".repeat(1_700));
+        lab.put(&server, &key, &value);
+        let revision = lab.put(&server, "later", "1");
+        lab.ctl(&server, "del '' --from-key");
+        let undo = format!(
+            "backup undo --endpoints {} --prefix '' --to-revision {revision} --yes",
+            server.endpoint()
+        );
+        lab.refuses(&undo, "too large for a transaction");
+        assert_eq!(lab.dump(&server), "later 1", "{kind}");
+        lab.run(&format!("{undo} --put-large-values"));
+        assert_eq!(lab.dump(&server), format!("{key} {value} later 1"), "{kind}");
+    }
+}
+
+/// `tests/packaging/undo-namespace` does this with a real API server.
+#[test]
+fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
+    let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let put = |key: &str, metadata: &str| {
+        lab.put(
+            &server,
+            &format!("/registry/{key}"),
+            &format!(r#"'{{"kind":"K","metadata":{{{metadata}}}}}'"#),
+        )
+    };
+    let revision =
+        ["namespaces/shop", "pods/shop/gone", "pods/shop/slow"].map(|key| put(key, ""))[2];
+    let before = lab.dump(&server);
+    let marked =
+        ["namespaces/shop", "pods/shop/slow"].map(|key| put(key, r#""deletionTimestamp":"x""#))[0];
+    let delete = || lab.ctl(&server, "del /registry/pods/shop/gone");
+    delete();
+    let undo = format!("backup undo --endpoints {} --yes --to-revision", server.endpoint());
+    lab.refuses(
+        &format!("{undo} {revision} --prefix /registry/ --deleted-only"),
+        "use --namespace shop",
+    );
+    lab.refuses(&format!("{undo} {marked} --namespace shop"), "was already terminating");
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.run(&format!("{undo} {revision} --namespace shop")));
+        crate::eventually("the controller deletes it again", || (delete() == "1\n").then_some(()));
+    });
+    assert_eq!(lab.dump(&server), before);
+}

@@ -8,7 +8,8 @@ use tempfile::NamedTempFile;
 
 use super::choose::show;
 use crate::archive::{
-    Catalog, Chain, Identities, Manifest, Plan, Replay, SnapshotName, Source, Target, Workspace,
+    Catalog, Chain, Identities, Manifest, Plan, Replay, SegmentName, SnapshotName, Source, Target,
+    Workspace, segment_requests,
 };
 use crate::shell::archive::{Location, ObjectBucket};
 use crate::shell::commands::snapshot::{source, unpack};
@@ -129,6 +130,11 @@ impl Archive {
     pub fn list(&mut self) -> Result<Catalog, String> {
         Catalog::list(&mut self.bucket)
             .map_err(|error| format!("cannot list {}: {error}", self.location))
+    }
+
+    /// Begins to fetch `segments`, which must then be read in this order.
+    pub fn expect(&mut self, segments: &[SegmentName]) {
+        self.bucket.expect(segment_requests(segments.to_vec()));
     }
 
     pub fn read<T>(&mut self, read: impl FnOnce(&mut Source<'_>) -> T) -> T {

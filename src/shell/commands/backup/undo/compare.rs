@@ -1,0 +1,249 @@
+//! Reads the earlier keys, from the cluster's history or from the archive, and compares them with the current ones.
+
+use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::Arguments;
+use crate::apply::Applier;
+use crate::archive::Target;
+use crate::archive::kubernetes::State;
+use crate::archive::undo::{self, Change, Difference};
+use crate::client::Method;
+use crate::ctl::failure::{EXIT_ERROR, Failure};
+use crate::ctl::quote::quote;
+use crate::proto::{etcdserverpb as pb, prefix_end};
+use crate::shell::client::error::Error;
+use crate::shell::commands::backup::archive::{Archive, Place};
+use crate::shell::commands::backup::choose::{self, POLL_INTERVAL, show};
+use crate::shell::commands::ctl::{self, Context};
+
+/// Keys in one response. With the largest values, that is 300 MB.
+const PAGE_KEYS: i64 = 200;
+/// The time in which the archive should get the cluster's last writes.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Where the earlier keys come from.
+pub enum Earlier {
+    History(i64),
+    /// The state, and the archive and the timeline that it is from.
+    Restored(Box<Applier>, Box<Archive>, u64),
+}
+
+fn is_compacted(error: &Error) -> bool {
+    error.to_string().contains("required revision has been compacted")
+}
+
+pub fn earlier(
+    arguments: &Arguments,
+    context: &mut Context,
+    target: Target,
+) -> Result<Earlier, Failure> {
+    let key = range_of(&arguments.prefix[0]).0;
+    let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
+    // The cluster's own revisions may be those of another timeline or range.
+    let names_archive = arguments.access.timeline.is_some() || arguments.moment.range.is_some();
+    if let (Target::Revision(revision), false) = (target, names_archive) {
+        probe.revision = revision;
+        match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
+            Ok(_) => {
+                eprintln!("using revision {revision} of the cluster's own history");
+                return Ok(Earlier::History(revision));
+            }
+            Err(error) if is_compacted(&error) => probe.revision = 0,
+            Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
+        }
+    }
+    let Some(url) = &arguments.url else {
+        let why = match target {
+            _ if names_archive => "--timeline and --range choose within an archive".to_owned(),
+            Target::Revision(revision) => format!("the cluster has compacted revision {revision}"),
+            Target::Index(_) => "the cluster's own history has no indexes".to_owned(),
+            _ => "the cluster's own history has no times".to_owned(),
+        };
+        return Err(Failure::error(format!("{why}, so the URL of an archive is needed")));
+    };
+    let header = context.call::<pb::RangeResponse>(Method::Range, &probe)?.header;
+    restore(arguments, url, target, header.unwrap_or_default().cluster_id).map_err(Failure::error)
+}
+
+fn restore(
+    arguments: &Arguments,
+    url: &str,
+    target: Target,
+    cluster: u64,
+) -> Result<Earlier, String> {
+    let (mut archive, catalog) = Archive::open(url, &arguments.access.identity)?;
+    let mut timelines = arguments.access.timelines(&catalog)?;
+    if arguments.access.timeline.is_none() {
+        timelines.retain(|it| it.origin().is_some_and(|(id, _)| id == cluster));
+        if timelines.is_empty() {
+            return Err(format!(
+                "the archive has no timeline of cluster {cluster:x}; choose one with --timeline"
+            ));
+        }
+    }
+    // A restored copy has the same cluster ID, so that alone cannot choose among several.
+    let timeline = choose::only(&timelines)?;
+    let plan = arguments.moment.plan(&mut archive, timeline, target)?;
+    let (replay, _) = archive.restore(&plan, Place::Temporary(None), true)?;
+    let (id, revision) = (timeline.id(), replay.applier.mvcc.current_revision());
+    eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
+    Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), id))
+}
+
+fn range_of(prefix: &OsString) -> (Bytes, Bytes) {
+    match prefix.as_bytes() {
+        [] => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
+        prefix => (Bytes::copy_from_slice(prefix), prefix_end(prefix)),
+    }
+}
+
+/// The key after the last one of a page, if there are more.
+fn next_key(page: &pb::RangeResponse) -> Option<Bytes> {
+    page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat().into())
+}
+
+fn page_request(key: Bytes, range_end: &Bytes, revision: i64) -> pb::RangeRequest {
+    pb::RangeRequest {
+        key,
+        range_end: range_end.clone(),
+        revision,
+        limit: PAGE_KEYS,
+        ..Default::default()
+    }
+}
+
+fn read(context: &mut Context, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
+    context.try_call(Method::Range, request).map_err(|error| match is_compacted(&error) {
+        true => Failure::error(format!(
+            "the cluster has compacted revision {} meanwhile",
+            request.revision
+        ))
+        .with_hint("nothing was changed; show the changes again, without --shown-at"),
+        false => ctl::failure(EXIT_ERROR, &error),
+    })
+}
+
+impl Earlier {
+    /// Fails unless the namespace `name` was there, and was not terminating yet.
+    pub fn expect_namespace(
+        &self,
+        context: &mut Context,
+        root: &OsString,
+        name: &str,
+    ) -> Result<(), Failure> {
+        let key = format!("{}/namespaces/{name}", root.to_string_lossy().trim_end_matches('/'));
+        let why = match self.page(context, key.clone().into(), &Bytes::new())?.kvs.first() {
+            None => "did not exist",
+            Some(kv) if State::of(&kv.value) == State::Terminating => "was already terminating",
+            Some(_) => return Ok(()),
+        };
+        let hint = format!("`ringd backup log URL --prefix {key}` shows when its deletion began");
+        Err(Failure::error(format!("{key} {why} at that moment")).with_hint(hint))
+    }
+
+    /// Fails unless the archive shows that `changes`, which are based on `revision`, revert no earlier undo.
+    pub fn expect_no_earlier_undo(
+        &mut self,
+        changes: &[Change],
+        revision: i64,
+    ) -> Result<(), String> {
+        let Earlier::Restored(applier, archive, id) = self else { return Ok(()) };
+        let (after, deadline) = (applier.applied_index(), Instant::now() + UPLOAD_TIMEOUT);
+        let (chains, archived) = loop {
+            let catalog = archive.list()?;
+            let timeline = catalog
+                .timelines()
+                .iter()
+                .find(|it| it.id() == *id)
+                .ok_or("the timeline is gone")?;
+            if timeline.revision() >= revision || Instant::now() >= deadline {
+                break (timeline.chains(), timeline.revision());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        };
+        if let Some(change) = changes.iter().find(|it| it.seen > archived) {
+            return Err(format!(
+                "the archive lacks the last write to {}, which may be that of an earlier undo",
+                quote(&change.key)
+            ));
+        }
+        let later = chains
+            .iter()
+            .flat_map(|it| it.segments_after(it.root()))
+            .filter(|it| it.to.index > after);
+        let segments = Vec::from_iter(later.copied().collect::<BTreeSet<_>>());
+        archive.expect(&segments);
+        match archive.read(|source| undo::find_earlier_undo(source, (&segments, after), changes))? {
+            Some(key) => Err(format!(
+                "this would revert what an earlier undo has written to {}",
+                quote(&key)
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn page(
+        &self,
+        context: &mut Context,
+        key: Bytes,
+        end: &Bytes,
+    ) -> Result<pb::RangeResponse, Failure> {
+        let applier = match self {
+            Earlier::History(revision) => {
+                return read(context, &page_request(key, end, *revision));
+            }
+            Earlier::Restored(applier, ..) => applier,
+        };
+        let mut body = Vec::new();
+        let read = applier.mvcc.range(applier.store.view(), &page_request(key, end, 0), &mut body);
+        let more = read.map_err(|error| Failure::error(error.to_string()))?.more;
+        // The body has only the keys.
+        let page = pb::RangeResponse::decode(Bytes::from(body));
+        Ok(pb::RangeResponse { more, ..page.map_err(|error| Failure::error(error.to_string()))? })
+    }
+}
+
+/// Returns the changes, and the revision of the current keys that they are based on.
+pub fn compare(
+    arguments: &Arguments,
+    context: &mut Context,
+    earlier: &Earlier,
+    revision: Option<i64>,
+) -> Result<(Vec<Change>, i64), Failure> {
+    let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
+    for (first, end) in arguments.prefix.iter().map(range_of) {
+        let mut next = Some(first);
+        while let Some(start) = next {
+            let page = earlier.page(context, start.clone(), &end)?;
+            next = next_key(&page);
+            difference.add_earlier(page.kvs);
+            // The current keys in the same range may take several pages.
+            let mut next_current = Some(start);
+            while let Some(key) = next_current {
+                let request = page_request(key, next.as_ref().unwrap_or(&end), revision);
+                let page = read(context, &request)?;
+                if revision == 0 {
+                    revision = page.header.unwrap_or_default().revision;
+                }
+                next_current = next_key(&page);
+                difference.add_current(page.kvs);
+            }
+        }
+    }
+    let text = arguments.containing.as_deref().unwrap_or_default().as_bytes();
+    let mut changes = difference.finish();
+    changes.retain(|it| {
+        memchr::memmem::find(&it.key, text).is_some()
+            && match &arguments.namespace {
+                Some(name) => it.is_lost_with(name),
+                None => it.seen == 0 || !arguments.deleted_only,
+            }
+    });
+    Ok((changes, revision))
+}
