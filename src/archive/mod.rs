@@ -19,6 +19,7 @@
 //! selection.rs  whether a moment is restored or refused
 //! plan.rs       which objects a restore needs
 //! replay.rs     turns these objects into a state
+//! changes.rs    when keys were changed, for `ringd backup log`
 //! moment.rs     times as people type and read them
 //! undo.rs       the writes that return keys to an earlier state
 //! kubernetes.rs the namespaces and the deletion marks of Kubernetes
@@ -28,6 +29,7 @@
 //! what can be restored, so members need no secret key.
 
 mod catalog;
+pub(crate) mod changes;
 mod choice;
 mod codec;
 mod jobs;

@@ -111,6 +111,9 @@ pub trait Workspace {
     fn imported(&mut self, _bytes: u64) {}
 }
 
+/// Gets the state, the Unix time of its last entry, and whether that entry may be much older.
+pub(crate) type Observer<'a> = &'a mut dyn FnMut(&Applier, u64, bool) -> Result<(), String>;
+
 /// A state that is being restored.
 pub struct Replay {
     pub applier: Applier,
@@ -196,6 +199,17 @@ impl Replay {
         workspace: &mut dyn Workspace,
         plan: &Plan,
     ) -> Result<(), String> {
+        self.run_observed(source, workspace, plan, &mut |_, _, _| Ok(()))
+    }
+
+    /// Like [`Replay::run`], but calls `observer` after each entry that makes a revision.
+    pub(crate) fn run_observed(
+        &mut self,
+        source: &mut Source<'_>,
+        workspace: &mut dyn Workspace,
+        plan: &Plan,
+        observer: Observer<'_>,
+    ) -> Result<(), String> {
         let is_idle = plan.period.is_some_and(|it| it.is_idle);
         let is_after_jump = plan.period.is_some_and(|it| it.is_after_jump);
         self.late_ms = plan.next.filter(|next| next.is_late && !is_idle).map(|next| next.first_ms);
@@ -223,7 +237,14 @@ impl Replay {
                 }
                 _ => u64::MAX,
             };
-            self.apply(workspace, &name, &content, end.min(planned.to.index), plan.target)?;
+            self.apply(
+                workspace,
+                &name,
+                &content,
+                end.min(planned.to.index),
+                plan.target,
+                observer,
+            )?;
             self.last_good =
                 (self.applier.applied_index(), self.applier.mvcc.current_revision(), self.ms);
         }
@@ -252,6 +273,7 @@ impl Replay {
         content: &Content,
         end: u64,
         target: Target,
+        observer: Observer<'_>,
     ) -> Result<(), String> {
         let done = self.applier.applied_index();
         let mut marks = content.marks.iter().skip_while(|mark| mark.index <= done).peekable();
@@ -260,10 +282,18 @@ impl Replay {
             if index <= done || target == Target::Revision(self.applier.mvcc.current_revision()) {
                 continue;
             }
+            let revision = self.applier.mvcc.current_revision();
             let applied = self.applier.replay(index, *term, data);
             applied.map_err(|error| format!("entry {index} in the object {name}: {error}"))?;
             self.ms = marks.peek().map_or(name.last_ms, |mark| mark.ms);
             self.is_ahead = false;
+            if self.applier.mvcc.current_revision() != revision {
+                observer(
+                    &self.applier,
+                    self.ms,
+                    marks.peek().map_or(name.is_late, |mark| mark.is_late),
+                )?;
+            }
             while let Some(mark) = marks.next_if(|mark| mark.index == index) {
                 self.pass(mark).map_err(|what| {
                     format!("after entry {index} in the object {name}, {what} differs from the cluster's")

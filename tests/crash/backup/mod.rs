@@ -4,6 +4,7 @@
 
 mod faults;
 mod formats;
+mod log;
 mod restores;
 mod stores;
 mod undo;

@@ -4,13 +4,14 @@
 //! archive.rs   opens an archive, and restores a state from it
 //! choose.rs    the flags that choose a timeline and a moment
 //! founding.rs  the restore at the founding of a self-managed cluster
-//! list.rs, verify.rs, restore.rs, undo.rs
+//! list.rs, log.rs, verify.rs, restore.rs, undo.rs
 //! ```
 
 mod archive;
 mod choose;
 pub(crate) mod founding;
 mod list;
+mod log;
 mod restore;
 mod undo;
 mod verify;
@@ -31,6 +32,8 @@ use super::command;
 pub(super) enum Backup {
     /// Shows the timelines, and which times and revisions can be restored
     List(list::Arguments),
+    /// Lists when keys were changed or deleted, to find the moment for a restore or an undo
+    Log(Box<log::Arguments>),
     /// Restores the archive into a temporary directory, and compares it with the hashes that the cluster recorded
     Verify(verify::Arguments),
     /// Makes a member's data directory or an etcd backup file from a moment, by default the latest
@@ -45,6 +48,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let args: Vec<OsString> = args.collect();
     let done = match command::parse(args.iter().cloned()) {
         Ok(Backup::List(arguments)) => list::run(&arguments),
+        Ok(Backup::Log(arguments)) => log::run(&arguments),
         Ok(Backup::Verify(arguments)) => verify::run(&arguments),
         Ok(Backup::Restore(arguments)) => restore::run(&arguments),
         Ok(Backup::Undo(arguments)) => return undo::run(&arguments, &args),

@@ -1,0 +1,33 @@
+//! `ringd backup log`.
+
+use super::{Lab, json, moment};
+
+#[test]
+fn log_names_the_moment_before_a_large_deletion() {
+    let lab = Lab::new();
+    let server = lab.server(&[]);
+    lab.wait_for(1);
+    (0..30).for_each(|number| _ = lab.put(&server, &format!("/app/{number}"), "1"));
+    let since = moment();
+    let revision = lab.put(&server, "/app/1", "2");
+    let before = lab.dump(&server);
+    lab.ctl(&server, "del --prefix /app/");
+    lab.ctl(&server, &format!("compaction {}", revision + 1));
+    lab.wait_for(lab.put(&server, "/other", "1"));
+    let log = format!("backup log URL --prefix /app/ --since {since}");
+    let listed = json(&lab.run(&format!("{log} -w json")));
+    let rows = listed["changes"].as_array().expect("changes").iter();
+    let rows: Vec<_> = rows
+        .map(|it| {
+            ["revision", "action", "keys", "key", "prefix"]
+                .map(|name| it[name].to_string())
+                .join(" ")
+        })
+        .collect();
+    assert_eq!(rows, [r#"32 "update" 1 "/app/1" null"#, r#"33 "delete" 30 null "/app/""#]);
+    let text = lab.run(&log);
+    let flag = text.lines().find_map(|it| it.split_once("before that: ")).expect("a hint").1;
+    assert_eq!(lab.dump(&lab.restore(flag, &[])), before);
+    assert_eq!(lab.run("backup log URL --deleted-only --all-keys").matches(" delete ").count(), 30);
+    assert_eq!(lab.run(&format!("backup log URL --until {since}")).matches(" create ").count(), 30);
+}
