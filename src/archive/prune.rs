@@ -15,6 +15,44 @@ pub(crate) struct Unneeded {
 }
 
 impl Unneeded {
+    pub fn all(timeline: &Timeline) -> Unneeded {
+        let Timeline { snapshots, segments, annotations, .. } = timeline;
+        Unneeded {
+            snapshots: snapshots.clone(),
+            segments: segments.clone(),
+            annotations: annotations.clone(),
+        }
+    }
+
+    /// The objects that lead to the end of `chain`, and to no other end. That includes the parts of its merged segments.
+    pub fn only_of(timeline: &Timeline, chain: &Chain) -> Unneeded {
+        let leading_to = |mut points: BTreeSet<Point>| {
+            for segment in timeline.segments.iter().rev() {
+                if points.contains(&segment.to) {
+                    points.insert(segment.from);
+                }
+            }
+            points
+        };
+        let others = leading_to(
+            timeline.ends().iter().map(|it| it.at).filter(|at| *at != chain.end()).collect(),
+        );
+        let own = &leading_to(BTreeSet::from([chain.end()])) - &others;
+        let mut unneeded = Unneeded::all(timeline);
+        unneeded.snapshots.retain(|it| own.contains(&it.at));
+        unneeded.segments.retain(|it| own.contains(&it.to));
+        unneeded.annotations.retain(|it| own.contains(&it.at));
+        unneeded
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.snapshots
+            .iter()
+            .map(|it| it.bytes)
+            .chain(self.segments.iter().map(|it| it.bytes))
+            .sum()
+    }
+
     /// The names, in batches that must be deleted in this order. An annotation goes before the snapshot whose loss it would
     /// show. A jump of the clock stays while a restore can pass it.
     pub fn batches(&self) -> [Vec<String>; 3] {

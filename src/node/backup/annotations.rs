@@ -7,6 +7,8 @@ use crate::node::Node;
 
 /// The first annotation after a write follows this soon, because a restore to a recent time waits for it.
 pub(super) const FIRST_IDLE_MS: u64 = 5_000;
+/// A new leader shows this soon that the cluster still runs.
+pub(super) const TAKEOVER_MS: u64 = 1_000;
 /// A stopping leader waits this long for a majority to confirm it, and this long for the upload of its last annotation.
 const STOP_PROOF_MS: u64 = 200;
 const STOP_UPLOAD_MS: u64 = 2_000;

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use super::annotations::{FIRST_IDLE_MS, Pause};
+use super::annotations::{FIRST_IDLE_MS, Pause, TAKEOVER_MS};
 use super::{Backup, KEPT_BEFORE_END, Stage};
 use crate::apply::checksum::mix;
 use crate::archive::{
@@ -162,7 +162,10 @@ impl Backup {
         self.marks.begin_after(end.index);
 
         self.writer = self.writer.wrapping_add(1);
-        let pause = Pause::new(node.unix_ms(), node.now_ms + self.settings.upload_interval_ms);
+        let pause = Pause::new(
+            node.unix_ms(),
+            node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
+        );
         self.stage = Upload::at(end, base, pause);
     }
 

@@ -16,7 +16,8 @@ use super::location::Opened;
 use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
 use super::prefetch::{self, Prefetch};
-use crate::archive::Bucket;
+use super::staging;
+use crate::archive::{Bucket, ROOT};
 
 const NEVER_WRITTEN: &str = "v1/probes/absent";
 
@@ -51,6 +52,12 @@ impl ObjectBucket {
 
     pub(super) fn for_writing(location: &Location) -> ObjectBucket {
         ObjectBucket { writes: true, ..ObjectBucket::for_reading(location) }
+    }
+
+    /// Removes what crashed uploads have left in a directory, and returns the number of files.
+    pub(crate) fn remove_staging_files(&self) -> usize {
+        let root = self.location.directory().map(|it| it.join(ROOT));
+        root.map_or(0, |root| staging::remove(&root, staging::ABANDONED_AFTER))
     }
 
     /// Announces the next calls of [`Bucket::get`], so that their requests run at the same time.

@@ -3,8 +3,8 @@
 use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-use super::{Location, ObjectBucket, staging};
-use crate::archive::{self, Job, Lane, Outcome};
+use super::{Location, ObjectBucket};
+use crate::archive::{Job, Lane, Outcome};
 use crate::shell::runtime::mailbox::Wakeup;
 
 /// Clients come first on a busy machine. The threads still get a quarter and a tenth of a core.
@@ -30,8 +30,8 @@ impl ArchiveThreads {
                 unsafe { libc::nice(niceness) };
                 let mut bucket = ObjectBucket::for_writing(&location);
                 for job in jobs {
-                    if let Some(directory) = location.directory().filter(|_| job.prunes()) {
-                        staging::remove(&directory.join(archive::ROOT), staging::ABANDONED_AFTER);
+                    if job.prunes() {
+                        bucket.remove_staging_files();
                     }
                     // Without a receiver, the member has stopped.
                     let _ = finished.send(job.run(&mut bucket));

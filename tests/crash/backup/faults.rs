@@ -8,14 +8,14 @@ use super::stores::{self, Fault, Proxy, Seaweed};
 use super::{IDENTITY, Lab, RECIPIENT, eventually};
 use crate::server::{Server, skip, tool};
 
-fn metric(server: &Server, name: &str) -> f64 {
+pub fn metric(server: &Server, name: &str) -> f64 {
     let text = stores::http(server.client, "GET /metrics").expect("a response");
     let value = text.lines().find_map(|line| line.strip_prefix(&format!("ringd_backup_{name} ")));
     value.and_then(|it| it.parse().ok()).expect("the metric")
 }
 
 #[track_caller]
-fn wait_for_line(server: &Server, text: &str) {
+pub fn wait_for_line(server: &Server, text: &str) {
     eventually(&format!("the log has {text:?}"), || {
         server.log().into_iter().find(|line| line.contains(text))
     });

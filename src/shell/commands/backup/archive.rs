@@ -19,7 +19,7 @@ use crate::shell::progress_bar;
 use crate::store::Store;
 
 pub struct Archive {
-    bucket: ObjectBucket,
+    pub bucket: ObjectBucket,
     identities: Identities,
     location: Location,
 }

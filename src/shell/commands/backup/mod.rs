@@ -4,7 +4,7 @@
 //! archive.rs   opens an archive, and restores a state from it
 //! choose.rs    the flags that choose a timeline and a moment
 //! founding.rs  the restore at the founding of a self-managed cluster
-//! list.rs, log.rs, verify.rs, restore.rs, undo.rs
+//! list.rs, log.rs, verify.rs, restore.rs, undo.rs, prune.rs
 //! ```
 
 mod archive;
@@ -12,6 +12,7 @@ mod choose;
 pub(crate) mod founding;
 mod list;
 mod log;
+mod prune;
 mod restore;
 mod undo;
 mod verify;
@@ -41,6 +42,8 @@ pub(super) enum Backup {
     /// Returns keys of a running cluster to an earlier moment, as new writes
     #[command(after_help = undo::AFTER_HELP)]
     Undo(Box<undo::Arguments>),
+    /// Deletes timelines that are no longer needed, or the range of a copy that was booted
+    Prune(prune::Arguments),
 }
 
 /// Runs the command. `args`: the arguments after `backup`.
@@ -49,6 +52,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let done = match command::parse(args.iter().cloned()) {
         Ok(Backup::List(arguments)) => list::run(&arguments),
         Ok(Backup::Log(arguments)) => log::run(&arguments),
+        Ok(Backup::Prune(arguments)) => prune::run(&arguments),
         Ok(Backup::Verify(arguments)) => verify::run(&arguments),
         Ok(Backup::Restore(arguments)) => restore::run(&arguments),
         Ok(Backup::Undo(arguments)) => return undo::run(&arguments, &args),

@@ -1,0 +1,112 @@
+//! `ringd backup prune`: deletes timelines, or one range, that a person names.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+use indicatif::HumanBytes;
+
+use super::archive::Archive;
+use super::choose::{self, Access, now_ms};
+use super::list;
+use crate::archive::prune::Unneeded;
+use crate::archive::{Bucket, Chain, Timeline};
+use crate::shell::commands::out;
+
+/// A cluster may still run if it has uploaded within this time, which exceeds the longest upload interval.
+const ACTIVE_MS: u64 = 360_000;
+/// After the orderly stop of a leader, a successor uploads sooner.
+const STOPPED_MS: u64 = 10_000;
+
+#[derive(Debug, Args)]
+pub struct Arguments {
+    /// The archive, as in --ringd-backup-url
+    #[arg(value_name = "URL")]
+    url: String,
+    /// The timeline, or the beginning of its ID; may be repeated
+    #[arg(long, required = true, value_name = "ID", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    timeline: Vec<String>,
+    /// Only the range that ends at this time, exactly as `ringd backup list` shows it. What other ranges need stays
+    #[arg(long, value_name = "TIME")]
+    range_ending: Option<String>,
+    /// Delete, instead of only showing what would go
+    #[arg(long)]
+    yes: bool,
+    /// Also delete what a cluster may still write to, or the last state of the archive
+    #[arg(long)]
+    force: bool,
+}
+
+pub fn run(arguments: &Arguments) -> Result<String, String> {
+    // The number of a range would name another one in a second run.
+    let end_ms =
+        arguments.range_ending.as_ref().map(|it| choose::time("--range-ending", it)).transpose()?;
+    let (mut archive, catalog) = Archive::open(&arguments.url, &[])?;
+    let mut named = BTreeMap::new();
+    for id in &arguments.timeline {
+        let access = Access { identity: Vec::new(), timeline: Some(id.clone()) };
+        let timeline = choose::only(&access.timelines(&catalog)?)?;
+        named.insert(timeline.id(), timeline);
+    }
+    out::print(list::text(named.values().copied()) + "\n");
+    let mut others = catalog.timelines().iter().filter(|it| !named.contains_key(&it.id()));
+    let (mut keeps_some, mut all) = (others.any(|it| it.origin().is_some()), Vec::new());
+    for (id, timeline) in &named {
+        let (chains, kept): (Vec<_>, Vec<_>) = timeline
+            .chains()
+            .into_iter()
+            .partition(|it| end_ms.is_none_or(|ms| it.last_ms() == ms));
+        keeps_some |= !kept.is_empty();
+        all.push(match (end_ms, &chains[..]) {
+            (None, _) => Unneeded::all(timeline),
+            (_, [chain]) => Unneeded::only_of(timeline, chain),
+            _ => {
+                return Err(format!(
+                    "{} ranges of timeline {id:016x} end at that time",
+                    chains.len()
+                ));
+            }
+        });
+        if is_active(timeline, &chains) && !arguments.force {
+            return Err(format!(
+                "a cluster may still write to timeline {id:016x}; if you are sure, add --force"
+            ));
+        }
+    }
+    if !keeps_some && !arguments.force {
+        return Err("nothing could be restored afterwards; if you are sure, add --force".to_owned());
+    }
+    let batches: Vec<_> =
+        all.iter().flat_map(Unneeded::batches).filter(|it| !it.is_empty()).collect();
+    let (objects, size) = (
+        batches.iter().map(Vec::len).sum::<usize>(),
+        HumanBytes(all.iter().map(Unneeded::bytes).sum()),
+    );
+    if !arguments.yes {
+        return Ok(format!(
+            "Nothing was deleted. To delete {objects} objects with {size}, add --yes."
+        ));
+    }
+    for mut names in batches {
+        // After an interruption, the rest of a range can still be named. The rest of a timeline must not pass for all of it.
+        if end_ms.is_some() {
+            names.reverse();
+        }
+        archive
+            .bucket
+            .delete(&names)
+            .map_err(|error| format!("cannot delete all objects: {error}"))?;
+    }
+    archive.bucket.remove_staging_files();
+    Ok(format!("deleted {objects} objects with {size}"))
+}
+
+fn is_active(timeline: &Timeline, chains: &[Chain]) -> bool {
+    let is_within = |ms: u64, limit_ms: u64| now_ms().saturating_sub(ms) < limit_ms;
+    chains
+        .iter()
+        .any(|it| is_within(it.last_ms(), if it.has_stopped() { STOPPED_MS } else { ACTIVE_MS }))
+        || timeline
+            .stranded(&timeline.chains())
+            .iter()
+            .any(|it| is_within(it.last.last_ms, ACTIVE_MS))
+}

@@ -1,0 +1,114 @@
+//! A restore gives what was asked for, or says why not. `tests/sim/archive/` has the wrong clocks.
+
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
+use super::faults::wait_for_line;
+use super::{Lab, RECIPIENT, moment};
+use crate::eventually;
+use crate::server::{Kind, Server};
+
+fn start(lab: &Lab, dir: &str, flags: &[&str]) -> Server {
+    Server::start_at(Kind::Ringd, &[&[lab.flag().as_str()], flags].concat(), &lab.path(dir))
+}
+
+#[test]
+fn idle_cluster_is_restorable_up_to_now_and_up_to_its_stop() {
+    let lab = Lab::new();
+    let mut server = lab.server(&[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    assert_eq!(lab.dump(&lab.restore("--to-time now", &[])), "a 1");
+    let last = moment();
+    server.stop();
+    assert_eq!(lab.dump(&lab.restore(&format!("--to-time {last}"), &[])), "a 1");
+    lab.refuses("backup restore URL --to-time now", "when the leader was stopped");
+    lab.run("backup verify URL --max-age 1d");
+    lab.refuses("backup verify URL --max-age 1s", "exceeds --max-age");
+}
+
+#[test]
+fn damaged_or_missing_last_segment_names_the_last_good_moment() {
+    let lab = Lab::new();
+    let mut server = lab.server(&["--ringd-backup-interval=100ms"]);
+    ["1", "2"].iter().for_each(|value| _ = lab.wait_for(lab.put(&server, "a", value)));
+    moment();
+    server.stop();
+    let last = lab.objects("entries").pop().expect("a segment");
+    for is_missing in [false, true] {
+        if is_missing { std::fs::remove_file(&last) } else { std::fs::write(&last, "damaged") }
+            .expect("a file");
+        lab.refuses("backup verify URL", "FAILED");
+        let error = lab.attempt("backup restore URL --output never.db").expect_err("a refusal");
+        let flag = error[error.rfind("--to-index").expect(&error)..].trim_end_matches(['.', '\n']);
+        assert_eq!(lab.dump(&lab.restore(flag, &[])), "a 1");
+    }
+}
+
+#[test]
+fn encrypted_timeline_gets_plain_objects_only_on_request() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[&format!("--ringd-backup-recipients={RECIPIENT}")]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    let objects = || ["entries", "snapshots"].map(|kind| lab.objects(kind));
+    let (before, mut server) = (objects(), start(&lab, "data", &[]));
+    let revision = lab.put(&server, "a", "2");
+    wait_for_line(&server, "has no recipients");
+    server.stop();
+    assert_eq!(objects(), before);
+    let _server = start(&lab, "data", &["--ringd-backup-recipients=none"]);
+    assert_eq!(lab.wait_for(revision)["ranges"][0]["encrypted"], false);
+    assert!(lab.run("backup list URL").contains("partly in plain text"));
+}
+
+#[test]
+fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() {
+    let lab = Lab::new();
+    let run = |dir: &str, writes: usize| {
+        let mut server = start(&lab, dir, &[]);
+        lab.wait_for((0..writes).fold(0, |_, _| lab.put(&server, "a", dir)));
+        server.stop();
+    };
+    run("original", 1);
+    let copied =
+        Command::new("cp").arg("-a").args(["original", "copy"].map(|it| lab.path(it))).status();
+    assert!(copied.is_ok_and(|it| it.success()));
+    run("original", 8);
+    run("copy", 12);
+    lab.refuses("backup restore URL", "choose one with --range");
+    let timeline = &lab.timelines()[0];
+    let prune = format!(
+        "backup prune URL --timeline {} --range-ending {} --force --yes",
+        timeline["id"], timeline["ranges"][1]["last_time"]
+    );
+    lab.run(&prune);
+    lab.refuses(&prune, "0 ranges");
+    lab.run("backup verify URL");
+    assert_eq!(lab.dump(&lab.restore("", &[])), "a original");
+}
+
+#[test]
+fn prune_deletes_only_a_named_timeline_whose_cluster_has_ended() {
+    let lab = Lab::new();
+    let mut first = lab.server(&[]);
+    let prune =
+        format!("backup prune URL --timeline {}", lab.wait_for(lab.put(&first, "a", "1"))["id"]);
+    lab.refuses(&format!("{prune} --yes"), "may still write");
+    moment();
+    first.stop();
+    let staging = ["#1", "#2"].map(|it| format!("{}{it}", lab.objects("snapshots")[0].display()));
+    let [old, _] = staging.each_ref().map(|it| std::fs::File::create(it).expect("a file"));
+    old.set_modified(SystemTime::now() - Duration::from_secs(3_600)).expect("a time");
+    eventually("it has ended", || {
+        lab.attempt(&prune).err().filter(|it| it.contains("nothing could be restored"))
+    });
+    let second = lab.server(&[]);
+    lab.wait_for(["1", "2"].map(|value| lab.put(&second, "b", value))[1]);
+    eventually("only the abandoned file is gone", || {
+        (staging.each_ref().map(|it| lab.path(it).exists()) == [false, true]).then_some(())
+    });
+    lab.run(&prune);
+    assert_eq!(lab.timelines().len(), 2);
+    lab.run(&format!("{prune} --yes"));
+    assert_eq!(lab.dump(&lab.restore("", &[])), "b 2");
+}
