@@ -59,9 +59,10 @@ pub fn select(
     if let Some((object, ms)) = missing.next().filter(|_| target == Target::Latest) {
         return Err(Refusal::Other(format!(
             "the backup ran until {}, but the object {object} is missing\n\
-             To restore the last state that is complete, that of {}, add --to-index {index}.",
+             To restore the last state that is complete, that of {} at revision {}, add --to-index {index}.",
             show(ms, zone),
-            show(last_ms, zone)
+            show(last_ms, zone),
+            chain.last_revision()
         )));
     }
     Ok((chain, plan))

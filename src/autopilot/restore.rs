@@ -34,6 +34,14 @@ impl Choice {
     }
 }
 
+/// The moment to restore; by default the latest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Moment {
+    pub unix_ms: Option<u64>,
+    pub revision: Option<i64>,
+    pub range: Option<usize>,
+}
+
 /// How far a backup reaches. That of an older copy is less.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct BackupEnd {
@@ -54,6 +62,8 @@ impl BackupEnd {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Restore {
     pub choice: Choice,
+    #[serde(default)]
+    pub moment: Moment,
     /// `None` if the backup is empty, or the founder has not looked at it.
     pub end: Option<BackupEnd>,
 }
@@ -61,7 +71,9 @@ pub(crate) struct Restore {
 impl Restore {
     /// Whether the `first` founder would ignore nothing of this founder's backup.
     pub fn accepts(&self, first: &Restore) -> bool {
-        self.choice.accepts(&first.choice) && self.end.is_none_or(|it| it.is_covered_by(first.end))
+        self.choice.accepts(&first.choice)
+            && (!self.choice.restores() || self.moment == first.moment)
+            && self.end.is_none_or(|it| it.is_covered_by(first.end))
     }
 }
 
@@ -73,6 +85,7 @@ mod tests {
     fn first_founder_must_see_the_same_backup_at_least_as_far() {
         let restore = |end: Option<(u64, u64, i64)>| Restore {
             choice: Choice::Latest,
+            moment: Moment::default(),
             end: end.map(|(timeline, unix_ms, revisions)| BackupEnd {
                 timeline,
                 unix_ms,

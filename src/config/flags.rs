@@ -147,6 +147,27 @@ pub const FLAGS: &[Flag] = {
             "What a self-managed cluster does if all members are empty and the backup has data: restore the latest timeline or the one with this ID, or none to start empty. If unset, the members stop.",
         ),
         supported(
+            "ringd-restore-to-time",
+            Text,
+            "",
+            Member,
+            "With --ringd-restore-backup, restore this time instead of the latest state. It needs a date and a zone, as in 2026-12-24T14:05:00Z.",
+        ),
+        supported(
+            "ringd-restore-to-revision",
+            Text,
+            "",
+            Member,
+            "With --ringd-restore-backup, restore this revision instead of the latest state.",
+        ),
+        supported(
+            "ringd-restore-range",
+            Text,
+            "",
+            Member,
+            "With --ringd-restore-backup, the range as `ringd backup list` numbers it, if several have the moment.",
+        ),
+        supported(
             "ringd-backup-identity-file",
             Text,
             "",

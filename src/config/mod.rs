@@ -40,7 +40,7 @@ pub(crate) use extensions::Audit;
 pub use extensions::{Backup, Extensions};
 pub use gates::Gates;
 pub use security::Security;
-pub(crate) use self_managed::{Peer, RestoreBackup, SelfManaged};
+pub(crate) use self_managed::{Peer, RestoreBackup, RestoreMoment, SelfManaged};
 pub use url::{Address, Scheme, Url};
 pub use value::read_duration;
 pub use yaml::decode;

@@ -10,6 +10,9 @@ const PEERS: &str = "ringd-peers";
 const SIZE: &str = "ringd-cluster-size";
 const SECRET: &str = "ringd-join-secret-file";
 const RESTORE: &str = "ringd-restore-backup";
+const TO_TIME: &str = "ringd-restore-to-time";
+const TO_REVISION: &str = "ringd-restore-to-revision";
+const RANGE: &str = "ringd-restore-range";
 
 #[derive(Clone, Debug)]
 pub(crate) struct SelfManaged {
@@ -19,6 +22,7 @@ pub(crate) struct SelfManaged {
     /// Whether `--name` is unset, so that the host name takes its place.
     pub uses_host_name: bool,
     pub restore: RestoreBackup,
+    pub moment: RestoreMoment,
     pub identity_file: Option<PathBuf>,
 }
 
@@ -44,13 +48,24 @@ pub(crate) enum RestoreBackup {
     Timeline(String),
 }
 
+/// The moment that `--ringd-restore-backup` restores; by default the latest.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RestoreMoment {
+    pub unix_ms: Option<u64>,
+    pub revision: Option<i64>,
+    pub range: Option<usize>,
+}
+
 impl SelfManaged {
     /// Returns `None` without `--ringd-peers`. With it, changes the defaults of the URLs in `s`, so that all members can
     /// have the same flags.
     pub(super) fn of(s: &mut Settings) -> Result<Option<SelfManaged>, UsageError> {
         let is_given = |flag: &&str| s.is_set(flag) && !matches!(s.text(flag).trim(), "" | "0");
         if list(s.text(PEERS)).is_empty() {
-            return match [SIZE, SECRET, RESTORE].into_iter().find(is_given) {
+            return match [SIZE, SECRET, RESTORE, TO_TIME, TO_REVISION, RANGE]
+                .into_iter()
+                .find(is_given)
+            {
                 Some(flag) => Err(err(format!("--{flag} needs --{PEERS}"))),
                 None => Ok(None),
             };
@@ -77,6 +92,7 @@ impl SelfManaged {
             secret_file,
             uses_host_name: !s.is_set("name") || s.text("name").is_empty(),
             restore: restore(s)?,
+            moment: moment(s)?,
             identity_file: path(s, "ringd-backup-identity-file"),
         }))
     }
@@ -175,6 +191,37 @@ fn restore(s: &Settings) -> Result<RestoreBackup, UsageError> {
     }
 }
 
+fn moment(s: &Settings) -> Result<RestoreMoment, UsageError> {
+    let given = |flag: &str| Some(s.text(flag).trim()).filter(|it| !it.is_empty());
+    let Some(flag) = [TO_TIME, TO_REVISION, RANGE].into_iter().find(|it| given(it).is_some())
+    else {
+        return Ok(RestoreMoment::default());
+    };
+    // With `if-present`, a volume that is not mounted would give an empty cluster instead.
+    if !matches!(restore(s)?, RestoreBackup::Latest | RestoreBackup::Timeline(_)) {
+        return Err(err(format!("--{flag} needs --{RESTORE} with latest or the ID of a timeline")));
+    }
+    if given(TO_TIME).and(given(TO_REVISION)).is_some() {
+        return Err(err(format!("give --{TO_TIME} or --{TO_REVISION}, but not both")));
+    }
+    let number = |flag: &str| {
+        let read = |text: &str| text.parse::<i64>().ok().filter(|it| *it > 0);
+        given(flag)
+            .map(|it| read(it).ok_or_else(|| s.invalid(flag, "must be a positive number")))
+            .transpose()
+    };
+    let unix_ms = given(TO_TIME).map(|text| {
+        let time = text.replace(" UTC", "Z").parse::<jiff::Timestamp>().ok();
+        let rule = "needs a date and a zone, as in 2026-12-24T14:05:00Z, so that all members mean the same time";
+        time.and_then(|it| it.as_millisecond().try_into().ok()).ok_or_else(|| s.invalid(TO_TIME, rule))
+    });
+    Ok(RestoreMoment {
+        unix_ms: unix_ms.transpose()?,
+        revision: number(TO_REVISION)?,
+        range: number(RANGE)?.map(|it| it as usize),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -208,7 +255,11 @@ mod tests {
         let (peers, secret) =
             ("--ringd-peers=x --ringd-cluster-size=3", "--ringd-join-secret-file=s");
         let certificates = "--peer-cert-file=c --peer-key-file=k";
+        let restores = format!("{peers} {secret} --ringd-backup-url=x --ringd-restore-backup");
         for (flags, cause) in [
+            (format!("{restores}=if-present --ringd-restore-to-revision=5"), "with latest or"),
+            (format!("{restores}=latest --ringd-restore-to-time=2026-12-24T14:05"), "a zone"),
+            (format!("{restores}=latest --ringd-restore-to-revision=0"), "positive"),
             (secret.to_owned(), "needs --ringd-peers"),
             (peers.to_owned(), "needs --ringd-join-secret-file"),
             (format!("{peers} {certificates}"), "--peer-trusted-ca-file"),

@@ -4,8 +4,8 @@ use super::failure::Failure;
 use super::settings::Settings;
 use super::volume::Volume;
 use crate::archive::{Catalog, Timeline};
-use crate::autopilot::restore::{BackupEnd, Choice};
-use crate::config::RestoreBackup;
+use crate::autopilot::restore::{BackupEnd, Choice, Moment, Restore};
+use crate::config::{RestoreBackup, RestoreMoment};
 use crate::membership::Cluster;
 use crate::mutants::{self, OldRule};
 
@@ -39,15 +39,17 @@ fn end_of(timelines: &[Timeline]) -> Option<BackupEnd> {
 }
 
 /// Returns the restore setting that follows from the flags of this process.
-pub(super) fn choice(settings: &Settings) -> Choice {
-    match &settings.restore {
+pub(super) fn wanted(settings: &Settings) -> Restore {
+    let RestoreMoment { unix_ms, revision, range } = settings.restore_moment;
+    let choice = match &settings.restore {
         _ if !settings.backs_up => Choice::NoBackup,
         RestoreBackup::Stop => Choice::Stop,
         RestoreBackup::Ignore => Choice::Ignore,
         RestoreBackup::Latest => Choice::Latest,
         RestoreBackup::IfPresent => Choice::IfPresent,
         RestoreBackup::Timeline(id) => Choice::Timeline(id.clone()),
-    }
+    };
+    Restore { choice, moment: Moment { unix_ms, revision, range }, end: None }
 }
 
 /// Creates the data of the member `id` from the backup, if the flags ask for that. The other founders have agreed to `end`.

@@ -1,6 +1,6 @@
 //! The settings that decide a member's life.
 
-use crate::config::{AutoCompaction, Config, Extensions, RestoreBackup};
+use crate::config::{AutoCompaction, Config, Extensions, RestoreBackup, RestoreMoment};
 use crate::node::{self, Metadata, Retention};
 use crate::{raft, rpc, version};
 
@@ -37,6 +37,7 @@ pub struct Settings {
     /// The value of `--ringd-cluster-size`; 0 with etcd's flags.
     pub size: usize,
     pub(super) restore: RestoreBackup,
+    pub(super) restore_moment: RestoreMoment,
     pub repair: Repair,
     pub force_new_cluster: bool,
 }
@@ -58,6 +59,7 @@ impl Settings {
             peer_urls: config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect(),
             size: managed.map_or(0, |managed| managed.size),
             restore: managed.map_or(RestoreBackup::Ignore, |managed| managed.restore.clone()),
+            restore_moment: managed.map(|managed| managed.moment).unwrap_or_default(),
             repair: match (extensions.repair, extensions.repairs_only_stores) {
                 (false, _) => Repair::Nothing,
                 (true, true) => Repair::Stores,

@@ -153,8 +153,7 @@ impl Waiting {
         Ok(Waiting {
             joiner: joiner(&own, &joining, has_data, now_ms),
             kept: kept_terms(life, known, volume)?,
-            restore: (*size > 0 && !has_data)
-                .then(|| Restore { choice: founding::choice(&life.settings), end: None }),
+            restore: (*size > 0 && !has_data).then(|| founding::wanted(&life.settings)),
             other_restore: None,
             due_listing: None,
             listed_ms: None,
@@ -328,7 +327,7 @@ impl Waiting {
                     self.other_restore.as_ref().filter(|(_, ms)| now_ms < ms + FRESH_MS)
                 {
                     self.status += &format!(
-                        " ({name} needs the same backup and the same --ringd-restore-backup)"
+                        " ({name} needs the same backup and the same --ringd-restore-backup and moment)"
                     );
                 }
                 return Step::Wait;

@@ -113,8 +113,12 @@ mod tests {
         for kept in [None, Some(terms)] {
             let mut frames = Frames::of_dialler();
             frames.feed(
-                request(&report, kept.clone(), Some(Restore { choice: Choice::Latest, end: None }))
-                    .into(),
+                request(
+                    &report,
+                    kept.clone(),
+                    Some(Restore { choice: Choice::Latest, moment: Default::default(), end: None }),
+                )
+                .into(),
             );
             let frame = frames.next().unwrap().unwrap();
             assert_eq!((decode(&frame).unwrap(), kept_terms(&frame)), (report.clone(), kept));

@@ -111,6 +111,49 @@ fn empty_members_restore_the_backup_only_if_a_flag_allows_it() {
 }
 
 #[test]
+fn founders_restore_a_time_or_a_revision_only_if_all_name_the_same() {
+    let mut managed = Managed::stopped(3, 3);
+    let url = format!("file://{}", managed.path("archive").display());
+    let backs_up = format!("--ringd-backup-url={url}");
+    managed.flags = vec![backs_up.clone()];
+    managed.launch_first();
+    managed.wait_for_voters(&[0, 1, 2]);
+    let timelines = [2, 3, 4].map(|revision| {
+        ctl_ok(&managed.cluster, 1, &format!("put k {revision}"));
+        eventually("the write is archived", || {
+            let list: Value = serde_json::from_str(
+                &output(ringd().args(["backup", "list", "--json", &url])).ok()?,
+            )
+            .ok()?;
+            Some(list["timelines"][0].clone())
+                .filter(|it| it["ranges"][0]["last_revision"] == revision)
+        })
+    });
+    let [id, time] = [&timelines[1]["id"], &timelines[1]["ranges"][0]["last_time"]]
+        .map(|it| it.as_str().expect("a text"));
+    let flags = |moment: &str| {
+        vec![
+            backs_up.clone(),
+            format!("--ringd-restore-backup={id}"),
+            format!("--ringd-restore-to-{moment}"),
+        ]
+    };
+    (0..3).for_each(|at| managed.wipe(at));
+    for (at, moment) in ["revision=4", "revision=2", "revision=2"].into_iter().enumerate() {
+        managed.flags = flags(moment);
+        managed.launch(at);
+    }
+    managed.wait_for_reason(0, "and moment");
+    for (moment, wanted) in [("revision=2", "k\n2\n"), (&format!("time={time}"), "k\n3\n")] {
+        (0..3).for_each(|at| managed.wipe(at));
+        managed.flags = flags(moment);
+        managed.launch_first();
+        managed.wait_for_voters(&[0, 1, 2]);
+        (0..3).for_each(|at| assert_eq!(ctl_ok(&managed.cluster, at, "get k"), wanted));
+    }
+}
+
+#[test]
 fn latest_waits_for_a_backup_and_if_present_does_not() {
     let mut managed = Managed::stopped(1, 1);
     let url = format!("--ringd-backup-url=file://{}", managed.path("archive").display());

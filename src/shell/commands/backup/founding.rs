@@ -15,5 +15,8 @@ pub fn restore(
         return Err("there is no backup".to_owned());
     };
     let opened = Archive::open(&backup.url, managed.identity_file.as_slice())?;
-    restore::to_founder(opened, timeline.to_owned(), (config, extensions), (cluster, id))
+    restore::to_founder(opened, timeline.to_owned(), (config, extensions), (cluster, id)).map_err(|error| {
+format!("{error}\nMembers choose with --ringd-restore-backup=TIMELINE, --ringd-restore-range, \
+             --ringd-restore-to-time and --ringd-restore-to-revision.")
+})
 }

@@ -98,7 +98,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     }
 }
 
-/// Makes the data directory of a founder from the latest state of the timeline whose ID begins with `timeline`. The other
+/// Makes the data directory of a founder from the timeline whose ID begins with `timeline`. The other
 /// members get that state from it.
 pub fn to_founder(
     (mut archive, catalog): (Archive, Catalog),
@@ -108,11 +108,17 @@ pub fn to_founder(
 ) -> Result<String, String> {
     let access = Access { identity: Vec::new(), timeline: Some(timeline) };
     let timeline = choose::only(&access.timelines(&catalog)?)?;
+    let moment = extensions.self_managed.as_ref().map(|it| it.moment).unwrap_or_default();
+    let target = moment.unix_ms.map(Target::Time).or(moment.revision.map(Target::Revision));
     let restore = Restore {
         wal_dir: config.wal_dir.as_deref(),
         compresses: extensions.compression,
         bump: None,
-        plan: Moment::default().plan(&mut archive, timeline, Target::Latest)?,
+        plan: Moment { range: moment.range, ..Moment::default() }.plan(
+            &mut archive,
+            timeline,
+            target.unwrap_or(Target::Latest),
+        )?,
         highest: highest_revision(&catalog),
     };
     restore.to_member(&mut archive, &config.data_dir, member).map(|(report, _)| report)
