@@ -16,6 +16,11 @@ use crate::raft::NodeId;
 /// The type of the alarm for a second cluster or a forked history.
 pub const SPLIT_ALARM: i32 = crate::autopilot::SPLIT_ALARM;
 
+/// Whether a restore warns that it takes its time for one between two leaders.
+pub fn assumes_downtime(plan: &crate::archive::Plan) -> bool {
+    plan.unobserved().is_some()
+}
+
 pub fn repeat_commit(store: &mut crate::store::Store) {
     store.repeat_commit();
 }

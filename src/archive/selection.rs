@@ -1,11 +1,12 @@
 //! Decides whether a moment of a timeline is restored, and explains a refusal.
 
+use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
 use super::catalog::{Chain, Timeline};
 use super::choice::{Choice, choose};
 use super::losses;
-use super::moment::show;
+use super::moment::{show, unix_ms};
 use super::plan::{Plan, Target};
 use super::replay::Source;
 use super::times::{self, Occurs};
@@ -19,14 +20,15 @@ pub enum Refusal {
     Other(String),
 }
 
-/// Chooses the chain and the objects for `target`. `range` counts the chains from 1. Messages show times in `zone`.
+/// Chooses the chain and the objects for `target`. `range` counts the chains from 1. Messages show times in the zone of `now`.
 pub fn select(
     source: &mut Source<'_>,
     timeline: &Timeline,
     (target, range): (Target, Option<usize>),
-    zone: &TimeZone,
+    now: &ZonedDateTime,
 ) -> Result<(Chain, Plan), Refusal> {
-    let mut chains = timeline.chains();
+    let (mut chains, zone) = (timeline.chains(), now.time_zone());
+    let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
     let (stranded, lost_ends) = (timeline.stranded(&chains), losses::lost_ends(timeline, &chains));
     if let Some(number) = range {
         chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
@@ -48,6 +50,14 @@ pub fn select(
             )));
         }
     };
+    if let Some((from_ms, to_ms)) = plan.unobserved().filter(|_| has_wrong_clock) {
+        return Err(Refusal::Ranges(format!(
+            "no leader has recorded the time from {} to {}, and a clock was wrong, so this may be a jump and no \
+             downtime; choose the first of these times, or a revision from `ringd backup log`",
+            show(from_ms, zone),
+            show(to_ms, zone)
+        )));
+    }
     // The chain's times may be from a clock that was ahead. With `range`, the other writes are known to be wrong.
     let (index, last_ms) = (chain.last_index(), chain.last_ms());
     let is_later = |ms: u64, goes_beyond: bool| ms >= last_ms || (range.is_none() && goes_beyond);

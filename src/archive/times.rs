@@ -21,6 +21,8 @@ pub(super) struct Period {
     pub is_idle: bool,
     /// Whether the clock was set back after the last write.
     pub is_after_jump: bool,
+    /// The recorded times before and after this one, if no one clock has measured the time between them.
+    pub unobserved: Option<(u64, u64)>,
     has_time: bool,
     lowest_ms: u64,
     highest_ms: u64,
@@ -77,6 +79,12 @@ pub(crate) fn jumps(chain: &Chain) -> Vec<(u64, u64)> {
     jumps.into_iter().map(|(_, from_ms, to_ms)| (from_ms, to_ms)).collect()
 }
 
+/// Whether `chain` shows that a clock was wrong. `now_ms` is the Unix time on the machine that restores.
+pub(crate) fn has_wrong_clock(chain: &Chain, now_ms: u64) -> bool {
+    highest_ms(chain).saturating_sub(now_ms) > TOLERANCE_MS
+        || jumps(chain).iter().any(|(from_ms, to_ms)| from_ms.abs_diff(*to_ms) > TOLERANCE_MS)
+}
+
 fn periods(chain: &Chain, ms: u64) -> impl Iterator<Item = Period> {
     (0..=chain.segments.len()).flat_map(move |at| {
         let next = chain.segments.get(at);
@@ -87,6 +95,7 @@ fn periods(chain: &Chain, ms: u64) -> impl Iterator<Item = Period> {
             revision: pause.revision,
             is_idle: false,
             is_after_jump: false,
+            unobserved: None,
             has_time: (begin_ms(it)..it.last_ms).contains(&ms),
             lowest_ms: begin_ms(it).min(it.last_ms),
             highest_ms: begin_ms(it).max(it.last_ms),
@@ -107,33 +116,41 @@ fn pause(
     ms: u64,
 ) -> Period {
     let root = chain.root();
-    let (at, since_ms, revision) =
-        previous.map_or((root.at, root.ms, root.revision), |it| (it.to, it.last_ms, it.revision));
+    let (at, since_ms, revision, writer) = previous
+        .map_or((root.at, root.ms, root.revision, root.writer), |it| {
+            (it.to, it.last_ms, it.revision, it.writer)
+        });
     let annotations = annotations_at(&chain.annotations, at);
-    let snapshots = || chain.snapshots().iter().filter(|it| it.at == at).map(|it| it.ms);
-    let until_ms =
-        annotations.iter().map(|it| it.until_ms).chain(snapshots()).fold(since_ms, u64::max);
     let next_ms = next.map_or(0, begin_ms);
-    let states = |it: &Annotation| (it.since_ms..=it.until_ms).contains(&ms);
+    // Each reading of a clock at this point, with its writer.
+    let mut readings = vec![(writer, since_ms)];
+    readings.extend(chain.snapshots().iter().filter(|it| it.at == at).map(|it| (it.writer, it.ms)));
+    for it in annotations {
+        readings.extend([(it.writer, it.since_ms), (it.writer, it.until_ms)]);
+        readings.extend(it.jumped_to().map(|to_ms| (it.writer.wrapping_add(1), to_ms)));
+    }
+    readings.extend(next.filter(|_| next_ms > ms).map(|it| (it.writer, next_ms)));
+    readings.sort_unstable();
+    let times = || readings.iter().map(|(_, ms)| *ms);
+    let is_observed =
+        readings.chunk_by(|a, b| a.0 == b.0).any(|it| it[0].1 <= ms && ms <= it[it.len() - 1].1);
     let skips =
-        |it: &Annotation| it.jumped_to().is_some_and(|to_ms| it.until_ms < ms && ms < to_ms);
-    let leads_to_next = |it: &Annotation| {
-        next.is_some_and(|next| next.writer == it.writer.wrapping_add(1))
-            && it.jumped_to().is_some_and(|to_ms| (to_ms..next_ms).contains(&ms))
-    };
-    let is_within = since_ms <= ms && (ms <= until_ms || ms < next_ms);
-    let lowest = annotations.iter().map(|it| it.since_ms.min(it.jumped_to().unwrap_or(u64::MAX)));
+        |it: &Annotation| it.jumped_to().is_some_and(|to_ms| (it.until_ms < ms) != (to_ms < ms));
+    let between = times().filter(|it| *it <= ms).max().zip(times().filter(|it| *it >= ms).min());
+    let unobserved =
+        between.filter(|_| !is_observed && since_ms <= ms && !annotations.iter().any(skips));
     Period {
         // Only the time marks of such a segment tell whether its entries count.
         first: previous.filter(|it| it.first_ms > it.last_ms).map_or(at, |it| it.from).index,
         last: at.index,
         revision,
-        is_idle: annotations.iter().any(|it| it.is_idle() && states(it)),
+        is_idle: annotations
+            .iter()
+            .any(|it| it.is_idle() && (it.since_ms..=it.until_ms).contains(&ms)),
         is_after_jump: ms < since_ms,
-        has_time: (is_within && !annotations.iter().any(skips))
-            || annotations.iter().any(|it| states(it) || leads_to_next(it))
-            || snapshots().any(|it| it == ms),
-        lowest_ms: lowest.chain(snapshots()).fold(since_ms, u64::min),
-        highest_ms: until_ms.max(next_ms),
+        unobserved: unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS),
+        has_time: is_observed || unobserved.is_some(),
+        lowest_ms: times().fold(since_ms, u64::min),
+        highest_ms: times().fold(next_ms, u64::max),
     }
 }

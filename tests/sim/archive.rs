@@ -17,7 +17,7 @@ use ringd::archive::{
     Bucket, Catalog, Chain, Identities, Job, Lane, Plan, Recipients, Replay, Settings, Source,
     Target, Timeline, Workspace,
 };
-use ringd::internals::{losses, select};
+use ringd::internals::{assumes_downtime, losses, select};
 use ringd::node::io::{Done, Io, Queue, Work};
 use ringd::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use ringd::store::{self, MemoryDisk, Store};
@@ -79,6 +79,8 @@ pub struct Archive {
     ranges: Vec<(u64, u64)>,
     /// The value of `--range` for restores.
     range: Option<usize>,
+    /// The true time of the last restore that was checked.
+    now_ms: u64,
     /// Whether another run has written objects, so that the audits do not apply.
     has_other_history: bool,
 }
@@ -101,6 +103,7 @@ impl Archive {
             clocks: clocks::Clocks::new(seed % 6 == 4),
             ranges: Vec::new(),
             range: None,
+            now_ms: 0,
             has_other_history: false,
         }
     }
@@ -159,9 +162,12 @@ impl Archive {
 
     fn choose_in(&mut self, timeline: &Timeline, target: Target) -> Result<(Chain, Plan), String> {
         let range = self.range;
+        let now = jiff::Timestamp::from_millisecond(self.now_ms as i64)
+            .expect("a time")
+            .to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let mut source =
             Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
-        select(&mut source, timeline, (target, range), &jiff::tz::TimeZone::UTC)
+        select(&mut source, timeline, (target, range), &now)
             .map_err(|refusal| format!("refused: {refusal:?}"))
     }
 
@@ -382,6 +388,7 @@ impl World {
 
     /// Restores `target`, and compares it with the reference model. Returns the restored index.
     fn check_restore(&mut self, target: Target) -> Result<u64, String> {
+        self.archive.now_ms = self.unix_ms();
         let (chain, plan) = self.archive.choose(target)?;
         let replay = self.archive.reliably(|archive| archive.restore(&plan))?;
         let applier = &replay.applier;
@@ -434,10 +441,13 @@ impl World {
                 // The command refuses a time before the last write of a snapshot.
                 let is_refused = replay.doubt(ms).is_some()
                     && (replay.ms() > ms || self.archive.clocks.are_wrong);
-                if replay.doubt(ms).is_none() && is_state_at(ms) {
+                if replay.doubt(ms).is_none() && !assumes_downtime(&plan) && is_state_at(ms) {
                     self.archive.clocks.restored.insert(ms);
                 }
-                is_refused || self.archive.clocks.meanings(ms).into_iter().any(is_state_at)
+                let is_hidden =
+                    assumes_downtime(&plan) && clocks::look_right(&chain, self.unix_ms());
+                is_refused
+                    || self.archive.clocks.meanings(ms, is_hidden).into_iter().any(is_state_at)
             }
             Target::Revision(revision) => {
                 index == history.first_with(revision).max(chain.root().at.index)

@@ -16,9 +16,10 @@ fn shifted(name: SegmentName, seconds: i64) -> SegmentName {
 /// The last index that a restore reads, or its refusal.
 pub(super) fn restore(names: &mut Names, target: Target) -> String {
     let timeline = names.timeline();
+    let now = jiff::Timestamp::from_second(100).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let mut source =
         Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
-    match selection::select(&mut source, &timeline, (target, None), &jiff::tz::TimeZone::UTC) {
+    match selection::select(&mut source, &timeline, (target, None), &now) {
         Ok((_, plan)) => {
             format!("index {}.", plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index)
         }
@@ -39,6 +40,14 @@ fn time_that_two_leaders_have_shown_is_refused_unless_they_nearly_agree() {
     let with = |seconds| Names::run(10, 50, 99).add(shifted(segment(50, 90, 2), seconds)).clone();
     expect(&mut with(-20), &[(25, "index 30."), (35, "more than once"), (55, "index 90.")]);
     expect(&mut with(-2), &[(49, "index 50.")]);
+}
+
+#[test]
+fn time_between_two_leaders_is_downtime_unless_a_clock_was_wrong() {
+    let with = |seconds| Names::run(10, 20, 99).add(shifted(segment(20, 30, 2), seconds)).clone();
+    expect(&mut with(60), &[(50, "index 20.")]);
+    expect(&mut with(3_600), &[(50, "a clock was wrong")]);
+    expect(with(60).add(segment(30, 40, 3)), &[(50, "a clock was wrong")]);
 }
 
 #[test]

@@ -2,10 +2,13 @@
 //!
 //! A restore to a time must give a state from when some clock showed that time, or be refused. A time that has once given
 //! the true state must never give another.
+//!
+//! A clock that is set ahead between two leaders looks like downtime. While nothing in the archive shows it, a restore to a
+//! skipped time may give the state at that change, with a warning.
 
 use std::collections::BTreeSet;
 
-use ringd::archive::Target;
+use ringd::archive::{Chain, Target};
 
 use super::{EPOCH_MS, LATE_MS, RETENTION_MS, SKEW_MS};
 use crate::committed::Check;
@@ -31,15 +34,34 @@ impl Clocks {
         Clocks { are_wrong, ..Clocks::default() }
     }
 
-    /// The true times that a restore to `ms` may give.
-    pub fn meanings(&self, ms: u64) -> Vec<u64> {
+    /// The true times that a restore to `ms` may give. With `is_hidden`, also those at which a clock has skipped it.
+    pub fn meanings(&self, ms: u64, is_hidden: bool) -> Vec<u64> {
         let wrong = self.offsets.iter().filter(|_| !self.restored.contains(&ms)).filter_map(
             |(at_ms, offset)| {
                 ms.checked_add_signed(-offset).filter(|true_ms| true_ms.abs_diff(*at_ms) <= LATE_MS)
             },
         );
-        wrong.chain([ms]).collect()
+        let skips = |at_ms: &u64| {
+            // An idle leader records its time only every few seconds, and the store may fail for longer.
+            let near = self.offsets.range((at_ms - RETENTION_MS, 0)..(at_ms + RETENTION_MS, 0));
+            let mut shown = near.map(|(at_ms, offset)| at_ms.saturating_add_signed(*offset));
+            is_hidden && shown.clone().any(|it| it <= ms) && shown.any(|it| it >= ms)
+        };
+        wrong
+            .chain(self.offsets.iter().map(|(at_ms, _)| *at_ms).filter(skips))
+            .chain([ms])
+            .collect()
     }
+}
+
+/// Whether the times of `chain` rise, and end in the past.
+pub fn look_right(chain: &Chain, now_ms: u64) -> bool {
+    let segments = chain.segments_after(chain.root()).iter().map(|it| it.last_ms);
+    [chain.root().ms]
+        .into_iter()
+        .chain(segments)
+        .chain([now_ms])
+        .is_sorted_by(|a, b| *a <= b + LATE_MS)
 }
 
 impl World {
@@ -83,7 +105,7 @@ impl World {
 #[test]
 fn backup_survives_wrong_clocks_and_recovers_from_them() {
     for seed in
-        setting("SIM_SEED").map_or(0..setting("SIM_SEEDS").unwrap_or(8), |it: u64| it..it + 1)
+        setting("SIM_SEED").map_or(0..setting("SIM_SEEDS").unwrap_or(24), |it: u64| it..it + 1)
     {
         let (members, think_us) = (1 + seed % 2 * 2, [300_000, 8_000_000][seed as usize / 2 % 2]);
         let params =
@@ -101,8 +123,7 @@ fn backup_survives_wrong_clocks_and_recovers_from_them() {
         world.expect_backed_up();
         // Snapshots and pruning have gone on, and the time of an idle cluster is recorded.
         let ms = world.unix_ms() - RETENTION_MS / 7 - 2 * SKEW_MS;
-        let is_recent =
-            |it: &ringd::archive::Chain| (EPOCH_MS + 60_000..ms).contains(&it.root().ms);
+        let is_recent = |it: &Chain| (EPOCH_MS + 60_000..ms).contains(&it.root().ms);
         let is_pruned = world.archive.chains().iter().all(is_recent);
         world.require_of_archive(if is_pruned {
             Ok(())

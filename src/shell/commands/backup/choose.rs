@@ -124,15 +124,11 @@ impl Moment {
                             Instant::now() + Duration::from_millis(wait_ms + IDLE_INTERVAL_MS)
                         })
             };
-            match archive
-                .read(|source| select(source, timeline, (target, self.range), &TimeZone::system()))
-            {
+            match archive.read(|source| {
+                select(source, timeline, (target, self.range), &ZonedDateTime::now())
+            }) {
                 Ok(found) => {
-                    if matches!(target, Target::Time(_)) && !times::jumps(&found.0).is_empty() {
-                        eprintln!(
-                            "warning: the leader's clock has jumped, so it may have been wrong then; see `ringd backup list`"
-                        );
-                    }
+                    warn_of_clocks(&found);
                     return Ok(found);
                 }
                 // The numbers of the ranges can change with a new listing.
@@ -146,6 +142,19 @@ impl Moment {
             }
             listed = archive.list()?;
         }
+    }
+}
+
+fn warn_of_clocks((chain, plan): &(Chain, Plan)) {
+    if let Some((from_ms, to_ms)) = plan.unobserved() {
+        let (from, to) = (show(from_ms), show(to_ms));
+        eprintln!(
+            "warning: no leader has recorded the time from {from} to {to}; using the state from before"
+        );
+    } else if matches!(plan.target, Target::Time(_)) && times::has_wrong_clock(chain, now_ms()) {
+        eprintln!(
+            "warning: times are those of the leader's clock, which has been wrong; see `ringd backup list`"
+        );
     }
 }
 
