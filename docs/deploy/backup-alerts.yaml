@@ -17,3 +17,11 @@ groups:
         annotations:
           summary: Some moments of {{ $labels.job }} cannot be restored.
           description: The command `ringd backup list` shows them.
+      - alert: RingdBackupSnapshotOld
+        expr: max without (instance, pod) (ringd_backup_snapshot_age_seconds) > 30 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: The last snapshot of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
+          description: Restores get slower, and the archive grows. The log of the leader names the cause.

@@ -46,6 +46,8 @@ fn chart_refuses_wrong_values() {
         ("tls.peer.secret=a,tls.peer.issuerRef.name=b", "either secret or issuerRef"),
         ("tls.client.requireCertificates=true", "needs tls.client.secret"),
         ("backup.restore=latest", "needs backup.url"),
+        ("backup.url=x,backup.restoreToRevision=5", "needs backup.restore"),
+        ("backup.url=x,backup.recipients={a},backup.verify.schedule=@daily", "identitySecret"),
         ("prometheusRule.enabled=true", "needs serviceMonitor.enabled"),
         ("import.endpoint=http://etcd:2379", "before the installation"),
     ] {
@@ -89,6 +91,26 @@ fn resize_and_restore_leave_the_pod_template_unchanged() {
     assert_eq!(template(&before), template(&after));
     let command = &pod(&after["Job/ringd-resize"])["containers"][0]["command"];
     assert_eq!(command[2], "ringd-0,ringd-1,ringd-2,ringd-3,ringd-4");
+}
+
+#[test]
+fn moment_and_scheduled_verification_leave_the_pod_template_unchanged() {
+    let Some(helm) = Helm::find() else { return };
+    // A large number from a file would be printed with an exponent.
+    let objects = helm.render(&[
+        ALL_VALUES,
+        "--set-json=backup.restoreToRevision=1000000005",
+        "--set=backup.restore=latest,backup.verify.schedule=@daily,backup.verify.identitySecret=k",
+    ]);
+    assert_eq!(objects["StatefulSet/ringd"], helm.render(&[ALL_VALUES])["StatefulSet/ringd"]);
+    assert_eq!(
+        objects["ConfigMap/ringd-cluster"]["data"]["ETCD_RINGD_RESTORE_TO_REVISION"],
+        "1000000005"
+    );
+    let job = pod(&objects["CronJob/ringd-verify"]["spec"]["jobTemplate"]);
+    assert_eq!(job["securityContext"], pod(&objects["StatefulSet/ringd"])["securityContext"]);
+    assert_eq!(job["containers"][0]["command"][4], "--max-age=10m");
+    assert_eq!(job["containers"][0]["envFrom"][0]["secretRef"]["name"], "s3");
 }
 
 #[test]

@@ -88,6 +88,13 @@ groups:
         annotations:
           summary: The newest restorable moment of NAMESPACE/NAME is {{ $value | humanizeDuration }} old.
           description: The log of the leader names the cause.
+      - alert: RingdBackupSnapshotOld
+        expr: max by (namespace, job) (ringd_backup_snapshot_age_seconds{MEMBERS}) > 30 * 3600
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The last snapshot of NAMESPACE/NAME is {{ $value | humanizeDuration }} old.
+          description: Restores get slower, and the archive grows. The log of the leader names the cause.
       - alert: RingdBackupGap
         expr: sum by (namespace, job) (increase(ringd_backup_gaps_total{MEMBERS}[1h])) > 0
         labels: {severity: warning}

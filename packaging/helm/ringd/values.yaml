@@ -67,6 +67,8 @@ backup:
   # Public keys of age.
   recipients: []
   retention: 7d
+  # Time between two uploads of new writes; 1s if empty.
+  interval: ""
   # A secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
   credentialsSecret: ""
   # What to do if all members are empty: latest, which waits for a backup; if-present; the ID of a timeline; or none
@@ -74,6 +76,21 @@ backup:
   # With recipients, the secret NAME-backup-key must have the secret key as
   # backup.key. A change restarts no pod.
   restore: ""
+  # With restore: a time with its zone or a revision, instead of the latest state; and the range, if several have it.
+  restoreToTime: ""
+  restoreToRevision: ""
+  restoreRange: ""
+  # Runs `ringd backup verify` as a CronJob.
+  verify:
+    # Such as "17 3 * * *". If empty, there is no job.
+    schedule: ""
+    maxAge: 10m
+    # With recipients, a secret that has the secret key as backup.key.
+    identitySecret: ""
+    # Such as --latest.
+    extraArgs: []
+    resources:
+      requests: {cpu: 100m, memory: 512Mi}
 
 # Only for `helm template --show-only templates/import.yaml`: copies another cluster into the first member's volume.
 import:

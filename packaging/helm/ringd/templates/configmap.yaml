@@ -1,6 +1,14 @@
 {{- if and .Values.backup.restore (not .Values.backup.url) }}
 {{- fail "backup.restore needs backup.url" }}
 {{- end }}
+{{- with .Values.backup }}
+{{- if and (or .restoreToTime .restoreToRevision .restoreRange) (has .restore (list "" "none" "if-present")) }}
+{{- fail "a moment to restore needs backup.restore with latest or the ID of a timeline" }}
+{{- end }}
+{{- if and .restoreToTime .restoreToRevision }}
+{{- fail "give either backup.restoreToTime or backup.restoreToRevision" }}
+{{- end }}
+{{- end }}
 # Settings whose change must not restart the pods. A container reads them whenever it starts.
 apiVersion: v1
 kind: ConfigMap
@@ -13,4 +21,13 @@ data:
   {{- if and $.Values.backup.recipients (ne . "none") }}
   ETCD_RINGD_BACKUP_IDENTITY_FILE: /etc/ringd/backup/backup.key
   {{- end }}
+  {{- end }}
+  {{- with .Values.backup.restoreToTime }}
+  ETCD_RINGD_RESTORE_TO_TIME: {{ quote . }}
+  {{- end }}
+  {{- with .Values.backup.restoreToRevision }}
+  ETCD_RINGD_RESTORE_TO_REVISION: {{ int64 . | quote }}
+  {{- end }}
+  {{- with .Values.backup.restoreRange }}
+  ETCD_RINGD_RESTORE_RANGE: {{ int64 . | quote }}
   {{- end }}

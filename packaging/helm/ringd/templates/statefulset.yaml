@@ -101,6 +101,9 @@ spec:
             {{- if .Values.backup.url }}
             - {name: ETCD_RINGD_BACKUP_URL, value: {{ quote .Values.backup.url }}}
             - {name: ETCD_RINGD_BACKUP_RETENTION, value: {{ quote .Values.backup.retention }}}
+            {{- with .Values.backup.interval }}
+            - {name: ETCD_RINGD_BACKUP_INTERVAL, value: {{ quote . }}}
+            {{- end }}
             {{- with .Values.backup.recipients }}
             - {name: ETCD_RINGD_BACKUP_RECIPIENTS, value: {{ join "," . | quote }}}
             {{- end }}
