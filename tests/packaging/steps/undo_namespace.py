@@ -1,0 +1,141 @@
+"""Deletes namespaces, and follows docs/UNDO.md at each stage of the deletion. All on loopback."""
+
+import http.client
+import json
+import socket
+import ssl
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+Json = Any
+RINGD, PROGRAMS = sys.argv[1:]
+CORE = ["configmaps", "secrets", "services", "serviceaccounts", "pods"]
+APPS = ["deployments", "replicasets"]
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+def wait(what: str, check: Callable[[], object]) -> None:
+    deadline = time.monotonic() + 180
+    while time.monotonic() < deadline:
+        with suppress(OSError):
+            if check():
+                return
+        time.sleep(0.05)
+    raise TimeoutError(what)
+
+
+class ControlPlane:
+    def __init__(self, stack: ExitStack) -> None:
+        self.stack, self.root = stack, Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        self.port, self.store = free_port(), f"http://127.0.0.1:{free_port()}"
+        self.url = f"file://{self.root}/archive"
+        subprocess.run(["openssl", "genrsa", "-out", self.root / "key", "2048"], check=True)
+        (self.root / "tokens").write_text("token,admin,1,system:masters\n")
+        server = {"server": f"https://127.0.0.1:{self.port}", "insecure-skip-tls-verify": True}
+        config = {
+            "current-context": "c",
+            "users": [{"name": "u", "user": {"token": "token"}}],
+            "clusters": [{"name": "c", "cluster": server}],
+            "contexts": [{"name": "c", "context": {"cluster": "c", "user": "u"}}],
+        }
+        (self.root / "config").write_text(json.dumps(config))
+        self.start(f"""{RINGD} --listen-client-urls={self.store} --ringd-backup-url={self.url}
+            --advertise-client-urls={self.store}
+            --listen-peer-urls=http://127.0.0.1:{free_port()}""")
+        self.start(f"""{PROGRAMS}/kube-apiserver --etcd-servers={self.store} --cert-dir=certs
+            --bind-address=127.0.0.1 --advertise-address=127.0.0.1 --secure-port={self.port}
+            --endpoint-reconciler-type=none --token-auth-file=tokens --service-account-issuer=test
+            --service-account-key-file=key --service-account-signing-key-file=key
+            --service-cluster-ip-range=10.0.0.0/24""")
+        wait("the API server", lambda: self.call("GET", "/api/v1/namespaces/default"))
+        self.start(f"""{PROGRAMS}/kube-controller-manager --kubeconfig=config --secure-port=0
+            --leader-elect=false --flex-volume-plugin-dir=plugins""")
+
+    def start(self, line: str) -> None:
+        process = subprocess.Popen(line.split(), cwd=self.root, env={}, stderr=subprocess.DEVNULL)
+        self.stack.callback(self.stack.enter_context(process).kill)
+
+    def call(self, method: str, path: str, body: Json = None) -> Json:
+        context = ssl._create_unverified_context()
+        link = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=30, context=context)
+        headers = {"Authorization": "Bearer token", "Content-Type": "application/json"}
+        link.request(method, path, body and json.dumps(body), headers)
+        with link.getresponse() as response:
+            return json.load(response) if response.status < 300 else None
+
+    def backup(self, command: str, flags: str) -> str:
+        words = [RINGD, "backup", command, self.url, *flags.split()]
+        done = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=400)
+        assert done.returncode == 0, done.stdout
+        return done.stdout
+
+
+def path(namespace: str, resource: str) -> str:
+    return f"/{'apis/apps' if resource in APPS else 'api'}/v1/namespaces/{namespace}/{resource}"
+
+
+def fill(plane: ControlPlane, namespace: str, has_finalizer: bool) -> None:
+    assert plane.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+    labels, containers = {"app": "a"}, [{"name": "a", "image": "a"}]
+    template = {"metadata": {"labels": labels}, "spec": {"containers": containers}}
+    deployment = {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}
+    objects: list[tuple[str, Json]] = [
+        ("deployments", {"spec": deployment}),
+        ("services", {"spec": {"selector": labels, "ports": [{"port": 80}]}}),
+        ("secrets", {"metadata": {"name": "s", "finalizers": ["a.io/slow"] * has_finalizer}}),
+        *[("configmaps", {"metadata": {"name": f"m{it:03}"}}) for it in range(300)],
+    ]
+    for resource, fields in objects:
+        assert plane.call("POST", path(namespace, resource), {"metadata": {"name": "a"}, **fields})
+    wait("the pods", lambda: len(plane.call("GET", path(namespace, "pods"))["items"]) == 3)
+    time.sleep(3)
+
+
+def contents(plane: ControlPlane, namespace: str) -> set[str]:
+    """The objects with their IDs, which would show one that a controller has made anew."""
+    own = plane.call("GET", path(namespace, ""))
+    found = {f"{own['metadata']['uid']} {own['spec']} {own['status']}"}
+    for resource in CORE + APPS:
+        for item in plane.call("GET", path(namespace, resource))["items"]:
+            name, uid, deleted = map(item["metadata"].get, ["name", "uid", "deletionTimestamp"])
+            found.add(f"{resource}/{name} {name == 'kube-root-ca.crt' or uid} {deleted}")
+    return found
+
+
+def delete_and_undo(plane: ControlPlane, namespace: str, gone: str | None) -> None:
+    """Begins the undo once the object `gone` is deleted."""
+    fill(plane, namespace, has_finalizer=gone != "")
+    before = contents(plane, namespace)
+    assert plane.call("DELETE", path(namespace, ""))
+    flags = f"--prefix /registry/namespaces/{namespace} -w json"
+    wait("the upload", lambda: "terminate" in plane.backup("log", flags))
+    changes = json.loads(plane.backup("log", flags))["changes"]
+    revision = next(it["revision"] for it in changes if it["action"] == "terminate") - 1
+    wait("the controller", lambda: gone is None or not plane.call("GET", path(namespace, gone)))
+    time.sleep(10 if namespace == "stuck" else 0)
+    flags = f"--endpoints {plane.store} --namespace {namespace} --to-revision {revision} --yes"
+    report = plane.backup("undo", flags)
+    time.sleep(15)
+    after = contents(plane, namespace)
+    assert after == before, f"{report}\nmissing: {before - after}\nnew: {after - before}"
+    assert plane.call("POST", path(namespace, "configmaps"), {"metadata": {"name": "new"}})
+    print(f"ok: {namespace}:", [it for it in report.splitlines() if it.startswith("applied")])
+
+
+if __name__ == "__main__":
+    with ExitStack() as processes:
+        control_plane = ControlPlane(processes)
+        delete_and_undo(control_plane, "marked", None)
+        delete_and_undo(control_plane, "half-empty", "configmaps/m000")
+        delete_and_undo(control_plane, "stuck", "configmaps/m299")
+        delete_and_undo(control_plane, "gone", "")
