@@ -2,6 +2,7 @@
 //!
 //! Every process gets credentials and a loopback endpoint, so that none asks a cloud's metadata address.
 
+mod buckets;
 mod emergencies;
 mod faults;
 mod formats;

@@ -1,0 +1,136 @@
+//! Buckets with strict rules, and settings from variables. The store is a mock behind TLS, with a self-signed certificate.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::process::Command;
+use std::sync::{Arc, Mutex};
+
+use super::faults::{metric, wait_for_line};
+use super::{Lab, stores};
+use crate::eventually;
+use crate::server::Server;
+
+/// It demands checksums and a KMS key, overwrites nothing, has no bulk deletion, and loses the response to each third upload.
+#[derive(Default)]
+struct StrictBucket {
+    names: BTreeSet<String>,
+    uploads: usize,
+    deleted_snapshots: usize,
+}
+
+impl StrictBucket {
+    fn respond(&mut self, head: &str) -> (u16, String) {
+        let words: Vec<&str> = head.split(' ').collect();
+        let url = url::Url::parse(&format!("https://127.0.0.1{}", words[1])).expect("a URL");
+        let name = url.path().trim_start_matches("/backups/");
+        let query = |name: &str| url.query_pairs().find(|it| it.0 == name).unwrap_or_default().1;
+        let error =
+            |status: u16, text: &str| (status, format!("<Error><Message>{text}</Message></Error>"));
+        match words[0] {
+            "GET" => {
+                let names = self.names.iter().filter(|it| {
+                    it.starts_with(&*query("prefix")) && it.as_str() > &*query("start-after")
+                });
+                let rest = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
+                let rows: String =
+                    names.map(|it| format!("<Contents><Key>{it}</Key>{rest}</Contents>")).collect();
+                (200, format!("<ListBucketResult>{rows}</ListBucketResult>"))
+            }
+            "PUT" if !head.contains("x-amz-checksum-") => error(400, "Content-MD5 is required"),
+            "PUT" if !head.contains("kms-key-id: k1") || !self.names.insert(name.to_owned()) => {
+                error(403, "denied")
+            }
+            "PUT" => {
+                self.uploads += 1;
+                (if self.uploads.is_multiple_of(3) { 503 } else { 200 }, String::new())
+            }
+            "DELETE" => {
+                self.deleted_snapshots +=
+                    usize::from(self.names.remove(name) && name.contains("/snapshots/"));
+                (200, String::new())
+            }
+            _ => error(400, "unknown operation"),
+        }
+    }
+}
+
+fn serve(mut stream: BufReader<impl Read + Write>, bucket: &Mutex<StrictBucket>) -> io::Result<()> {
+    loop {
+        let mut head = String::new();
+        while !head.ends_with("\r\n\r\n") {
+            if stream.read_line(&mut head)? == 0 {
+                return Ok(());
+            }
+        }
+        let length = head.lines().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
+        stream.read_exact(&mut vec![0; length.unwrap_or(0)])?;
+        let (status, body) = bucket.lock().expect("no poison").respond(&head);
+        let response = format!(
+            "HTTP/1.1 {status} X\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n{body}",
+            body.len()
+        );
+        stream.get_mut().write_all(response.as_bytes())?;
+    }
+}
+
+/// Makes the mock the archive of `lab`, and writes its certificate to the file `bundle`.
+fn start_bucket(lab: &mut Lab) -> Arc<Mutex<StrictBucket>> {
+    let key = rcgen::KeyPair::generate().expect("a key");
+    let mut params = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).expect("a name");
+    // `openssl req -x509` sets this too.
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = params.self_signed(&key).expect("a certificate");
+    std::fs::write(lab.path("bundle"), certificate.pem()).expect("a file");
+    let config = rustls::ServerConfig::builder().with_no_client_auth().with_single_cert(
+        vec![certificate.der().clone()],
+        key.serialize_der().try_into().expect("a key"),
+    );
+    let (config, listener) =
+        (Arc::new(config.expect("a pair")), TcpListener::bind("127.0.0.1:0").expect("a port"));
+    lab.url = format!(
+        "s3://backups?sse_kms_key_id=k1&endpoint=https://{}",
+        listener.local_addr().expect("bound")
+    );
+    let bucket = Arc::new(Mutex::default());
+    let weak = Arc::downgrade(&bucket);
+    std::thread::spawn(move || {
+        while let (Ok((tcp, _)), Some(bucket)) = (listener.accept(), weak.upgrade()) {
+            let tls = rustls::ServerConnection::new(config.clone()).expect("a connection");
+            std::thread::spawn(move || {
+                serve(BufReader::new(rustls::StreamOwned::new(tls, tcp)), &bucket)
+            });
+        }
+    });
+    bucket
+}
+
+#[test]
+fn strict_bucket_gets_a_backup_and_is_pruned_whatever_the_variables_say() {
+    let (mut lab, [nobody, _]) = (Lab::new(), crate::ports::free_ports());
+    let bucket = start_bucket(&mut lab);
+    let start = |bundle: &str| {
+        let bundle = lab.path(bundle);
+        let prepare = Arc::new(move |command: &mut Command| {
+            stores::authorize(command);
+            command
+                .env("AWS_CA_BUNDLE", &bundle)
+                .env("AWS_ENDPOINT_URL_S3", format!("http://{nobody}"))
+                .env("AWS_CHECKSUM_ALGORITHM", "");
+        });
+        Server::start_prepared("http", &[&lab.flag(), "--ringd-backup-retention=2s"], prepare)
+    };
+    wait_for_line(&lab.server(&[]), "ca_bundle");
+    wait_for_line(&start("missing"), "the variable AWS_CA_BUNDLE");
+    let server = start("bundle");
+    eventually("snapshots are pruned", || {
+        lab.put(&server, "a", "1");
+        (bucket.lock().expect("no poison").deleted_snapshots > 1).then_some(())
+    });
+    assert_eq!(
+        ["failures_total", "gaps_total"].map(|it| metric(&server, it)),
+        [0.0; 2],
+        "{:?}",
+        server.log()
+    );
+}
