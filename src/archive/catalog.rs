@@ -190,13 +190,11 @@ impl Timeline {
         let is_passed =
             |at: Point| at == end || segments.binary_search_by_key(&at, |it| it.from).is_ok();
         let snapshots = self.snapshots.iter().filter(|name| is_passed(name.at)).copied().collect();
-        let annotations = self
-            .annotations
-            .iter()
-            .filter(|it| it.event != Event::Snapshot && is_passed(it.at))
-            .copied()
-            .collect();
-        Some(Chain { snapshots, segments, annotations })
+        let passed = || self.annotations.iter().filter(|it| is_passed(it.at));
+        let annotations =
+            passed().filter(|it| it.is_idle() || it.jumped_to().is_some()).copied().collect();
+        let is_forked = passed().any(|it| it.event == Event::Fork);
+        Some(Chain { snapshots, segments, annotations, is_forked })
     }
 
     /// The gapless ranges that can be restored, in the order in which they end. Branches have the same beginning.
@@ -256,7 +254,10 @@ pub struct Chain {
     /// Never empty.
     snapshots: Vec<SnapshotName>,
     pub(super) segments: Vec<SegmentName>,
+    /// Those about times.
     pub(super) annotations: Vec<Annotation>,
+    /// Whether a leader has had other entries than these.
+    pub(super) is_forked: bool,
 }
 
 impl Chain {

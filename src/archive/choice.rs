@@ -82,6 +82,7 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
 fn follows(later: &Chain, earlier: &Chain) -> bool {
     later.root().at.index >= earlier.last_index()
         && later.root().revision >= earlier.last_revision()
+        && !earlier.is_forked
 }
 
 /// Whether two chains were written at the same time, rather than one after the other.

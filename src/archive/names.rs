@@ -105,6 +105,8 @@ pub(crate) enum Event {
     Jump(u64),
     /// A snapshot was made. This annotation shows its loss.
     Snapshot,
+    /// A leader's log has another entry at this index. The times say when it has found that.
+    Fork,
 }
 
 impl Annotation {
@@ -135,6 +137,7 @@ impl fmt::Display for Annotation {
             Event::Idle => f.write_str("idle"),
             Event::Stop => f.write_str("stop"),
             Event::Jump(ms) => write!(f, "jump-{ms}"),
+            Event::Fork => f.write_str("fork"),
             Event::Snapshot => f.write_str("snapshot"),
         }
     }
@@ -229,6 +232,7 @@ impl Name {
                     "idle" => Event::Idle,
                     "stop" => Event::Stop,
                     "jump" => Event::Jump(fields.number(10)?),
+                    "fork" => Event::Fork,
                     "snapshot" => Event::Snapshot,
                     _ => return None,
                 },

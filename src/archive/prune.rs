@@ -187,7 +187,7 @@ fn unneeded_annotations(
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
         _ if it.at.index < first.min(base) => true,
         Event::Snapshot => pruned.iter().any(|name| name.at == it.at),
-        Event::Jump(_) => false,
+        Event::Jump(_) | Event::Fork => false,
         // A later annotation, or the segments around this one, say the same.
         Event::Idle | Event::Stop => {
             let is_between = |(from, to): &(u64, u64)| (from + 1..*to).contains(&it.at.index);

@@ -72,6 +72,16 @@ impl Backup {
         }
     }
 
+    /// Records that this member has another history. Its first snapshot would otherwise look like one after a gap.
+    pub(super) fn annotate_fork(&mut self, node: &Node) {
+        if let (Stage::Uploading(upload), Some(at)) = (&mut self.stage, self.contradicted.take()) {
+            let (writer, ms, timeline) = (self.writer, node.unix_ms(), self.timeline);
+            let fork =
+                Annotation { at, writer, since_ms: ms, until_ms: ms, event: Event::Fork, timeline };
+            upload.queue.push_back(Queued::Annotation(fork));
+        }
+    }
+
     /// Whether a stopping member need not wait for its last annotation.
     pub(super) fn is_stop_annotated(&self, node: &Node) -> bool {
         self.stopping_ms.is_none_or(|ms| node.now_ms >= ms + STOP_UPLOAD_MS)

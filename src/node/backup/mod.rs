@@ -93,6 +93,8 @@ pub(super) struct Backup {
     replaced_at: Option<u64>,
     /// The value of [`Node::uncompared_stores`] at the last turn.
     uncompared: Option<u64>,
+    /// The last end of the archive at which this member's log has another entry, until that is recorded.
+    contradicted: Option<Point>,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -200,7 +202,12 @@ impl Backup {
         while let Some(&end) = ends.last() {
             match self.log_has(node, end) {
                 Some(true) => return self.resume(node, end),
-                Some(false) => ends.pop(),
+                Some(false) => {
+                    let has_index = (node.raft.oldest_index().0 + 1..=node.applier.applied_index())
+                        .contains(&end.index);
+                    self.contradicted = self.contradicted.max(has_index.then_some(end));
+                    ends.pop()
+                }
                 None => return self.stage = Stage::Matching(ends),
             };
         }
@@ -341,6 +348,7 @@ impl Node {
             // The new store may be older than a snapshot that this member took of its old one.
             replaced_at: self.uncompared_stores().map(|_| self.raft.last_index().0),
             uncompared: None,
+            contradicted: None,
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

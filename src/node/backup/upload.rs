@@ -167,6 +167,7 @@ impl Backup {
             node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
         );
         self.stage = Upload::at(end, base, pause);
+        self.annotate_fork(node);
     }
 
     fn release(&mut self, node: &mut Node, end: Point) {

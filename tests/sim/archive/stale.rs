@@ -43,6 +43,12 @@ fn old_disks_never_pass_for_the_latest_state() {
             copy.member(id).wall_jump_ms = jump_ms;
             copy.start(id);
         }
+        if seed % 4 >= 2 {
+            // The copy may overtake the original before it reaches the bucket.
+            copy.archive.held = copy.member_ids();
+            copy.run_until(copy.now_us + 12_000_000);
+            copy.archive.held.clear();
+        }
         copy.run_until(copy.now_us + random.pick(&[4_000_000, 12_000_000]));
         original.archive.objects = copy.archive.objects.clone();
         let time = Target::Time(EPOCH_MS + lost_us / 1_000 - 1_000);
