@@ -306,6 +306,13 @@ impl Chain {
         times.max_by_key(|(writer, ms)| (!jumped.contains(writer), *ms)).map_or(0, |(_, ms)| ms)
     }
 
+    pub(super) fn writers(&self) -> impl Iterator<Item = u32> {
+        let snapshots = self.snapshots.iter().map(|it| it.writer);
+        snapshots
+            .chain(self.segments.iter().map(|it| it.writer))
+            .chain(self.annotations.iter().map(|it| it.writer))
+    }
+
     /// Whether the last uploader has stopped in an orderly way.
     pub(crate) fn has_stopped(&self) -> bool {
         let (annotations, ms) = (annotations_at(&self.annotations, self.end()), self.last_ms());

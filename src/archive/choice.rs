@@ -63,7 +63,7 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
                 true
             }
             // The best chain has the later times because of a wrong clock, or because an old disk was booted.
-            (_, Target::Latest)
+            (_, Target::Latest | Target::Time(_))
                 if chains[best].lacks(chain.last_index(), chain.last_revision()) =>
             {
                 true

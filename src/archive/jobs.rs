@@ -232,7 +232,7 @@ fn inventory(
 ) -> io::Result<TaskResult> {
     let listing = Listing::whole(bucket, timeline)?;
     let (timeline, own) = (&listing.timeline, listing.timeline.chain_to(end));
-    let cutoff = Cutoff::of(&listing, settings.retention_ms, present);
+    let cutoff = Cutoff::of(&listing, own.as_ref(), settings.retention_ms, present);
     let grace_ms = settings.merged_grace_ms;
     let merged_ms =
         if present.steady_ms < grace_ms { 0 } else { present.ms.saturating_sub(grace_ms) };

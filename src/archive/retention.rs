@@ -3,6 +3,9 @@
 //! The clock of one writer never jumps, so the time between its first and its last object has really passed. An object is
 //! old only if the leader's clock says so, and the writers after it have also run for the whole retention.
 
+use std::collections::BTreeSet;
+
+use super::catalog::Chain;
 use super::listing::{Interval, Listing};
 
 /// The leader's view of the present.
@@ -31,7 +34,12 @@ impl Cutoff {
 
     /// A longer retention that an object was uploaded with holds until it has passed, so that a copy of a member cannot
     /// shorten the retention of the original.
-    pub fn of(listing: &Listing, retention_ms: u64, present: Present) -> Cutoff {
+    pub fn of(
+        listing: &Listing,
+        own: Option<&Chain>,
+        retention_ms: u64,
+        present: Present,
+    ) -> Cutoff {
         let promises = listing
             .promises
             .iter()
@@ -39,18 +47,31 @@ impl Cutoff {
             .map(|(seconds, last)| (u64::from(*seconds) * 1_000, last));
         let mut longer = promises.filter(|(promised_ms, _)| *promised_ms > retention_ms);
         let open = longer.find_map(|(promised_ms, (index, ms))| {
-            Some(Cutoff::after(listing, promised_ms, present)).filter(|it| !it.is_old(*index, *ms))
+            Some(Cutoff::after(listing, own, promised_ms, present))
+                .filter(|it| !it.is_old(*index, *ms))
         });
-        open.unwrap_or_else(|| Cutoff::after(listing, retention_ms, present))
+        open.unwrap_or_else(|| Cutoff::after(listing, own, retention_ms, present))
     }
 
     /// Finds the last snapshot after which the writers have run for `retention_ms`.
-    fn after(listing: &Listing, retention_ms: u64, present: Present) -> Cutoff {
+    fn after(
+        listing: &Listing,
+        own: Option<&Chain>,
+        retention_ms: u64,
+        present: Present,
+    ) -> Cutoff {
         let mut later = Interval::default();
+        // After a start from an old disk, the original's objects have later indexes but earlier times.
+        let own_from = own.map_or(present.index + 1, |chain| chain.root().at.index);
+        let own_writers: BTreeSet<u32> = own.into_iter().flat_map(Chain::writers).collect();
         for (snapshot, interval) in
             listing.timeline.snapshots.iter().zip(&listing.intervals[1..]).rev()
         {
-            interval.times.iter().for_each(|(writer, times)| later.add_times(*writer, *times));
+            interval
+                .times
+                .iter()
+                .filter(|(writer, _)| snapshot.at.index < own_from || own_writers.contains(writer))
+                .for_each(|(writer, times)| later.add_times(*writer, *times));
             let silence = (present.ms.saturating_sub(present.silent_ms), present.ms);
             let age_ms = covered_ms(later.times.values().copied().chain([silence]).collect());
             if age_ms >= retention_ms && snapshot.at.index <= present.index {

@@ -106,3 +106,14 @@ fn only_the_last_annotation_of_the_last_pause_stays() {
     names.prune(point(30, 0), 50_000, HOUR_MS);
     assert_eq!(names.timeline().annotations, [Annotation::of_snapshot(&snapshot(10)), all[2]]);
 }
+
+#[test]
+fn disk_from_before_the_oldest_snapshot_neither_wins_nor_inherits_the_age_of_the_original() {
+    let mut names = Names::run(100, 200, 50);
+    [10, 20].iter().for_each(|it| {
+        _ = names.add(SnapshotName { ms: (300 + it) * 1_000, writer: 2, ..snapshot(*it) })
+    });
+    expect(names.add(shifted(segment(10, 20, 2), 300)), &[(315, "--range"), (145, "index 150.")]);
+    names.prune(point(20, 0), HOUR_MS, 70_000);
+    assert_eq!(ranges(&names.timeline()), [(100, 200), (10, 20)]);
+}
