@@ -2,6 +2,7 @@
 
 use super::catalog::{Chain, Timeline};
 use super::names::{self, Annotation, Event, Point};
+use super::{Recipients, Settings, times};
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Loss {
@@ -18,15 +19,21 @@ pub struct Loss {
 pub fn losses(timeline: &Timeline) -> Vec<Loss> {
     let chains = timeline.chains();
     let (last, end_ms) = (chains.last(), chains.last().map_or(0, Chain::last_ms));
-    let retention_ms = timeline.snapshots.last().map_or(0, |it| u64::from(it.retention_s) * 1_000);
-    let is_expired = |ms: u64| ms.saturating_add(retention_ms) <= end_ms;
+    let retention_s = timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0);
+    let settings = Settings::new(Recipients::default(), u64::from(retention_s) * 1_000);
+    // The leader's present is a little later than the end of the archive.
+    let cutoff_ms =
+        end_ms.saturating_add(settings.idle_interval_ms()).saturating_sub(settings.retention_ms);
     let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
     // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
     let first_recorded = recorded().next().map(|it| it.at.index);
+    let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, end_ms));
     let is_pruned = |index: u64, ms: u64| {
-        first_recorded.is_some_and(|first| index < first)
-            || (is_expired(ms)
-                && timeline.snapshots.iter().any(|it| index < it.at.index && is_expired(it.ms)))
+        let is_before_all = first_recorded.is_some_and(|first| index < first);
+        let has_old_successor =
+            timeline.snapshots.iter().any(|it| index < it.at.index && it.ms <= cutoff_ms);
+        (has_old_successor && (ms <= cutoff_ms || is_before_all))
+            || (is_before_all && has_wrong_clock)
     };
     let mut found = Vec::new();
     let mut add = |object: String, ms: u64, is_explained: bool, is_latest: bool| {
@@ -40,17 +47,23 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
         add(object_of(&it), it.until_ms, is_pruned(it.at.index, it.until_ms), is_latest);
     }
     for run in timeline.stranded(&chains) {
-        let has_failed = run.lacks_snapshot() && first_recorded.is_some();
+        // A failed snapshot is soon repeated.
+        let is_short =
+            run.last.last_ms.abs_diff(run.first.first_ms) < settings.snapshot_interval_ms() / 2;
+        let has_failed = run.lacks_snapshot() && first_recorded.is_some() && is_short;
         let is_latest =
             last.is_none_or(|chain| run.last.last_ms > end_ms || run.goes_beyond(chain));
         let is_explained = has_failed || is_pruned(run.last.from.index, run.last.last_ms);
         add(run.missing(), run.first.first_ms, is_explained, is_latest);
     }
-    // The last segment before a snapshot leaves no stranded entries behind.
+    // The last segment before a snapshot leaves no stranded entries behind, and nor does a rule that deletes by age.
     for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
         let before = root.at.index.saturating_sub(1);
         let earlier = || chains.iter().filter(|it| it.root().at.index <= before);
-        if earlier().map(Chain::last_index).max().is_some_and(|last| last <= before)
+        if earlier()
+            .map(Chain::last_index)
+            .max()
+            .map_or(first_recorded.is_some(), |last| last <= before)
             && !has_segment_to(timeline, root.at)
         {
             add(

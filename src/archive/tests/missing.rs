@@ -3,13 +3,13 @@
 use super::clocks::{annotation, restore};
 use super::*;
 
-/// An archive up to index 60 with a retention of 35 s, before its first inventory.
+/// An archive up to index 60 with a retention of 40 s, before its first inventory.
 fn archive() -> Names {
     let mut names = Names::default();
     (10..60).step_by(10).for_each(|from| _ = names.add(segment(from, from + 10, 1)));
     [10, 30, 50]
         .iter()
-        .for_each(|it| _ = names.add(SnapshotName { retention_s: 35, ..snapshot(*it) }));
+        .for_each(|it| _ = names.add(SnapshotName { retention_s: 40, ..snapshot(*it) }));
     names
 }
 
@@ -21,7 +21,7 @@ fn failures(names: &Names) -> Vec<String> {
 #[test]
 fn each_missing_object_is_named() {
     let mut whole = archive();
-    whole.add(annotation(60, 1, 60..61, Event::Stop)).prune(point(60, 0), 61_000, 35_000);
+    whole.add(annotation(60, 1, 60..61, Event::Stop)).prune(point(60, 0), 61_000, 40_000);
     assert_eq!(failures(&whole), [""; 0]);
     for name in archive().0 {
         let mut names = whole.clone();
@@ -44,9 +44,17 @@ fn missing_first_snapshot_is_found_without_annotations() {
 }
 
 #[test]
+fn deletion_by_age_within_the_retention_is_found() {
+    let mut names = archive();
+    names.prune(point(60, 0), 60_000, 40_000);
+    names.0.retain(|it| it.rsplit('/').next() > Some(&format!("{:020}", 50)));
+    assert_eq!(failures(&names).len(), 1);
+}
+
+#[test]
 fn interrupted_pruning_is_no_loss() {
     let mut pruned = archive();
-    pruned.add(annotation(60, 1, 60..70, Event::Idle)).prune(point(60, 0), 70_000, 35_000);
+    pruned.add(annotation(60, 1, 60..70, Event::Idle)).prune(point(60, 0), 70_000, 40_000);
     let gone: Vec<String> = archive().0.difference(&pruned.0).cloned().collect();
     assert_eq!(gone.len(), 3);
     for name in gone {

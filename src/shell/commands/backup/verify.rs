@@ -59,10 +59,14 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             let is_harmless = is_expected || (arguments.latest && !is_latest);
             report(if is_harmless { Ok(format!("note: {line}")) } else { Err(line) });
         }
-        if let Some(max_ms) =
-            arguments.max_age.filter(|_| !timelines.iter().any(|it| continues(it, timeline)))
-        {
-            report(check_age(&chains, listed_ms, max_ms));
+        if let Some(max_ms) = arguments.max_age {
+            report(match timelines.iter().find(|it| continues(it, timeline)) {
+                Some(child) => Ok(format!(
+                    "note: its age is not checked, because timeline {:016x} continues it",
+                    child.id()
+                )),
+                None => check_age(&chains, listed_ms, max_ms),
+            });
         }
     }
     match failures {
@@ -88,11 +92,12 @@ fn verify(archive: &mut Archive, chain: &Chain, plan: &Plan) -> Result<String, S
     Ok(format!("ok: {} to {}, revisions {} to {revision}", times[0], times[1], snapshot.revision))
 }
 
-/// Whether `child` was restored from `parent` after the end of that. A copy for a test runs beside its parent.
+/// Whether `child` was restored from `parent` and has taken its place. A copy for a test runs beside its parent.
 fn continues(child: &Timeline, parent: &Timeline) -> bool {
     child.origin().is_some_and(|(_, id)| id == Some(parent.id()))
-        && parent.chains().last().map(Chain::last_ms)
-            <= child.chains().iter().map(|it| it.root().ms).min()
+        && parent.chains().last().is_none_or(|last| {
+            last.has_stopped() || child.chains().iter().all(|it| last.last_ms() <= it.root().ms)
+        })
 }
 
 fn check_age(chains: &[Chain], listed_ms: u64, max_ms: u64) -> Result<String, String> {
