@@ -237,11 +237,12 @@ fn inventory(
     let merged_ms =
         if present.steady_ms < grace_ms { 0 } else { present.ms.saturating_sub(grace_ms) };
     let unneeded = prune::unneeded(&listing, own.as_ref(), cutoff, merged_ms);
-    let pruned = unneeded
-        .batches()
-        .iter()
-        .filter(|it| !it.is_empty())
-        .try_fold(0, |sum, names| bucket.delete(names).map(|()| sum + names.len()));
+    // A bucket may refuse only the young objects of a batch.
+    let deleted = unneeded.batches().map(|names| match names.len() {
+        0 => Ok(0),
+        count => bucket.delete(&names).map(|()| count),
+    });
+    let pruned: io::Result<usize> = deleted.into_iter().sum();
     let stays = |it: &&SnapshotName| !unneeded.snapshots.contains(it);
     let wanted = timeline.snapshots.iter().filter(stays).map(Annotation::of_snapshot);
     // A full store must not hold up the inventory. The next one repeats this.

@@ -86,7 +86,9 @@ pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation
             || has_segment_to(timeline, at)
     };
     let all = timeline.annotations.iter();
-    all.filter(|it| it.jumped_to().is_none() && !is_known(it.at)).copied().collect()
+    all.filter(|it| (it.is_idle() || it.event == Event::Snapshot) && !is_known(it.at))
+        .copied()
+        .collect()
 }
 
 fn has_segment_to(timeline: &Timeline, point: Point) -> bool {

@@ -54,17 +54,12 @@ impl Unneeded {
     }
 
     /// The names, in batches that must be deleted in this order. An annotation goes before the snapshot whose loss it would
-    /// show. A jump of the clock stays while a restore can pass it.
-    pub fn batches(&self) -> [Vec<String>; 3] {
-        let annotations = |is_jump: bool| {
-            let all = self.annotations.iter().filter(|it| it.jumped_to().is_some() == is_jump);
-            all.map(ToString::to_string).collect()
-        };
+    /// show.
+    pub fn batches(&self) -> [Vec<String>; 2] {
         let snapshots = self.snapshots.iter().map(ToString::to_string);
         [
-            annotations(false),
+            self.annotations.iter().map(ToString::to_string).collect(),
             snapshots.chain(self.segments.iter().map(ToString::to_string)).collect(),
-            annotations(true),
         ]
     }
 }
@@ -185,9 +180,13 @@ fn unneeded_annotations(
         timeline.segments.iter().filter(|it| it.is_late).map(|it| it.from).collect();
     let mut seen = BTreeSet::new();
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
+        // These stay until the snapshots before them are really gone.
+        Event::Jump(_) | Event::Fork => {
+            timeline.snapshots.first().is_some_and(|first| it.at.index < first.at.index.min(base))
+        }
         _ if it.at.index < first.min(base) => true,
         Event::Snapshot => pruned.iter().any(|name| name.at == it.at),
-        Event::Jump(_) | Event::Fork => false,
+
         // A later annotation, or the segments around this one, say the same.
         Event::Idle | Event::Stop => {
             let is_between = |(from, to): &(u64, u64)| (from + 1..*to).contains(&it.at.index);
