@@ -45,6 +45,8 @@ pub(crate) enum Task {
         timeline: u64,
         from: u64,
         leads: bool,
+        /// The timeline that this one was restored or forced from; 0 if there is none.
+        parent: u64,
     },
     Upload(Segment),
     Annotate(Annotation),
@@ -124,9 +126,10 @@ impl Job {
             Task::Probe { member, number } => {
                 ("write a test object", probe(bucket, names::probe(member, number)))
             }
-            Task::Tail { timeline, from, leads } => {
-                ("find its end", tail(bucket, timeline, from, leads && settings.lacks_recipients()))
-            }
+            Task::Tail { timeline, from, leads, parent } => (
+                "find its end",
+                tail(bucket, (timeline, parent), from, leads && settings.lacks_recipients()),
+            ),
             Task::Annotate(it) => (
                 "upload entries",
                 put(bucket, &it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
@@ -203,14 +206,18 @@ fn snapshot_step(
 
 fn tail(
     bucket: &mut dyn Bucket,
-    timeline: u64,
+    (timeline, parent): (u64, u64),
     from: u64,
     must_be_plain: bool,
 ) -> io::Result<TaskResult> {
     let Listing { timeline, has_encrypted, .. } = Listing::from(bucket, timeline, from)?;
-    if has_encrypted && must_be_plain {
+    // The first snapshot has the data of the parent.
+    let inherits = parent != 0 && timeline.objects() == 0;
+    if must_be_plain
+        && (has_encrypted || (inherits && Listing::from(bucket, parent, u64::MAX)?.has_encrypted))
+    {
         return Err(io::Error::other(
-            "the timeline is encrypted, but this member has no recipients, so it uploads nothing; give it \
+            "the backup is encrypted, but this member has no recipients, so it uploads nothing; give it \
              --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
         ));
     }

@@ -250,11 +250,14 @@ impl Backup {
             return self.next_maintenance(node);
         }
         let from = self.consumer.map_or(0, |(_, after)| after).max(node.raft.oldest_index().0);
-        let tail = Task::Tail {
-            timeline: self.timeline,
-            from,
-            leads: matches!(self.stage, Stage::Listing),
+        let leads = matches!(self.stage, Stage::Listing);
+        let parent = if leads && !node.background.is_damaged() {
+            node.applier.parent_timeline()
+        } else {
+            Ok(0)
         };
+        let parent = parent.map_err(|corruption| node.report_damage(corruption)).ok()?;
+        let tail = Task::Tail { timeline: self.timeline, from, leads, parent };
         match &mut self.stage {
             Stage::Following { listed_ms } => {
                 let interval_ms = match self.unlisted_bytes {

@@ -55,6 +55,7 @@ fn encrypted_timeline_gets_plain_objects_only_on_request() {
     let revision = lab.put(&server, "a", "2");
     wait_for_line(&server, "has no recipients");
     server.stop();
+    wait_for_line(&lab.restore("-i key", &[&lab.flag()]), "has no recipients");
     assert_eq!(objects(), before);
     let _server = start(&lab, "data", &["--ringd-backup-recipients=none"]);
     assert_eq!(lab.wait_for(revision)["ranges"][0]["encrypted"], false);
