@@ -144,7 +144,7 @@ impl Settings {
 
     /// Time between two annotations of an idle cluster.
     pub(crate) fn idle_interval_ms(&self) -> u64 {
-        (self.retention_ms / 7).min(IDLE_INTERVAL_MS).max(self.upload_interval_ms)
+        (self.retention_ms / 7).clamp(1_000, IDLE_INTERVAL_MS)
     }
 
     pub(crate) fn retention_s(&self) -> u32 {

@@ -9,8 +9,9 @@ use crate::node::Node;
 pub(super) const FIRST_IDLE_MS: u64 = 5_000;
 /// A new leader shows this soon that the cluster still runs.
 pub(super) const TAKEOVER_MS: u64 = 1_000;
-/// A stopping leader waits this long for a majority to confirm it, and this long for the upload of its last annotation.
-const STOP_PROOF_MS: u64 = 200;
+/// A leader that stops trusts its last confirmation for this long. Its peers may stop too, and give no further one.
+const STOP_TRUST_MS: u64 = 1_200;
+/// It waits this long for the upload of its last annotation.
 const STOP_UPLOAD_MS: u64 = 2_000;
 
 /// The time since the last segment or jump.
@@ -58,14 +59,13 @@ impl Backup {
             return self.seal(node);
         }
         let (mut until_ms, mut event) = (self.leadership.unix_ms(node), Event::Idle);
-        if let Some(stopping_ms) = self.stopping_ms {
-            (until_ms, event) =
-                (node.unix_ms().min(self.leadership.successor_ms(node)), Event::Stop);
-            upload.pause.is_stopped = until_ms == node.unix_ms()
-                || !node.raft.is_leader()
-                || node.now_ms >= stopping_ms + STOP_PROOF_MS;
+        if self.stopping_ms.is_some() {
+            (until_ms, event) = (node.unix_ms().min(until_ms + STOP_TRUST_MS), Event::Stop);
+            upload.pause.is_stopped = true;
         }
-        if until_ms > upload.pause.annotated_ms {
+        if until_ms > upload.pause.annotated_ms
+            || (event == Event::Stop && until_ms == upload.pause.annotated_ms)
+        {
             upload.pause.annotated_ms = until_ms;
             upload.pause.due_ms = node.now_ms + self.settings.idle_interval_ms();
             self.annotate(until_ms, event);

@@ -192,8 +192,7 @@ impl Backup {
         if self.waiting.map(|(_, ms)| ms) != self.behind_since_ms() {
             self.waiting = self.behind_since_ms().map(|ms| (node.now_ms, ms));
         }
-        let waits = self.date_objects(node)
-            || self.stopping_ms.is_some_and(|ms| !self.leadership.proves(ms));
+        let waits = self.date_objects(node);
         self.leadership.renew(node, waits)
     }
 

@@ -256,8 +256,9 @@ impl Backup {
         let body = std::mem::replace(&mut upload.open, std::mem::take(&mut upload.spare));
         let segment = body.seal(name, marks, applier.options().lease_ttl_min_s);
         upload.queue.push_back(Queued::Segment(segment, Some(node.now_ms)));
-        let wait_ms =
-            FIRST_IDLE_MS.clamp(self.settings.upload_interval_ms, self.settings.idle_interval_ms());
+        let wait_ms = FIRST_IDLE_MS
+            .max(self.settings.upload_interval_ms)
+            .min(self.settings.idle_interval_ms());
         upload.pause = Pause::new(name.last_ms, node.now_ms + wait_ms);
         upload.sealed_to = to;
         upload.next_seal_ms = node.now_ms + self.settings.upload_interval_ms;
