@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::choice::continues;
-use super::kubernetes::{Key, State};
+use super::kubernetes::State;
 use super::{Chain, Plan, SegmentName, Source, Target};
 use crate::apply::Applier;
 use crate::mvcc::{Change, MvccError, Revision};
@@ -127,7 +127,7 @@ fn action_of(change: &Change<'_>) -> Result<Action, MvccError> {
         return Ok(if change.delete { Action::Delete } else { Action::Create });
     }
     let mut event = Vec::new();
-    if Key::parse(change.key).is_some_and(|it| it.is_namespace()) {
+    if change.key.rsplit(|it| *it == b'/').nth(1) == Some(b"namespaces") {
         change.put_event(&mut event, 1, None)?;
     }
     // The first byte is the field's tag.

@@ -17,14 +17,14 @@ pub(crate) struct Key<'a> {
 }
 
 impl Key<'_> {
-    pub fn parse(key: &[u8]) -> Option<Key<'_>> {
+    /// `root` is the length of the API server's prefix, if that is known.
+    pub fn parse(key: &[u8], root: Option<usize>) -> Option<Key<'_>> {
         let key = str::from_utf8(key).ok()?;
         // Some distributions have another first segment.
-        let root = key
-            .find(ROOT)
-            .map(|at| at + ROOT.len())
+        let root = root
+            .or_else(|| Some(key.find(ROOT)? + ROOT.len()))
             .or_else(|| Some(key.strip_prefix('/')?.find('/')? + 2))?;
-        let (root, rest) = key.split_at(root);
+        let (root, rest) = key.split_at_checked(root)?;
         let (resource, namespace, name) = match rest.splitn(5, '/').collect::<Vec<_>>()[..] {
             [resource @ "namespaces", namespace] => (resource, namespace, ""),
             // The name of a group has a dot.
@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn namespace_is_found_only_where_kubernetes_puts_it() {
         let is_within = |rest: &str| {
-            Key::parse(format!("{ROOT}{rest}").as_bytes()).is_some_and(|it| it.namespace == "shop")
+            Key::parse(format!("{ROOT}{rest}").as_bytes(), None)
+                .is_some_and(|it| it.namespace == "shop")
         };
         for key in ["namespaces/shop", "pods/shop/a", "services/specs/shop/a", "a.io/kinds/shop/a"]
         {

@@ -33,6 +33,8 @@ pub(crate) struct Change {
     pub is_lock: bool,
     /// What Kubernetes makes of the current value.
     pub state: State,
+    /// The length of the API server's prefix in the key, if that is known.
+    pub root: Option<usize>,
 }
 
 fn is_lock(kv: &KeyValue) -> bool {
@@ -41,7 +43,7 @@ fn is_lock(kv: &KeyValue) -> bool {
     match kv.lease {
         0 => {
             kv.value.starts_with(b"k8s")
-                && Key::parse(&kv.key).is_some_and(|it| it.resource == "leases")
+                && kv.key.rsplit(|it| *it == b'/').nth(2) == Some(b"leases")
         }
         // etcd's locks and elections name the key after its lease.
         lease => {
@@ -52,18 +54,22 @@ fn is_lock(kv: &KeyValue) -> bool {
 }
 
 impl Change {
+    pub fn kubernetes_key(&self) -> Option<Key<'_>> {
+        Key::parse(&self.key, self.root)
+    }
+
     pub fn earlier_state(&self) -> Option<State> {
         self.earlier.as_ref().map(|(value, _)| State::of(value))
     }
 
     /// The name of the namespace that this key describes.
     pub fn namespace(&self) -> Option<&str> {
-        Key::parse(&self.key).filter(Key::is_namespace).map(|it| it.namespace)
+        self.kubernetes_key().filter(Key::is_namespace).map(|it| it.namespace)
     }
 
     /// Whether the deletion of `namespace` may have caused this difference.
     pub fn is_lost_with(&self, namespace: &str) -> bool {
-        let (Some(key), Some(earlier)) = (Key::parse(&self.key), self.earlier_state()) else {
+        let (Some(key), Some(earlier)) = (self.kubernetes_key(), self.earlier_state()) else {
             return false;
         };
         // A controller replaces this account with an empty one.
@@ -104,7 +110,15 @@ impl Difference {
                 let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));
                 self.changes.insert(
                     key.clone(),
-                    Change { key, seen: now.mod_revision, earlier, created, is_lock, state },
+                    Change {
+                        key,
+                        seen: now.mod_revision,
+                        earlier,
+                        created,
+                        is_lock,
+                        state,
+                        root: None,
+                    },
                 );
             }
         }
@@ -123,6 +137,7 @@ impl Difference {
                     created: kv.create_revision,
                     is_lock,
                     state: State::Live,
+                    root: None,
                 },
             );
         }
@@ -180,6 +195,11 @@ pub(crate) fn signed(mut txn: pb::TxnRequest) -> pb::TxnRequest {
         ..it
     }));
     txn
+}
+
+/// A marked transaction without any effect, for a `change` whose own request has no room for the mark.
+pub(crate) fn signature_of(change: &Change) -> pb::TxnRequest {
+    signed(transaction(&[Change { seen: SIGNATURE, earlier: None, ..change.clone() }]))
 }
 
 /// Returns a key of `changes` that an undo has written in `segments`, after the index `after`.

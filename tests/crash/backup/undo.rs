@@ -190,3 +190,16 @@ fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
     });
     assert_eq!(lab.dump(&server), before);
 }
+
+#[test]
+fn namespace_is_restored_below_exactly_the_given_prefix() {
+    let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let revision = ["/k/a/namespaces/n", "/k/a/pods/n/p", "/k/ab/pods/n/p"]
+        .map(|key| lab.put(&server, key, "1"))[2];
+    lab.ctl(&server, "del --prefix /");
+    lab.run(&format!(
+        "backup undo --endpoints {} --prefix /k/a --namespace n --to-revision {revision} --yes",
+        server.endpoint()
+    ));
+    assert_eq!(lab.dump(&server), "/k/a/namespaces/n 1 /k/a/pods/n/p 1");
+}

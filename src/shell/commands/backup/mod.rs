@@ -55,7 +55,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
         Ok(Backup::Prune(arguments)) => prune::run(&arguments),
         Ok(Backup::Verify(arguments)) => verify::run(&arguments),
         Ok(Backup::Restore(arguments)) => restore::run(&arguments),
-        Ok(Backup::Undo(arguments)) => return undo::run(&arguments, &args),
+        Ok(Backup::Undo(arguments)) => return undo::run(*arguments, &args),
         Err(code) => return code,
     };
     command::finish(done)

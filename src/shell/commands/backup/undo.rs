@@ -81,7 +81,14 @@ pub struct Arguments {
 }
 
 /// Runs the command. `args` are all arguments after `backup`.
-pub fn run(arguments: &Arguments, args: &[OsString]) -> ExitCode {
+pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
+    // The prefix of one API server must not match that of another, as /a would match /ab.
+    for prefix in arguments.prefix.iter_mut().filter(|_| arguments.namespace.is_some()) {
+        if !prefix.as_encoded_bytes().ends_with(b"/") {
+            prefix.push("/");
+        }
+    }
+    let arguments = &arguments;
     ctl::with_client(client_options(args), |context| {
         let target = arguments.moment.target().map_err(Failure::error)?;
         let mut earlier = compare::earlier(arguments, context, target)?;
@@ -89,7 +96,7 @@ pub fn run(arguments: &Arguments, args: &[OsString]) -> ExitCode {
             earlier.expect_namespace(context, &arguments.prefix[0], name)?;
         }
         let (changes, shown_at) = compare(arguments, context, &earlier, arguments.shown_at)?;
-        let reviewed = review(arguments, context, changes)?;
+        let reviewed = review(arguments, context, &earlier, changes)?;
         // A time such as "10m ago" would mean another moment in the next run.
         let time = if let Target::Time(ms) = target {
             format!("--to-time {} ", show(ms))
@@ -136,11 +143,13 @@ fn apply(
     changes: &[Change],
 ) -> Result<bool, Failure> {
     let failure = |error| ctl::failure(EXIT_ERROR, &error);
-    let refused = write::write(context, changes, arguments.put_large_values).map_err(failure)?;
+    let mut refused =
+        write::write(context, changes, arguments.put_large_values).map_err(failure)?;
     let revived = changes
         .iter()
         .filter(|it| it.state != State::Live && it.earlier.is_some())
         .filter_map(Change::namespace);
+    let was_terminating = revived.clone().next().is_some();
     let namespaces: Vec<&str> = revived.chain(arguments.namespace.as_deref()).collect();
     if namespaces.is_empty() || changes.is_empty() {
         return Ok(refused.is_empty());
@@ -151,14 +160,19 @@ fn apply(
     let (mut rewrites, mut known) = (0, 0);
     for _ in 0..ROUNDS_MAX {
         std::thread::sleep(QUIET);
-        let (mut lost, _) = compare(arguments, context, earlier, None)?;
-        // An encrypted object that has changed may just have been updated.
-        lost.retain(|it| {
-            is_watched(it) && (it.state != State::Encrypted || it.namespace().is_some())
+        let (lost, _) = compare(arguments, context, earlier, None)?;
+        let is_refused = |change: &Change| refused.iter().any(|it| it.key == change.key);
+        // The controller also changes the namespace and replaces its account. Any other write is that of a user.
+        let (lost, kept): (Vec<_>, Vec<_>) = lost.into_iter().filter(is_watched).partition(|it| {
+            it.seen == 0
+                || it.state == State::Terminating
+                || (was_terminating
+                    && !is_refused(it)
+                    && (it.state == State::Live || it.namespace().is_some()))
         });
-        let again = review(arguments, context, lost)?;
+        let again = review(arguments, context, earlier, lost)?;
         if again.changes.is_empty() {
-            return Ok(refused.into_iter().all(is_watched));
+            return Ok(!kept.iter().any(is_refused) && refused.iter().all(|it| is_watched(it)));
         }
         if std::mem::replace(&mut known, again.changes.len()) < again.changes.len() {
             continue;
@@ -168,6 +182,7 @@ fn apply(
             break;
         }
         write::write(context, &again.changes, arguments.put_large_values).map_err(failure)?;
+        refused.retain(|it| again.changes.iter().all(|written| written.key != it.key));
         (rewrites, known) = (rewrites + 1, 0);
     }
     out::error(

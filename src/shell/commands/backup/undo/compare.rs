@@ -9,6 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::Arguments;
+use super::write::get;
 use crate::apply::Applier;
 use crate::archive::Target;
 use crate::archive::kubernetes::State;
@@ -130,6 +131,10 @@ fn read(context: &mut Context, request: &pb::RangeRequest) -> Result<pb::RangeRe
 }
 
 impl Earlier {
+    pub fn value(&self, context: &mut Context, key: Bytes) -> Result<Option<Bytes>, Failure> {
+        Ok(self.page(context, key, &Bytes::new())?.kvs.pop().map(|kv| kv.value))
+    }
+
     /// Fails unless the namespace `name` was there, and was not terminating yet.
     pub fn expect_namespace(
         &self,
@@ -138,9 +143,9 @@ impl Earlier {
         name: &str,
     ) -> Result<(), Failure> {
         let key = format!("{}/namespaces/{name}", root.to_string_lossy().trim_end_matches('/'));
-        let why = match self.page(context, key.clone().into(), &Bytes::new())?.kvs.first() {
+        let why = match self.value(context, key.clone().into())? {
             None => "did not exist",
-            Some(kv) if State::of(&kv.value) == State::Terminating => "was already terminating",
+            Some(value) if State::of(&value) == State::Terminating => "was already terminating",
             Some(_) => return Ok(()),
         };
         let hint = format!("`ringd backup log URL --prefix {key}` shows when its deletion began");
@@ -167,11 +172,8 @@ impl Earlier {
             }
             std::thread::sleep(POLL_INTERVAL);
         };
-        if let Some(change) = changes.iter().find(|it| it.seen > archived) {
-            return Err(format!(
-                "the archive lacks the last write to {}, which may be that of an earlier undo",
-                quote(&change.key)
-            ));
+        if archived < revision {
+            return Err("the archive lacks the cluster's last writes, which may be those of an earlier undo".to_owned());
         }
         let later = chains
             .iter()
@@ -238,6 +240,16 @@ pub fn compare(
     }
     let text = arguments.containing.as_deref().unwrap_or_default().as_bytes();
     let mut changes = difference.finish();
+    for prefix in &arguments.prefix {
+        let root = match arguments.namespace {
+            Some(_) => Some(prefix.len()),
+            None => kubernetes_root(context, prefix.as_bytes()),
+        };
+        changes
+            .iter_mut()
+            .filter(|it| it.key.starts_with(prefix.as_bytes()))
+            .for_each(|it| it.root = root);
+    }
     changes.retain(|it| {
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
@@ -246,4 +258,13 @@ pub fn compare(
             }
     });
     Ok((changes, revision))
+}
+
+/// The length of the API server's prefix, if `prefix` is that or lies below it. The user may not be allowed to find out.
+fn kubernetes_root(context: &mut Context, prefix: &[u8]) -> Option<usize> {
+    let path = [prefix, b"/"].concat();
+    memchr::memrchr_iter(b'/', &path).map(|at| at + 1).find(|len| {
+        get(context, &[&path[..*len], b"namespaces/default"].concat().into())
+            .is_ok_and(|it| it.is_some())
+    })
 }

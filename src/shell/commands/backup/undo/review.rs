@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::Arguments;
+use super::compare::Earlier;
 use super::write::get;
-use crate::archive::kubernetes::{Key, State};
+use crate::archive::kubernetes::State;
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -26,9 +27,11 @@ pub struct Reviewed {
 pub fn review(
     arguments: &Arguments,
     context: &mut Context,
+    earlier: &Earlier,
     mut changes: Vec<Change>,
 ) -> Result<Reviewed, Failure> {
-    let (terminating, lost) = (terminating(context, &changes)?, lost_leases(context, &changes)?);
+    let (terminating, lost) =
+        (terminating(context, earlier, &changes)?, lost_leases(context, &changes)?);
     let (mut reviewed, mut lines) = (Reviewed::default(), Vec::new());
     let (mut counts, mut skipped) = ([0; 3], BTreeMap::<String, usize>::new());
     changes.sort_by_key(|it| it.is_lock);
@@ -36,7 +39,8 @@ pub fn review(
     for mut change in changes {
         let (key, lease) =
             (quote(&change.key), change.earlier.as_ref().map_or(0, |(_, lease)| *lease));
-        let namespace = Key::parse(&change.key)
+        let namespace = change
+            .kubernetes_key()
             .filter(|it| change.earlier.is_some() && terminating.contains(&it.of_namespace()));
         let is_unknown = arguments.namespace.is_some()
             && change.state == State::Encrypted
@@ -54,7 +58,7 @@ pub fn review(
         } else if let Some(it) = namespace {
             reviewed.is_incomplete = true;
             let summary = format!(
-                "{} is terminating, and Kubernetes would delete them again; use --namespace {} with a moment \
+                "{} seems to be terminating, and Kubernetes would delete them again; use --namespace {} with a moment \
                  before its deletion",
                 quote(&it.of_namespace()),
                 it.namespace
@@ -103,7 +107,11 @@ fn lost_leases(context: &mut Context, changes: &[Change]) -> Result<BTreeSet<i64
 }
 
 /// The keys of the namespaces that would be terminating after the `changes`, which are in key order.
-fn terminating(context: &mut Context, changes: &[Change]) -> Result<BTreeSet<Bytes>, Failure> {
+fn terminating(
+    context: &mut Context,
+    earlier: &Earlier,
+    changes: &[Change],
+) -> Result<BTreeSet<Bytes>, Failure> {
     let is_object = |value: &Bytes| {
         value.starts_with(b"k8s")
             || value.starts_with(b"{\"apiVersion\"")
@@ -112,12 +120,17 @@ fn terminating(context: &mut Context, changes: &[Change]) -> Result<BTreeSet<Byt
     let objects =
         changes.iter().filter(|it| it.earlier.as_ref().is_some_and(|(value, _)| is_object(value)));
     let keys: BTreeSet<Bytes> =
-        objects.filter_map(|it| Some(Key::parse(&it.key)?.of_namespace())).collect();
+        objects.filter_map(|it| Some(it.kubernetes_key()?.of_namespace())).collect();
     let mut found = BTreeSet::new();
     for key in keys {
         let state = match changes.binary_search_by_key(&&key, |it| &it.key) {
             Ok(at) => changes[at].earlier_state(),
             Err(_) => match get(context, &key) {
+                // An encrypted namespace that has changed may be terminating.
+                Ok(Some(kv)) if State::of(&kv.value) == State::Encrypted => {
+                    (earlier.value(context, key.clone())? != Some(kv.value))
+                        .then_some(State::Terminating)
+                }
                 Ok(kv) => kv.map(|kv| State::of(&kv.value)),
                 Err(error) if error.to_string().contains("permission denied") => None,
                 Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),

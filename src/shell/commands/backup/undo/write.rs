@@ -50,7 +50,10 @@ pub fn write<'a>(
 fn write_one(context: &mut Context, change: &Change, puts_large: bool) -> Result<Refusal, Error> {
     let txn = undo::transaction(std::slice::from_ref(change));
     let refusal = match commit(context, undo::signed(txn.clone()))? {
-        Some(TOO_LARGE) => commit(context, txn)?,
+        Some(TOO_LARGE) => {
+            commit(context, undo::signature_of(change))?;
+            commit(context, txn)?
+        }
         refusal => refusal,
     };
     if !matches!(refusal, Some(CHANGED | TOO_LARGE)) {
