@@ -78,6 +78,13 @@ impl Plan {
         Some(Plan { period: self.period, ..Plan::between(chain, previous, end, self.target) })
     }
 
+    /// Plans the rest from the first snapshot after `index`, for when an object at that index is damaged.
+    pub(crate) fn rest_after(&self, chain: &Chain, index: u64) -> Option<Plan> {
+        let (index, end) = (index.max(self.snapshot.at.index), self.segments.last()?.to.index);
+        let next = chain.snapshots().iter().find(|it| (index + 1..end).contains(&it.at.index))?;
+        Some(Plan::between(chain, next, end, self.target))
+    }
+
     pub(super) fn between(
         chain: &Chain,
         snapshot: &SnapshotName,

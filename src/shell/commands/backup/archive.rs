@@ -190,13 +190,13 @@ impl Archive {
         self.reading(bar, |source| replay.run(source, output, plan))
     }
 
-    /// Restores the target of `plan`. If its snapshot cannot be read, an earlier one of `chain` is used.
-    pub fn restore(
+    /// Like [`Archive::download`]. If the snapshot cannot be read, returns an earlier one of `chain`, with its plan.
+    pub fn download_any(
         &mut self,
-        (chain, plan): &(Chain, Plan),
+        chain: &Chain,
+        plan: &Plan,
         place: Place<'_>,
-        compresses: bool,
-    ) -> Result<(Replay, Output), String> {
+    ) -> Result<(Downloaded, Plan), String> {
         let (mut plan, mut first_error) = (plan.clone(), None);
         let snapshot = loop {
             match self.download(&plan, place) {
@@ -210,6 +210,17 @@ impl Archive {
         if let Some(error) = first_error {
             eprintln!("warning: {error}; using a previous snapshot, and more entries");
         }
+        Ok((snapshot, plan))
+    }
+
+    /// Restores the target of `plan`.
+    pub fn restore(
+        &mut self,
+        (chain, plan): &(Chain, Plan),
+        place: Place<'_>,
+        compresses: bool,
+    ) -> Result<(Replay, Output), String> {
+        let (snapshot, plan) = self.download_any(chain, plan, place)?;
         let (mut replay, mut output) = snapshot.import(place, compresses)?;
         self.apply(&plan, &mut replay, &mut output).map_err(|error| {
 let (index, revision, ms) = replay.last_good;

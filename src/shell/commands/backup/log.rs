@@ -10,7 +10,7 @@ use super::archive::{Archive, Place};
 use super::choose::{self, Access, show};
 use crate::archive::changes::{self, Action, ChangeLog, Row};
 use crate::archive::losses::losses;
-use crate::archive::{Plan, Timeline};
+use crate::archive::{Chain, Plan, Timeline};
 use crate::ctl::quote::quote;
 use crate::mvcc::Change;
 use crate::shell::commands::out;
@@ -73,9 +73,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         // The reader must see which times the archive lacks.
         eprintln!("range {number}: {} to {}", show(chain.root().ms), show(chain.last_ms()));
         let times = (since_ms, until_ms);
-        let Some(plan) = archive.read(|source| changes::plan(source, chain, &chains, times)) else {
-            continue;
-        };
+        let mut next = archive.read(|source| changes::plan(source, chain, &chains, times));
         let mut print = |row: Row| {
             let comma = if rows == 0 { "" } else { "," };
             out::print(if is_json {
@@ -87,7 +85,12 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         };
         let is_wanted = |change: &Change<'_>| arguments.wants(change);
         let mut log = ChangeLog::new(&is_wanted, !arguments.all_keys, &mut print);
-        errors.extend(replay(&mut archive, &plan, times, &mut log).err());
+        while let Some(plan) = next
+            && let Err((index, error)) = replay(&mut archive, (chain, &plan), times, &mut log)
+        {
+            errors.push(error);
+            next = plan.rest_after(chain, index);
+        }
         log.flush();
     }
     let end = match rows {
@@ -107,23 +110,27 @@ fn missing(timeline: &Timeline) -> Vec<String> {
     unexpected.map(|it| format!("the object {} is missing", it.object)).collect()
 }
 
+/// An error comes with the last index that was replayed.
 fn replay(
     archive: &mut Archive,
-    plan: &Plan,
+    (chain, plan): (&Chain, &Plan),
     (since_ms, until_ms): (u64, u64),
     log: &mut ChangeLog<'_>,
-) -> Result<(), String> {
-    let place = Place::Temporary(None);
-    let (mut replay, mut output) = archive.download(plan, place)?.import(place, true)?;
-    archive.read(|source| {
-        replay.run_observed(source, &mut output, plan, &mut |applier, ms, is_late| match (since_ms
-            ..=until_ms)
-            .contains(&ms)
-        {
-            true => log.add(applier, ms, is_late).map_err(|error| error.to_string()),
-            false => Ok(()),
-        })
-    })
+) -> Result<(), (u64, String)> {
+    let (place, after) = (Place::Temporary(None), plan.snapshot.at.index);
+    let (snapshot, plan) =
+        archive.download_any(chain, plan, place).map_err(|error| (after, error))?;
+    let (mut replay, mut output) = snapshot.import(place, true).map_err(|error| (after, error))?;
+    let done =
+        archive.read(|source| {
+            replay.run_observed(source, &mut output, &plan, &mut |applier, ms, is_late| {
+                match applier.applied_index() > after && (since_ms..=until_ms).contains(&ms) {
+                    true => log.add(applier, ms, is_late).map_err(|error| error.to_string()),
+                    false => Ok(()),
+                }
+            })
+        });
+    done.map_err(|error| (replay.last_good.0, error))
 }
 
 fn verb(action: Action) -> &'static str {
