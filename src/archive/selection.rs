@@ -58,6 +58,11 @@ pub fn select(
             show(to_ms, zone)
         )));
     }
+    if matches!(target, Target::Time(ms) if times::may_be_repeated(&chain, ms)) {
+        let why = "a new leader's clock was behind, so its predecessor may have shown this time too; choose a revision \
+                   from `ringd backup log`";
+        return Err(Refusal::Ranges(why.to_owned()));
+    }
     // The chain's times may be from a clock that was ahead. With `range`, the other writes are known to be wrong.
     let (index, last_ms) = (chain.last_index(), chain.last_ms());
     let is_later = |ms: u64, goes_beyond: bool| ms >= last_ms || (range.is_none() && goes_beyond);

@@ -3,8 +3,9 @@
 //! Times come from the leader's clock, which can jump, and differs from the next leader's. So a chain can have a time once,
 //! several times, or never.
 
+use super::IDLE_INTERVAL_MS;
 use super::catalog::{Chain, annotations_at};
-use super::names::{Annotation, SegmentName};
+use super::names::{Annotation, Event, SegmentName};
 
 /// If clocks disagree by at most this, a time that occurs twice means the earlier state.
 pub(super) const TOLERANCE_MS: u64 = 2_000;
@@ -83,6 +84,29 @@ pub(crate) fn jumps(chain: &Chain) -> Vec<(u64, u64)> {
 pub(crate) fn has_wrong_clock(chain: &Chain, now_ms: u64) -> bool {
     highest_ms(chain).saturating_sub(now_ms) > TOLERANCE_MS
         || jumps(chain).iter().any(|(from_ms, to_ms)| from_ms.abs_diff(*to_ms) > TOLERANCE_MS)
+}
+
+/// Whether a crashed leader may have shown the time `ms` without recording it, before a successor showed it again. The sign
+/// is that the successor's clock was later set ahead.
+pub(super) fn may_be_repeated(chain: &Chain, ms: u64) -> bool {
+    chain.annotations.iter().any(|jump| {
+        let behind_ms = jump.jumped_to().map_or(0, |to_ms| to_ms.saturating_sub(jump.until_ms));
+        let first = || chain.segments.iter().position(|it| it.writer == jump.writer);
+        let Some(at) = (behind_ms > TOLERANCE_MS).then(first).flatten() else { return false };
+        let (first, root) = (&chain.segments[at], chain.root());
+        let (writer, written_ms) = chain.segments[..at]
+            .last()
+            .map_or((root.writer, root.ms), |it| (it.writer, it.last_ms));
+        let annotations = annotations_at(&chain.annotations, first.from);
+        let recorded_ms = annotations.iter().map(|it| it.until_ms).fold(written_ms, u64::max);
+        let end_ms = first
+            .first_ms
+            .saturating_add(behind_ms)
+            .min(recorded_ms.saturating_add(IDLE_INTERVAL_MS + TOLERANCE_MS));
+        writer != jump.writer
+            && annotations.iter().all(|it| it.event == Event::Idle)
+            && (first.first_ms..end_ms).contains(&ms)
+    })
 }
 
 fn periods(chain: &Chain, ms: u64) -> impl Iterator<Item = Period> {

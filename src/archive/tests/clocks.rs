@@ -71,6 +71,13 @@ fn clock_that_was_ahead_for_a_moment_costs_only_that_moment() {
 }
 
 #[test]
+fn slow_clock_after_a_crash_is_noticed_once_it_is_corrected() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(segment(20, 30, 2)).add(annotation(30, 2, 30..30, Event::Jump(50_000)));
+    expect(&mut names, &[(15, "index 20."), (25, "clock was behind")]);
+}
+
+#[test]
 fn idle_time_counts_against_a_later_leader_with_a_slow_clock() {
     let mut names = Names::run(10, 20, 99);
     names.add(annotation(20, 1, 20..90, Event::Idle));

@@ -149,7 +149,7 @@ fn warn_of_clocks((chain, plan): &(Chain, Plan)) {
     if let Some((from_ms, to_ms)) = plan.unobserved() {
         let (from, to) = (show(from_ms), show(to_ms));
         eprintln!(
-            "warning: no leader has recorded the time from {from} to {to}; using the state from before"
+            "warning: no leader has recorded the time from {from} to {to}; assuming that the cluster had none"
         );
     } else if matches!(plan.target, Target::Time(_)) && times::has_wrong_clock(chain, now_ms()) {
         eprintln!(

@@ -111,5 +111,11 @@ fn check_age(chains: &[Chain], listed_ms: u64, max_ms: u64) -> Result<String, St
     };
     let age_ms = listed_ms.saturating_sub(ms);
     let line = format!("the newest restorable moment is {}, {} s ago", show(ms), age_ms / 1_000);
-    if age_ms <= max_ms { Ok(line) } else { Err(format!("{line}, which exceeds --max-age")) }
+    if age_ms <= max_ms {
+        Ok(line)
+    } else {
+        Err(format!(
+            "{line}, which exceeds --max-age; if this cluster has ended, prune it or use --timeline"
+        ))
+    }
 }
