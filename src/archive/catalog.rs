@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::Bucket;
+use super::losses::losses;
 use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
 
 /// All timelines of an archive.
@@ -18,13 +19,34 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn list(bucket: &mut dyn Bucket) -> io::Result<Catalog> {
+        let first = Catalog::list_up_to(bucket, &BTreeMap::new())?;
+        if first.timelines.iter().flat_map(losses).all(|it| it.is_expected) {
+            return Ok(first);
+        }
+        // A listing may lack an object that was written meanwhile, and have the next one. A second listing is complete up to there.
+        let last_index = |it: &Timeline| {
+            let last = [
+                it.segments.last().map(|it| it.to),
+                it.snapshots.last().map(|it| it.at),
+                it.annotations.last().map(|it| it.at),
+            ];
+            last.into_iter().flatten().map(|it| it.index).max().unwrap_or(0)
+        };
+        let ends = first.timelines.into_iter().map(|it| (it.id, last_index(&it))).collect();
+        Catalog::list_up_to(bucket, &ends)
+    }
+
+    /// `ends` has the last index to list, for some timelines.
+    fn list_up_to(bucket: &mut dyn Bucket, ends: &BTreeMap<u64, u64>) -> io::Result<Catalog> {
         let mut found = BTreeMap::<u64, Vec<Name>>::new();
         bucket.list(names::ROOT, "", &mut |text, bytes| {
             if let Some(name) = Name::parse(text, bytes) {
-                let (Name::Segment(SegmentName { timeline, .. })
-                | Name::Snapshot(SnapshotName { timeline, .. })
-                | Name::Annotation(Annotation { timeline, .. })) = name;
-                found.entry(timeline).or_default().push(name);
+                let (Name::Segment(SegmentName { timeline, to: at, .. })
+                | Name::Snapshot(SnapshotName { timeline, at, .. })
+                | Name::Annotation(Annotation { timeline, at, .. })) = name;
+                if ends.get(&timeline).is_none_or(|end| at.index <= *end) {
+                    found.entry(timeline).or_default().push(name);
+                }
             }
         })?;
         let mut timelines: Vec<_> =

@@ -7,7 +7,7 @@ use indicatif::ProgressBar;
 use tempfile::NamedTempFile;
 
 use super::choose::show;
-use crate::archive::losses::losses;
+
 use crate::archive::{
     Catalog, Chain, Identities, Manifest, Plan, Replay, SegmentName, SnapshotName, Source, Target,
     Workspace, segment_requests,
@@ -18,8 +18,6 @@ use crate::shell::disk::files;
 use crate::shell::disk::store_file::{self, StoreFile, StoreWriter, Sync};
 use crate::shell::progress_bar;
 use crate::store::Store;
-
-const LISTINGS_MAX: usize = 10;
 
 pub struct Archive {
     pub bucket: ObjectBucket,
@@ -130,25 +128,9 @@ impl Archive {
         Ok((archive, catalog))
     }
 
-    /// A listing is not atomic, so an object counts as missing only if two listings in a row lack it.
     pub fn list(&mut self) -> Result<Catalog, String> {
-        let (mut known, mut listings) = (Vec::new(), 0);
-        loop {
-            let catalog = Catalog::list(&mut self.bucket)
-                .map_err(|error| format!("cannot list {}: {error}", self.location))?;
-            let missing: Vec<String> = catalog
-                .timelines()
-                .iter()
-                .flat_map(losses)
-                .filter(|it| !it.is_expected)
-                .map(|it| it.object)
-                .collect();
-            listings += 1;
-            if listings == LISTINGS_MAX || missing.iter().all(|it| known.contains(it)) {
-                return Ok(catalog);
-            }
-            known = missing;
-        }
+        Catalog::list(&mut self.bucket)
+            .map_err(|error| format!("cannot list {}: {error}", self.location))
     }
 
     /// Begins to fetch `segments`, which must then be read in this order.
