@@ -73,6 +73,11 @@ impl Terms {
         self.start_of(index).map(|start| start.term)
     }
 
+    /// The index and the ID of an early proposal in the term of the entry `index`.
+    pub fn proposal_of(&self, index: u64) -> Option<(u64, u64)> {
+        self.start_of(index)?.proposal
+    }
+
     fn start_of(&self, index: u64) -> Option<&TermStart> {
         self.0.iter().rfind(|start| start.index <= index)
     }

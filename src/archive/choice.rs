@@ -3,11 +3,14 @@
 //! Chains overlap after the last uploads of a deposed leader, and then have the same entries. They also overlap if a
 //! copy of a member has run beside the original, and then they differ. Only their entries tell the two cases apart.
 
+use bytes::Bytes;
+
 use super::catalog::Chain;
 use super::names::Point;
 use super::plan::{Plan, Target};
 use super::replay::Source;
 use super::times::{self, Occurs, TOLERANCE_MS};
+use crate::apply::envelope;
 
 /// How far the clocks of two members are assumed to differ at most.
 const CLOCK_SKEW_MS: u64 = 5_000;
@@ -70,6 +73,10 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
             }
             _ => ran_together(chain, &chains[best]),
         };
+        let is_after_gap =
+            matches!(target, Target::Latest | Target::Time(_)) && follows(&chains[best], chain);
+        let competes =
+            competes || (is_after_gap && contradicts(source, &chains[best], chain) == Some(true));
         let is_part = competes && continues(source, &chains[best], chain)?;
         if competes && !is_part && !continues(source, chain, &chains[best])? {
             return Ok(Choice::Rivals(other, best));
@@ -99,11 +106,10 @@ pub(super) fn continues(
     shorter: &Chain,
 ) -> Result<bool, String> {
     let end = shorter.end();
-    let segments = longer.segments_after(longer.root());
-    let segment = segments.iter().find(|it| (it.from.index + 1..=it.to.index).contains(&end.index));
-    let Some(segment) = segment.filter(|_| longer != shorter) else { return Ok(false) };
-    let (name, content) = source.segment_or_merged(*segment)?;
-    let (term, data) = &content.entries[(end.index - name.from.index - 1) as usize];
+    if longer == shorter {
+        return Ok(false);
+    }
+    let Some((term, data)) = &entry(source, longer, end.index)? else { return Ok(false) };
     Ok(match end.is_root() {
         false => end == Point::after(end.index, *term, data),
         // Such a point names only the term. A later snapshot is that of a member whose disk was rolled back.
@@ -112,4 +118,31 @@ pub(super) fn continues(
                 && shorter.last_ms() <= longer.last_ms().saturating_add(CLOCK_SKEW_MS)
         }
     })
+}
+
+/// Whether the uploader of `later` has had other entries than `earlier`. `None` if the objects do not tell.
+fn contradicts(source: &mut Source<'_>, later: &Chain, earlier: &Chain) -> Option<bool> {
+    let (terms, end) = (source.manifest(later.root()).ok()?.terms, earlier.last_index());
+    let (term, snapshot) = (terms.term_at(end)?, earlier.snapshots().last()?);
+    if source.manifest(snapshot).is_ok_and(|it| it.terms.contradicts(snapshot.at.index, &terms))
+        || entry(source, earlier, end).ok()??.0 != term
+    {
+        return Some(true);
+    }
+    let (index, id) = terms.proposal_of(end)?;
+    // The archive has no data of a membership change.
+    Some(![0, id].contains(&envelope::id_of(&entry(source, earlier, index).ok()??.1)))
+}
+
+/// Reads the term and the data of an entry, if `chain` has it.
+fn entry(
+    source: &mut Source<'_>,
+    chain: &Chain,
+    index: u64,
+) -> Result<Option<(u64, Bytes)>, String> {
+    let segment =
+        chain.segments.iter().find(|it| (it.from.index + 1..=it.to.index).contains(&index));
+    let Some(segment) = segment else { return Ok(None) };
+    let (name, content) = source.segment_or_merged(*segment)?;
+    Ok(content.entries.into_iter().nth((index - name.from.index - 1) as usize))
 }

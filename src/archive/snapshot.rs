@@ -14,6 +14,7 @@ use super::{Bucket, Settings};
 use crate::apply::Applier;
 use crate::apply::export::{Export, Item, Versions};
 use crate::apply::replay::Rules;
+use crate::apply::terms::Terms;
 use crate::bbolt::{Leaves, Planner};
 use crate::mvcc::{HashKv, MvccError, Reader, Revisions};
 use crate::store::ReadView;
@@ -38,6 +39,9 @@ pub struct Manifest {
     pub(super) hash_kv: u32,
     pub(super) hash_users: u32,
     pub(super) rules: Rules,
+    /// They show whether this snapshot continues the entries before a gap.
+    #[serde(default)]
+    pub(super) terms: Terms,
     /// The Unix time at which the uploader applied the last write, if that is after the time in the name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) written_ms: Option<u64>,
@@ -114,6 +118,7 @@ impl SnapshotWriter {
             hash_kv: 0,
             hash_users: applier.users()?.hash,
             rules: applier.rules()?,
+            terms: applier.terms().clone(),
             written_ms: None,
         };
         let stage = Stage::Hashing(HashKv::begin(&applier.mvcc.reader(applier.store.view()), 0)?);

@@ -155,7 +155,7 @@ impl Bucket for Names {
         Ok(())
     }
     fn get(&mut self, _: &str, _: Range<u64>) -> io::Result<Bytes> {
-        unreachable!()
+        Err(io::ErrorKind::NotFound.into())
     }
     fn put(&mut self, name: &str, _: Bytes) -> io::Result<()> {
         self.add(name);

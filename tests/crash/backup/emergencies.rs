@@ -75,7 +75,15 @@ fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() 
         Command::new("cp").arg("-a").args(["original", "copy"].map(|it| lab.path(it))).status();
     assert!(copied.is_ok_and(|it| it.success()));
     run("original", 8);
-    run("copy", 12);
+    // These writes are more than the log that a restart keeps, so the copy seems to follow after a gap.
+    let mut copy = Server::start_at(Kind::Ringd, &[], &lab.path("copy"));
+    lab.run(&format!(
+        "bench put --endpoints={} --total=80 --keys=1 --value-size=1000000 --quiet",
+        copy.endpoint()
+    ));
+    lab.ctl(&copy, &format!("compaction --physical {}", lab.put(&copy, "a", "copy")));
+    copy.stop();
+    run("copy", 1);
     lab.refuses("backup restore URL", "choose one with --range");
     let timeline = &lab.timelines()[0];
     let prune = format!(

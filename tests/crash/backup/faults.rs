@@ -111,6 +111,7 @@ fn writes_without_the_flag_leave_a_gap_that_is_listed() {
     assert_eq!(metric(&server, "gaps_total"), 1.0);
     assert!(lab.run("backup list URL").contains("  gap: "));
     lab.refuses("backup restore URL --to-revision 40", "in no range");
+    lab.run("backup restore URL --output latest.db");
     assert_eq!(lab.dump(&lab.restore("--to-revision 2", &[])), "a 1");
 }
 
