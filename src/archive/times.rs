@@ -10,6 +10,9 @@ use super::names::{Annotation, Event, SegmentName};
 /// If clocks disagree by at most this, a time that occurs twice means the earlier state.
 pub(super) const TOLERANCE_MS: u64 = 2_000;
 
+/// A leader that stops trusts its last confirmation for this long. Its peers may stop too, and give no further one.
+pub(crate) const STOP_TRUST_MS: u64 = 1_200;
+
 /// A segment, or the pause between two segments.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Period {
@@ -144,12 +147,19 @@ fn pause(
         .map_or((root.at, root.ms, root.revision, root.writer), |it| {
             (it.to, it.last_ms, it.revision, it.writer)
         });
-    let annotations = annotations_at(&chain.annotations, at);
+    let mut annotations = annotations_at(&chain.annotations, at).to_vec();
     let next_ms = next.map_or(0, begin_ms);
+    // The unconfirmed time before a stop yields to the writes of a successor.
+    let limit_ms =
+        next.map_or(u64::MAX, |it| if it.is_late { 0 } else { next_ms.saturating_sub(1) });
+    for it in annotations.iter_mut().filter(|it| it.event == Event::Stop) {
+        it.until_ms =
+            limit_ms.clamp(it.until_ms.saturating_sub(STOP_TRUST_MS), it.until_ms).max(it.since_ms);
+    }
     // Each reading of a clock at this point, with its writer.
     let mut readings = vec![(writer, since_ms)];
     readings.extend(chain.snapshots().iter().filter(|it| it.at == at).map(|it| (it.writer, it.ms)));
-    for it in annotations {
+    for it in &annotations {
         readings.extend([(it.writer, it.since_ms), (it.writer, it.until_ms)]);
         readings.extend(it.jumped_to().map(|to_ms| (it.writer.wrapping_add(1), to_ms)));
     }

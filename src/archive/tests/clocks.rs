@@ -124,3 +124,10 @@ fn disk_from_before_the_oldest_snapshot_neither_wins_nor_inherits_the_age_of_the
     names.prune(point(20, 0), HOUR_MS, 70_000);
     assert_eq!(ranges(&names.timeline()), [(100, 200), (10, 20)]);
 }
+
+#[test]
+fn last_moments_of_a_stopped_leader_yield_to_its_successor() {
+    let mut names = Names::run(10, 20, 99);
+    expect(names.add(annotation(20, 1, 20..22, Event::Stop)), &[(22, "index 20.")]);
+    expect(names.add(segment(20, 30, 2)), &[(22, "index 30.")]);
+}

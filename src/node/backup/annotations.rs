@@ -2,6 +2,7 @@
 
 use super::upload::Queued;
 use super::{Backup, Stage};
+use crate::archive::times::STOP_TRUST_MS;
 use crate::archive::{Annotation, Event};
 use crate::node::Node;
 
@@ -9,9 +10,7 @@ use crate::node::Node;
 pub(super) const FIRST_IDLE_MS: u64 = 5_000;
 /// A new leader shows this soon that the cluster still runs.
 pub(super) const TAKEOVER_MS: u64 = 1_000;
-/// A leader that stops trusts its last confirmation for this long. Its peers may stop too, and give no further one.
-const STOP_TRUST_MS: u64 = 1_200;
-/// It waits this long for the upload of its last annotation.
+/// A leader that stops waits this long for the upload of its last annotation.
 const STOP_UPLOAD_MS: u64 = 2_000;
 
 /// The time since the last segment or jump.
