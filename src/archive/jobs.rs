@@ -213,9 +213,7 @@ fn tail(
     let Listing { timeline, has_encrypted, .. } = Listing::from(bucket, timeline, from)?;
     // The first snapshot has the data of the parent.
     let inherits = parent != 0 && timeline.objects() == 0;
-    if must_be_plain
-        && (has_encrypted || (inherits && Listing::from(bucket, parent, u64::MAX)?.has_encrypted))
-    {
+    if must_be_plain && (has_encrypted || (inherits && may_be_encrypted(bucket, parent)?)) {
         return Err(io::Error::other(
             "the backup is encrypted, but this member has no recipients, so it uploads nothing; give it \
              --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
@@ -228,6 +226,15 @@ fn tail(
     ends.sort_by_key(|end| (end.has_segment, end.at));
     let ends = ends.iter().skip(ends.len().saturating_sub(ENDS_MAX)).map(|end| end.at).collect();
     Ok(TaskResult::Tail(Tail { ends, newest, is_empty: timeline.objects() == 0 }))
+}
+
+/// A timeline without a snapshot does not name its parent, so it may have the data of any other.
+fn may_be_encrypted(bucket: &mut dyn Bucket, timeline: u64) -> io::Result<bool> {
+    let Listing { mut has_encrypted, objects, .. } = Listing::from(bucket, timeline, u64::MAX)?;
+    if objects == 0 {
+        bucket.list(names::ROOT, "", &mut |name, _| has_encrypted |= name.ends_with(".age"))?;
+    }
+    Ok(has_encrypted)
 }
 
 fn inventory(

@@ -55,7 +55,12 @@ fn encrypted_timeline_gets_plain_objects_only_on_request() {
     let revision = lab.put(&server, "a", "2");
     wait_for_line(&server, "has no recipients");
     server.stop();
-    wait_for_line(&lab.restore("-i key", &[&lab.flag()]), "has no recipients");
+    lab.run("backup restore URL -i key --data-dir restored");
+    for flags in [&[][..], &["--force-new-cluster"]] {
+        let mut server = start(&lab, "restored", flags);
+        wait_for_line(&server, "has no recipients");
+        server.stop();
+    }
     assert_eq!(objects(), before);
     let _server = start(&lab, "data", &["--ringd-backup-recipients=none"]);
     assert_eq!(lab.wait_for(revision)["ranges"][0]["encrypted"], false);
