@@ -27,13 +27,20 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
     let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
     // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
     let first_recorded = recorded().next().map(|it| it.at.index);
-    let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, end_ms));
+    // A clock that was set back makes the earlier objects look younger by that much.
+    let set_back_ms = |chain: &Chain| {
+        let sum: i128 = times::jumps(chain)
+            .into_iter()
+            .map(|(from, to)| i128::from(from) - i128::from(to))
+            .sum();
+        u64::try_from(sum).unwrap_or(0)
+    };
+    let cutoff_ms = cutoff_ms.saturating_add(chains.iter().map(set_back_ms).max().unwrap_or(0));
     let is_pruned = |index: u64, ms: u64| {
         let is_before_all = first_recorded.is_some_and(|first| index < first);
         let has_old_successor =
             timeline.snapshots.iter().any(|it| index < it.at.index && it.ms <= cutoff_ms);
-        (has_old_successor && (ms <= cutoff_ms || is_before_all))
-            || (is_before_all && has_wrong_clock)
+        has_old_successor && (ms <= cutoff_ms || is_before_all)
     };
     let mut found = Vec::new();
     let mut add = |object: String, ms: u64, is_explained: bool, is_latest: bool| {

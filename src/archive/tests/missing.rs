@@ -48,6 +48,7 @@ fn deletion_by_age_within_the_retention_is_found() {
     let mut names = archive();
     names.prune(point(60, 0), 60_000, 40_000);
     names.0.retain(|it| it.rsplit('/').next() > Some(&format!("{:020}", 50)));
+    names.add(annotation(50, 1, 50..50, Event::Jump(47_000)));
     assert_eq!(failures(&names).len(), 1);
 }
 

@@ -54,9 +54,11 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             );
         }
         plans.iter().for_each(|(chain, plan)| report(verify(&mut archive, chain, plan)));
-        for Loss { object, ms, is_expected, is_latest } in losses(timeline) {
+        for Loss { object, ms, is_latest, .. } in
+            losses(timeline).into_iter().filter(|it| !it.is_expected)
+        {
             let line = format!("the object {object} is missing, which is needed for {}", show(ms));
-            let is_harmless = is_expected || (arguments.latest && !is_latest);
+            let is_harmless = arguments.latest && !is_latest;
             report(if is_harmless { Ok(format!("note: {line}")) } else { Err(line) });
         }
         if let Some(max_ms) = arguments.max_age {
