@@ -244,7 +244,7 @@ fn inventory(
     end: Point,
     present: Present,
 ) -> io::Result<TaskResult> {
-    let listing = Listing::whole(bucket, timeline)?;
+    let listing = Listing::whole(bucket, timeline, present.index)?;
     let (timeline, own) = (&listing.timeline, listing.timeline.chain_to(end));
     let cutoff = Cutoff::of(&listing, own.as_ref(), settings.retention_ms, present);
     let grace_ms = settings.merged_grace_ms;

@@ -69,6 +69,11 @@ fn position(snapshots: &[SnapshotName], index: u64) -> usize {
 impl Listing {
     /// Lists the snapshots, and the segments that end at the index `from` or later.
     pub fn from(bucket: &mut dyn Bucket, id: u64, from: u64) -> io::Result<Listing> {
+        Listing::between(bucket, id, from, u64::MAX)
+    }
+
+    /// Segments that begin after the index `own` are the first to be left out: they may be those of another history.
+    fn between(bucket: &mut dyn Bucket, id: u64, from: u64, own: u64) -> io::Result<Listing> {
         let mut snapshots = Vec::new();
         list(bucket, names::snapshots_folder(id), 0, |name| {
             if let Name::Snapshot(name) = name {
@@ -104,11 +109,13 @@ impl Listing {
             for at in first..position(&snapshots, name.to.index) {
                 intervals[at + 1].is_bypassed |= ![name.from, name.to].contains(&snapshots[at].at);
             }
-            if let Some(Reverse(older)) = push_bounded(&mut newest, Reverse(name), NEWEST_MAX) {
+            if let Some(Reverse((_, older))) =
+                push_bounded(&mut newest, Reverse((name.from.index <= own, name)), NEWEST_MAX)
+            {
                 push_bounded(&mut oldest, older, BATCH_MAX);
             }
         })?;
-        let segments = newest.into_iter().map(|Reverse(name)| name).collect();
+        let segments = newest.into_iter().map(|Reverse((_, name))| name).collect();
         let timeline = Timeline::of(id, snapshots, segments, Vec::new());
         Ok(Listing {
             timeline,
@@ -120,9 +127,9 @@ impl Listing {
         })
     }
 
-    /// Lists all objects, with the annotations.
-    pub fn whole(bucket: &mut dyn Bucket, id: u64) -> io::Result<Listing> {
-        let (mut listing, mut newest) = (Listing::from(bucket, id, 0)?, BinaryHeap::new());
+    /// Lists all objects, with the annotations, for a member that has applied the index `own`.
+    pub fn whole(bucket: &mut dyn Bucket, id: u64, own: u64) -> io::Result<Listing> {
+        let (mut listing, mut newest) = (Listing::between(bucket, id, 0, own)?, BinaryHeap::new());
         let Listing { timeline, intervals, objects, .. } = &mut listing;
         list(bucket, names::annotations_folder(id), 0, |name| {
             let Name::Annotation(name) = name else { return };

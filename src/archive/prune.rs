@@ -55,11 +55,12 @@ impl Unneeded {
 
     /// The names, in batches that must be deleted in this order. An annotation goes before the snapshot whose loss it would
     /// show.
-    pub fn batches(&self) -> [Vec<String>; 2] {
+    pub fn batches(&self) -> [Vec<String>; 3] {
         let snapshots = self.snapshots.iter().map(ToString::to_string);
         [
             self.annotations.iter().map(ToString::to_string).collect(),
-            snapshots.chain(self.segments.iter().map(ToString::to_string)).collect(),
+            snapshots.collect(),
+            self.segments.iter().map(ToString::to_string).collect(),
         ]
     }
 }
@@ -147,13 +148,14 @@ fn unneeded_of_many(
             base = snapshot.at.index;
         }
     }
-    // From this snapshot on, the listing has all segments.
+    // From this snapshot to the end of `own`, the listing has all segments.
     let first = timeline.segments.first().map_or(0, |it| it.to.index);
     let mut snapshots = timeline.snapshots.iter().zip(&intervals[1..]);
     let complete =
         snapshots.find(|(it, after)| it.at.index > first.max(base) && !after.is_bypassed);
     let (_, mut parts) = unneeded_of_all(timeline, own, Cutoff::NONE, merged_ms);
     parts.retain(|part| complete.is_some_and(|(it, _)| it.at.index <= part.from.index));
+    parts.retain(|part| own.is_some_and(|it| part.to.index <= it.last_index()));
     let old = oldest.iter().chain(&timeline.segments).filter(|it| it.to.index <= base).copied();
     let snapshots = timeline.snapshots.iter().filter(|it| it.at.index < base);
     (snapshots.copied().collect(), old.chain(parts).take(BATCH_MAX).collect())

@@ -175,8 +175,10 @@ fn unneeded(found: &Timeline, own: Point, ms: u64, merged_ms: u64) -> Vec<String
     let snapshots = found.snapshots.iter().map(ToString::to_string);
     let mut names =
         Names(snapshots.chain(found.segments.iter().map(ToString::to_string)).collect());
-    let (listing, cutoff) =
-        (Listing::whole(&mut names, 7).unwrap(), Cutoff { index: u64::MAX, ms, ..Cutoff::NONE });
+    let (listing, cutoff) = (
+        Listing::whole(&mut names, 7, u64::MAX).unwrap(),
+        Cutoff { index: u64::MAX, ms, ..Cutoff::NONE },
+    );
     prune::unneeded(&listing, found.chain_to(own).as_ref(), cutoff, merged_ms).batches().concat()
 }
 
@@ -186,7 +188,7 @@ fn archive_with_more_names_than_fit_is_pruned_in_batches() {
     for (branch, first) in [(None, 2_000), (Some(segment(1_990, 2_400, 2)), 1_500)] {
         let mut names = Names::run(500, 5_000, 500);
         names.0.extend(branch.map(|it| it.to_string()));
-        let listing = Listing::whole(&mut names, 7).unwrap();
+        let listing = Listing::whole(&mut names, 7, u64::MAX).unwrap();
         assert_eq!((listing.timeline.segments.len(), listing.oldest.len()), (100, 20));
         let mut prune = || names.prune(point(5_000, 0), 5_000_000, 2_800_000);
         assert!(prune().base.is_some() && (0..20).any(|_| !prune().has_more));
@@ -307,4 +309,11 @@ fn recipients_are_checked_and_never_quoted() {
         assert!(!error.contains(text), "{error}");
     }
     assert_eq!(Recipients::parse("").map(|recipients| recipients.id()), Ok(0));
+}
+
+#[test]
+fn leader_from_an_old_disk_finds_its_base_below_many_other_segments() {
+    let mut names = Names::run(500, 5_000, 500);
+    names.add(snapshot(10)).add(segment(10, 20, 2));
+    assert!(names.prune(point(20, 0), 5_000_000, HOUR_MS).base.is_some());
 }

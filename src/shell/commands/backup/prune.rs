@@ -75,8 +75,11 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     if !keeps_some && !arguments.force {
         return Err("nothing could be restored afterwards; if you are sure, add --force".to_owned());
     }
-    let batches: Vec<_> =
-        all.iter().flat_map(Unneeded::batches).filter(|it| !it.is_empty()).collect();
+    let batches: Vec<_> = all
+        .iter()
+        .flat_map(|it| in_order(it, end_ms.is_some()))
+        .filter(|it| !it.is_empty())
+        .collect();
     let (objects, size) = (
         batches.iter().map(Vec::len).sum::<usize>(),
         HumanBytes(all.iter().map(Unneeded::bytes).sum()),
@@ -86,11 +89,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             "Nothing was deleted. To delete {objects} objects with {size}, add --yes."
         ));
     }
-    for mut names in batches {
-        // After an interruption, the rest of a range can still be named. The rest of a timeline must not pass for all of it.
-        if end_ms.is_some() {
-            names.reverse();
-        }
+    for names in batches {
         archive
             .bucket
             .delete(&names)
@@ -98,6 +97,16 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     }
     archive.bucket.remove_staging_files();
     Ok(format!("deleted {objects} objects with {size}"))
+}
+
+/// After an interruption, the rest of a range can still be named. The rest of a timeline must not pass for all of it.
+fn in_order(unneeded: &Unneeded, is_range: bool) -> [Vec<String>; 3] {
+    let [annotations, snapshots, segments] = unneeded.batches();
+    if is_range {
+        [annotations, segments.into_iter().rev().collect(), snapshots]
+    } else {
+        [annotations, snapshots, segments]
+    }
 }
 
 fn is_active(timeline: &Timeline, chains: &[Chain]) -> bool {
