@@ -11,7 +11,7 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
-use super::errors::{asks_for_checksum, describe};
+use super::errors::{asks_for_checksum, describe, is_throttled};
 use super::location::Opened;
 use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
@@ -20,6 +20,8 @@ use super::staging;
 use crate::archive::{Bucket, ROOT};
 
 const NEVER_WRITTEN: &str = "v1/probes/absent";
+/// The pauses between the attempts of a read while the store limits the rate of requests.
+const THROTTLED_PAUSES_S: [u64; 6] = [1, 2, 4, 8, 16, 32];
 
 pub struct ObjectBucket {
     location: Location,
@@ -85,7 +87,7 @@ impl ObjectBucket {
         }
         // Only the threads of a running member write.
         let stops = if self.writes { Stops::Thread } else { Stops::Process };
-        panics::guard(stops, || {
+        let result = panics::guard(stops, || {
             let client = self.client()?;
             work(client).map_err(|error| match &client.endpoint_variable {
                 Some(origin) => {
@@ -93,7 +95,12 @@ impl ObjectBucket {
                 }
                 None => error,
             })
-        })
+        });
+        // The next client reads the trusted certificates again.
+        if result.as_ref().is_err_and(|error| error.to_string().contains("certificate")) {
+            self.client.take_if(|client| client.upload.is_none());
+        }
+        result
     }
 
     /// Runs `work`. If it fails with an error that `is_cause` accepts, runs it again with other `demands`, and keeps those
@@ -184,10 +191,16 @@ impl Bucket for ObjectBucket {
         if let Some(content) = self.prefetch.as_mut().and_then(|it| it.take(&wanted)) {
             return Ok(content);
         }
-        let (path, part) = wanted;
-        self.call(|Client { store, runtime, .. }| {
-            runtime.block_on(store.get_range(&path, part)).map_err(describe)
-        })
+        let ((path, part), mut pauses) = (wanted, THROTTLED_PAUSES_S.into_iter());
+        loop {
+            let result = self.call(|Client { store, runtime, .. }| {
+                runtime.block_on(store.get_range(&path, part.clone())).map_err(describe)
+            });
+            match pauses.next().filter(|_| result.as_ref().is_err_and(is_throttled)) {
+                Some(seconds) => std::thread::sleep(std::time::Duration::from_secs(seconds)),
+                None => return result,
+            }
+        }
     }
 
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {

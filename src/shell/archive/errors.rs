@@ -71,3 +71,7 @@ pub(super) fn asks_for_checksum(error: &io::Error) -> bool {
     let text = error.to_string().to_lowercase();
     ["content-md5", "contentmd5", "x-amz-checksum"].iter().any(|it| text.contains(it))
 }
+
+pub(super) fn is_throttled(error: &io::Error) -> bool {
+    ["429 Too Many", "503 Service"].iter().any(|it| error.to_string().contains(it))
+}

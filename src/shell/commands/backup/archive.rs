@@ -206,7 +206,7 @@ impl Archive {
         let (mut replay, mut output) = snapshot.import(place, compresses)?;
         self.apply(&plan, &mut replay, &mut output).map_err(|error| {
 let (index, revision, ms) = replay.last_good;
-format!("{error}\nTo restore the last good moment before it, {} at revision {revision}, use --to-index {index}.", show(ms))
+format!("{error}\nIf that object is lost, the last good moment is {} at revision {revision}: use --to-index {index}.", show(ms))
 })?;
         if let Target::Time(ms) = plan.target
             && let Some(known_ms) = replay.doubt(ms)
