@@ -32,6 +32,9 @@ pub(super) fn describe(error: object_store::Error) -> io::Error {
     if ["UnknownIssuer", "CaUsedAsEndEntity"].iter().any(|it| text.contains(it)) {
         text += "; name a file with the server's certificate or its CA in the option ca_bundle";
     }
+    if text.contains("No CA certificates") {
+        text += "; check the variables SSL_CERT_FILE and SSL_CERT_DIR, which must not be empty";
+    }
     let is_missing = matches!(error, object_store::Error::NotFound { .. });
     let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
     let plain = text.chars().map(|it| if it.is_control() { ' ' } else { it });

@@ -118,8 +118,13 @@ pub(super) fn resolve<K: Key>(
         settings.sort_by_key(|it| it.key.is_preferred());
         settings
     };
-    let variables: Vec<_> =
-        variables.iter().filter(|(name, _)| K::is_read(name)).cloned().collect();
+    let has_bundle = ca_bundle(options, &[], false).is_some();
+    let is_overruled = |name: &str| has_bundle && name.ends_with("ALLOW_INVALID_CERTIFICATES");
+    let variables: Vec<_> = variables
+        .iter()
+        .filter(|(name, _)| K::is_read(name) && !is_overruled(name))
+        .cloned()
+        .collect();
     let mut chosen: Vec<Setting<K>> = Vec::new();
     for setting in
         read(&variables, Origin::Variable).into_iter().chain(read(options, Origin::Option))
@@ -168,11 +173,21 @@ pub(super) fn complete_s3(
     }
     let key = |name: &str| name.parse::<S3>().map_err(|error| error.to_string());
     let (encryption, kms_key) = (key("server_side_encryption")?, key("sse_kms_key_id")?);
+    if let (Some(kind), Some(id)) = (find(settings, encryption), find(settings, kms_key))
+        && !kind.value.starts_with("aws:kms")
+    {
+        let overruled = match (&kind.origin, &id.origin) {
+            (Origin::Variable(_), Origin::Option(_)) => encryption,
+            (Origin::Option(_), Origin::Variable(_)) => kms_key,
+            (kind, id) => return Err(format!("{kind} contradicts {id}")),
+        };
+        settings.retain(|it| it.key != overruled);
+    }
     if let (None, Some(id)) = (find(settings, encryption), find(settings, kms_key)) {
         settings.push(Setting { key: encryption, value: "aws:kms".to_owned(), ..id.clone() });
     }
-    let is_virtual = find(settings, S3::VirtualHostedStyleRequest)
-        .is_some_and(|it| ["1", "true", "on", "yes", "y"].contains(&&*it.value.to_lowercase()));
+    let is_virtual =
+        find(settings, S3::VirtualHostedStyleRequest).is_some_and(|it| is_true(&it.value));
     let endpoint = settings.iter_mut().find(|it| is_virtual && it.key.group() == S3::Endpoint);
     if let Some(Setting { value, origin, .. }) = endpoint {
         *value = with_bucket(value, bucket).ok_or_else(|| {
@@ -180,6 +195,11 @@ pub(super) fn complete_s3(
         })?;
     }
     Ok(())
+}
+
+/// Reads a boolean as the client does.
+pub(super) fn is_true(text: &str) -> bool {
+    ["1", "true", "on", "yes", "y"].contains(&&*text.to_lowercase())
 }
 
 /// Puts the bucket into the host name, unless the endpoint names it already.
@@ -209,7 +229,7 @@ pub(super) fn ca_bundle(
     is_s3: bool,
 ) -> Option<(PathBuf, Origin)> {
     let get = |pairs: &Pairs, name: &str, origin: fn(String) -> Origin| {
-        let (_, path) = pairs.iter().rfind(|(it, _)| it == name)?;
+        let (_, path) = pairs.iter().rfind(|(it, path)| it == name && !path.is_empty())?;
         Some((PathBuf::from(path), origin(name.to_owned())))
     };
     get(options, CA_BUNDLE, Origin::Option)
@@ -279,6 +299,10 @@ mod tests {
     #[test]
     fn kms_key_turns_the_encryption_on() {
         assert_eq!(s3("sse_kms_key_id=k", "").unwrap(), ["aws:kms", "k"]);
+        assert_eq!(
+            s3("sse_kms_key_id=k", "AWS_SERVER_SIDE_ENCRYPTION=AES256").unwrap(),
+            ["aws:kms", "k"]
+        );
         let dual = "AWS_SERVER_SIDE_ENCRYPTION=aws:kms:dsse";
         assert_eq!(s3("sse_kms_key_id=k", dual).unwrap(), ["aws:kms:dsse", "k"]);
     }

@@ -8,6 +8,7 @@ use object_store::client::{HttpClient, HttpConnector, ReqwestConnector};
 use object_store::{ClientConfigKey as Key, ClientOptions};
 use rustls::ClientConfig;
 
+use super::options::is_true;
 use crate::tls::{Content, Contents, Material, Policy, Rules};
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -33,7 +34,7 @@ impl Trust {
         };
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(self.0.clone())
-            .https_only(get(Key::AllowHttp).as_deref() != Some("true"))
+            .https_only(!get(Key::AllowHttp).is_some_and(|it| is_true(&it)))
             .user_agent(get(Key::UserAgent).unwrap_or("ringd".to_owned()))
             .http1_only();
         if let Some(timeout) = duration(Key::Timeout)? {
@@ -57,7 +58,7 @@ impl Trust {
 impl HttpConnector for Trust {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let get = |key| options.get_config_value(&key);
-        let has_other_trust = get(Key::AllowInvalidCertificates).as_deref() != Some("false")
+        let has_other_trust = get(Key::AllowInvalidCertificates).is_some_and(|it| is_true(&it))
             || get(Key::ProxyCaCertificate).is_some();
         if has_other_trust {
             return ReqwestConnector::default().connect(options);
