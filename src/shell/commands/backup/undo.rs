@@ -65,6 +65,9 @@ pub struct Arguments {
     /// Also change the keys of locks and elections. Two clients may then hold the same lock
     #[arg(long)]
     include_locks: bool,
+    /// Also write objects of a Kubernetes namespace that seems to be terminating
+    #[arg(long)]
+    ignore_terminating: bool,
     /// Write a value that is too large for a transaction with a plain put. That overwrites a write at the same instant
     #[arg(long)]
     put_large_values: bool,

@@ -55,11 +55,11 @@ pub fn review(
                 format!(": its lease {lease:x} is gone"),
                 "their leases are gone; --drop-lost-leases writes them too".to_owned(),
             )
-        } else if let Some(it) = namespace {
+        } else if let Some(it) = namespace.filter(|_| !arguments.ignore_terminating) {
             reviewed.is_incomplete = true;
             let summary = format!(
                 "{} seems to be terminating, and Kubernetes would delete them again; use --namespace {} with a moment \
-                 before its deletion",
+                 before its deletion, or --ignore-terminating",
                 quote(&it.of_namespace()),
                 it.namespace
             );
