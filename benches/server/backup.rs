@@ -14,6 +14,8 @@ use crate::load::{Load, POLL_INTERVAL, revision};
 use crate::server::{Kind, Server};
 
 const PAIRS: usize = 7;
+/// The row that costs most needs more pairs, because the noise exceeds its cost.
+const POD_PAIRS: usize = 25;
 const SECONDS: u64 = 3;
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
@@ -86,23 +88,29 @@ pub fn measure() {
             "the same with real pods, 10 x 5",
             format!("kubernetes --values={file} -c 10 -s 5"),
         ));
-        loads
-            .push(("updates of real pods", format!("replay {file} --only-prefix=/registry/pods/")));
     }
     println!("backup: medians of {PAIRS} pairs of {SECONDS} s");
     println!("| with backup / without | requests per second | 99th percentile |\n|---|---|---|");
     for (name, words) in loads {
-        let [throughput, p99] = cost(&format!("{words} --duration={SECONDS}s"));
+        let [throughput, p99] = cost(&format!("{words} --duration={SECONDS}s"), PAIRS);
         println!("| {name} | {throughput} | {p99} |");
     }
+    measure_pods();
     writes.inspect(|file| size(Path::new(file)));
     restore();
 }
 
+pub fn measure_pods() {
+    let Ok(file) = std::env::var("RINGD_WRITES") else { return };
+    let words = format!("replay {file} --only-prefix=/registry/pods/ --duration={SECONDS}s");
+    let [throughput, p99] = cost(&words, POD_PAIRS);
+    println!("| updates of real pods, {POD_PAIRS} pairs | {throughput} | {p99} |");
+}
+
 /// Returns the ratios of the throughput and of the 99th percentile, each as its median and range.
-fn cost(words: &str) -> [String; 2] {
+fn cost(words: &str, pairs: usize) -> [String; 2] {
     let mut ratios = [Vec::new(), Vec::new()];
-    for pair in 0..PAIRS {
+    for pair in 0..pairs {
         let with = || {
             let archive = Archive::new();
             load(&archive.server(), words)
@@ -115,7 +123,7 @@ fn cost(words: &str) -> [String; 2] {
     }
     ratios.map(|mut ratios| {
         ratios.sort_by(f64::total_cmp);
-        format!("{:.2} ({:.2} to {:.2})", ratios[PAIRS / 2], ratios[0], ratios[PAIRS - 1])
+        format!("{:.2} ({:.2} to {:.2})", ratios[pairs / 2], ratios[0], ratios[pairs - 1])
     })
 }
 
