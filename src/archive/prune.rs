@@ -192,7 +192,7 @@ fn unneeded_annotations(
         // A later annotation, or the segments around this one, say the same.
         Event::Idle | Event::Stop => {
             let is_between = |(from, to): &(u64, u64)| (from + 1..*to).contains(&it.at.index);
-            !seen.insert((it.at, it.writer))
+            !seen.insert((it.at, it.writer, it.event))
                 || (indexes.get(&it.writer).is_some_and(is_between) && !late.contains(&it.at))
         }
     });

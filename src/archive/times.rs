@@ -10,9 +10,6 @@ use super::names::{Annotation, Event, SegmentName};
 /// If clocks disagree by at most this, a time that occurs twice means the earlier state.
 pub(super) const TOLERANCE_MS: u64 = 2_000;
 
-/// A leader that stops trusts its last confirmation for this long. Its peers may stop too, and give no further one.
-pub(crate) const STOP_TRUST_MS: u64 = 1_200;
-
 /// A segment, or the pause between two segments.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Period {
@@ -152,9 +149,11 @@ fn pause(
     // The unconfirmed time before a stop yields to the writes of a successor.
     let limit_ms =
         next.map_or(u64::MAX, |it| if it.is_late { 0 } else { next_ms.saturating_sub(1) });
-    for it in annotations.iter_mut().filter(|it| it.event == Event::Stop) {
-        it.until_ms =
-            limit_ms.clamp(it.until_ms.saturating_sub(STOP_TRUST_MS), it.until_ms).max(it.since_ms);
+    for it in &mut annotations {
+        // A much earlier time is that of a wrong clock, and must show as a repetition.
+        if it.event == Event::Stop && it.until_ms.saturating_sub(next_ms) <= TOLERANCE_MS {
+            it.until_ms = it.until_ms.min(limit_ms).max(it.since_ms);
+        }
     }
     // Each reading of a clock at this point, with its writer.
     let mut readings = vec![(writer, since_ms)];

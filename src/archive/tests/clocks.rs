@@ -129,5 +129,6 @@ fn disk_from_before_the_oldest_snapshot_neither_wins_nor_inherits_the_age_of_the
 fn last_moments_of_a_stopped_leader_yield_to_its_successor() {
     let mut names = Names::run(10, 20, 99);
     expect(names.add(annotation(20, 1, 20..22, Event::Stop)), &[(22, "index 20.")]);
+    expect(names.clone().add(shifted(segment(20, 30, 2), -5)), &[(22, "more than once")]);
     expect(names.add(segment(20, 30, 2)), &[(22, "index 30.")]);
 }

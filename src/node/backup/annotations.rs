@@ -2,7 +2,7 @@
 
 use super::upload::Queued;
 use super::{Backup, Stage};
-use crate::archive::times::STOP_TRUST_MS;
+
 use crate::archive::{Annotation, Event};
 use crate::node::Node;
 
@@ -10,7 +10,9 @@ use crate::node::Node;
 pub(super) const FIRST_IDLE_MS: u64 = 5_000;
 /// A new leader shows this soon that the cluster still runs.
 pub(super) const TAKEOVER_MS: u64 = 1_000;
-/// A leader that stops waits this long for the upload of its last annotation.
+/// A leader that stops trusts its last confirmation for this long. Its peers may stop too, and give no further one.
+const STOP_TRUST_MS: u64 = 1_200;
+/// It waits this long for the upload of its last annotation.
 const STOP_UPLOAD_MS: u64 = 2_000;
 
 /// The time since the last segment or jump.
@@ -34,12 +36,14 @@ impl Backup {
     pub(super) fn annotate_jumps(&mut self, node: &Node, index: u64) {
         while let Some(jump) = self.marks.next_jump().filter(|jump| jump.index <= index) {
             self.seal(node);
-            self.annotate(jump.from_ms, Event::Jump(jump.to_ms));
+            let Stage::Uploading(upload) = &mut self.stage else { return };
+            let before = std::mem::replace(&mut upload.pause, Pause::new(jump.to_ms, node.now_ms));
+            self.annotate(
+                (before.since_ms.min(jump.from_ms), jump.from_ms),
+                Event::Jump(jump.to_ms),
+            );
             self.marks.pass_jump();
             self.writer = self.writer.wrapping_add(1);
-            if let Stage::Uploading(upload) = &mut self.stage {
-                upload.pause = Pause::new(jump.to_ms, node.now_ms);
-            }
         }
     }
 
@@ -57,17 +61,19 @@ impl Backup {
         if upload.uploaded.index < node.applier.applied_index() {
             return self.seal(node);
         }
-        let (mut until_ms, mut event) = (self.leadership.unix_ms(node), Event::Idle);
-        if self.stopping_ms.is_some() {
-            (until_ms, event) = (node.unix_ms().min(until_ms + STOP_TRUST_MS), Event::Stop);
-            upload.pause.is_stopped = true;
+        let (proven_ms, pause) = (self.leadership.unix_ms(node), &mut upload.pause);
+        let (since_ms, has_advanced) = (pause.since_ms, proven_ms > pause.annotated_ms);
+        if has_advanced {
+            (pause.annotated_ms, pause.due_ms) =
+                (proven_ms, node.now_ms + self.settings.idle_interval_ms());
         }
-        if until_ms > upload.pause.annotated_ms
-            || (event == Event::Stop && until_ms == upload.pause.annotated_ms)
-        {
-            upload.pause.annotated_ms = until_ms;
-            upload.pause.due_ms = node.now_ms + self.settings.idle_interval_ms();
-            self.annotate(until_ms, event);
+        pause.is_stopped = self.stopping_ms.is_some();
+        let unproven = (pause.annotated_ms, node.unix_ms().min(proven_ms + STOP_TRUST_MS));
+        if pause.is_stopped && unproven.0 <= unproven.1 {
+            self.annotate(unproven, Event::Stop);
+        }
+        if has_advanced {
+            self.annotate((since_ms, proven_ms), Event::Idle);
         }
     }
 
@@ -87,12 +93,12 @@ impl Backup {
             || matches!(&self.stage, Stage::Uploading(it) if it.pause.is_stopped && it.queue.is_empty())
     }
 
-    fn annotate(&mut self, until_ms: u64, event: Event) {
+    fn annotate(&mut self, (since_ms, until_ms): (u64, u64), event: Event) {
         let Stage::Uploading(upload) = &mut self.stage else { return };
         upload.queue.push_back(Queued::Annotation(Annotation {
             at: upload.sealed_to,
             writer: self.writer,
-            since_ms: upload.pause.since_ms.min(until_ms),
+            since_ms,
             until_ms,
             event,
             timeline: self.timeline,
