@@ -10,6 +10,7 @@ use std::io;
 use super::Bucket;
 use super::losses::losses;
 use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
+use super::times::TOLERANCE_MS;
 
 /// All timelines of an archive.
 #[derive(Default)]
@@ -230,8 +231,10 @@ impl Timeline {
     /// The entries that are in the archive, but outside of all `chains`.
     pub fn stranded(&self, chains: &[Chain]) -> Vec<Stranded> {
         let is_within = |segment: &SegmentName| {
-            let covers =
-                |it: &Chain| (it.root().at.index + 1..=it.last_index()).contains(&segment.to.index);
+            let covers = |it: &Chain| {
+                it.root().at.index < segment.to.index
+                    && it.may_have(segment.to.index, segment.first_ms.max(segment.last_ms))
+            };
             chains.iter().any(covers)
         };
         let mut runs = BTreeMap::<Point, Stranded>::new();
@@ -326,6 +329,15 @@ impl Chain {
         let jumped: BTreeSet<u32> =
             annotations.iter().filter(|it| !it.is_idle()).map(|it| it.writer).collect();
         times.max_by_key(|(writer, ms)| (!jumped.contains(writer), *ms)).map_or(0, |(_, ms)| ms)
+    }
+
+    /// Whether this chain can have the entry at `index` that was applied by the Unix time `ms`. That of an old disk begins
+    /// later than the original's entries with the same indexes.
+    pub(super) fn may_have(&self, index: u64, ms: u64) -> bool {
+        let root = self.root();
+        index == root.at.index
+            || ((root.at.index..=self.last_index()).contains(&index)
+                && root.ms.saturating_sub(ms) <= TOLERANCE_MS)
     }
 
     pub(super) fn writers(&self) -> impl Iterator<Item = u32> {

@@ -75,8 +75,7 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
         };
         let is_after_gap =
             matches!(target, Target::Latest | Target::Time(_)) && follows(&chains[best], chain);
-        let competes =
-            competes || (is_after_gap && contradicts(source, &chains[best], chain) == Some(true));
+        let competes = competes || (is_after_gap && contradicts(source, &chains[best], chain)?);
         let is_part = competes && continues(source, &chains[best], chain)?;
         if competes && !is_part && !continues(source, chain, &chains[best])? {
             return Ok(Choice::Rivals(other, best));
@@ -120,18 +119,25 @@ pub(super) fn continues(
     })
 }
 
-/// Whether the uploader of `later` has had other entries than `earlier`. `None` if the objects do not tell.
-fn contradicts(source: &mut Source<'_>, later: &Chain, earlier: &Chain) -> Option<bool> {
-    let (terms, end) = (source.manifest(later.root()).ok()?.terms, earlier.last_index());
-    let (term, snapshot) = (terms.term_at(end)?, earlier.snapshots().last()?);
-    if source.manifest(snapshot).is_ok_and(|it| it.terms.contradicts(snapshot.at.index, &terms))
-        || entry(source, earlier, end).ok()??.0 != term
-    {
-        return Some(true);
+/// Whether the objects show that the uploader of `later` has had other entries than `earlier`.
+fn contradicts(source: &mut Source<'_>, later: &Chain, earlier: &Chain) -> Result<bool, String> {
+    // Entries have led to any other first snapshot, so no history begins there.
+    if !later.root().at.is_root() {
+        return Ok(false);
     }
-    let (index, id) = terms.proposal_of(end)?;
+    let (terms, end) = (source.manifest(later.root())?.terms, earlier.last_index());
+    let (Some(term), Some(snapshot)) = (terms.term_at(end), earlier.snapshots().last()) else {
+        return Ok(false);
+    };
+    if source.manifest(snapshot)?.terms.contradicts(snapshot.at.index, &terms)
+        || entry(source, earlier, end)?.is_some_and(|it| it.0 != term)
+    {
+        return Ok(true);
+    }
+    let Some((index, id)) = terms.proposal_of(end) else { return Ok(false) };
     // The archive has no data of a membership change.
-    Some(![0, id].contains(&envelope::id_of(&entry(source, earlier, index).ok()??.1)))
+    Ok(entry(source, earlier, index)?
+        .is_some_and(|(_, data)| ![0, id].contains(&envelope::id_of(&data))))
 }
 
 /// Reads the term and the data of an entry, if `chain` has it.

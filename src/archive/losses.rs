@@ -1,7 +1,7 @@
 //! Finds from a listing the objects that a timeline should have and lacks.
 
 use super::catalog::{Chain, Timeline};
-use super::names::{self, Annotation, Event, Point};
+use super::names::{self, Annotation, Event, Point, SegmentName};
 use super::{Recipients, Settings, times};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -88,12 +88,17 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
 
 /// The annotations of states that no object leads to.
 pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation> {
-    let is_known = |at: Point| {
-        chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&at.index))
-            || has_segment_to(timeline, at)
+    let is_known = |it: &Annotation| {
+        let is_own = |chain: &Chain| chain.may_have(it.at.index, it.until_ms);
+        // A merged segment may have replaced the one that led there.
+        let is_merged =
+            |name: &SegmentName| name.writer == it.writer && (name.from..name.to).contains(&it.at);
+        chains.iter().any(is_own)
+            || has_segment_to(timeline, it.at)
+            || timeline.segments.iter().any(is_merged)
     };
     let all = timeline.annotations.iter();
-    all.filter(|it| (it.is_idle() || it.event == Event::Snapshot) && !is_known(it.at))
+    all.filter(|it| (it.is_idle() || it.event == Event::Snapshot) && !is_known(it))
         .copied()
         .collect()
 }

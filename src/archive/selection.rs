@@ -65,13 +65,32 @@ pub fn select(
     }
     // The chain's times may be from a clock that was ahead. With `range`, the other writes are known to be wrong.
     let (index, last_ms) = (chain.last_index(), chain.last_ms());
-    let is_later = |ms: u64, goes_beyond: bool| ms >= last_ms || (range.is_none() && goes_beyond);
-    let stranded =
-        stranded.iter().filter(|run| is_later(run.last.last_ms, run.goes_beyond(&chain)));
-    let lost = lost_ends.iter().filter(|it| is_later(it.until_ms, it.at.index > index));
+    let is_needed = |(first_ms, ms): (u64, u64), end: u64, goes_beyond: bool| {
+        let competes = range.is_none() && (goes_beyond || end > chain.root().at.index);
+        match target {
+            Target::Latest => competes || ms >= last_ms,
+            Target::Time(wanted_ms) => competes && first_ms <= wanted_ms,
+            Target::Index(_) | Target::Revision(_) => false,
+        }
+    };
+    let stranded = stranded.iter().filter(|run| {
+        is_needed(
+            (run.first.first_ms, run.last.last_ms),
+            run.last.to.index,
+            run.goes_beyond(&chain),
+        )
+    });
+    let lost =
+        lost_ends.iter().filter(|it| is_needed((it.since_ms, it.until_ms), it.at.index, false));
     let mut missing = (stranded.map(|run| (run.missing(), run.last.last_ms)))
         .chain(lost.map(|it| (losses::object_of(it), it.until_ms)));
-    if let Some((object, ms)) = missing.next().filter(|_| target == Target::Latest) {
+    if let Some((object, ms)) = missing.next() {
+        if target != Target::Latest || ms < chain.root().ms {
+            return Err(Refusal::Ranges(format!(
+                "other writes lack the object {object}, as after a start from a copy of a data directory, or with a \
+                 wrong clock; if a range is right, choose one with --range"
+            )));
+        }
         return Err(Refusal::Other(format!(
             "the backup ran until {}, but the object {object} is missing\n\
              To restore the last state that is complete, that of {} at revision {}, add --to-index {index}.",

@@ -62,3 +62,18 @@ fn interrupted_pruning_is_no_loss() {
         assert_eq!(failures(pruned.clone().add(&name)), [""; 0], "{name}");
     }
 }
+
+#[test]
+fn range_of_an_old_disk_hides_no_missing_object_of_the_original() {
+    let mut names = Names::run(10, 20, 99);
+    let copy = SnapshotName { at: point(21, 1), ms: 80_000, ..snapshot(21) };
+    names.add(segment(30, 40, 1)).add(copy).add(SegmentName {
+        from: copy.at,
+        first_ms: 81_000,
+        ..segment(21, 90, 2)
+    });
+    for target in [Target::Latest, Target::Time(85_000)] {
+        assert!(restore(&mut names, target).contains("other writes lack"), "{target:?}");
+    }
+    assert!(failures(&names).iter().any(|it| segment(20, 30, 1).to_string().starts_with(it)));
+}
