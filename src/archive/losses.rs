@@ -38,8 +38,11 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
     let cutoff_ms = cutoff_ms.saturating_add(chains.iter().map(set_back_ms).max().unwrap_or(0));
     let is_pruned = |index: u64, ms: u64| {
         let is_before_all = first_recorded.is_some_and(|first| index < first);
-        let has_old_successor =
-            timeline.snapshots.iter().any(|it| index < it.at.index && it.ms <= cutoff_ms);
+        let has_old_successor = timeline
+            .snapshots
+            .iter()
+            .find(|it| index < it.at.index)
+            .is_some_and(|it| it.ms <= cutoff_ms);
         has_old_successor && (ms <= cutoff_ms || is_before_all)
     };
     let mut found = Vec::new();
