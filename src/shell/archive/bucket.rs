@@ -110,8 +110,12 @@ impl ObjectBucket {
         (demands, is_cause): (Demands, fn(&io::Error) -> bool),
         work: impl Fn(&mut Client) -> io::Result<()>,
     ) -> io::Result<()> {
-        match self.call(&work) {
-            Err(error) if self.location.is_s3() && demands != self.demands && is_cause(&error) => {
+        let result = self.call(&work);
+        // A new client would take the next part of an unfinished upload for the first.
+        let may_change =
+            self.location.is_s3() && self.client.as_ref().is_none_or(|it| it.upload.is_none());
+        match result {
+            Err(error) if may_change && demands != self.demands && is_cause(&error) => {
                 let before = std::mem::replace(&mut self.demands, demands);
                 self.client = None;
                 self.call(&work).inspect_err(|_| (self.demands, self.client) = (before, None))
