@@ -80,6 +80,22 @@ impl ObjectBucket {
         }
     }
 
+    /// Repeats `read` for about a minute if the store limits the rate of requests.
+    pub(crate) fn while_throttled<T>(
+        &mut self,
+        read: impl Fn(&mut ObjectBucket) -> io::Result<T>,
+    ) -> io::Result<T> {
+        for seconds in THROTTLED_PAUSES_S {
+            match read(self) {
+                Err(error) if is_throttled(&error) => {
+                    std::thread::sleep(std::time::Duration::from_secs(seconds))
+                }
+                result => return result,
+            }
+        }
+        read(self)
+    }
+
     /// Runs `work` with the client. Code of `object_store` runs only within this call.
     fn call<T>(&mut self, work: impl FnOnce(&mut Client) -> io::Result<T>) -> io::Result<T> {
         if self.writes {
@@ -195,16 +211,12 @@ impl Bucket for ObjectBucket {
         if let Some(content) = self.prefetch.as_mut().and_then(|it| it.take(&wanted)) {
             return Ok(content);
         }
-        let ((path, part), mut pauses) = (wanted, THROTTLED_PAUSES_S.into_iter());
-        loop {
-            let result = self.call(|Client { store, runtime, .. }| {
+        let (path, part) = wanted;
+        self.while_throttled(|bucket| {
+            bucket.call(|Client { store, runtime, .. }| {
                 runtime.block_on(store.get_range(&path, part.clone())).map_err(describe)
-            });
-            match pauses.next().filter(|_| result.as_ref().is_err_and(is_throttled)) {
-                Some(seconds) => std::thread::sleep(std::time::Duration::from_secs(seconds)),
-                None => return result,
-            }
-        }
+            })
+        })
     }
 
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {

@@ -129,7 +129,8 @@ impl Archive {
     }
 
     pub fn list(&mut self) -> Result<Catalog, String> {
-        Catalog::list(&mut self.bucket)
+        self.bucket
+            .while_throttled(|bucket| Catalog::list(bucket))
             .map_err(|error| format!("cannot list {}: {error}", self.location))
     }
 
