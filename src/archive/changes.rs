@@ -146,7 +146,8 @@ pub(crate) fn plan(
     (since_ms, until_ms): (u64, u64),
 ) -> Option<Plan> {
     let has_time = |it: &&SegmentName| {
-        it.first_ms.max(it.last_ms) >= since_ms && it.first_ms.min(it.last_ms) <= until_ms
+        it.first_ms.max(it.last_ms) >= since_ms
+            && (it.is_late || it.first_ms.min(it.last_ms) <= until_ms)
     };
     let (first, last) =
         (chain.segments.iter().find(has_time)?, chain.segments.iter().rfind(has_time)?);

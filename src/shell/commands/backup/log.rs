@@ -121,15 +121,17 @@ fn replay(
     let (snapshot, plan) =
         archive.download_any(chain, plan, place).map_err(|error| (after, error))?;
     let (mut replay, mut output) = snapshot.import(place, true).map_err(|error| (after, error))?;
-    let done =
-        archive.read(|source| {
-            replay.run_observed(source, &mut output, &plan, &mut |applier, ms, is_late| {
-                match applier.applied_index() > after && (since_ms..=until_ms).contains(&ms) {
-                    true => log.add(applier, ms, is_late).map_err(|error| error.to_string()),
-                    false => Ok(()),
-                }
-            })
-        });
+    // A change with a late time may be as old as the last one with an exact time.
+    let mut earliest_ms = 0;
+    let done = archive.read(|source| {
+        replay.run_observed(source, &mut output, &plan, &mut |applier, ms, is_late| {
+            earliest_ms = if is_late { earliest_ms } else { ms };
+            match applier.applied_index() > after && since_ms <= ms && earliest_ms <= until_ms {
+                true => log.add(applier, ms, is_late).map_err(|error| error.to_string()),
+                false => Ok(()),
+            }
+        })
+    });
     done.map_err(|error| (replay.last_good.0, error))
 }
 
