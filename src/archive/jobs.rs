@@ -215,7 +215,7 @@ fn tail(
     let inherits = parent != 0 && timeline.objects() == 0;
     if must_be_plain && (has_encrypted || (inherits && may_be_encrypted(bucket, parent)?)) {
         return Err(io::Error::other(
-            "the backup is encrypted, but this member has no recipients, so it uploads nothing; give it \
+            "the archive has encrypted data, but this member has no recipients, so it uploads nothing; give it \
              --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
         ));
     }
