@@ -195,6 +195,13 @@ impl Timeline {
         points.into_iter().map(end).collect()
     }
 
+    /// Whether a leader has had other entries than those of `run`.
+    pub(super) fn has_fork_in(&self, run: &Stranded) -> bool {
+        self.annotations
+            .iter()
+            .any(|it| it.event == Event::Fork && (run.first.from..=run.last.to).contains(&it.at))
+    }
+
     pub(super) fn is_restorable(&self, point: Point) -> bool {
         self.restorable.contains_key(&point)
     }
@@ -233,7 +240,7 @@ impl Timeline {
         let is_within = |segment: &SegmentName| {
             let covers = |it: &Chain| {
                 it.root().at.index < segment.to.index
-                    && it.may_have(segment.to.index, segment.first_ms.max(segment.last_ms))
+                    && it.may_have(segment.to.index, segment.last_ms)
             };
             chains.iter().any(covers)
         };
@@ -331,13 +338,14 @@ impl Chain {
         times.max_by_key(|(writer, ms)| (!jumped.contains(writer), *ms)).map_or(0, |(_, ms)| ms)
     }
 
-    /// Whether this chain can have the entry at `index` that was applied by the Unix time `ms`. That of an old disk begins
-    /// later than the original's entries with the same indexes.
+    /// Whether this chain can have the entry at `index` that was applied by the Unix time `ms`. An old disk and the original
+    /// have the same indexes at different times.
     pub(super) fn may_have(&self, index: u64, ms: u64) -> bool {
         let root = self.root();
         index == root.at.index
             || ((root.at.index..=self.last_index()).contains(&index)
-                && root.ms.saturating_sub(ms) <= TOLERANCE_MS)
+                && root.ms.saturating_sub(ms) <= TOLERANCE_MS
+                && ms.saturating_sub(self.last_ms()) <= TOLERANCE_MS)
     }
 
     pub(super) fn writers(&self) -> impl Iterator<Item = u32> {

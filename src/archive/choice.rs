@@ -121,10 +121,12 @@ pub(super) fn continues(
 
 /// Whether the objects show that the uploader of `later` has had other entries than `earlier`.
 fn contradicts(source: &mut Source<'_>, later: &Chain, earlier: &Chain) -> Result<bool, String> {
-    // Entries have led to any other first snapshot, so no history begins there.
-    if !later.root().at.is_root() {
-        return Ok(false);
-    }
+    // Entries have led to any other first snapshot, so damage alone is no reason to doubt it.
+    compare_terms(source, later, earlier)
+        .or_else(|error| if later.root().at.is_root() { Err(error) } else { Ok(false) })
+}
+
+fn compare_terms(source: &mut Source<'_>, later: &Chain, earlier: &Chain) -> Result<bool, String> {
     let (terms, end) = (source.manifest(later.root())?.terms, earlier.last_index());
     let (Some(term), Some(snapshot)) = (terms.term_at(end), earlier.snapshots().last()) else {
         return Ok(false);

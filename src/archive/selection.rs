@@ -20,6 +20,14 @@ pub enum Refusal {
     Other(String),
 }
 
+/// Writes after a missing object, with their first and last index and time.
+struct Unrestorable {
+    indexes: (u64, u64),
+    ms: (u64, u64),
+    revision: i64,
+    is_forked: bool,
+}
+
 /// Chooses the chain and the objects for `target`. `range` counts the chains from 1. Messages show times in the zone of `now`.
 pub fn select(
     source: &mut Source<'_>,
@@ -65,23 +73,36 @@ pub fn select(
     }
     // The chain's times may be from a clock that was ahead. With `range`, the other writes are known to be wrong.
     let (index, last_ms) = (chain.last_index(), chain.last_ms());
-    let is_needed = |(first_ms, ms): (u64, u64), end: u64, goes_beyond: bool| {
-        let competes = range.is_none() && (goes_beyond || end > chain.root().at.index);
+    let is_needed = |it: Unrestorable| {
+        let is_later = it.indexes.1 > chain.root().at.index;
+        let competes =
+            range.is_none() && (it.is_forked || is_later || it.revision > chain.last_revision());
+        // Entries after the chain's end say nothing against the moments before it.
+        let differs = competes && it.indexes.0 < index;
         match target {
-            Target::Latest => competes || ms >= last_ms,
-            Target::Time(wanted_ms) => competes && first_ms <= wanted_ms,
-            Target::Index(_) | Target::Revision(_) => false,
+            Target::Latest => competes || it.ms.1 >= last_ms,
+            Target::Time(wanted_ms) => competes && it.ms.0 <= wanted_ms,
+            Target::Index(wanted) => differs && wanted <= it.indexes.1,
+            Target::Revision(wanted) => differs && wanted <= it.revision,
         }
     };
     let stranded = stranded.iter().filter(|run| {
-        is_needed(
-            (run.first.first_ms, run.last.last_ms),
-            run.last.to.index,
-            run.goes_beyond(&chain),
-        )
+        is_needed(Unrestorable {
+            indexes: (run.first.from.index, run.last.to.index),
+            ms: (run.first.first_ms, run.last.last_ms),
+            revision: run.last.revision,
+            is_forked: timeline.has_fork_in(run),
+        })
     });
-    let lost =
-        lost_ends.iter().filter(|it| is_needed((it.since_ms, it.until_ms), it.at.index, false));
+    // An annotation names no revision, so it may have any of the chain's.
+    let lost = lost_ends.iter().filter(|it| {
+        is_needed(Unrestorable {
+            indexes: (it.at.index, it.at.index),
+            ms: (it.since_ms, it.until_ms),
+            revision: chain.last_revision(),
+            is_forked: false,
+        })
+    });
     let mut missing = (stranded.map(|run| (run.missing(), run.last.last_ms)))
         .chain(lost.map(|it| (losses::object_of(it), it.until_ms)));
     if let Some((object, ms)) = missing.next() {

@@ -72,8 +72,34 @@ fn range_of_an_old_disk_hides_no_missing_object_of_the_original() {
         first_ms: 81_000,
         ..segment(21, 90, 2)
     });
-    for target in [Target::Latest, Target::Time(85_000)] {
+    for target in [Target::Latest, Target::Time(85_000), Target::Revision(35)] {
         assert!(restore(&mut names, target).contains("other writes lack"), "{target:?}");
     }
     assert!(failures(&names).iter().any(|it| segment(20, 30, 1).to_string().starts_with(it)));
+}
+
+#[test]
+fn earlier_range_hides_no_missing_object_of_a_later_one() {
+    let mut names = Names::run(10, 50, 99);
+    names.add(SegmentName {
+        from: point(30, 1),
+        to: point(40, 1),
+        first_ms: 80_000,
+        last_ms: 90_000,
+        ..segment(30, 40, 2)
+    });
+    assert_eq!(failures(&names).len(), 1);
+}
+
+#[test]
+fn fork_after_a_missing_object_still_needs_a_choice() {
+    let mut names = Names::run(10, 20, 99);
+    assert_eq!(
+        restore(names.add(segment(30, 40, 1)).add(snapshot(80)), Target::Latest),
+        "index 80."
+    );
+    assert!(
+        restore(names.add(annotation(40, 2, 80..80, Event::Fork)), Target::Latest)
+            .contains("--range")
+    );
 }
