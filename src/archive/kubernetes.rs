@@ -1,4 +1,4 @@
-//! What an undo must know of the keys and values of Kubernetes.
+//! Parses Kubernetes keys, and detects terminating objects.
 
 use bytes::Bytes;
 use prost::encoding::decode_varint;

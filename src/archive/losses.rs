@@ -66,7 +66,7 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
         let is_explained = has_failed || is_pruned(run.last.from.index, run.last.last_ms);
         add(run.missing(), run.first.first_ms, is_explained, is_latest);
     }
-    // The last segment before a snapshot leaves no stranded entries behind, and nor does a rule that deletes by age.
+    // A loss right before a snapshot leaves no orphaned segments, so the loop above misses it.
     for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
         let before = root.at.index.saturating_sub(1);
         let earlier = || chains.iter().filter(|it| it.root().at.index <= before);

@@ -96,7 +96,7 @@ pub(crate) struct Annotation {
     pub timeline: u64,
 }
 
-/// What happened at the end of an annotation's time.
+/// The event that an annotation records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Event {
     Idle,

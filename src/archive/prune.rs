@@ -88,7 +88,7 @@ fn unneeded_of_all(
     cutoff: Cutoff,
     merged_ms: u64,
 ) -> (Vec<SnapshotName>, Vec<SegmentName>) {
-    // What leads to an old snapshot is older, whatever the clock said then.
+    // Objects before an expired snapshot have expired too, even if their timestamps are later.
     let base =
         own.and_then(|it| it.snapshots().iter().rfind(|it| cutoff.is_old(it.at.index, it.ms)));
     let is_old = |at: Point, ms: u64| {

@@ -37,7 +37,7 @@ pub fn select(
 ) -> Result<(Chain, Plan), Refusal> {
     let (mut chains, zone) = (timeline.chains(), now.time_zone());
     let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
-    let (stranded, lost_ends) = (timeline.stranded(&chains), losses::lost_ends(timeline, &chains));
+    let (orphaned, lost_ends) = (timeline.stranded(&chains), losses::lost_ends(timeline, &chains));
     if let Some(number) = range {
         chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
     }
@@ -86,7 +86,7 @@ pub fn select(
             Target::Revision(wanted) => differs && wanted <= it.revision,
         }
     };
-    let stranded = stranded.iter().filter(|run| {
+    let orphaned = orphaned.iter().filter(|run| {
         is_needed(Unrestorable {
             indexes: (run.first.from.index, run.last.to.index),
             ms: (run.first.first_ms, run.last.last_ms),
@@ -103,7 +103,7 @@ pub fn select(
             is_forked: false,
         })
     });
-    let mut missing = (stranded.map(|run| (run.missing(), run.last.last_ms)))
+    let mut missing = (orphaned.map(|run| (run.missing(), run.last.last_ms)))
         .chain(lost.map(|it| (losses::object_of(it), it.until_ms)));
     if let Some((object, ms)) = missing.next() {
         if target != Target::Latest || ms < chain.root().ms {

@@ -31,7 +31,7 @@ pub(crate) struct Change {
     created: i64,
     /// Whether the key is or was that of a lock or an election.
     pub is_lock: bool,
-    /// What Kubernetes makes of the current value.
+    /// The Kubernetes state of the current value.
     pub state: State,
     /// The length of the API server's prefix in the key, if that is known.
     pub root: Option<usize>,

@@ -1,4 +1,4 @@
-//! What the leader records about the time between its writes: that it was idle, that it stopped, or that its clock jumped.
+//! The leader records idle periods, shutdowns, clock jumps and forks as annotations.
 
 use super::upload::Queued;
 use super::{Backup, Stage};

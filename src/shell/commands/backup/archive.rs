@@ -206,9 +206,9 @@ impl Archive {
         let (snapshot, plan) = self.download_any(chain, plan, place)?;
         let (mut replay, mut output) = snapshot.import(place, compresses)?;
         self.apply(&plan, &mut replay, &mut output).map_err(|error| {
-let (index, revision, ms) = replay.last_good;
-format!("{error}\nIf that object is lost, the last good moment is {} at revision {revision}: use --to-index {index}.", show(ms))
-})?;
+            let (index, revision, ms) = replay.last_good;
+            format!("{error}\nIf that object is lost, the last good moment is {} at revision {revision}: use --to-index {index}.", show(ms))
+        })?;
         if let Target::Time(ms) = plan.target
             && let Some(known_ms) = replay.doubt(ms)
         {

@@ -77,7 +77,7 @@ fn lines(timeline: &Timeline) -> Vec<String> {
 fn as_json(timeline: &Timeline) -> Value {
     let chains = timeline.chains();
     let ranges = chains.iter().map(|chain| {
-let jumps = times::jumps(chain).into_iter();
+        let jumps = times::jumps(chain).into_iter();
         json!({
             "first_time": show(chain.root().ms),
             "last_time": show(chain.last_ms()),
