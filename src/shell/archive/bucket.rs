@@ -11,7 +11,7 @@ use object_store::{MultipartUpload, ObjectStore, ObjectStoreExt};
 use tokio::runtime::Runtime;
 
 use super::Location;
-use super::errors::{asks_for_checksum, describe, is_throttled};
+use super::errors::{THROTTLED, UNTRUSTED, asks_for_checksum, describe};
 use super::location::Opened;
 use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
@@ -87,7 +87,7 @@ impl ObjectBucket {
     ) -> io::Result<T> {
         for seconds in THROTTLED_PAUSES_S {
             match read(self) {
-                Err(error) if is_throttled(&error) => {
+                Err(error) if error.kind() == THROTTLED => {
                     std::thread::sleep(std::time::Duration::from_secs(seconds))
                 }
                 result => return result,
@@ -113,7 +113,7 @@ impl ObjectBucket {
             })
         });
         // The next client reads the trusted certificates again.
-        if result.as_ref().is_err_and(|error| error.to_string().contains("certificate")) {
+        if result.as_ref().is_err_and(|error| error.kind() == UNTRUSTED) {
             self.client.take_if(|client| client.upload.is_none());
         }
         result

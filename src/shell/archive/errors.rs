@@ -13,6 +13,11 @@ const FILE_VARIABLE_SUFFIXES: [&str; 4] = ["_FILE", "_PATH", "_CREDENTIALS", "SE
 /// A shorter value, such as `true`, is no credential and may be part of any message.
 const SECRET_BYTES_MIN: usize = 8;
 
+/// The store limits the rate of requests.
+pub(super) const THROTTLED: io::ErrorKind = io::ErrorKind::ResourceBusy;
+/// The client has rejected the server's certificate.
+pub(super) const UNTRUSTED: io::ErrorKind = io::ErrorKind::ConnectionAborted;
+
 /// Converts an error, and adds the causes that its text leaves out, such as a refused connection.
 pub(super) fn describe(error: object_store::Error) -> io::Error {
     let mut text = error.to_string();
@@ -35,8 +40,13 @@ pub(super) fn describe(error: object_store::Error) -> io::Error {
     if text.contains("No CA certificates") {
         text += "; check the variables SSL_CERT_FILE and SSL_CERT_DIR, which must not be empty";
     }
-    let is_missing = matches!(error, object_store::Error::NotFound { .. });
-    let kind = if is_missing { io::ErrorKind::NotFound } else { io::ErrorKind::Other };
+    // The crate has no variants for the other causes, so only this function reads them from the text.
+    let kind = match error {
+        object_store::Error::NotFound { .. } => io::ErrorKind::NotFound,
+        _ if ["429 Too Many", "503 Service"].iter().any(|it| text.contains(it)) => THROTTLED,
+        _ if text.contains("certificate") => UNTRUSTED,
+        _ => io::ErrorKind::Other,
+    };
     let plain = text.chars().map(|it| if it.is_control() { ' ' } else { it });
     io::Error::new(kind, plain.take(ERROR_CHARS_MAX).collect::<String>())
 }
@@ -73,8 +83,4 @@ fn without_credentials(mut text: String) -> String {
 pub(super) fn asks_for_checksum(error: &io::Error) -> bool {
     let text = error.to_string().to_lowercase();
     ["content-md5", "contentmd5", "x-amz-checksum"].iter().any(|it| text.contains(it))
-}
-
-pub(super) fn is_throttled(error: &io::Error) -> bool {
-    ["429 Too Many", "503 Service"].iter().any(|it| error.to_string().contains(it))
 }

@@ -78,6 +78,15 @@ impl Error {
             || self.is_learner_rejection()
     }
 
+    /// A future revision has the same status code, so etcd's clients compare the message too.
+    pub(crate) fn is_compacted(&self) -> bool {
+        matches!(self, Error::Status { message, .. } if message.ends_with("required revision has been compacted"))
+    }
+
+    pub(crate) fn is_permission_denied(&self) -> bool {
+        matches!(self, Error::Status { code, .. } if *code == Code::PermissionDenied as u32)
+    }
+
     pub fn is_learner_rejection(&self) -> bool {
         self.has_message("rpc not supported for learner")
     }

@@ -18,7 +18,6 @@ use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
 use crate::proto::{etcdserverpb as pb, prefix_end};
-use crate::shell::client::error::Error;
 use crate::shell::commands::backup::archive::{Archive, Place};
 use crate::shell::commands::backup::choose::{self, POLL_INTERVAL, show};
 use crate::shell::commands::ctl::{self, Context};
@@ -33,10 +32,6 @@ pub enum Earlier {
     History(i64),
     /// The state, and the archive and the timeline that it is from.
     Restored(Box<Applier>, Box<Archive>, u64),
-}
-
-fn is_compacted(error: &Error) -> bool {
-    error.to_string().contains("required revision has been compacted")
 }
 
 pub fn earlier(
@@ -55,7 +50,7 @@ pub fn earlier(
                 eprintln!("using revision {revision} of the cluster's own history");
                 return Ok(Earlier::History(revision));
             }
-            Err(error) if is_compacted(&error) => probe.revision = 0,
+            Err(error) if error.is_compacted() => probe.revision = 0,
             Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
         }
     }
@@ -120,7 +115,7 @@ fn page_request(key: Bytes, range_end: &Bytes, revision: i64) -> pb::RangeReques
 }
 
 fn read(context: &mut Context, request: &pb::RangeRequest) -> Result<pb::RangeResponse, Failure> {
-    context.try_call(Method::Range, request).map_err(|error| match is_compacted(&error) {
+    context.try_call(Method::Range, request).map_err(|error| match error.is_compacted() {
         true => Failure::error(format!(
             "the cluster has compacted revision {} meanwhile",
             request.revision

@@ -132,7 +132,7 @@ fn terminating(
                         .then_some(State::Terminating)
                 }
                 Ok(kv) => kv.map(|kv| State::of(&kv.value)),
-                Err(error) if error.to_string().contains("permission denied") => None,
+                Err(error) if error.is_permission_denied() => None,
                 Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
             },
         };
