@@ -8,8 +8,16 @@ use std::process::ExitCode;
 
 /// The exit code for an invalid command line or configuration.
 const EXIT_USAGE: u8 = 2;
+/// If one of these is empty, the TLS library trusts no CA. Go programs take it for unset.
+const TRUST_VARIABLES: [&str; 2] = ["SSL_CERT_FILE", "SSL_CERT_DIR"];
 
 fn main() -> ExitCode {
+    for name in
+        TRUST_VARIABLES.iter().filter(|it| std::env::var_os(it).is_some_and(|it| it.is_empty()))
+    {
+        // SAFETY: there is no other thread yet.
+        unsafe { std::env::remove_var(name) };
+    }
     let mut args = std::env::args_os();
     let called = args.next().unwrap_or_default();
     let mut args = args.peekable();

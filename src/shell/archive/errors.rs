@@ -38,7 +38,7 @@ pub(super) fn describe(error: object_store::Error) -> io::Error {
         text += "; name a file with the server's certificate or its CA in the option ca_bundle";
     }
     if text.contains("No CA certificates") {
-        text += "; check the variables SSL_CERT_FILE and SSL_CERT_DIR, which must not be empty";
+        text += "; check the variables SSL_CERT_FILE and SSL_CERT_DIR";
     }
     // The crate has no variants for the other causes, so only this function reads them from the text.
     let kind = match error {

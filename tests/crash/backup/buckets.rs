@@ -120,7 +120,13 @@ fn strict_bucket_gets_a_backup_and_is_pruned_whatever_the_variables_say() {
         });
         Server::start_prepared("http", &[&lab.flag(), "--ringd-backup-retention=2s"], prepare)
     };
-    wait_for_line(&lab.server(&[]), "ca_bundle");
+    let without_trust = |command: &mut Command| {
+        stores::authorize(command.env("SSL_CERT_FILE", "").env("SSL_CERT_DIR", ""))
+    };
+    wait_for_line(
+        &Server::start_prepared("http", &[&lab.flag()], Arc::new(without_trust)),
+        "ca_bundle",
+    );
     wait_for_line(&start("missing"), "the variable AWS_CA_BUNDLE");
     let server = start("bundle");
     eventually("snapshots are pruned", || {
