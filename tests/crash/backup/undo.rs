@@ -163,7 +163,9 @@ fn value_at_the_size_limit_holds_up_no_other_key() {
 /// `tests/packaging/undo-namespace` does this with a real API server.
 #[test]
 fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
-    let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let lab = Lab::new();
+    let server = lab.server(&[]);
+    lab.wait_for(1);
     let put = |key: &str, metadata: &str| {
         lab.put(
             &server,
@@ -178,15 +180,18 @@ fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
         ["namespaces/shop", "pods/shop/slow"].map(|key| put(key, r#""deletionTimestamp":"x""#))[0];
     let delete = || lab.ctl(&server, "del /registry/pods/shop/gone");
     delete();
-    let undo = format!("backup undo --endpoints {} --yes --to-revision", server.endpoint());
+    let undo = format!("backup undo URL --endpoints {} --yes --to-revision", server.endpoint());
     lab.refuses(
         &format!("{undo} {revision} --prefix /registry/ --deleted-only"),
         "use --namespace shop",
     );
+    lab.run(&format!("{undo} {revision} --prefix /registry/ --deleted-only --ignore-terminating"));
+    assert_eq!(delete(), "1\n");
     lab.refuses(&format!("{undo} {marked} --namespace shop"), "was already terminating");
     std::thread::scope(|scope| {
         scope.spawn(|| lab.run(&format!("{undo} {revision} --namespace shop")));
         crate::eventually("the controller deletes it again", || (delete() == "1\n").then_some(()));
+        lab.ctl(&server, &format!("compaction {marked}"));
     });
     assert_eq!(lab.dump(&server), before);
 }

@@ -124,12 +124,11 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         if !reviewed.changes.is_empty() {
             eprintln!("If this run is interrupted, continue it with: {flags}");
         }
-        let is_done =
-            apply(arguments, context, &earlier, &reviewed.changes).map_err(|failure| {
-                failure.with_hint(format!(
-                    "some changes may be applied; for the rest, run it with: {flags}"
-                ))
-            })?;
+        let is_done = apply(arguments, context, earlier, &reviewed.changes).map_err(|failure| {
+            failure.with_hint(format!(
+                "some changes may be applied; for the rest, run it with: {flags}"
+            ))
+        })?;
         Ok(if is_done && !reviewed.is_incomplete {
             ExitCode::SUCCESS
         } else {
@@ -142,7 +141,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
 fn apply(
     arguments: &Arguments,
     context: &mut Context,
-    earlier: &Earlier,
+    mut earlier: Earlier,
     changes: &[Change],
 ) -> Result<bool, Failure> {
     let failure = |error| ctl::failure(EXIT_ERROR, &error);
@@ -163,7 +162,14 @@ fn apply(
     let (mut rewrites, mut known) = (0, 0);
     for _ in 0..ROUNDS_MAX {
         std::thread::sleep(QUIET);
-        let (lost, _) = compare(arguments, context, earlier, None)?;
+        let (lost, _) = match (compare(arguments, context, &earlier, None), &earlier) {
+            // The API server compacts every five minutes. The archive still has that revision.
+            (Err(_), &Earlier::History(revision)) => {
+                earlier = compare::earlier(arguments, context, Target::Revision(revision))?;
+                continue;
+            }
+            (compared, _) => compared?,
+        };
         let is_refused = |change: &Change| refused.iter().any(|it| it.key == change.key);
         // The controller also changes the namespace and replaces its account. Any other write is that of a user.
         let (lost, kept): (Vec<_>, Vec<_>) = lost.into_iter().filter(is_watched).partition(|it| {
@@ -173,7 +179,7 @@ fn apply(
                     && !is_refused(it)
                     && (it.state == State::Live || it.namespace().is_some()))
         });
-        let again = review(arguments, context, earlier, lost)?;
+        let again = review(arguments, context, &earlier, lost)?;
         if again.changes.is_empty() {
             return Ok(!kept.iter().any(is_refused) && refused.iter().all(|it| is_watched(it)));
         }
