@@ -45,8 +45,8 @@ pub(crate) enum Task {
         timeline: u64,
         from: u64,
         leads: bool,
-        /// The timeline that this one was restored or forced from; 0 if there is none.
-        parent: u64,
+        /// The timeline that this one was restored or forced from; 0 if that is unknown.
+        parent: Option<u64>,
     },
     Upload(Segment),
     Annotate(Annotation),
@@ -206,14 +206,16 @@ fn snapshot_step(
 
 fn tail(
     bucket: &mut dyn Bucket,
-    (timeline, parent): (u64, u64),
+    (timeline, parent): (u64, Option<u64>),
     from: u64,
     must_be_plain: bool,
 ) -> io::Result<TaskResult> {
     let Listing { timeline, has_encrypted, .. } = Listing::from(bucket, timeline, from)?;
     // The first snapshot has the data of the parent.
-    let inherits = parent != 0 && timeline.objects() == 0;
-    if must_be_plain && (has_encrypted || (inherits && may_be_encrypted(bucket, parent)?)) {
+    let parent = parent.filter(|_| timeline.objects() == 0);
+    if must_be_plain
+        && (has_encrypted || parent.map_or(Ok(false), |id| may_be_encrypted(bucket, id))?)
+    {
         return Err(io::Error::other(
             "the archive has encrypted data, but this member has no recipients, so it uploads nothing; give it \
              --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
@@ -228,7 +230,7 @@ fn tail(
     Ok(TaskResult::Tail(Tail { ends, newest, is_empty: timeline.objects() == 0 }))
 }
 
-/// A timeline without a snapshot does not name its parent, so it may have the data of any other.
+/// An unknown timeline, or one without a snapshot, may have the data of any other.
 fn may_be_encrypted(bucket: &mut dyn Bucket, timeline: u64) -> io::Result<bool> {
     let Listing { mut has_encrypted, objects, .. } = Listing::from(bucket, timeline, u64::MAX)?;
     if objects == 0 {

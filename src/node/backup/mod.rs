@@ -250,12 +250,7 @@ impl Backup {
         }
         let from = self.consumer.map_or(0, |(_, after)| after).max(node.raft.oldest_index().0);
         let leads = matches!(self.stage, Stage::Listing);
-        let parent = if leads && !node.background.is_damaged() {
-            node.applier.parent_timeline()
-        } else {
-            Ok(0)
-        };
-        let parent = parent.map_err(|corruption| node.report_damage(corruption)).ok()?;
+        let parent = if leads { node.source_timeline() } else { None };
         let tail = Task::Tail { timeline: self.timeline, from, leads, parent };
         match &mut self.stage {
             Stage::Following { listed_ms } => {
@@ -413,6 +408,17 @@ impl Node {
             && self.applier.applied_term() == self.raft.term().0
             && !self.integrity.histories.is_forced()
             && !self.raft.unapplied().any(|entry| history::Mark::of(&entry.data).is_some())
+    }
+
+    /// The timeline from which the cluster has got its first data. It is 0 if that is unknown, as after a restore from a file.
+    fn source_timeline(&self) -> Option<u64> {
+        let is_restored =
+            self.applier.history().is_some_and(|it| it.origin != history::EMPTY_ORIGIN);
+        match self.applier.parent_timeline() {
+            Ok(0) if !is_restored => None,
+            // The snapshot reads this record again, and reports its damage.
+            parent => Some(parent.unwrap_or(0)),
+        }
     }
 
     fn with_backup<T>(&mut self, work: impl FnOnce(&mut Backup, &mut Node) -> T) -> Option<T> {

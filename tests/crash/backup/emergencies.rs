@@ -56,8 +56,12 @@ fn encrypted_timeline_gets_plain_objects_only_on_request() {
     wait_for_line(&server, "has no recipients");
     server.stop();
     lab.run("backup restore URL -i key --data-dir restored");
-    for flags in [&[][..], &["--force-new-cluster"]] {
-        let mut server = start(&lab, "restored", flags);
+    lab.run("backup restore URL -i key --output file.db");
+    lab.run("snapshot restore file.db --data-dir from-file");
+    for (dir, flags) in
+        [("restored", &[][..]), ("restored", &["--force-new-cluster"]), ("from-file", &[])]
+    {
+        let mut server = start(&lab, dir, flags);
         wait_for_line(&server, "has no recipients");
         server.stop();
     }
