@@ -1,6 +1,8 @@
 //! `ringd backup log`.
 
-use super::{Lab, json, moment};
+use super::faults::wait_for_line;
+use super::{Lab, RECIPIENT, json, moment};
+use crate::server::{Kind, Server};
 
 #[test]
 fn log_names_the_moment_before_a_large_deletion() {
@@ -30,4 +32,25 @@ fn log_names_the_moment_before_a_large_deletion() {
     assert_eq!(lab.dump(&lab.restore(flag, &[])), before);
     assert_eq!(lab.run("backup log URL --deleted-only --all-keys").matches(" delete ").count(), 30);
     assert_eq!(lab.run(&format!("backup log URL --until {since}")).matches(" create ").count(), 30);
+}
+
+#[test]
+fn log_goes_on_after_a_damaged_segment_and_says_that_it_is_incomplete() {
+    let lab = Lab::new();
+    let start = |recipients: &str| {
+        let flag = format!("--ringd-backup-recipients={recipients}");
+        Server::start_at(Kind::Ringd, &[&lab.flag(), &flag], &lab.path("data"))
+    };
+    let mut server = start("none");
+    lab.wait_for(1);
+    ["first", "damaged"].iter().for_each(|key| _ = lab.wait_for(lab.put(&server, key, "1")));
+    server.stop();
+    std::fs::write(lab.objects("entries").pop().expect("a segment"), "damaged").expect("a file");
+    // New recipients cause a snapshot.
+    let server = start(RECIPIENT);
+    wait_for_line(&server, "uploaded a snapshot");
+    lab.wait_for(lab.put(&server, "last", "1"));
+    for text in ["create \"first\"", "create \"last\"", "may lack changes"] {
+        lab.refuses("backup log URL -i key", text);
+    }
 }

@@ -7,6 +7,7 @@ mod emergencies;
 mod faults;
 mod formats;
 mod log;
+mod reads;
 mod restores;
 mod stores;
 mod undo;

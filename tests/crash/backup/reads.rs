@@ -1,0 +1,76 @@
+//! A restore from a store that is slow and limits the rate of requests. The store is a mock that serves a directory.
+
+use std::collections::BTreeMap;
+use std::io::{self, BufRead, BufReader, Write};
+use std::net::{TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+
+use super::Lab;
+
+/// More refusals than the client library repeats a request.
+const THROTTLED_REQUESTS: usize = 5;
+
+#[derive(Default)]
+struct SlowBucket {
+    objects: BTreeMap<String, Vec<u8>>,
+    requests: AtomicUsize,
+    running: AtomicUsize,
+    running_max: AtomicUsize,
+}
+
+impl SlowBucket {
+    fn serve(&self, mut tcp: TcpStream) -> io::Result<()> {
+        let lines = BufReader::new(&tcp).lines().map_while(Result::ok);
+        let head: String = lines.take_while(|it| !it.is_empty()).collect();
+        let name = head.split(' ').nth(1).unwrap_or_default().trim_start_matches("/backups/");
+        self.running_max.fetch_max(self.running.fetch_add(1, SeqCst) + 1, SeqCst);
+        std::thread::sleep(Duration::from_millis(500));
+        self.running.fetch_sub(1, SeqCst);
+        let (status, body) = match self.objects.get(name) {
+            _ if self.requests.fetch_add(1, SeqCst) < THROTTLED_REQUESTS => {
+                (503, b"SlowDown".to_vec())
+            }
+            Some(content) => (206, content.clone()),
+            None => (200, self.listing().into_bytes()),
+        };
+        let len = body.len();
+        write!(tcp, "HTTP/1.1 {status} X\r\nConnection: close\r\nContent-Length: {len}\r\n")?;
+        write!(tcp, "Content-Range: bytes 0-{}/{len}\r\n\r\n", len - 1)?;
+        tcp.write_all(&body)
+    }
+
+    fn listing(&self) -> String {
+        let date = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+        let rows = self.objects.iter().map(|(name, content)| {
+            format!("<Contents><Key>{name}</Key><Size>{}</Size>{date}</Contents>", content.len())
+        });
+        format!("<ListBucketResult>{}</ListBucketResult>", String::from_iter(rows))
+    }
+}
+
+#[test]
+fn restore_outlasts_throttling_and_fetches_in_parallel() {
+    let mut lab = Lab::new();
+    let mut server = lab.server(&["--ringd-backup-interval=100ms"]);
+    (1..=20).for_each(|value| _ = lab.wait_for(lab.put(&server, "a", &value.to_string())));
+    server.stop();
+    let objects =
+        [lab.objects("snapshots"), lab.objects("entries")].concat().into_iter().map(|path| {
+            let name =
+                path.strip_prefix(lab.path("archive")).expect("an object").display().to_string();
+            (name, std::fs::read(path).expect("a file"))
+        });
+    let bucket = Arc::new(SlowBucket { objects: objects.collect(), ..SlowBucket::default() });
+    let (listener, weak) =
+        (TcpListener::bind("127.0.0.1:0").expect("a port"), Arc::downgrade(&bucket));
+    lab.url = format!("s3://backups?endpoint=http://{}", listener.local_addr().expect("bound"));
+    std::thread::spawn(move || {
+        while let (Ok((tcp, _)), Some(bucket)) = (listener.accept(), weak.upgrade()) {
+            std::thread::spawn(move || bucket.serve(tcp));
+        }
+    });
+    assert_eq!(lab.dump(&lab.restore("", &[])), "a 20");
+    assert!(bucket.running_max.load(SeqCst) >= 4);
+}
