@@ -13,6 +13,7 @@ use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use super::panics::{self, Stops};
+use crate::shell::runtime::uring::soft_limit;
 
 /// Maximum number of requests at once.
 pub(super) const REQUESTS_MAX: usize = 512;
@@ -93,10 +94,7 @@ impl Prefetch {
 
 /// Each request has a connection.
 fn open_files_max() -> usize {
-    let mut limit = libc::rlimit { rlim_cur: 1_024, rlim_max: 0 };
-    // SAFETY: the pointer is valid. A failure leaves the usual limit.
-    unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
-    limit.rlim_cur.try_into().unwrap_or(usize::MAX)
+    soft_limit(libc::RLIMIT_NOFILE).try_into().unwrap_or(usize::MAX)
 }
 
 impl Drop for Prefetch {
