@@ -57,7 +57,7 @@ impl Backup {
         if !is_due || !upload.is_idle(node) || self.marks.next_jump().is_some() {
             return;
         }
-        // The empty entry of a new term gives each leader a point of its own, and so orders their clocks.
+        // Each leader needs a point of its own, which orders their clocks, even if its proposal has failed.
         if upload.uploaded.index < node.applier.applied_index() {
             return self.seal(node);
         }

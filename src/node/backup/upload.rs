@@ -7,6 +7,7 @@ use bytes::Bytes;
 use super::annotations::{FIRST_IDLE_MS, Pause, TAKEOVER_MS};
 use super::{Backup, KEPT_BEFORE_END, Stage};
 use crate::apply::checksum::mix;
+use crate::apply::envelope::Kind;
 use crate::archive::{
     Annotation, Body, Inventory, Mark, Point, Present, Segment, SegmentName, SnapshotName,
     SnapshotWriter, Task, TaskResult,
@@ -168,6 +169,9 @@ impl Backup {
         );
         self.stage = Upload::at(end, base, pause);
         self.annotate_fork(node);
+        // A copy of this member can have the same empty entry at the same index, but never the same proposal. This one only
+        // lists the alarms.
+        node.propose_as_leader(None, Kind::Alarm, &[]);
     }
 
     fn release(&mut self, node: &mut Node, end: Point) {

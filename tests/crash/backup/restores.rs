@@ -395,9 +395,7 @@ fn copy_of_a_data_directory_neither_hides_nor_prunes_the_original() {
         &[&lab.flag(), "--ringd-backup-retention=1s"],
         &lab.path("copy"),
     );
-    eventually("the copy continues", || {
-        copy.log().into_iter().find(|it| it.contains("continuing the backup"))
-    });
+    super::faults::wait_for_line(&copy, "uploaded a snapshot");
     lab.wait_for(lab.put(&original, "a", "original"));
     let time = moment();
     (0..4).for_each(|_| _ = lab.wait_for(lab.put(&copy, "a", "copy")));
