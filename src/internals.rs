@@ -5,10 +5,11 @@ pub use crate::mutants::old_rules::OldRule;
 #[cfg(feature = "mutants")]
 pub use crate::mutants::old_rules::set as set_old_rules;
 
-pub use crate::archive::losses::losses;
-pub use crate::archive::selection::{Refusal, select};
+pub use crate::archive::selection::{Refusal, Selected, select};
+pub use crate::archive::store_clock::{DatedBucket, Visitor};
 pub use crate::member::{bootstrap, failure, life, open, serving, settings, volume, waiting};
 
+use crate::archive::{Catalog, Job, Outcome, Source, Timeline, branches, losses};
 use crate::autopilot::Report;
 use crate::node::Node;
 use crate::raft::NodeId;
@@ -16,9 +17,19 @@ use crate::raft::NodeId;
 /// The type of the alarm for a second cluster or a forked history.
 pub const SPLIT_ALARM: i32 = crate::autopilot::SPLIT_ALARM;
 
-/// Whether a restore warns that it takes its time for one between two leaders.
-pub fn assumes_downtime(plan: &crate::archive::Plan) -> bool {
-    plan.unobserved().is_some()
+pub fn dated_catalog(bucket: &mut dyn DatedBucket) -> std::io::Result<Catalog> {
+    Catalog::list_dated(bucket)
+}
+
+/// Runs `job` as a member does.
+pub fn run_dated(job: Job, bucket: &mut dyn DatedBucket) -> Outcome {
+    job.run_dated(bucket)
+}
+
+/// The objects that `ringd backup verify` reports as missing.
+pub fn missing_objects(source: &mut Source<'_>, timeline: &Timeline) -> Vec<String> {
+    let all = losses::losses_of(&branches::split(source, timeline));
+    all.into_iter().filter(|it| !it.is_expected).map(|it| it.object).collect()
 }
 
 pub fn repeat_commit(store: &mut crate::store::Store) {

@@ -36,6 +36,16 @@ impl TermStart {
     }
 }
 
+/// The part of an entry that tells two logs apart.
+#[derive(Clone, Copy)]
+pub(crate) struct Identity {
+    pub term: u64,
+    /// The ID of the proposal, if it is known; 0 if the entry is none.
+    pub id: Option<u64>,
+    /// An earlier index in the same term whose ID is known.
+    pub proposal_index: Option<u64>,
+}
+
 /// The latest terms without a gap, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct Terms(Vec<TermStart>);
@@ -73,9 +83,22 @@ impl Terms {
         self.start_of(index).map(|start| start.term)
     }
 
-    /// The index and the ID of an early proposal in the term of the entry `index`.
-    pub fn proposal_of(&self, index: u64) -> Option<(u64, u64)> {
-        self.start_of(index)?.proposal
+    /// Identifies the applied entry `index`, unless it is older than this list.
+    pub fn identity(&self, index: u64) -> Option<Identity> {
+        let TermStart { term, proposal, empty_to, .. } = *self.start_of(index)?;
+        Some(Identity {
+            term,
+            id: proposal
+                .filter(|it| it.0 == index)
+                .map(|it| it.1)
+                .or((index <= empty_to).then_some(0)),
+            proposal_index: proposal.map(|it| it.0).filter(|it| *it < index),
+        })
+    }
+
+    /// Whether later terms may have pushed that of the entry `index` out of this list.
+    pub fn may_have_forgotten(&self, index: u64) -> bool {
+        self.0.len() == TERMS_MAX && self.start_of(index).is_none()
     }
 
     fn start_of(&self, index: u64) -> Option<&TermStart> {

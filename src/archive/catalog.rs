@@ -10,6 +10,7 @@ use std::io;
 use super::Bucket;
 use super::losses::losses;
 use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
+use super::store_clock::{DatedBucket, Lister, StoreClock, dated, undated};
 use super::times::TOLERANCE_MS;
 
 /// All timelines of an archive.
@@ -20,7 +21,15 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn list(bucket: &mut dyn Bucket) -> io::Result<Catalog> {
-        let first = Catalog::list_up_to(bucket, &BTreeMap::new())?;
+        Catalog::list_with(&mut undated(bucket))
+    }
+
+    pub(crate) fn list_dated(bucket: &mut dyn DatedBucket) -> io::Result<Catalog> {
+        Catalog::list_with(&mut dated(bucket))
+    }
+
+    pub(super) fn list_with(list: Lister<'_>) -> io::Result<Catalog> {
+        let first = Catalog::list_up_to(list, &BTreeMap::new())?;
         if first.timelines.iter().flat_map(losses).all(|it| it.is_expected) {
             return Ok(first);
         }
@@ -34,24 +43,28 @@ impl Catalog {
             last.into_iter().flatten().map(|it| it.index).max().unwrap_or(0)
         };
         let ends = first.timelines.into_iter().map(|it| (it.id, last_index(&it))).collect();
-        Catalog::list_up_to(bucket, &ends)
+        Catalog::list_up_to(list, &ends)
     }
 
     /// `ends` has the last index to list, for some timelines.
-    fn list_up_to(bucket: &mut dyn Bucket, ends: &BTreeMap<u64, u64>) -> io::Result<Catalog> {
-        let mut found = BTreeMap::<u64, Vec<Name>>::new();
-        bucket.list(names::ROOT, "", &mut |text, bytes| {
+    fn list_up_to(list: Lister<'_>, ends: &BTreeMap<u64, u64>) -> io::Result<Catalog> {
+        let mut found = BTreeMap::<u64, (Vec<Name>, StoreClock)>::new();
+        list(names::ROOT, "", &mut |text, bytes, stored_ms| {
             if let Some(name) = Name::parse(text, bytes) {
                 let (Name::Segment(SegmentName { timeline, to: at, .. })
                 | Name::Snapshot(SnapshotName { timeline, at, .. })
                 | Name::Annotation(Annotation { timeline, at, .. })) = name;
                 if ends.get(&timeline).is_none_or(|end| at.index <= *end) {
-                    found.entry(timeline).or_default().push(name);
+                    let (names, store_clock) = found.entry(timeline).or_default();
+                    stored_ms.inspect(|ms| store_clock.add(&name, *ms));
+                    names.push(name);
                 }
             }
         })?;
-        let mut timelines: Vec<_> =
-            found.into_iter().map(|(id, names)| Timeline::new(id, names)).collect();
+        let mut timelines: Vec<_> = found
+            .into_iter()
+            .map(|(id, (names, store_clock))| Timeline { store_clock, ..Timeline::new(id, names) })
+            .collect();
         // A timeline without a snapshot is usually one that has just begun.
         timelines
             .sort_by_key(|it| it.snapshots.iter().map(|name| name.ms).min().unwrap_or(u64::MAX));
@@ -75,12 +88,23 @@ pub struct Timeline {
     pub(super) merged_ms: Vec<Option<u64>>,
     /// The points that can be restored, each with the position of the longest segment that leads there from another.
     restorable: BTreeMap<Point, Option<usize>>,
+    pub(super) store_clock: StoreClock,
+}
+
+/// An object's claim that a confirmed leader had the state at `at` at the Unix time `until_ms`.
+pub(super) struct State {
+    pub at: Point,
+    pub writer: u32,
+    /// The first time of that object.
+    pub since_ms: u64,
+    pub until_ms: u64,
 }
 
 /// A point at which no segment begins.
 pub(super) struct End {
     pub at: Point,
     pub ms: u64,
+    pub writer: u32,
     pub revision: i64,
     pub has_segment: bool,
 }
@@ -146,7 +170,65 @@ impl Timeline {
             segments,
             annotations,
             restorable,
+            store_clock: StoreClock::default(),
         }
+    }
+
+    /// The objects of `chains`.
+    pub(super) fn of_chains(chains: &[Chain]) -> Timeline {
+        fn union<T: Copy + Ord>(chains: &[Chain], part: fn(&Chain) -> &[T]) -> Vec<T> {
+            Vec::from_iter(chains.iter().flat_map(part).copied().collect::<BTreeSet<T>>())
+        }
+        let id = chains.first().map_or(0, |it| it.root().timeline);
+        Timeline::of(
+            id,
+            union(chains, |it| &it.snapshots),
+            union(chains, |it| &it.segments),
+            union(chains, |it| &it.annotations),
+        )
+    }
+
+    /// The objects that end at one of `points`.
+    pub(super) fn at(&self, points: &BTreeSet<Point>) -> Timeline {
+        let part = Timeline::of(
+            self.id,
+            self.snapshots.iter().filter(|it| points.contains(&it.at)).copied().collect(),
+            self.segments.iter().filter(|it| points.contains(&it.to)).copied().collect(),
+            self.annotations.iter().filter(|it| points.contains(&it.at)).copied().collect(),
+        );
+        Timeline { store_clock: self.store_clock.clone(), ..part }
+    }
+
+    pub(super) fn states(&self) -> impl Iterator<Item = State> {
+        let snapshots = self.snapshots.iter().map(|it| (it.at, it.writer, it.ms, it.ms));
+        let segments = self
+            .segments
+            .iter()
+            .map(|it| (it.to, it.writer, it.first_ms.min(it.last_ms), it.last_ms));
+        let annotations =
+            self.annotations.iter().filter(|it| it.is_idle() || it.event == Event::Snapshot);
+        let all = snapshots
+            .chain(segments)
+            .chain(annotations.map(|it| (it.at, it.writer, it.since_ms, it.until_ms)));
+        all.map(|(at, writer, since_ms, until_ms)| State { at, writer, since_ms, until_ms })
+    }
+
+    pub(super) fn has_segment_to(&self, point: Point) -> bool {
+        self.segments.binary_search_by_key(&point, |it| it.to).is_ok()
+    }
+
+    /// Whether a segment or a snapshot ends at `point`.
+    pub(super) fn has_content_at(&self, point: Point) -> bool {
+        self.has_segment_to(point) || self.snapshots.iter().any(|it| it.at == point)
+    }
+
+    /// The longest retention that an object was uploaded with.
+    pub(super) fn retention_ms(&self) -> Option<u64> {
+        let snapshots = self.snapshots.iter().map(|it| it.retention_s);
+        snapshots
+            .chain(self.segments.iter().map(|it| it.retention_s))
+            .max()
+            .map(|it| u64::from(it) * 1_000)
     }
 
     pub fn id(&self) -> u64 {
@@ -183,23 +265,21 @@ impl Timeline {
     /// The points at which no segment begins, by index.
     pub(super) fn ends(&self) -> Vec<End> {
         let begins: BTreeSet<Point> = self.segments.iter().map(|name| name.from).collect();
-        let snapshots =
-            self.snapshots.iter().map(|name| (name.at, (name.ms, name.revision, false)));
-        let segments = self.unmerged().map(|name| (name.to, (name.last_ms, name.revision, true)));
+        let snapshots = self
+            .snapshots
+            .iter()
+            .map(|name| (name.at, ((name.ms, name.writer), name.revision, false)));
+        let segments = self
+            .unmerged()
+            .map(|name| (name.to, ((name.last_ms, name.writer), name.revision, true)));
         let points = snapshots.chain(segments).filter(|(at, _)| !begins.contains(at));
         let points: BTreeMap<_, _> = points.collect();
-        let end = |(at, (ms, revision, has_segment))| {
+        let end = |(at, (reading, revision, has_segment))| {
             let idle = annotations_at(&self.annotations, at).iter().filter(|it| it.is_idle());
-            End { at, ms: idle.map(|it| it.until_ms).fold(ms, u64::max), revision, has_segment }
+            let (ms, writer) = idle.map(|it| (it.until_ms, it.writer)).fold(reading, Ord::max);
+            End { at, ms, writer, revision, has_segment }
         };
         points.into_iter().map(end).collect()
-    }
-
-    /// Whether a leader has had other entries than those of `run`.
-    pub(super) fn has_fork_in(&self, run: &Stranded) -> bool {
-        self.annotations
-            .iter()
-            .any(|it| it.event == Event::Fork && (run.first.from..=run.last.to).contains(&it.at))
     }
 
     pub(super) fn is_restorable(&self, point: Point) -> bool {
@@ -220,11 +300,10 @@ impl Timeline {
         let is_passed =
             |at: Point| at == end || segments.binary_search_by_key(&at, |it| it.from).is_ok();
         let snapshots = self.snapshots.iter().filter(|name| is_passed(name.at)).copied().collect();
-        let passed = || self.annotations.iter().filter(|it| is_passed(it.at));
+        let passed = self.annotations.iter().filter(|it| is_passed(it.at));
         let annotations =
-            passed().filter(|it| it.is_idle() || it.jumped_to().is_some()).copied().collect();
-        let is_forked = passed().any(|it| it.event == Event::Fork);
-        Some(Chain { snapshots, segments, annotations, is_forked })
+            passed.filter(|it| it.is_idle() || it.jumped_to().is_some()).copied().collect();
+        Some(Chain { snapshots, segments, annotations })
     }
 
     /// The gapless ranges that can be restored, in the order in which they end. Branches have the same beginning.
@@ -288,8 +367,6 @@ pub struct Chain {
     pub(super) segments: Vec<SegmentName>,
     /// Those about times.
     pub(super) annotations: Vec<Annotation>,
-    /// Whether a leader has had other entries than these.
-    pub(super) is_forked: bool,
 }
 
 impl Chain {
@@ -310,6 +387,11 @@ impl Chain {
         self.segments.last().map_or(self.root().at, |segment| segment.to)
     }
 
+    /// Whether an object of this chain ends at `point`.
+    pub(super) fn has(&self, point: Point) -> bool {
+        point == self.root().at || self.segments.binary_search_by_key(&point, |it| it.to).is_ok()
+    }
+
     pub fn last_index(&self) -> u64 {
         self.end().index
     }
@@ -326,6 +408,11 @@ impl Chain {
 
     /// The last time at which the last state is known to have been current.
     pub fn last_ms(&self) -> u64 {
+        self.last_reading().1
+    }
+
+    /// The writer that has recorded [`Chain::last_ms`], and that time.
+    pub(super) fn last_reading(&self) -> (u32, u64) {
         let (end, annotations) = (self.end(), annotations_at(&self.annotations, self.end()));
         let snapshots =
             self.snapshots.iter().filter(|it| it.at == end).map(|it| (it.writer, it.ms));
@@ -335,7 +422,7 @@ impl Chain {
         // A time from before a jump of the clock is the earlier one, whatever its value.
         let jumped: BTreeSet<u32> =
             annotations.iter().filter(|it| !it.is_idle()).map(|it| it.writer).collect();
-        times.max_by_key(|(writer, ms)| (!jumped.contains(writer), *ms)).map_or(0, |(_, ms)| ms)
+        times.max_by_key(|(writer, ms)| (!jumped.contains(writer), *ms)).unwrap_or_default()
     }
 
     /// Whether this chain can have the entry at `index` that was applied by the Unix time `ms`. An old disk and the original

@@ -2,9 +2,9 @@
 
 use prost::Message;
 
-use super::choice::continues;
+use super::branches::Branch;
 use super::kubernetes::State;
-use super::{Chain, Plan, SegmentName, Source, Target};
+use super::{Chain, Plan, SegmentName, Target};
 use crate::apply::Applier;
 use crate::mvcc::{Change, MvccError, Revision};
 use crate::proto::mvccpb::Event;
@@ -106,6 +106,11 @@ impl<'a> ChangeLog<'a> {
                 if self.sums_up { found.push(row) } else { (self.out)(row) }
             }
         }
+        self.add_revision(found, ms);
+        Ok(())
+    }
+
+    fn add_revision(&mut self, mut found: Series, ms: u64) {
         let has_ended = self.series.sum.as_ref().is_none_or(|sum| sum.ms.1.abs_diff(ms) > PAUSE_MS);
         if has_ended || found.is_large() || self.series.rows.len() >= WAITING_MAX {
             self.flush();
@@ -114,7 +119,6 @@ impl<'a> ChangeLog<'a> {
             true => found.take().for_each(&mut self.out),
             false => found.take().for_each(|row| self.series.push(row)),
         }
-        Ok(())
     }
 
     pub fn flush(&mut self) {
@@ -140,7 +144,7 @@ fn action_of(change: &Change<'_>) -> Result<Action, MvccError> {
 
 /// Plans the replay of all entries of `chain` between two Unix times. `None` if it has none, or if one of `others` has them.
 pub(crate) fn plan(
-    source: &mut Source<'_>,
+    branches: &[Branch],
     chain: &Chain,
     others: &[Chain],
     (since_ms, until_ms): (u64, u64),
@@ -152,9 +156,42 @@ pub(crate) fn plan(
     let (first, last) =
         (chain.segments.iter().find(has_time)?, chain.segments.iter().rfind(has_time)?);
     let mut earlier = others.iter().filter(|it| it.root().at.index <= first.from.index);
-    if earlier.any(|other| continues(source, other, chain) == Ok(true)) {
+    let continues = |other: &Chain| {
+        other.end() > chain.end()
+            && branches
+                .iter()
+                .any(|it| [chain, other].iter().all(|chain| it.points.contains(&chain.end())))
+    };
+    if earlier.any(continues) {
         return None;
     }
     let snapshot = chain.snapshots().iter().rfind(|it| it.at.index <= first.from.index)?;
     Some(Plan::between(chain, snapshot, last.to.index, Target::Index(last.to.index)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn single_deletions_are_summed_up_until_they_pause() {
+        let mut rows = Vec::new();
+        let mut out = |row: Row| rows.push((row.key, row.keys, row.revisions));
+        let mut log = ChangeLog::new(&|_| true, true, &mut out);
+        for revision in (1..=30).chain([40]) {
+            let (mut found, ms, key) =
+                (Series::default(), revision as u64 * 500, format!("/a/{revision}").into());
+            found.push(Row {
+                action: Action::Delete,
+                key,
+                keys: 1,
+                revisions: (revision, revision),
+                ms: (ms, ms),
+                is_late: false,
+            });
+            log.add_revision(found, ms);
+        }
+        log.flush();
+        assert_eq!(rows, [("/a/".into(), 30, (1, 30)), ("/a/40".into(), 1, (40, 40))]);
+    }
 }

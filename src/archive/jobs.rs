@@ -10,12 +10,14 @@ use super::names::{self, Annotation, Point, SnapshotName};
 use super::retention::{Cutoff, Present};
 use super::segment::Segment;
 use super::snapshot::SnapshotWriter;
+use super::store_clock::{DatedBucket, dated, undated};
 use super::{Bucket, Settings, prune};
 use crate::mvcc::GuardedReader;
 use crate::store::Corruption;
 
 /// Maximum number of ends of a timeline that a new leader compares with its log.
 const ENDS_MAX: usize = 8;
+const LIST_ACTION: &str = "list objects";
 /// The content of objects of which only the name counts. Some stores hide empty objects.
 const PLACEHOLDER: Bytes = Bytes::from_static(b"ringd\n");
 
@@ -120,6 +122,14 @@ impl Job {
         matches!(self.task, Task::Inventory { .. })
     }
 
+    /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
+    pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
+        let Task::Inventory { timeline, end, present } = self.task else { return self.run(bucket) };
+        let listing = Listing::whole(&mut dated(bucket), timeline, present.index);
+        let result = listing.map(|it| inventory(bucket, &self.settings, it, end, present));
+        Outcome { lane: self.lane(), action: LIST_ACTION, result }
+    }
+
     pub fn run(self, bucket: &mut dyn Bucket) -> Outcome {
         let (lane, settings) = (self.lane(), &*self.settings);
         let (action, result) = match self.task {
@@ -150,7 +160,8 @@ impl Job {
                 }
             }
             Task::Inventory { timeline, end, present } => {
-                ("list objects", inventory(bucket, settings, timeline, end, present))
+                let listing = Listing::whole(&mut undated(bucket), timeline, present.index);
+                (LIST_ACTION, listing.map(|it| inventory(bucket, settings, it, end, present)))
             }
         };
         Outcome { lane, action, result }
@@ -242,11 +253,10 @@ fn may_be_encrypted(bucket: &mut dyn Bucket, timeline: u64) -> io::Result<bool> 
 fn inventory(
     bucket: &mut dyn Bucket,
     settings: &Settings,
-    timeline: u64,
+    listing: Listing,
     end: Point,
     present: Present,
-) -> io::Result<TaskResult> {
-    let listing = Listing::whole(bucket, timeline, present.index)?;
+) -> TaskResult {
     let (timeline, own) = (&listing.timeline, listing.timeline.chain_to(end));
     let cutoff = Cutoff::of(&listing, own.as_ref(), settings.retention_ms, present);
     let grace_ms = settings.merged_grace_ms;
@@ -268,7 +278,7 @@ fn inventory(
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
     });
-    Ok(TaskResult::Inventory(Inventory {
+    TaskResult::Inventory(Inventory {
         end,
         base,
         oldest_ms: own.and_then(|chain| Some(chain.snapshots().iter().find(stays)?.ms)),
@@ -277,5 +287,5 @@ fn inventory(
         has_more: pruned.is_ok() && unneeded.segments.len() == BATCH_MAX,
         lacks_recipients: listing.has_encrypted && settings.lacks_recipients(),
         pruned,
-    }))
+    })
 }

@@ -8,6 +8,7 @@ use std::io;
 use super::Bucket;
 use super::catalog::Timeline;
 use super::names::{self, Event, Name, SegmentName, SnapshotName};
+use super::store_clock::{Lister, StoreClock, undated};
 
 /// More segments than there are between two snapshots, with the default settings.
 const NEWEST_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
@@ -50,14 +51,17 @@ fn push_bounded<T: Ord>(heap: &mut BinaryHeap<T>, item: T, max: usize) -> Option
 }
 
 fn list(
-    bucket: &mut dyn Bucket,
+    (lister, clock): (Lister<'_>, &mut StoreClock),
     folder: String,
     from: u64,
     mut visit: impl FnMut(Name),
 ) -> io::Result<()> {
     let after = format!("{folder}/{from:020}");
-    bucket.list(&folder, &after, &mut |name, bytes| {
-        Name::parse(name, bytes).into_iter().for_each(&mut visit)
+    lister(&folder, &after, &mut |text, bytes, stored_ms| {
+        if let Some(name) = Name::parse(text, bytes) {
+            stored_ms.inspect(|ms| clock.add(&name, *ms));
+            visit(name);
+        }
     })
 }
 
@@ -69,13 +73,13 @@ fn position(snapshots: &[SnapshotName], index: u64) -> usize {
 impl Listing {
     /// Lists the snapshots, and the segments that end at the index `from` or later.
     pub fn from(bucket: &mut dyn Bucket, id: u64, from: u64) -> io::Result<Listing> {
-        Listing::between(bucket, id, from, u64::MAX)
+        Listing::between(&mut undated(bucket), id, from, u64::MAX)
     }
 
     /// Segments that begin after the index `own` are the first to be left out: they may be those of another history.
-    fn between(bucket: &mut dyn Bucket, id: u64, from: u64, own: u64) -> io::Result<Listing> {
-        let mut snapshots = Vec::new();
-        list(bucket, names::snapshots_folder(id), 0, |name| {
+    fn between(lister: Lister<'_>, id: u64, from: u64, own: u64) -> io::Result<Listing> {
+        let (mut snapshots, mut clock) = (Vec::new(), StoreClock::default());
+        list((lister, &mut clock), names::snapshots_folder(id), 0, |name| {
             if let Name::Snapshot(name) = name {
                 snapshots.push(name);
             }
@@ -96,7 +100,7 @@ impl Listing {
             interval.revision = name.revision;
         }
         let (mut newest, mut oldest) = (BinaryHeap::new(), BinaryHeap::new());
-        list(bucket, names::entries_folder(id), from, |name| {
+        list((lister, &mut clock), names::entries_folder(id), from, |name| {
             let Name::Segment(name) = name else { return };
             count(name.to.index, name.last_ms, name.retention_s, name.key);
             let interval = &mut intervals[position(&snapshots, name.from.index)];
@@ -116,7 +120,8 @@ impl Listing {
             }
         })?;
         let segments = newest.into_iter().map(|Reverse((_, name))| name).collect();
-        let timeline = Timeline::of(id, snapshots, segments, Vec::new());
+        let mut timeline = Timeline::of(id, snapshots, segments, Vec::new());
+        timeline.store_clock = clock;
         Ok(Listing {
             timeline,
             oldest: oldest.into_sorted_vec(),
@@ -128,10 +133,10 @@ impl Listing {
     }
 
     /// Lists all objects, with the annotations, for a member that has applied the index `own`.
-    pub fn whole(bucket: &mut dyn Bucket, id: u64, own: u64) -> io::Result<Listing> {
-        let (mut listing, mut newest) = (Listing::between(bucket, id, 0, own)?, BinaryHeap::new());
+    pub fn whole(lister: Lister<'_>, id: u64, own: u64) -> io::Result<Listing> {
+        let (mut listing, mut newest) = (Listing::between(lister, id, 0, own)?, BinaryHeap::new());
         let Listing { timeline, intervals, objects, .. } = &mut listing;
-        list(bucket, names::annotations_folder(id), 0, |name| {
+        list((lister, &mut timeline.store_clock), names::annotations_folder(id), 0, |name| {
             let Name::Annotation(name) = name else { return };
             *objects += 1;
             if name.is_idle() {

@@ -1,11 +1,12 @@
 //! Finds from a listing the objects that a timeline should have and lacks.
 
+use super::branches::Branch;
 use super::catalog::{Chain, Timeline};
-use super::names::{self, Annotation, Event, Point, SegmentName};
+use super::names::{self, Annotation, Event, SegmentName, SnapshotName};
 use super::{Recipients, Settings, times};
 
 #[derive(Debug, PartialEq, Eq)]
-pub struct Loss {
+pub(crate) struct Loss {
     /// A pattern for the name of the object.
     pub object: String,
     /// A Unix time for which the object is needed.
@@ -16,7 +17,12 @@ pub struct Loss {
     pub is_latest: bool,
 }
 
-pub fn losses(timeline: &Timeline) -> Vec<Loss> {
+/// Checks each branch by itself, so that none hides a loss of another.
+pub(crate) fn losses_of(branches: &[Branch]) -> Vec<Loss> {
+    distinct(branches.iter().flat_map(|it| losses(&it.objects)).collect())
+}
+
+pub(super) fn losses(timeline: &Timeline) -> Vec<Loss> {
     let chains = timeline.chains();
     let (last, end_ms) = (chains.last(), chains.last().map_or(0, Chain::last_ms));
     let retention_s = timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0);
@@ -36,14 +42,21 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
         u64::try_from(sum).unwrap_or(0)
     };
     let cutoff_ms = cutoff_ms.saturating_add(chains.iter().map(set_back_ms).max().unwrap_or(0));
+    let is_old = |it: &SnapshotName| {
+        let clock = &timeline.store_clock;
+        let age_ms = clock.age_ms(it.writer, it.ms).map(|ms| ms + settings.idle_interval_ms());
+        match age_ms {
+            // The leaders of another branch prune this one too.
+            Some(ms) if ms >= settings.retention_ms => true,
+            // Otherwise the dates may be those of a copy of the archive.
+            Some(_) if clock.error_ms(it.writer).is_none() => false,
+            _ => it.ms <= cutoff_ms,
+        }
+    };
     let is_pruned = |index: u64, ms: u64| {
         let is_before_all = first_recorded.is_some_and(|first| index < first);
-        let has_old_successor = timeline
-            .snapshots
-            .iter()
-            .find(|it| index < it.at.index)
-            .is_some_and(|it| it.ms <= cutoff_ms);
-        has_old_successor && (ms <= cutoff_ms || is_before_all)
+        let successor = timeline.snapshots.iter().find(|it| index < it.at.index);
+        successor.is_some_and(|it| is_old(it) && (ms <= cutoff_ms.max(it.ms) || is_before_all))
     };
     let mut found = Vec::new();
     let mut add = |object: String, ms: u64, is_explained: bool, is_latest: bool| {
@@ -74,7 +87,7 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
             .map(Chain::last_index)
             .max()
             .map_or(first_recorded.is_some(), |last| last <= before)
-            && !has_segment_to(timeline, root.at)
+            && !timeline.has_segment_to(root.at)
         {
             add(
                 names::leading_to(timeline.id(), root.at),
@@ -84,6 +97,10 @@ pub fn losses(timeline: &Timeline) -> Vec<Loss> {
             );
         }
     }
+    distinct(found)
+}
+
+fn distinct(mut found: Vec<Loss>) -> Vec<Loss> {
     found.sort_by_key(|it| (it.object.clone(), it.is_expected, !it.is_latest));
     found.dedup_by(|a, b| a.object == b.object);
     found
@@ -97,17 +114,13 @@ pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation
         let is_merged =
             |name: &SegmentName| name.writer == it.writer && (name.from..name.to).contains(&it.at);
         chains.iter().any(is_own)
-            || has_segment_to(timeline, it.at)
+            || timeline.has_segment_to(it.at)
             || timeline.segments.iter().any(is_merged)
     };
     let all = timeline.annotations.iter();
     all.filter(|it| (it.is_idle() || it.event == Event::Snapshot) && !is_known(it))
         .copied()
         .collect()
-}
-
-fn has_segment_to(timeline: &Timeline, point: Point) -> bool {
-    timeline.segments.binary_search_by_key(&point, |it| it.to).is_ok()
 }
 
 /// A pattern for the name of the object that was uploaded before `annotation`.

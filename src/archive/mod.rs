@@ -10,11 +10,15 @@
 //! codec.rs      compression and encryption
 //! jobs.rs       what a member does with the store, on other threads
 //! catalog.rs    which moments a listing can restore
+//! ancestors.rs  which points the names link to one log
+//! branches.rs   which objects have the entries of one log
+//! activity.rs   whether a cluster still writes
 //! listing.rs    a member's listing, in bounded memory
 //! losses.rs     which objects are missing
 //! retention.rs  what is older than the retention
 //! prune.rs      which objects are no longer needed
 //! times.rs      where a chain has a time
+//! store_clock.rs whether the store's dates confirm these times
 //! choice.rs     which chain has a moment
 //! selection.rs  whether a moment is restored or refused
 //! plan.rs       which objects a restore needs
@@ -28,6 +32,9 @@
 //! Invariants: no name is used for two different contents, so no conditional write is needed. A listing alone tells
 //! what can be restored, so members need no secret key.
 
+pub(crate) mod activity;
+mod ancestors;
+pub(crate) mod branches;
 mod catalog;
 pub(crate) mod changes;
 mod choice;
@@ -45,6 +52,7 @@ mod retention;
 mod segment;
 pub(crate) mod selection;
 mod snapshot;
+pub(crate) mod store_clock;
 #[cfg(test)]
 mod tests;
 pub(crate) mod times;

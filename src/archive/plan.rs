@@ -108,11 +108,6 @@ impl Plan {
             .chain(segment_requests(self.segments.clone()))
     }
 
-    /// The recorded times around the target, if that is a time between two leaders. The restore takes it for downtime.
-    pub(crate) fn unobserved(&self) -> Option<(u64, u64)> {
-        self.period?.unobserved
-    }
-
     /// The size of all objects.
     pub fn bytes(&self) -> u64 {
         self.snapshot.bytes + self.segments.iter().map(|segment| segment.bytes).sum::<u64>()

@@ -41,7 +41,16 @@ impl Unneeded {
         let mut unneeded = Unneeded::all(timeline);
         unneeded.snapshots.retain(|it| own.contains(&it.at));
         unneeded.segments.retain(|it| own.contains(&it.to));
-        unneeded.annotations.retain(|it| own.contains(&it.at));
+        // An annotation may outlast the part of a merged segment that it belongs to.
+        let is_within = |it: &Annotation| {
+            let passes = |name: &SegmentName| {
+                name.writer == it.writer && (name.from..name.to).contains(&it.at)
+            };
+            it.event != Event::Fork
+                && !others.contains(&it.at)
+                && unneeded.segments.iter().any(passes)
+        };
+        unneeded.annotations.retain(|it| own.contains(&it.at) || is_within(it));
         unneeded
     }
 
@@ -89,14 +98,14 @@ fn unneeded_of_all(
     merged_ms: u64,
 ) -> (Vec<SnapshotName>, Vec<SegmentName>) {
     // Objects before an expired snapshot have expired too, even if their timestamps are later.
-    let base =
-        own.and_then(|it| it.snapshots().iter().rfind(|it| cutoff.is_old(it.at.index, it.ms)));
-    let is_old = |at: Point, ms: u64| {
-        let is_own = |chain: &Chain| {
-            at == chain.root().at || chain.segments.binary_search_by_key(&at, |it| it.to).is_ok()
-        };
-        cutoff.is_old(at.index, ms)
-            || (base.is_some_and(|it| at <= it.at) && own.is_some_and(is_own))
+    let base = own.and_then(|it| {
+        it.snapshots()
+            .iter()
+            .rfind(|it| cutoff.has_expired(timeline, it.at.index, (it.writer, it.ms)))
+    });
+    let is_old = |at: Point, reading: (u32, u64)| {
+        cutoff.has_expired(timeline, at.index, reading)
+            || (base.is_some_and(|it| at <= it.at) && own.is_some_and(|it| it.has(at)))
     };
     let mut ends = timeline.ends();
     ends.retain(|end| timeline.is_restorable(end.at));
@@ -106,9 +115,12 @@ fn unneeded_of_all(
         ends.iter().max_by_key(|end| end.at.index),
         ends.iter().max_by_key(|end| end.revision),
     ];
-    let kept = ends.iter().filter(|end| !is_old(end.at, end.ms)).chain(last.into_iter().flatten());
+    let kept = ends
+        .iter()
+        .filter(|end| !is_old(end.at, (end.writer, end.ms)))
+        .chain(last.into_iter().flatten());
     // Whether each old snapshot is needed. All later ones are.
-    let old = timeline.snapshots.iter().filter(|name| is_old(name.at, name.ms));
+    let old = timeline.snapshots.iter().filter(|name| is_old(name.at, (name.writer, name.ms)));
     let mut old: BTreeMap<Point, bool> = old.map(|name| (name.at, false)).collect();
     let mut is_needed = vec![false; timeline.segments.len()];
     for mut point in kept.map(|end| end.at).chain(own.map(Chain::end)) {
@@ -124,7 +136,7 @@ fn unneeded_of_all(
     let segments = timeline.segments.iter().enumerate().filter(|(at, name)| {
         // A recent segment that no chain has may still get its snapshot.
         let is_merged = timeline.merged_ms[*at].is_some_and(|ms| ms < merged_ms);
-        !is_needed[*at] && (is_merged || is_old(name.to, name.last_ms))
+        !is_needed[*at] && (is_merged || is_old(name.to, (name.writer, name.last_ms)))
     });
     (snapshots.copied().collect(), segments.map(|(_, name)| *name).take(BATCH_MAX).collect())
 }
@@ -139,8 +151,11 @@ fn unneeded_of_many(
     let Listing { timeline, intervals, oldest, .. } = listing;
     let (mut base, mut revision) = (0, 0);
     for (snapshot, pair) in timeline.snapshots.iter().zip(intervals.windows(2)) {
-        let mut times = pair[0].times.values().map(|(_, last_ms)| *last_ms).chain([snapshot.ms]);
-        if !times.all(|ms| cutoff.is_old(snapshot.at.index, ms)) {
+        let readings = pair[0].times.iter().map(|(writer, (_, last_ms))| (*writer, *last_ms));
+        if !readings
+            .chain([(snapshot.writer, snapshot.ms)])
+            .all(|it| cutoff.has_expired(timeline, snapshot.at.index, it))
+        {
             break;
         }
         revision = revision.max(pair[0].revision);
@@ -171,7 +186,7 @@ fn unneeded_annotations(
     let base = timeline
         .snapshots
         .iter()
-        .rfind(|it| cutoff.is_old(it.at.index, it.ms))
+        .rfind(|it| cutoff.has_expired(timeline, it.at.index, (it.writer, it.ms)))
         .map_or(0, |it| it.at.index);
     let mut indexes = BTreeMap::<u32, (u64, u64)>::new();
     for it in &timeline.segments {

@@ -1,11 +1,12 @@
 //! Decides what is older than the retention, without trusting any one reading of a clock.
 //!
 //! The clock of one writer never jumps, so the time between its first and its last object has really passed. An object is
-//! old only if the leader's clock says so, and the writers after it have also run for the whole retention.
+//! old only if the leader's clock says so, and the writers after it have also run for the whole retention. Copies
+//! of a member run at the same time with different clocks, so the store's dates must agree too.
 
 use std::collections::BTreeSet;
 
-use super::catalog::Chain;
+use super::catalog::{Chain, Timeline};
 use super::listing::{Interval, Listing};
 
 /// The leader's view of the present.
@@ -27,10 +28,12 @@ pub(super) struct Cutoff {
     pub ms: u64,
     /// Later times than this are from a clock that was ahead, and protect nothing.
     pub future_ms: u64,
+    /// The age that an object must have by the store's dates.
+    pub age_ms: u64,
 }
 
 impl Cutoff {
-    pub const NONE: Cutoff = Cutoff { index: 0, ms: 0, future_ms: u64::MAX };
+    pub const NONE: Cutoff = Cutoff { index: 0, ms: 0, future_ms: u64::MAX, age_ms: 0 };
 
     /// A longer retention that an object was uploaded with holds until it has passed, so that a copy of a member cannot
     /// shorten the retention of the original.
@@ -80,19 +83,26 @@ impl Cutoff {
                     index: snapshot.at.index,
                     ms: present.ms.min(counted_ms).saturating_sub(retention_ms),
                     future_ms: present.ms.max(counted_ms).saturating_add(retention_ms / 7),
+                    age_ms: retention_ms.saturating_sub(present.silent_ms),
                 };
             }
         }
         Cutoff::NONE
     }
 
-    pub fn is_old(&self, index: u64, ms: u64) -> bool {
+    /// Like [`Cutoff::is_old`], for an object of `writer` in `timeline`.
+    pub fn has_expired(&self, timeline: &Timeline, index: u64, (writer, ms): (u32, u64)) -> bool {
+        self.is_old(index, ms)
+            && timeline.store_clock.age_ms(writer, ms).is_none_or(|age_ms| age_ms >= self.age_ms)
+    }
+
+    fn is_old(&self, index: u64, ms: u64) -> bool {
         index <= self.index && (ms <= self.ms || ms > self.future_ms)
     }
 }
 
 /// The length of the union of `times`. Copies of a member write at the same time.
-fn covered_ms(mut times: Vec<(u64, u64)>) -> u64 {
+pub(super) fn covered_ms(mut times: Vec<(u64, u64)>) -> u64 {
     times.sort_unstable();
     let (mut sum_ms, mut end_ms) = (0, 0);
     for (first_ms, last_ms) in times {

@@ -3,13 +3,16 @@
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
+use super::branches::{self, Branch};
 use super::catalog::{Chain, Timeline};
-use super::choice::{Choice, choose};
+use super::choice::{self, Found};
 use super::losses;
 use super::moment::{show, unix_ms};
 use super::plan::{Plan, Target};
 use super::replay::Source;
 use super::times::{self, Occurs};
+
+const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -20,12 +23,11 @@ pub enum Refusal {
     Other(String),
 }
 
-/// Writes after a missing object, with their first and last index and time.
-struct Unrestorable {
-    indexes: (u64, u64),
-    ms: (u64, u64),
-    revision: i64,
-    is_forked: bool,
+pub struct Selected {
+    pub chain: Chain,
+    pub plan: Plan,
+    /// Says that a clock may have been wrong.
+    pub warning: Option<String>,
 }
 
 /// Chooses the chain and the objects for `target`. `range` counts the chains from 1. Messages show times in the zone of `now`.
@@ -34,93 +36,133 @@ pub fn select(
     timeline: &Timeline,
     (target, range): (Target, Option<usize>),
     now: &ZonedDateTime,
-) -> Result<(Chain, Plan), Refusal> {
+) -> Result<Selected, Refusal> {
     let (mut chains, zone) = (timeline.chains(), now.time_zone());
     let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
-    let (orphaned, lost_ends) = (timeline.stranded(&chains), losses::lost_ends(timeline, &chains));
-    if let Some(number) = range {
-        chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
-    }
-    let choice = choose(source, &chains, target).map_err(|error| {
-        Refusal::Ranges(format!(
-            "{error}\nIt is needed to compare the ranges, unless you choose one with --range."
-        ))
-    })?;
-    let (chain, plan) = match choice {
-        Choice::One(at, plan) => (chains.swap_remove(at), *plan),
-        Choice::None => return Err(why_not(&chains, target, zone)),
-        Choice::Rivals(a, b) => {
+    let branches = branches::split(source, timeline);
+    let found = match range {
+        Some(number) => {
+            chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
+            let plan = chains.first().and_then(|chain| Plan::new(chain, target));
+            plan.map_or(Found::Nothing, |plan| Found::One(0, plan.into()))
+        }
+        None => choice::find(&branches, &chains, target),
+    };
+    let (chain, plan) = match found {
+        Found::One(at, plan) => (chains.swap_remove(at), *plan),
+        Found::Nothing => return Err(why_not(&chains, target, zone)),
+        Found::Fork(a, b) => {
+            let fork = describe_fork([&branches[a], &branches[b]], &chains);
             return Err(Refusal::Ranges(format!(
-                "ranges {} and {} have different writes, as after a start from a copy of a data directory, or \
-                 with a wrong clock; choose one with --range",
-                a.min(b) + 1,
-                a.max(b) + 1
+                "{fork}; if a range is right, choose one with --range"
+            )));
+        }
+        Found::WrongClock(at, _) => {
+            return Err(Refusal::Ranges(format!(
+                "range {} has this time, but other writes contradict it, as with a wrong clock; if a range is right, \
+                 choose one with --range",
+                at + 1
             )));
         }
     };
-    if let Some((from_ms, to_ms)) = plan.unobserved().filter(|_| has_wrong_clock) {
-        return Err(Refusal::Ranges(format!(
-            "no leader has recorded the time from {} to {}, and a clock was wrong, so this may be a jump and no \
-             downtime; choose the first of these times, or a revision from `ringd backup log`",
+    if target == Target::Latest {
+        let mut own = branches.iter().filter(|it| it.points.contains(&chain.end()));
+        own.try_for_each(|branch| expect_complete(&branch.objects, &chain, zone))?;
+    }
+    let warning =
+        check_clock(timeline, (&chain, &plan), has_wrong_clock, zone).map_err(Refusal::Ranges)?;
+    Ok(Selected { chain, plan, warning })
+}
+
+/// Says how two branches differ, the longer first. `chains` are those of the whole timeline.
+pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String {
+    let [longer, shorter] = branches.map(|branch| {
+        if let Some(at) = chains.iter().position(|it| it.end() == branch.tip) {
+            return format!("range {}", at + 1);
+        }
+        let lost = losses::losses(&branch.objects).into_iter().rfind(|it| it.is_latest);
+        format!(
+            "the entries after the missing object {}",
+            lost.map(|it| it.object).unwrap_or_default()
+        )
+    });
+    match &branches[1].doubt {
+        Some(why) => format!(
+            "{shorter} and {longer} may have different writes, and cannot be compared: {why}"
+        ),
+        None => format!(
+            "{shorter} and {longer} have different writes, as after a start from a copy of a data directory"
+        ),
+    }
+}
+
+/// Fails if `branch` has writes after `chain` that lack an object.
+fn expect_complete(branch: &Timeline, chain: &Chain, zone: &TimeZone) -> Result<(), Refusal> {
+    let (chains, index) = (branch.chains(), chain.last_index());
+    let orphaned =
+        branch.stranded(&chains).into_iter().map(|it| (it.last.to, it.missing(), it.last.last_ms));
+    let lost = losses::lost_ends(branch, &chains)
+        .into_iter()
+        .map(|it| (it.at, losses::object_of(&it), it.until_ms));
+    let Some((_, object, ms)) = orphaned.chain(lost).find(|(at, ..)| at.index > index) else {
+        return Ok(());
+    };
+    Err(Refusal::Other(format!(
+        "the backup ran until {}, but the object {object} is missing\n\
+         To restore the last state that is complete, that of {} at revision {}, add --to-index {index}.",
+        show(ms, zone),
+        show(chain.last_ms(), zone),
+        chain.last_revision()
+    )))
+}
+
+/// Fails if the time of `plan` is that of a wrong clock. Returns a warning if it may be.
+fn check_clock(
+    Timeline { store_clock, .. }: &Timeline,
+    (chain, plan): (&Chain, &Plan),
+    has_wrong_clock: bool,
+    zone: &TimeZone,
+) -> Result<Option<String>, String> {
+    let (Target::Time(ms), Some(period)) = (plan.target, plan.period) else { return Ok(None) };
+    // A directory on the same machine has the same clock, so its dates alone prove nothing.
+    if let Some((from_ms, to_ms)) =
+        period.unobserved.filter(|_| has_wrong_clock || !store_clock.agree(period.writers))
+    {
+        let why = if has_wrong_clock {
+            "a clock was wrong"
+        } else {
+            "the store's dates do not confirm that pause"
+        };
+        return Err(format!(
+            "no leader has recorded the time from {} to {}, and {why}, so it may be a jump of the clock and no \
+             downtime; choose the first of these times, or {BY_REVISION}",
             show(from_ms, zone),
             show(to_ms, zone)
-        )));
+        ));
     }
-    if matches!(target, Target::Time(ms) if times::may_be_repeated(&chain, ms)) {
-        let why = "a new leader's clock was behind, so its predecessor may have shown this time too; choose a revision \
-                   from `ringd backup log`";
-        return Err(Refusal::Ranges(why.to_owned()));
+    if times::may_be_repeated(chain, ms) {
+        return Err(format!(
+            "a new leader's clock was behind, so its predecessor may have shown this time too; choose {BY_REVISION}"
+        ));
     }
-    // The chain's times may be from a clock that was ahead. With `range`, the other writes are known to be wrong.
-    let (index, last_ms) = (chain.last_index(), chain.last_ms());
-    let is_needed = |it: Unrestorable| {
-        let is_later = it.indexes.1 > chain.root().at.index;
-        let competes =
-            range.is_none() && (it.is_forked || is_later || it.revision > chain.last_revision());
-        // Entries after the chain's end say nothing against the moments before it.
-        let differs = competes && it.indexes.0 < index;
-        match target {
-            Target::Latest => competes || it.ms.1 >= last_ms,
-            Target::Time(wanted_ms) => competes && it.ms.0 <= wanted_ms,
-            Target::Index(wanted) => differs && wanted <= it.indexes.1,
-            Target::Revision(wanted) => differs && wanted <= it.revision,
-        }
+    let Some(error_ms) = period.writers.iter().find_map(|writer| store_clock.error_ms(*writer))
+    else {
+        let warning =
+            "times are those of the leader's clock, which has been wrong; see `ringd backup list`";
+        return Ok(has_wrong_clock.then(|| warning.to_owned()));
     };
-    let orphaned = orphaned.iter().filter(|run| {
-        is_needed(Unrestorable {
-            indexes: (run.first.from.index, run.last.to.index),
-            ms: (run.first.first_ms, run.last.last_ms),
-            revision: run.last.revision,
-            is_forked: timeline.has_fork_in(run),
-        })
-    });
-    // An annotation names no revision, so it may have any of the chain's.
-    let lost = lost_ends.iter().filter(|it| {
-        is_needed(Unrestorable {
-            indexes: (it.at.index, it.at.index),
-            ms: (it.since_ms, it.until_ms),
-            revision: chain.last_revision(),
-            is_forked: false,
-        })
-    });
-    let mut missing = (orphaned.map(|run| (run.missing(), run.last.last_ms)))
-        .chain(lost.map(|it| (losses::object_of(it), it.until_ms)));
-    if let Some((object, ms)) = missing.next() {
-        if target != Target::Latest || ms < chain.root().ms {
-            return Err(Refusal::Ranges(format!(
-                "other writes lack the object {object}, as after a start from a copy of a data directory, or with a \
-                 wrong clock; if a range is right, choose one with --range"
-            )));
+    let (seconds, is_ahead) = ((error_ms.unsigned_abs() + 500) / 1_000, error_ms < 0);
+    let direction = if is_ahead { "ahead" } else { "behind" };
+    let finding = format!(
+        "by the store's dates, the leader's clock was {seconds} s {direction} when it showed this time"
+    );
+    match (store_clock.is_confirmed() && (is_ahead || has_wrong_clock), is_ahead) {
+        (true, _) => Err(format!("{finding}; choose {BY_REVISION}")),
+        (false, true) => Ok(Some(finding)),
+        (false, false) => {
+            Ok(Some(format!("{finding}, unless the archive is a copy or its uploads were late")))
         }
-        return Err(Refusal::Other(format!(
-            "the backup ran until {}, but the object {object} is missing\n\
-             To restore the last state that is complete, that of {} at revision {}, add --to-index {index}.",
-            show(ms, zone),
-            show(last_ms, zone),
-            chain.last_revision()
-        )));
     }
-    Ok((chain, plan))
 }
 
 fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
@@ -133,7 +175,7 @@ fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
         if let Occurs::Repeatedly(first, last) = times::find(chain, ms) {
             return Refusal::Ranges(format!(
                 "the leader's clock showed this time more than once: at or after revision {}, and at or after \
-                 revision {}; choose a revision from `ringd backup log`",
+                 revision {}; choose {BY_REVISION}",
                 first.revision, last.revision
             ));
         }
@@ -147,8 +189,7 @@ fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
     }
     match chains.iter().flat_map(times::jumps).find(|(from, to)| (*from..*to).contains(&ms)) {
         Some((from_ms, to_ms)) => Refusal::Ranges(format!(
-            "the leader's clock jumped over this time, from {} to {}; choose one of these times, or a revision \
-             from `ringd backup log`",
+            "the leader's clock jumped over this time, from {} to {}; choose one of these times, or {BY_REVISION}",
             show(from_ms, zone),
             show(to_ms, zone)
         )),

@@ -176,7 +176,7 @@ fn unneeded(found: &Timeline, own: Point, ms: u64, merged_ms: u64) -> Vec<String
     let mut names =
         Names(snapshots.chain(found.segments.iter().map(ToString::to_string)).collect());
     let (listing, cutoff) = (
-        Listing::whole(&mut names, 7, u64::MAX).unwrap(),
+        Listing::whole(&mut store_clock::undated(&mut names), 7, u64::MAX).unwrap(),
         Cutoff { index: u64::MAX, ms, ..Cutoff::NONE },
     );
     prune::unneeded(&listing, found.chain_to(own).as_ref(), cutoff, merged_ms).batches().concat()
@@ -188,7 +188,7 @@ fn archive_with_more_names_than_fit_is_pruned_in_batches() {
     for (branch, first) in [(None, 2_000), (Some(segment(1_990, 2_400, 2)), 1_500)] {
         let mut names = Names::run(500, 5_000, 500);
         names.0.extend(branch.map(|it| it.to_string()));
-        let listing = Listing::whole(&mut names, 7, u64::MAX).unwrap();
+        let listing = Listing::whole(&mut store_clock::undated(&mut names), 7, u64::MAX).unwrap();
         assert_eq!((listing.timeline.segments.len(), listing.oldest.len()), (100, 20));
         let mut prune = || names.prune(point(5_000, 0), 5_000_000, 2_800_000);
         assert!(prune().base.is_some() && (0..20).any(|_| !prune().has_more));
@@ -198,25 +198,36 @@ fn archive_with_more_names_than_fit_is_pruned_in_batches() {
 }
 
 #[test]
-fn latest_state_is_refused_if_the_last_time_and_the_last_write_are_in_different_ranges() {
-    let choice = |last_ms, revision| {
-        let segments = [SegmentName { last_ms, revision, ..segment(10, 20, 1) }];
-        let chains = timeline(&[snapshot(10), snapshot(30)], &segments).chains();
+fn latest_state_is_chosen_by_proof_and_not_by_time() {
+    let choice = |last_ms: u64, writer: u32| {
+        let segments = [SegmentName { last_ms, ..segment(10, 20, 1) }];
+        let chains =
+            timeline(&[snapshot(10), SnapshotName { writer, ..snapshot(30) }], &segments).chains();
         let mut source = Source {
             bucket: &mut Names::default(),
             identities: &Identities::default(),
             progress: &|_| {},
         };
-        match choose(&mut source, &chains, Target::Latest).unwrap() {
+        match choose(&mut source, &chains, Target::Latest)? {
             Choice::One(at, _) => Ok(chains[at].last_index()),
             other => Err(format!("{other:?}")),
         }
     };
-    assert_eq!(choice(20_000, 20), Ok(30));
-    assert_eq!(choice(34_000, 20), Ok(30), "clocks may differ by a few seconds");
-    for revision in [20, 30] {
-        assert_eq!(choice(HOUR_MS, revision), Err("Rivals(0, 1)".to_owned()));
+    for last_ms in [20_000, HOUR_MS] {
+        assert_eq!(choice(last_ms, 1), Ok(30), "one writer has one log");
+        assert!(choice(last_ms, 2).unwrap_err().contains("the object"));
     }
+}
+
+#[test]
+fn pruning_a_range_keeps_the_parts_that_another_one_needs() {
+    let other = SegmentName { to: point(40, 1), ..segment(20, 40, 2) };
+    let mut names = Names::run(10, 30, 99);
+    names.add(segment(10, 30, 1)).add(segment(30, 50, 1)).add(other);
+    let found = names.add(clocks::annotation(45, 1, 45..46, Event::Idle)).timeline();
+    let unneeded = prune::Unneeded::only_of(&found, &found.chains()[1]);
+    names.delete(&unneeded.batches().concat()).unwrap();
+    assert_eq!(names.0, Names::run(10, 20, 99).add(other).0);
 }
 
 #[test]

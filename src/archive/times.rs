@@ -24,6 +24,8 @@ pub(super) struct Period {
     pub is_after_jump: bool,
     /// The recorded times before and after this one, if no one clock has measured the time between them.
     pub unobserved: Option<(u64, u64)>,
+    /// The writers that have recorded the times before and after this one.
+    pub writers: [u32; 2],
     has_time: bool,
     lowest_ms: u64,
     highest_ms: u64,
@@ -81,7 +83,7 @@ pub(crate) fn jumps(chain: &Chain) -> Vec<(u64, u64)> {
 }
 
 /// Whether `chain` shows that a clock was wrong. `now_ms` is the Unix time on the machine that restores.
-pub(crate) fn has_wrong_clock(chain: &Chain, now_ms: u64) -> bool {
+pub(super) fn has_wrong_clock(chain: &Chain, now_ms: u64) -> bool {
     highest_ms(chain).saturating_sub(now_ms) > TOLERANCE_MS
         || jumps(chain).iter().any(|(from_ms, to_ms)| from_ms.abs_diff(*to_ms) > TOLERANCE_MS)
 }
@@ -120,6 +122,7 @@ fn periods(chain: &Chain, ms: u64) -> impl Iterator<Item = Period> {
             is_idle: false,
             is_after_jump: false,
             unobserved: None,
+            writers: [it.writer; 2],
             has_time: (begin_ms(it)..it.last_ms).contains(&ms),
             lowest_ms: begin_ms(it).min(it.last_ms),
             highest_ms: begin_ms(it).max(it.last_ms),
@@ -165,13 +168,16 @@ fn pause(
     readings.extend(next.filter(|_| next_ms > ms).map(|it| (it.writer, next_ms)));
     readings.sort_unstable();
     let times = || readings.iter().map(|(_, ms)| *ms);
-    let is_observed =
-        readings.chunk_by(|a, b| a.0 == b.0).any(|it| it[0].1 <= ms && ms <= it[it.len() - 1].1);
+    let observer =
+        readings.chunk_by(|a, b| a.0 == b.0).find(|it| it[0].1 <= ms && ms <= it[it.len() - 1].1);
+    let is_observed = observer.is_some();
     let skips =
         |it: &Annotation| it.jumped_to().is_some_and(|to_ms| (it.until_ms < ms) != (to_ms < ms));
     let between = times().filter(|it| *it <= ms).max().zip(times().filter(|it| *it >= ms).min());
     let unobserved =
         between.filter(|_| !is_observed && since_ms <= ms && !annotations.iter().any(skips));
+    let writer_of = |ms: u64| readings.iter().find(|it| it.1 == ms).map_or(writer, |it| it.0);
+    let (before_ms, after_ms) = between.unwrap_or_default();
     Period {
         // Only the time marks of such a segment tell whether its entries count.
         first: previous.filter(|it| it.first_ms > it.last_ms).map_or(at, |it| it.from).index,
@@ -182,6 +188,7 @@ fn pause(
             .any(|it| it.is_idle() && (it.since_ms..=it.until_ms).contains(&ms)),
         is_after_jump: ms < since_ms,
         unobserved: unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS),
+        writers: observer.map_or([before_ms, after_ms].map(writer_of), |it| [it[0].0; 2]),
         has_time: is_observed || unobserved.is_some(),
         lowest_ms: times().fold(since_ms, u64::min),
         highest_ms: times().fold(next_ms, u64::max),

@@ -5,6 +5,7 @@
 
 mod clocks;
 mod deposed;
+mod forks;
 mod stale;
 
 use std::collections::BTreeMap;
@@ -17,7 +18,9 @@ use ringd::archive::{
     Bucket, Catalog, Chain, Identities, Job, Lane, Plan, Recipients, Replay, Settings, Source,
     Target, Timeline, Workspace,
 };
-use ringd::internals::{assumes_downtime, losses, select};
+use ringd::internals::{
+    DatedBucket, Selected, Visitor, dated_catalog, missing_objects, run_dated, select,
+};
 use ringd::node::io::{Done, Io, Queue, Work};
 use ringd::proto::etcdserverpb::{RangeRequest, RangeResponse};
 use ringd::store::{self, MemoryDisk, Store};
@@ -55,7 +58,8 @@ pub fn wall_clock(id: u64, now_us: u64) -> u64 {
 }
 
 pub struct Archive {
-    objects: BTreeMap<String, Bytes>,
+    /// The content of each object, and the true time of its upload.
+    objects: BTreeMap<String, (Bytes, u64)>,
     /// The parts of unfinished uploads.
     parts: BTreeMap<String, Vec<u8>>,
     /// Writes that were reported as failed, and take effect with a later request.
@@ -72,6 +76,8 @@ pub struct Archive {
     pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
     applied_ms: BTreeMap<u64, u64>,
+    /// Whether uploads may have been late, so that their dates do not confirm the clocks.
+    has_delayed: bool,
     is_write_once: bool,
     forbids_deletion: bool,
     clocks: clocks::Clocks,
@@ -79,7 +85,7 @@ pub struct Archive {
     ranges: Vec<(u64, u64)>,
     /// The value of `--range` for restores.
     range: Option<usize>,
-    /// The true time of the last restore that was checked.
+    /// The true time of the last request or restore.
     now_ms: u64,
     /// Whether another run has written objects, so that the audits do not apply.
     has_other_history: bool,
@@ -98,6 +104,7 @@ impl Archive {
             held: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
+            has_delayed: false,
             is_write_once: seed % 5 >= 3,
             forbids_deletion: seed % 10 == 9,
             clocks: clocks::Clocks::new(seed % 6 == 4),
@@ -118,8 +125,8 @@ impl Archive {
     }
 
     fn store(&mut self, name: &str, content: Bytes) {
-        let before = self.objects.insert(name.to_owned(), content.clone());
-        assert!(before.is_none_or(|before| before == content), "{name} got another content");
+        let before = self.objects.insert(name.to_owned(), (content.clone(), self.now_ms));
+        assert!(before.is_none_or(|(before, _)| before == content), "{name} got another content");
     }
 
     /// Runs `check` with a store that works.
@@ -132,7 +139,7 @@ impl Archive {
 
     /// Restores the latest state.
     pub fn latest(&mut self) -> Result<ringd::apply::Applier, String> {
-        let (_, plan) = self.choose(Target::Latest)?;
+        let plan = self.choose(Target::Latest)?.plan;
         Ok(self.reliably(|archive| archive.restore(&plan))?.applier)
     }
 
@@ -140,12 +147,12 @@ impl Archive {
     pub fn latest_of(&mut self, id: &str) -> Result<ringd::apply::Applier, String> {
         let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
         let timeline = catalog.timelines().iter().find(|it| format!("{:016x}", it.id()) == id);
-        let (_, plan) = self.choose_in(timeline.expect("it was listed"), Target::Latest)?;
+        let plan = self.choose_in(timeline.expect("it was listed"), Target::Latest)?.plan;
         Ok(self.reliably(|archive| archive.restore(&plan))?.applier)
     }
 
     fn catalog(&mut self) -> Catalog {
-        let catalog = self.reliably(|archive| Catalog::list(archive)).expect("a listing");
+        let catalog = self.reliably(|archive| dated_catalog(archive)).expect("a listing");
         assert!(catalog.timelines().len() <= 1, "one cluster has several timelines");
         catalog
     }
@@ -154,13 +161,21 @@ impl Archive {
         self.catalog().timelines().iter().flat_map(Timeline::chains).collect()
     }
 
+    /// The objects that `ringd backup verify` reports as missing.
+    fn missing(&mut self) -> Vec<String> {
+        let catalog = self.catalog();
+        let mut source =
+            Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
+        missing_objects(&mut source, &catalog.timelines()[0])
+    }
+
     /// Chooses as a restore does.
-    fn choose(&mut self, target: Target) -> Result<(Chain, Plan), String> {
+    fn choose(&mut self, target: Target) -> Result<Selected, String> {
         let catalog = self.catalog();
         self.choose_in(catalog.timelines().first().ok_or("refused: the archive is empty")?, target)
     }
 
-    fn choose_in(&mut self, timeline: &Timeline, target: Target) -> Result<(Chain, Plan), String> {
+    fn choose_in(&mut self, timeline: &Timeline, target: Target) -> Result<Selected, String> {
         let range = self.range;
         let now = jiff::Timestamp::from_millisecond(self.now_ms as i64)
             .expect("a time")
@@ -195,6 +210,20 @@ impl Workspace for Disk {
     }
 }
 
+impl DatedBucket for Archive {
+    fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
+        self.request()?;
+        let listed = self
+            .objects
+            .iter()
+            .filter(|(name, _)| name.starts_with(folder) && name.as_str() > after);
+        for (name, (content, ms)) in listed.rev() {
+            visit(name, content.len() as u64, Some(ms - ms % 1_000));
+        }
+        Ok(())
+    }
+}
+
 impl Bucket for Archive {
     fn list(
         &mut self,
@@ -202,17 +231,11 @@ impl Bucket for Archive {
         after: &str,
         visit: &mut dyn FnMut(&str, u64),
     ) -> io::Result<()> {
-        self.request()?;
-        let listed = self
-            .objects
-            .iter()
-            .filter(|(name, _)| name.starts_with(folder) && name.as_str() > after);
-        listed.rev().for_each(|(name, content)| visit(name, content.len() as u64));
-        Ok(())
+        self.list_dated(folder, after, &mut |name, bytes, _| visit(name, bytes))
     }
 
     fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes> {
-        let content = self.objects.get(name).ok_or(io::ErrorKind::NotFound)?;
+        let (content, _) = self.objects.get(name).ok_or(io::ErrorKind::NotFound)?;
         Ok(content.slice(part.start as usize..part.end as usize))
     }
 
@@ -287,9 +310,10 @@ impl World {
         if self.archive.held.contains(&id) {
             return self.plan(self.now_us + 100_000, id, Event::Archive(incarnation, job.into()));
         }
+        self.archive.now_ms = self.unix_ms();
         let member = self.members.get(&id);
         if member.is_some_and(|it| it.incarnation == incarnation && it.process.is_some()) {
-            let outcome = job.run(&mut self.archive);
+            let outcome = run_dated(job, &mut self.archive);
             self.input(id, Input::Io(Done::Archive(Box::new(outcome))));
         } else if job.lane() == Lane::Entries {
             // The request was on its way when the member crashed.
@@ -303,6 +327,7 @@ impl World {
             return;
         }
         let archive = &mut self.archive;
+        archive.has_delayed |= !self.is_healed || !archive.held.is_empty();
         if self.is_healed || archive.random.one_in(3) {
             archive.failures =
                 if self.is_healed { 0 } else { archive.random.pick(&[0, 0, 50, 300, 1_000]) };
@@ -333,6 +358,7 @@ impl World {
                 matches!(target, Target::Time(ms) if self.archive.clocks.skipped.contains(&ms));
             let check = match self.check_chosen_restore(target, chain) {
                 Err(why) if is_skipped && why.contains("jumped over") => Ok(()),
+                Err(why) if self.archive.has_delayed && why.contains("the store's dates") => Ok(()),
                 result => result.map(drop),
             };
             self.require_of_archive(
@@ -389,7 +415,7 @@ impl World {
     /// Restores `target`, and compares it with the reference model. Returns the restored index.
     fn check_restore(&mut self, target: Target) -> Result<u64, String> {
         self.archive.now_ms = self.unix_ms();
-        let (chain, plan) = self.archive.choose(target)?;
+        let Selected { chain, plan, warning } = self.archive.choose(target)?;
         let replay = self.archive.reliably(|archive| archive.restore(&plan))?;
         let applier = &replay.applier;
         self.count("moments restored from the archive");
@@ -441,13 +467,12 @@ impl World {
                 // The command refuses a time before the last write of a snapshot.
                 let is_refused = replay.doubt(ms).is_some()
                     && (replay.ms() > ms || self.archive.clocks.are_wrong);
-                if replay.doubt(ms).is_none() && !assumes_downtime(&plan) && is_state_at(ms) {
+                if replay.doubt(ms).is_none() && warning.is_none() && is_state_at(ms) {
                     self.archive.clocks.restored.insert(ms);
                 }
-                let is_hidden =
-                    assumes_downtime(&plan) && clocks::look_right(&chain, self.unix_ms());
-                is_refused
-                    || self.archive.clocks.meanings(ms, is_hidden).into_iter().any(is_state_at)
+                let is_shifted =
+                    || warning.is_some() && self.archive.clocks.shown_at(ms).any(is_state_at);
+                is_refused || is_state_at(ms) || is_shifted()
             }
             Target::Revision(revision) => {
                 index == history.first_with(revision).max(chain.root().at.index)
@@ -495,8 +520,7 @@ impl World {
             }
         });
         self.require_of_archive(check);
-        let mut missing = losses(&self.archive.catalog().timelines()[0]);
-        missing.retain(|loss| !loss.is_expected);
+        let missing = self.archive.missing();
         self.require_of_archive(if missing.is_empty() {
             Ok(())
         } else {

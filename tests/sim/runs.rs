@@ -363,3 +363,8 @@ fn simulation_runs_random_seeds_for_hours_on_request() {
         report.expect_coverage(true);
     }
 }
+
+/// The seeds of a scripted test: `SIM_SEED`, or as many as `SIM_SEEDS` or else `count` says.
+pub fn seeds(count: u64) -> std::ops::Range<u64> {
+    setting("SIM_SEED").map_or(0..setting("SIM_SEEDS").unwrap_or(count), |it: u64| it..it + 1)
+}

@@ -15,13 +15,26 @@ fn shifted(name: SegmentName, seconds: i64) -> SegmentName {
 
 /// The last index that a restore reads, or its refusal.
 pub(super) fn restore(names: &mut Names, target: Target) -> String {
-    let timeline = names.timeline();
+    restore_dated(names, target, &[])
+}
+
+/// `behind` says by how many seconds the clock of each writer was behind that of the store.
+fn restore_dated(names: &mut Names, target: Target, behind: &[i64]) -> String {
+    let mut timeline = names.timeline();
+    for (writer, seconds) in (1..).zip(behind) {
+        let name = segment(9_999, 10_000, writer);
+        timeline.store_clock.add(&Name::Segment(name), shifted(name, *seconds).last_ms);
+    }
     let now = jiff::Timestamp::from_second(100).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let mut source =
         Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
     match selection::select(&mut source, &timeline, (target, None), &now) {
-        Ok((_, plan)) => {
-            format!("index {}.", plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index)
+        Ok(selection::Selected { plan, warning, .. }) => {
+            format!(
+                "index {}.{}",
+                plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index,
+                warning.unwrap_or_default()
+            )
         }
         Err(refusal) => format!("{refusal:?}"),
     }
@@ -45,9 +58,31 @@ fn time_that_two_leaders_have_shown_is_refused_unless_they_nearly_agree() {
 #[test]
 fn time_between_two_leaders_is_downtime_unless_a_clock_was_wrong() {
     let with = |seconds| Names::run(10, 20, 99).add(shifted(segment(20, 30, 2), seconds)).clone();
-    expect(&mut with(60), &[(50, "index 20.")]);
+    let with_dates = |behind: &[i64]| restore_dated(&mut with(60), Target::Time(50_000), behind);
+    assert_eq!(with_dates(&[0, 1]), "index 20.");
+    for behind in [&[][..], &[0, -60], &[60, 0]] {
+        assert!(with_dates(behind).contains("do not confirm"), "{behind:?}");
+    }
     expect(&mut with(3_600), &[(50, "a clock was wrong")]);
     expect(with(60).add(segment(30, 40, 3)), &[(50, "a clock was wrong")]);
+}
+
+#[test]
+fn time_of_a_leader_is_refused_if_the_store_and_another_leader_contradict_its_clock() {
+    for (seconds, behind, wanted) in [
+        (10, [0, -10], "10 s ahead when it showed this time; choose"),
+        (-10, [0, 10], "10 s behind when it showed this time; choose"),
+        (0, [-10, -10], "index 80.by the store's dates"),
+        (0, [9_060, 9_000], "index 80.by the store's dates"),
+    ] {
+        let mut names = Names::run(10, 20, 99);
+        let found = restore_dated(
+            names.add(shifted(segment(20, 80, 2), seconds)),
+            Target::Time(50_000),
+            &behind,
+        );
+        assert!(found.contains(wanted), "{found}");
+    }
 }
 
 #[test]
@@ -120,7 +155,7 @@ fn disk_from_before_the_oldest_snapshot_neither_wins_nor_inherits_the_age_of_the
     [10, 20].iter().for_each(|it| {
         _ = names.add(SnapshotName { ms: (300 + it) * 1_000, writer: 2, ..snapshot(*it) })
     });
-    expect(names.add(shifted(segment(10, 20, 2), 300)), &[(315, "--range"), (145, "index 150.")]);
+    expect(names.add(shifted(segment(10, 20, 2), 300)), &[(315, "--range"), (145, "--range")]);
     names.prune(point(20, 0), HOUR_MS, 70_000);
     assert_eq!(ranges(&names.timeline()), [(100, 200), (10, 20)]);
 }

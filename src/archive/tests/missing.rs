@@ -65,15 +65,16 @@ fn interrupted_pruning_is_no_loss() {
 
 #[test]
 fn range_of_an_old_disk_hides_no_missing_object_of_the_original() {
-    let mut names = Names::run(10, 20, 99);
-    let copy = SnapshotName { at: point(21, 1), ms: 80_000, ..snapshot(21) };
+    let mut names = Names::default();
+    names.add(SnapshotName { retention_s: 1_000, ..snapshot(10) }).add(segment(10, 20, 1));
+    let copy = SnapshotName { at: point(21, 1), ms: 80_000, writer: 2, ..snapshot(21) };
     names.add(segment(30, 40, 1)).add(copy).add(SegmentName {
         from: copy.at,
         first_ms: 81_000,
         ..segment(21, 90, 2)
     });
     for target in [Target::Latest, Target::Time(85_000), Target::Revision(35)] {
-        assert!(restore(&mut names, target).contains("other writes lack"), "{target:?}");
+        assert!(restore(&mut names, target).contains("after the missing object"), "{target:?}");
     }
     assert!(failures(&names).iter().any(|it| segment(20, 30, 1).to_string().starts_with(it)));
 }
@@ -95,11 +96,27 @@ fn earlier_range_hides_no_missing_object_of_a_later_one() {
 fn fork_after_a_missing_object_still_needs_a_choice() {
     let mut names = Names::run(10, 20, 99);
     assert_eq!(
-        restore(names.add(segment(30, 40, 1)).add(snapshot(80)), Target::Latest),
+        restore(names.add(segment(30, 40, 1)).clone().add(snapshot(80)), Target::Latest),
         "index 80."
     );
     assert!(
-        restore(names.add(annotation(40, 2, 80..80, Event::Fork)), Target::Latest)
+        restore(names.add(SnapshotName { writer: 2, ..snapshot(80) }), Target::Latest)
             .contains("--range")
     );
+}
+
+#[test]
+fn object_that_is_written_during_a_listing_is_no_loss() {
+    // Each listing lacks the last segment but one.
+    let mut end = 30;
+    let catalog = Catalog::list_with(&mut |_, _, visit| {
+        end += 20;
+        let mut names = Names::run(10, end, 99);
+        names.0.remove(&segment(end - 20, end - 10, 1).to_string());
+        names.0.iter().for_each(|name| visit(name, 1, None));
+        Ok(())
+    });
+    let catalog = catalog.unwrap();
+    let found = &catalog.timelines()[0];
+    assert_eq!((ranges(found), losses::losses(found)), (vec![(10, 50)], Vec::new()));
 }

@@ -17,6 +17,7 @@ use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
 use super::prefetch::{self, Prefetch};
 use super::staging;
+use crate::archive::store_clock::{DatedBucket, Visitor};
 use crate::archive::{Bucket, ROOT};
 
 const NEVER_WRITTEN: &str = "v1/probes/absent";
@@ -175,13 +176,8 @@ fn below(folder: &Path, name: &str) -> Path {
     name.split('/').fold(folder.clone(), Path::join)
 }
 
-impl Bucket for ObjectBucket {
-    fn list(
-        &mut self,
-        folder: &str,
-        after: &str,
-        visit: &mut dyn FnMut(&str, u64),
-    ) -> io::Result<()> {
+impl DatedBucket for ObjectBucket {
+    fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
         let (folder, offset) = (self.path(folder), (!after.is_empty()).then(|| self.path(after)));
         let root = self.location.folder.to_string();
         let mut is_empty = true;
@@ -193,7 +189,8 @@ impl Bucket for ObjectBucket {
                 };
                 while let Some(object) = objects.try_next().await.map_err(describe)? {
                     let name = object.location.as_ref().strip_prefix(&root).unwrap_or_default();
-                    visit(name.trim_start_matches('/'), object.size);
+                    let stored_ms = object.last_modified.timestamp_millis().try_into().ok();
+                    visit(name.trim_start_matches('/'), object.size, stored_ms);
                     is_empty = false;
                 }
                 Ok(())
@@ -204,6 +201,17 @@ impl Bucket for ObjectBucket {
         } else {
             Ok(())
         }
+    }
+}
+
+impl Bucket for ObjectBucket {
+    fn list(
+        &mut self,
+        folder: &str,
+        after: &str,
+        visit: &mut dyn FnMut(&str, u64),
+    ) -> io::Result<()> {
+        self.list_dated(folder, after, &mut |name, bytes, _| visit(name, bytes))
     }
 
     fn get(&mut self, name: &str, part: Range<u64>) -> io::Result<Bytes> {

@@ -34,7 +34,7 @@ impl ArchiveThreads {
                         bucket.remove_staging_files();
                     }
                     // Without a receiver, the member has stopped.
-                    let _ = finished.send(job.run(&mut bucket));
+                    let _ = finished.send(job.run_dated(&mut bucket));
                     wakeup.ring();
                 }
             };

@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::{Duration, SystemTime};
 
-use super::faults::wait_for_line;
+use super::faults::{metric, wait_for_line};
 use super::{Lab, RECIPIENT, moment};
 use crate::eventually;
 use crate::server::{Kind, Server};
@@ -129,4 +129,57 @@ fn prune_deletes_only_a_named_timeline_whose_cluster_has_ended() {
     assert_eq!(lab.timelines().len(), 2);
     lab.run(&format!("{prune} --yes"));
     assert_eq!(lab.dump(&lab.restore("", &[])), "b 2");
+}
+
+#[test]
+fn copy_with_as_many_writes_and_restarts_as_the_original_is_told_apart() {
+    let lab = Lab::new();
+    let run = |dir: &str, writes: usize| {
+        let mut server = start(&lab, dir, &[]);
+        let uploaded = || {
+            eventually("all is uploaded", || {
+                (metric(&server, "uploaded_bytes_total") > 0.0
+                    && metric(&server, "age_seconds") == 0.0)
+                    .then_some(())
+            })
+        };
+        uploaded();
+        (0..writes).for_each(|_| _ = lab.put(&server, "a", dir));
+        uploaded();
+        server.stop();
+    };
+    run("original", 1);
+    let copied =
+        Command::new("cp").arg("-a").args(["original", "copy"].map(|it| lab.path(it))).status();
+    assert!(copied.is_ok_and(|it| it.success()));
+    for dir in ["original", "copy"] {
+        run(dir, 1);
+        run(dir, 0);
+    }
+    lab.refuses("backup restore URL", "choose one with --range");
+    assert!(lab.run("backup verify URL").contains("a restore needs --range"));
+    for (range, value) in [(1, "a original"), (2, "a copy")] {
+        assert_eq!(lab.dump(&lab.restore(&format!("--range {range}"), &[])), value);
+    }
+}
+
+#[test]
+fn writes_within_one_upload_interval_share_a_segment() {
+    let lab = Lab::new();
+    let mut server = lab.server(&["--ringd-backup-interval=5m"]);
+    eventually("a snapshot and a segment are uploaded", || {
+        (metric(&server, "snapshots_total") > 0.0 && !lab.objects("entries").is_empty())
+            .then_some(())
+    });
+    for value in ["1", "2", "3"] {
+        lab.put(&server, "a", value);
+        std::thread::sleep(Duration::from_millis(1_100));
+    }
+    assert!(metric(&server, "snapshot_age_seconds") > 0.0);
+    assert_eq!((lab.objects("entries").len(), metric(&server, "clock_jumps_total")), (1, 0.0));
+    server.stop();
+    assert_eq!(
+        (lab.objects("entries").len(), lab.dump(&lab.restore("", &[]))),
+        (2, "a 3".to_owned())
+    );
 }

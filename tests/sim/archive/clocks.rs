@@ -1,10 +1,8 @@
 //! Wall clocks that jump, on one member or on all.
 //!
-//! A restore to a time must give a state from when some clock showed that time, or be refused. A time that has once given
-//! the true state must never give another.
-//!
-//! A clock that is set ahead between two leaders looks like downtime. While nothing in the archive shows it, a restore to a
-//! skipped time may give the state at that change, with a warning.
+//! A restore to a time must give the true state, or be refused. If the archive cannot show which clock is right, it may
+//! instead warn, and give the state from when a leader's clock showed that time. A time that has once given the true state
+//! must never give another.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +11,7 @@ use ringd::archive::{Chain, Target};
 use super::{EPOCH_MS, LATE_MS, RETENTION_MS, SKEW_MS};
 use crate::committed::Check;
 use crate::params::Params;
-use crate::runs::{quiet_params, setting};
+use crate::runs::{quiet_params, seeds};
 use crate::world::World;
 
 const OFFSETS_MS: [i64; 8] = [0, 0, 0, -8_000, -20_000, -3_600_000, 12_000, 30 * 86_400_000];
@@ -34,34 +32,14 @@ impl Clocks {
         Clocks { are_wrong, ..Clocks::default() }
     }
 
-    /// The true times that a restore to `ms` may give. With `is_hidden`, also those at which a clock has skipped it.
-    pub fn meanings(&self, ms: u64, is_hidden: bool) -> Vec<u64> {
-        let wrong = self.offsets.iter().filter(|_| !self.restored.contains(&ms)).filter_map(
-            |(at_ms, offset)| {
+    /// The true times at which a clock showed `ms`, unless that time has already given the true state.
+    pub fn shown_at(&self, ms: u64) -> impl Iterator<Item = u64> {
+        self.offsets.iter().filter(move |_| !self.restored.contains(&ms)).filter_map(
+            move |(at_ms, offset)| {
                 ms.checked_add_signed(-offset).filter(|true_ms| true_ms.abs_diff(*at_ms) <= LATE_MS)
             },
-        );
-        let skips = |at_ms: &u64| {
-            // An idle leader records its time only every few seconds, and the store may fail for longer.
-            let near = self.offsets.range((at_ms - RETENTION_MS, 0)..(at_ms + RETENTION_MS, 0));
-            let mut shown = near.map(|(at_ms, offset)| at_ms.saturating_add_signed(*offset));
-            is_hidden && shown.clone().any(|it| it <= ms) && shown.any(|it| it >= ms)
-        };
-        wrong
-            .chain(self.offsets.iter().map(|(at_ms, _)| *at_ms).filter(skips))
-            .chain([ms])
-            .collect()
+        )
     }
-}
-
-/// Whether the times of `chain` rise, and end in the past.
-pub fn look_right(chain: &Chain, now_ms: u64) -> bool {
-    let segments = chain.segments_after(chain.root()).iter().map(|it| it.last_ms);
-    [chain.root().ms]
-        .into_iter()
-        .chain(segments)
-        .chain([now_ms])
-        .is_sorted_by(|a, b| *a <= b + LATE_MS)
 }
 
 impl World {
@@ -101,12 +79,9 @@ impl World {
     }
 }
 
-/// `SIM_SEEDS` sets the number of runs.
 #[test]
 fn backup_survives_wrong_clocks_and_recovers_from_them() {
-    for seed in
-        setting("SIM_SEED").map_or(0..setting("SIM_SEEDS").unwrap_or(24), |it: u64| it..it + 1)
-    {
+    for seed in seeds(24) {
         let (members, think_us) = (1 + seed % 2 * 2, [300_000, 8_000_000][seed as usize / 2 % 2]);
         let params =
             Params { members, think_us, backs_up: true, reads_log: true, ..quiet_params(100_000) };
@@ -132,5 +107,33 @@ fn backup_survives_wrong_clocks_and_recovers_from_them() {
         });
         let check = world.check_restore(Target::Time(ms)).map(drop);
         world.require_of_archive(check);
+    }
+}
+
+#[test]
+fn downtime_is_restored_and_a_clock_that_changes_during_a_restart_is_refused() {
+    for (seed, (before_ms, after_ms)) in (0..).zip([(0, 0), (0, 6_000), (-6_000, 0)]) {
+        let quiet = Params { members: 1, think_us: 100_000, ..quiet_params(100_000) };
+        let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..quiet });
+        (world.is_healed, world.archive.has_other_history) = (true, true);
+        for (start_us, offset_ms) in [(0, before_ms), (10_000_000, after_ms)] {
+            world.run_until(start_us);
+            (world.member(1).wall_jump_ms, world.clients_stop) = (offset_ms, false);
+            if start_us > 0 {
+                world.start(1);
+            }
+            world.run_until(start_us + 4_000_000);
+            world.clients_stop = true;
+            world.run_until(start_us + 6_000_000);
+            world.stop(1);
+        }
+        // The archive no longer ends in the future.
+        world.run_until(40_000_000);
+        match world.check_restore(Target::Time(EPOCH_MS + 8_000)) {
+            Ok(_) => assert_eq!(before_ms, after_ms),
+            Err(why) => {
+                assert!(before_ms != after_ms && why.contains("jump of the clock"), "{why}")
+            }
+        }
     }
 }

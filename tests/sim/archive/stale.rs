@@ -8,7 +8,7 @@ use ringd::archive::Target;
 use super::EPOCH_MS;
 use crate::params::Params;
 use crate::random::Random;
-use crate::runs::{quiet_params, setting};
+use crate::runs::{quiet_params, seeds};
 use crate::world::World;
 
 fn run(seed: u64, until_us: u64) -> World {
@@ -27,7 +27,7 @@ fn run(seed: u64, until_us: u64) -> World {
 
 #[test]
 fn old_disks_never_pass_for_the_latest_state() {
-    for seed in 0..setting("SIM_SEEDS").unwrap_or(8) {
+    for seed in seeds(8) {
         let random = &mut Random::new(seed);
         let copied_us = random.between(4_000_000, 8_000_000);
         let lost_us = copied_us + random.pick(&[2_000_000, 6_000_000]);

@@ -130,7 +130,7 @@ impl Archive {
 
     pub fn list(&mut self) -> Result<Catalog, String> {
         self.bucket
-            .while_throttled(|bucket| Catalog::list(bucket))
+            .while_throttled(|bucket| Catalog::list_dated(bucket))
             .map_err(|error| format!("cannot list {}: {error}", self.location))
     }
 

@@ -9,8 +9,8 @@ use jiff::tz::TimeZone;
 
 use super::archive::Archive;
 use super::list;
-use crate::archive::selection::{Refusal, select};
-use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment, times};
+use crate::archive::selection::{Refusal, Selected, select};
+use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment};
 
 /// A successor continues the archive within this time after the orderly stop of a leader.
 const HANDOVER_MS: u64 = 5_000;
@@ -127,9 +127,9 @@ impl Moment {
             match archive.read(|source| {
                 select(source, timeline, (target, self.range), &ZonedDateTime::now())
             }) {
-                Ok(found) => {
-                    warn_of_clocks(&found);
-                    return Ok(found);
+                Ok(Selected { chain, plan, warning }) => {
+                    warning.inspect(|it| eprintln!("warning: {it}"));
+                    return Ok((chain, plan));
                 }
                 // The numbers of the ranges can change with a new listing.
                 Err(Refusal::NotYet(_)) if self.range.is_none() && may_wait() => {
@@ -142,19 +142,6 @@ impl Moment {
             }
             listed = archive.list()?;
         }
-    }
-}
-
-fn warn_of_clocks((chain, plan): &(Chain, Plan)) {
-    if let Some((from_ms, to_ms)) = plan.unobserved() {
-        let (from, to) = (show(from_ms), show(to_ms));
-        eprintln!(
-            "warning: no leader has recorded the time from {from} to {to}; assuming that the cluster had none"
-        );
-    } else if matches!(plan.target, Target::Time(_)) && times::has_wrong_clock(chain, now_ms()) {
-        eprintln!(
-            "warning: times are those of the leader's clock, which has been wrong; see `ringd backup list`"
-        );
     }
 }
 

@@ -8,9 +8,10 @@ use serde_json::json;
 
 use super::archive::{Archive, Place};
 use super::choose::{self, Access, show};
+use crate::archive::branches::{self, Branch};
 use crate::archive::changes::{self, Action, ChangeLog, Row};
-use crate::archive::losses::losses;
-use crate::archive::{Chain, Plan, Timeline};
+use crate::archive::losses::losses_of;
+use crate::archive::{Chain, Plan};
 use crate::ctl::quote::quote;
 use crate::mvcc::Change;
 use crate::shell::commands::out;
@@ -65,7 +66,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let timeline = choose::only(&arguments.access.timelines(&catalog)?)?;
     let (chains, is_json) = (timeline.chains(), arguments.write_out == "json");
-    let (mut errors, mut rows) = (missing(timeline), 0);
+    let branches = archive.read(|source| branches::split(source, timeline));
+    let (mut errors, mut rows) = (missing(&branches), 0);
     if is_json {
         out::print(format!(r#"{{"timeline":"{:016x}","changes":["#, timeline.id()));
     }
@@ -73,7 +75,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         // The reader must see which times the archive lacks.
         eprintln!("range {number}: {} to {}", show(chain.root().ms), show(chain.last_ms()));
         let times = (since_ms, until_ms);
-        let mut next = archive.read(|source| changes::plan(source, chain, &chains, times));
+        let mut next = changes::plan(&branches, chain, &chains, times);
         let mut print = |row: Row| {
             let comma = if rows == 0 { "" } else { "," };
             out::print(if is_json {
@@ -105,8 +107,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     Err(format!("the list may lack changes: {}", errors.join("; ")))
 }
 
-fn missing(timeline: &Timeline) -> Vec<String> {
-    let unexpected = losses(timeline).into_iter().filter(|it| !it.is_expected);
+fn missing(branches: &[Branch]) -> Vec<String> {
+    let unexpected = losses_of(branches).into_iter().filter(|it| !it.is_expected);
     unexpected.map(|it| format!("the object {} is missing", it.object)).collect()
 }
 

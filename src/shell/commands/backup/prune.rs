@@ -9,13 +9,8 @@ use super::archive::Archive;
 use super::choose::{self, Access, now_ms};
 use super::list;
 use crate::archive::prune::Unneeded;
-use crate::archive::{Bucket, Chain, Timeline};
+use crate::archive::{Bucket, activity};
 use crate::shell::commands::out;
-
-/// A cluster may still run if it has uploaded within this time, which exceeds the longest upload interval.
-const ACTIVE_MS: u64 = 360_000;
-/// After the orderly stop of a leader, a successor uploads sooner.
-const STOPPED_MS: u64 = 10_000;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -66,7 +61,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 ));
             }
         });
-        if is_active(timeline, &chains) && !arguments.force {
+        if activity::is_active(timeline, &chains, now_ms()) && !arguments.force {
             return Err(format!(
                 "a cluster may still write to timeline {id:016x}; if you are sure, add --force"
             ));
@@ -107,15 +102,4 @@ fn in_order(unneeded: &Unneeded, is_range: bool) -> [Vec<String>; 3] {
     } else {
         [annotations, snapshots, segments]
     }
-}
-
-fn is_active(timeline: &Timeline, chains: &[Chain]) -> bool {
-    let is_within = |ms: u64, limit_ms: u64| now_ms().saturating_sub(ms) < limit_ms;
-    chains
-        .iter()
-        .any(|it| is_within(it.last_ms(), if it.has_stopped() { STOPPED_MS } else { ACTIVE_MS }))
-        || timeline
-            .stranded(&timeline.chains())
-            .iter()
-            .any(|it| is_within(it.last.last_ms, ACTIVE_MS))
 }

@@ -7,12 +7,10 @@ use clap::Args;
 
 use super::archive::{Archive, Place};
 use super::choose::{Access, now_ms, show};
-use crate::archive::losses::{Loss, losses};
-use crate::archive::{Chain, Plan, Timeline, moment};
+use crate::archive::losses::{Loss, losses_of};
+use crate::archive::selection::describe_fork;
+use crate::archive::{Chain, Plan, activity, branches, moment};
 use crate::shell::commands::out;
-
-/// An archive that ends this far in the future has a wrong clock.
-const AHEAD_MAX_MS: u64 = 60_000;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -54,15 +52,20 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             );
         }
         plans.iter().for_each(|(chain, plan)| report(verify(&mut archive, chain, plan)));
+        let branches = archive.read(|source| branches::split(source, timeline));
+        for other in branches.iter().skip(1) {
+            let fork = describe_fork([&branches[0], other], &chains);
+            report(Ok(format!("note: a restore needs --range, because {fork}")));
+        }
         for Loss { object, ms, is_latest, .. } in
-            losses(timeline).into_iter().filter(|it| !it.is_expected)
+            losses_of(&branches).into_iter().filter(|it| !it.is_expected)
         {
             let line = format!("the object {object} is missing, which is needed for {}", show(ms));
             let is_harmless = arguments.latest && !is_latest;
             report(if is_harmless { Ok(format!("note: {line}")) } else { Err(line) });
         }
         if let Some(max_ms) = arguments.max_age {
-            report(match timelines.iter().find(|it| continues(it, timeline)) {
+            report(match timelines.iter().find(|it| activity::succeeds(it, timeline)) {
                 Some(child) => Ok(format!(
                     "note: its age is not checked, because timeline {:016x} continues it",
                     child.id()
@@ -94,18 +97,9 @@ fn verify(archive: &mut Archive, chain: &Chain, plan: &Plan) -> Result<String, S
     Ok(format!("ok: {} to {}, revisions {} to {revision}", times[0], times[1], snapshot.revision))
 }
 
-/// Whether `child` was restored from `parent` and has taken its place. A copy for a test runs beside its parent.
-fn continues(child: &Timeline, parent: &Timeline) -> bool {
-    child.origin().is_some_and(|(_, id)| id == Some(parent.id()))
-        && parent.chains().last().is_none_or(|last| {
-            last.has_stopped() || child.chains().iter().all(|it| last.last_ms() <= it.root().ms)
-        })
-}
-
 fn check_age(chains: &[Chain], listed_ms: u64, max_ms: u64) -> Result<String, String> {
     let last = chains.last().ok_or("no moment can be restored")?;
-    let Some(ms) = chains.iter().map(Chain::last_ms).rfind(|ms| *ms <= now_ms() + AHEAD_MAX_MS)
-    else {
+    let Some(ms) = activity::newest_ms(chains, now_ms()) else {
         return Err(format!(
             "it ends in the future, at {}, so a clock is wrong",
             show(last.last_ms())

@@ -1,0 +1,39 @@
+//! Decides whether a cluster still writes to a timeline.
+
+use super::catalog::{Chain, Timeline};
+
+/// A cluster may still run if it has uploaded within this time, which exceeds the longest upload interval.
+const ACTIVE_MS: u64 = 360_000;
+/// After the orderly stop of a leader, a successor uploads sooner.
+const STOPPED_MS: u64 = 10_000;
+/// A range that ends this far in the future has a wrong clock.
+const AHEAD_MAX_MS: u64 = 60_000;
+
+/// Whether a cluster may still write to one of `chains`, or to entries of `timeline` that wait for their snapshot.
+pub(crate) fn is_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> bool {
+    // A leader's clock may be behind, so the store's date counts too.
+    let is_within = |ms: u64, writer: u32, limit_ms: u64| {
+        now_ms.saturating_sub(ms.max(timeline.store_clock.date_ms(writer, ms).unwrap_or(0)))
+            < limit_ms
+    };
+    let runs = |chain: &Chain| {
+        let (writer, ms) = chain.last_reading();
+        is_within(ms, writer, if chain.has_stopped() { STOPPED_MS } else { ACTIVE_MS })
+    };
+    let orphaned = timeline.stranded(&timeline.chains());
+    chains.iter().any(runs)
+        || orphaned.iter().any(|it| is_within(it.last.last_ms, it.last.writer, ACTIVE_MS))
+}
+
+/// Whether `child` was restored from `parent` and has taken its place. A copy for a test runs beside its parent.
+pub(crate) fn succeeds(child: &Timeline, parent: &Timeline) -> bool {
+    child.origin().is_some_and(|(_, id)| id == Some(parent.id()))
+        && parent.chains().last().is_none_or(|last| {
+            last.has_stopped() || child.chains().iter().all(|it| last.last_ms() <= it.root().ms)
+        })
+}
+
+/// The last time of `chains` that is not in the future.
+pub(crate) fn newest_ms(chains: &[Chain], now_ms: u64) -> Option<u64> {
+    chains.iter().map(Chain::last_ms).rfind(|ms| *ms <= now_ms + AHEAD_MAX_MS)
+}

@@ -1,0 +1,204 @@
+//! Splits a timeline into branches, each of which has the entries of one log.
+//!
+//! A copy of a data directory writes other entries at the same indexes, and may also begin after a gap. So objects share a
+//! branch only if their names or their content show it. If a missing or damaged object would be needed for that, they stay apart.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use bytes::Bytes;
+
+use super::ancestors::{Ancestors, tips};
+use super::catalog::{Timeline, annotations_at};
+use super::listing::Interval;
+use super::names::{self, Event, Point, SegmentName, SnapshotName};
+use super::replay::Source;
+use super::retention::covered_ms;
+use super::segment::Content;
+use crate::apply::envelope;
+use crate::apply::terms::{Identity, Terms};
+
+/// How far the clocks of two members are assumed to differ at most.
+const CLOCK_SKEW_MS: u64 = 5_000;
+
+pub(crate) struct Branch {
+    /// Two branches share the objects from before their fork, as far as names link them.
+    pub objects: Timeline,
+    pub(super) tip: Point,
+    pub(super) points: BTreeSet<Point>,
+    /// The reason why this branch could not be compared with a longer one.
+    pub doubt: Option<String>,
+}
+
+/// The reason why a comparison has no result.
+enum Unknown {
+    /// Release 0.3.0 has made the snapshot, or its upload has failed.
+    NeverRecorded,
+    Lost(String),
+}
+
+/// The branches of `timeline`, longest first. It reads a few objects for each gap, overlap and fork.
+pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch> {
+    let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
+    let mut branches = Vec::<Branch>::new();
+    for Ancestors { tip, points } in tips(timeline) {
+        let mut new = Branch { objects: timeline.at(&points), tip, points, doubt: None };
+        let mut is_continued = false;
+        for longer in &mut branches {
+            let continues = reader.continues(&longer.objects, &new).unwrap_or_else(|unknown| {
+                let is_harmless = match unknown {
+                    Unknown::NeverRecorded => is_in_order(&new, &longer.objects),
+                    Unknown::Lost(why) => {
+                        new.doubt = Some(why);
+                        false
+                    }
+                };
+                has_expired(&new, &longer.objects) || (is_harmless && !has_seen_fork(&new, longer))
+            });
+            if continues {
+                longer.points.extend(&new.points);
+                (longer.objects, is_continued) = (timeline.at(&longer.points), true);
+            }
+        }
+        branches.extend((!is_continued).then_some(new));
+    }
+    branches
+}
+
+fn is_in_order(earlier: &Branch, later: &Timeline) -> bool {
+    let tip = earlier.tip;
+    let next = later.states().filter(|it| it.at.index > tip.index).min_by_key(|it| it.at);
+    let next_ms =
+        next.or_else(|| later.states().max_by_key(|it| it.at)).map_or(0, |it| it.until_ms);
+    let mut last = earlier.objects.states().filter(|it| it.at == tip);
+    last.all(|it| it.until_ms <= next_ms.saturating_add(CLOCK_SKEW_MS))
+        && earlier.objects.revision() <= later.revision()
+}
+
+/// Whether a leader on one side has recorded that its log differs from the other side.
+fn has_seen_fork(a: &Branch, b: &Branch) -> bool {
+    [(a, b), (b, a)].iter().any(|(one, other)| {
+        let mut forks = one.objects.annotations.iter().filter(|it| it.event == Event::Fork);
+        forks.any(|fork| other.objects.states().any(|it| it.writer == fork.writer))
+    })
+}
+
+/// Whether the writers of `later` have run for so long after `earlier` that pruning may have deleted parts of it.
+fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
+    let mut after = Interval::default();
+    for it in later.states().filter(|it| it.at.index >= earlier.tip.index) {
+        after.add_times(it.writer, (it.since_ms, it.until_ms));
+    }
+    let Some(retention_ms) = earlier.objects.retention_ms().or(later.retention_ms()) else {
+        return false;
+    };
+    // Pruning also counts time that no object records.
+    let age_ms = retention_ms - retention_ms / 7;
+    let last_ms = |objects: &Timeline| {
+        objects.states().max_by_key(|it| (it.at, it.until_ms)).map(|it| (it.writer, it.until_ms))
+    };
+    let is_old =
+        last_ms(&earlier.objects).zip(last_ms(later)).is_some_and(|((writer, ms), (_, end_ms))| {
+            end_ms.saturating_sub(ms).max(later.store_clock.age_ms(writer, ms).unwrap_or(0))
+                >= age_ms
+        });
+    is_old && covered_ms(after.times.into_values().collect()) >= age_ms
+}
+
+struct Reader<'a, 'b> {
+    source: &'a mut Source<'b>,
+    terms: BTreeMap<SnapshotName, Result<Rc<Terms>, String>>,
+    /// The segment that was last asked for, and the one that was read for it.
+    segment: Option<(SegmentName, SegmentName, Content)>,
+}
+
+impl Reader<'_, '_> {
+    /// Whether the log of `longer` leads through the tip of `shorter`.
+    fn continues(&mut self, longer: &Timeline, shorter: &Branch) -> Result<bool, Unknown> {
+        let Branch { objects: shorter, tip, .. } = shorter;
+        if let Ok((term, data)) = self.entry(longer, tip.index) {
+            if ![Point::after(tip.index, term, &data), Point::root(tip.index, term)].contains(tip) {
+                return Ok(false);
+            }
+            // Only a proposal has an ID that no other log has.
+            if !tip.is_root() && !data.is_empty() {
+                return Ok(true);
+            }
+        }
+        self.compare(longer, shorter, tip.index)
+    }
+
+    /// Compares two logs up to `index`. They are equal if they agree on a proposal, on the length of its term, and on the
+    /// entries after that term.
+    fn compare(&mut self, a: &Timeline, b: &Timeline, mut index: u64) -> Result<bool, Unknown> {
+        while index > crate::apply::FOUNDING_INDEX {
+            let (own, other) = (self.identity(a, index)?, self.identity(b, index)?);
+            index = match (own.id, other.id) {
+                _ if own.term != other.term => return Ok(false),
+                // The archive has no ID of a membership change, so the entries before it decide.
+                (Some(0), Some(_)) | (Some(_), Some(0)) => index - 1,
+                (Some(own), Some(other)) => return Ok(own == other),
+                _ => own.proposal_index.max(other.proposal_index).ok_or(Unknown::NeverRecorded)?,
+            };
+        }
+        Ok(true)
+    }
+
+    /// Identifies an entry from its segment, or else from a later snapshot.
+    fn identity(&mut self, objects: &Timeline, index: u64) -> Result<Identity, Unknown> {
+        let mut unknown = match self.entry(objects, index) {
+            Ok((term, data)) => {
+                return Ok(Identity {
+                    term,
+                    id: Some(envelope::id_of(&data)),
+                    proposal_index: None,
+                });
+            }
+            Err(unknown) => unknown,
+        };
+        for name in objects.snapshots.iter().filter(|it| it.at.index >= index) {
+            let read = || self.source.manifest(name).map(|it| Rc::new(it.terms));
+            match self.terms.entry(*name).or_insert_with(read) {
+                Ok(terms) if terms.may_have_forgotten(index) => {
+                    return Err(Unknown::Lost(format!(
+                        "too many elections precede the object {name}"
+                    )));
+                }
+                Ok(terms) => return terms.identity(index).ok_or(Unknown::NeverRecorded),
+                Err(error) => unknown = Unknown::Lost(error.clone()),
+            }
+        }
+        Err(unknown)
+    }
+
+    /// Reads the term and the data of an entry.
+    fn entry(&mut self, objects: &Timeline, index: u64) -> Result<(u64, Bytes), Unknown> {
+        let has_it = |it: &&SegmentName| (it.from.index + 1..=it.to.index).contains(&index);
+        let wanted =
+            *objects.segments.iter().find(has_it).ok_or_else(|| why_absent(objects, index))?;
+        let (name, content) = match self.segment.take() {
+            Some((last, name, content)) if last == wanted => (name, content),
+            _ => self.source.segment_or_merged(wanted).map_err(Unknown::Lost)?,
+        };
+        let entry = content.entries.get((index - name.from.index - 1) as usize).cloned();
+        self.segment = Some((wanted, name, content));
+        entry.ok_or_else(|| Unknown::Lost(format!("the object {name} is damaged")))
+    }
+}
+
+/// Explains why no segment has the entry at `index`.
+fn why_absent(objects: &Timeline, index: u64) -> Unknown {
+    let points = objects.segments.iter().map(|it| it.from).chain(objects.states().map(|it| it.at));
+    let was_uploaded = |at: &Point| {
+        !at.is_root()
+            || annotations_at(&objects.annotations, *at)
+                .iter()
+                .any(|it| it.event == Event::Snapshot)
+    };
+    match points.filter(|at| at.index >= index).min().filter(was_uploaded) {
+        Some(at) => {
+            Unknown::Lost(format!("the object {} is missing", names::leading_to(objects.id(), at)))
+        }
+        None => Unknown::NeverRecorded,
+    }
+}
