@@ -14,16 +14,25 @@ use crate::tls::{Content, Contents, Material, Policy, Rules};
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
 #[derive(Clone, Debug)]
-pub(super) struct Trust(ClientConfig);
+pub(super) struct Trust {
+    name: String,
+    pem: Vec<u8>,
+}
 
 impl Trust {
     pub fn read(path: &Path) -> Result<Trust, String> {
         let name = crate::redact::secret_path(path);
-        let bytes = std::fs::read(path).map_err(|error| format!("{name}: {error}"))?;
-        let contents =
-            Contents { trusted: Some(Content { path: name, bytes }), ..Contents::default() };
+        let pem = std::fs::read(path).map_err(|error| format!("{name}: {error}"))?;
+        let trust = Trust { name, pem };
+        trust.config("").map(|_| trust)
+    }
+
+    /// Also trusts the certificates in the PEM text `more`.
+    fn config(&self, more: &str) -> Result<ClientConfig, String> {
+        let (path, bytes) = (self.name.clone(), [&self.pem, &b"\n"[..], more.as_bytes()].concat());
+        let contents = Contents { trusted: Some(Content { path, bytes }), ..Contents::default() };
         let material = Material::new(&contents, &Rules::default(), &Policy::default())?;
-        Ok(Trust(ClientConfig::clone(&material.client)))
+        Ok(ClientConfig::clone(&material.client))
     }
 
     fn client(&self, options: &ClientOptions) -> Result<reqwest::Client, Failure> {
@@ -33,7 +42,9 @@ impl Trust {
             Ok(parsed.map(|it| it.unsigned_abs()))
         };
         let mut builder = reqwest::Client::builder()
-            .tls_backend_preconfigured(self.0.clone())
+            .tls_backend_preconfigured(
+                self.config(&get(Key::ProxyCaCertificate).unwrap_or_default())?,
+            )
             .https_only(!get(Key::AllowHttp).is_some_and(|it| is_true(&it)))
             .user_agent(get(Key::UserAgent).unwrap_or("ringd".to_owned()))
             .http1_only();
@@ -57,10 +68,7 @@ impl Trust {
 
 impl HttpConnector for Trust {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let get = |key| options.get_config_value(&key);
-        let has_other_trust = get(Key::AllowInvalidCertificates).is_some_and(|it| is_true(&it))
-            || get(Key::ProxyCaCertificate).is_some();
-        if has_other_trust {
+        if options.get_config_value(&Key::AllowInvalidCertificates).is_some_and(|it| is_true(&it)) {
             return ReqwestConnector::default().connect(options);
         }
         let client = self.client(options).map(HttpClient::new);

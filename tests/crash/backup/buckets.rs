@@ -111,10 +111,15 @@ fn strict_bucket_gets_a_backup_and_is_pruned_whatever_the_variables_say() {
     let bucket = start_bucket(&mut lab);
     let start = |bundle: &str| {
         let bundle = lab.path(bundle);
+        let proxy = rcgen::generate_simple_self_signed(["proxy".to_owned()])
+            .expect("a certificate")
+            .cert
+            .pem();
         let prepare = Arc::new(move |command: &mut Command| {
             stores::authorize(command);
             command
                 .env("AWS_CA_BUNDLE", &bundle)
+                .env("AWS_PROXY_CA_CERTIFICATE", &proxy)
                 .env("AWS_ENDPOINT_URL_S3", format!("http://{nobody}"))
                 .env("AWS_CHECKSUM_ALGORITHM", "");
         });
