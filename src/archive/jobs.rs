@@ -1,7 +1,7 @@
 //! The work that a member does with the object store. It blocks, so the driver runs it on other threads.
 
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
@@ -50,7 +50,8 @@ pub(crate) enum Task {
         /// The timeline that this one was restored or forced from; 0 if that is unknown.
         parent: Option<u64>,
     },
-    Upload(Segment),
+    /// All attempts share the object, because each encryption gives another size.
+    Upload(Segment, Arc<OnceLock<Bytes>>),
     Annotate(Annotation),
     /// Uploads a segment that replaces several small ones.
     Merge(Segment),
@@ -113,7 +114,7 @@ pub(crate) struct Inventory {
 impl Job {
     pub fn lane(&self) -> Lane {
         match self.task {
-            Task::Tail { .. } | Task::Upload(_) | Task::Annotate(_) => Lane::Entries,
+            Task::Tail { .. } | Task::Upload(..) | Task::Annotate(_) => Lane::Entries,
             _ => Lane::Upkeep,
         }
     }
@@ -144,13 +145,13 @@ impl Job {
                 "upload entries",
                 put(bucket, &it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
             ),
-            Task::Upload(segment) => {
-                let bytes = upload(bucket, settings, &segment);
+            Task::Upload(segment, encoded) => {
+                let bytes = upload(bucket, settings, &segment, &encoded);
                 ("upload entries", bytes.map(|bytes| TaskResult::Uploaded(segment, bytes)))
             }
             Task::Merge(segment) => (
                 "upload merged entries",
-                upload(bucket, settings, &segment).map(TaskResult::Merged),
+                upload(bucket, settings, &segment, &OnceLock::new()).map(TaskResult::Merged),
             ),
             Task::Snapshot(writer, reader) => {
                 match snapshot_step(bucket, settings, writer, *reader) {
@@ -175,22 +176,39 @@ fn probe(bucket: &mut dyn Bucket, name: String) -> io::Result<TaskResult> {
     Ok(TaskResult::Probed)
 }
 
-/// Takes the `error` of an upload for a success if the object is there. A write-once bucket refuses the repetition of a
-/// request whose response was lost.
-fn unless_stored(bucket: &mut dyn Bucket, name: &str, error: io::Error) -> io::Result<()> {
+/// Takes the `error` of an upload for a success if all `bytes` of the object are there. A write-once bucket refuses the
+/// repetition of a request whose response was lost.
+fn unless_stored(
+    bucket: &mut dyn Bucket,
+    (name, bytes): (&str, u64),
+    error: io::Error,
+) -> io::Result<()> {
     let (folder, _) = name.rsplit_once('/').unwrap_or_default();
-    let mut is_stored = false;
-    let _ = bucket.list(folder, &name[..name.len() - 1], &mut |it, _| is_stored |= it == name);
-    if is_stored { Ok(()) } else { Err(error) }
+    let mut stored = None;
+    let _ = bucket.list(folder, &name[..name.len() - 1], &mut |it, size| {
+        stored = stored.or((it == name).then_some(size))
+    });
+    if stored.is_some_and(|size| size < bytes) {
+        // The store has kept a part. Pruning would take it for the whole.
+        let _ = bucket.delete(&[name.to_owned()]);
+    }
+    if stored == Some(bytes) { Ok(()) } else { Err(error) }
 }
 
 fn put(bucket: &mut dyn Bucket, name: &str, content: Bytes) -> io::Result<()> {
-    bucket.put(name, content).or_else(|error| unless_stored(bucket, name, error))
+    let bytes = content.len() as u64;
+    bucket.put(name, content).or_else(|error| unless_stored(bucket, (name, bytes), error))
 }
 
-fn upload(bucket: &mut dyn Bucket, settings: &Settings, segment: &Segment) -> io::Result<u64> {
-    let object = segment.encode(&settings.recipients, bucket)?;
-    let bytes = object.len() as u64;
+fn upload(
+    bucket: &mut dyn Bucket,
+    settings: &Settings,
+    segment: &Segment,
+    encoded: &OnceLock<Bytes>,
+) -> io::Result<u64> {
+    let object =
+        encoded.get().cloned().map_or_else(|| segment.encode(&settings.recipients, bucket), Ok)?;
+    let bytes = encoded.get_or_init(|| object.clone()).len() as u64;
     put(bucket, &segment.name.to_string(), object).map(|()| bytes)
 }
 
@@ -206,8 +224,9 @@ fn snapshot_step(
     // The guard holds the member's memory, and must not wait for the network.
     drop(guarded);
     let sent = writer.send(bucket, settings);
-    let is_done = sent
-        .or_else(|error| unless_stored(bucket, &writer.name.to_string(), error).map(|()| true))?;
+    let is_done = sent.or_else(|error| {
+        unless_stored(bucket, (&writer.name.to_string(), writer.name.bytes), error).map(|()| true)
+    })?;
     Ok(if is_done {
         TaskResult::SnapshotDone(writer.name)
     } else {

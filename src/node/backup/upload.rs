@@ -1,6 +1,7 @@
 //! What the leader uploads: segments of entries, merged segments, and snapshots.
 
 use std::collections::VecDeque;
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
@@ -53,6 +54,8 @@ pub(super) struct Upload {
     /// The next open segment, with the buffer of the last large one.
     spare: Body,
     pub queue: VecDeque<Queued>,
+    /// The object of the first segment in the queue, once a job has made it.
+    encoded: Arc<OnceLock<Bytes>>,
     pub pause: Pause,
     next_seal_ms: u64,
     /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
@@ -102,6 +105,7 @@ impl Upload {
             open: Body::default(),
             spare: Body::default(),
             queue: VecDeque::new(),
+            encoded: Arc::default(),
             pause,
             next_seal_ms: 0,
             merging: None,
@@ -115,7 +119,7 @@ impl Upload {
     pub fn next_task(&self) -> Option<Task> {
         match self.queue.front()? {
             Queued::Segment(segment, waits) => {
-                waits.is_none().then(|| Task::Upload(segment.clone()))
+                waits.is_none().then(|| Task::Upload(segment.clone(), self.encoded.clone()))
             }
             Queued::Annotation(annotation) => Some(Task::Annotate(*annotation)),
         }
@@ -489,7 +493,7 @@ impl Backup {
             return;
         }
         let SegmentName { from, to, .. } = segment.name;
-        upload.uploaded = to;
+        (upload.uploaded, upload.encoded) = (to, Arc::default());
         if let Base::Found(_, after) = &mut upload.base {
             *after += bytes;
         }

@@ -1,6 +1,6 @@
 //! Buckets with strict rules, and settings from variables. The store is a mock behind TLS, with a self-signed certificate.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::process::Command;
@@ -14,13 +14,15 @@ use crate::server::Server;
 /// It demands checksums and a KMS key, overwrites nothing, has no bulk deletion, and loses the response to each third upload.
 #[derive(Default)]
 struct StrictBucket {
-    names: BTreeSet<String>,
+    sizes: BTreeMap<String, usize>,
+    /// Whether uploads fail and leave half of their object.
+    is_full: bool,
     uploads: usize,
     deleted_snapshots: usize,
 }
 
 impl StrictBucket {
-    fn respond(&mut self, head: &str) -> (u16, String) {
+    fn respond(&mut self, head: &str, bytes: usize) -> (u16, String) {
         let words: Vec<&str> = head.split(' ').collect();
         let url = url::Url::parse(&format!("https://127.0.0.1{}", words[1])).expect("a URL");
         let name = url.path().trim_start_matches("/backups/");
@@ -29,25 +31,33 @@ impl StrictBucket {
             |status: u16, text: &str| (status, format!("<Error><Message>{text}</Message></Error>"));
         match words[0] {
             "GET" => {
-                let names = self.names.iter().filter(|it| {
+                let names = self.sizes.iter().filter(|(it, _)| {
                     it.starts_with(&*query("prefix")) && it.as_str() > &*query("start-after")
                 });
-                let rest = "<Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
-                let rows: String =
-                    names.map(|it| format!("<Contents><Key>{it}</Key>{rest}</Contents>")).collect();
+                let rest = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
+                let rows: String = names
+                    .map(|(it, size)| {
+                        format!("<Contents><Key>{it}</Key><Size>{size}</Size>{rest}</Contents>")
+                    })
+                    .collect();
                 (200, format!("<ListBucketResult>{rows}</ListBucketResult>"))
             }
             "PUT" if !head.contains("x-amz-checksum-") => error(400, "Content-MD5 is required"),
-            "PUT" if !head.contains("kms-key-id: k1") || !self.names.insert(name.to_owned()) => {
+            "PUT" if !head.contains("kms-key-id: k1") || self.sizes.contains_key(name) => {
                 error(403, "denied")
             }
+            "PUT" if self.is_full => {
+                self.sizes.insert(name.to_owned(), bytes / 2);
+                error(507, "full")
+            }
             "PUT" => {
+                self.sizes.insert(name.to_owned(), bytes);
                 self.uploads += 1;
                 (if self.uploads.is_multiple_of(3) { 503 } else { 200 }, String::new())
             }
             "DELETE" => {
                 self.deleted_snapshots +=
-                    usize::from(self.names.remove(name) && name.contains("/snapshots/"));
+                    usize::from(self.sizes.remove(name).is_some() && name.contains("/snapshots/"));
                 (200, String::new())
             }
             _ => error(400, "unknown operation"),
@@ -65,7 +75,7 @@ fn serve(mut stream: BufReader<impl Read + Write>, bucket: &Mutex<StrictBucket>)
         }
         let length = head.lines().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
         stream.read_exact(&mut vec![0; length.unwrap_or(0)])?;
-        let (status, body) = bucket.lock().expect("no poison").respond(&head);
+        let (status, body) = bucket.lock().expect("no poison").respond(&head, length.unwrap_or(0));
         let response = format!(
             "HTTP/1.1 {status} X\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
@@ -144,4 +154,9 @@ fn strict_bucket_gets_a_backup_and_is_pruned_whatever_the_variables_say() {
         "{:?}",
         server.log()
     );
+    bucket.lock().expect("no poison").is_full = true;
+    lab.put(&server, "a", "2");
+    wait_for_line(&server, "cannot upload entries");
+    bucket.lock().expect("no poison").is_full = false;
+    eventually("the backup catches up", || (metric(&server, "age_seconds") == 0.0).then_some(()));
 }
