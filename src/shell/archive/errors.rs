@@ -13,7 +13,7 @@ const FILE_VARIABLE_SUFFIXES: [&str; 4] = ["_FILE", "_PATH", "_CREDENTIALS", "SE
 /// A shorter value, such as `true`, is no credential and may be part of any message.
 const SECRET_BYTES_MIN: usize = 8;
 
-/// The store limits the rate of requests.
+/// The store limits the rate of requests, or is overloaded.
 pub(super) const THROTTLED: io::ErrorKind = io::ErrorKind::ResourceBusy;
 /// The client has rejected the server's certificate.
 pub(super) const UNTRUSTED: io::ErrorKind = io::ErrorKind::ConnectionAborted;
@@ -43,7 +43,12 @@ pub(super) fn describe(error: object_store::Error) -> io::Error {
     // The crate has no variants for the other causes, so only this function reads them from the text.
     let kind = match error {
         object_store::Error::NotFound { .. } => io::ErrorKind::NotFound,
-        _ if ["429 Too Many", "503 Service"].iter().any(|it| text.contains(it)) => THROTTLED,
+        _ if ["429 Too Many", "500 Internal", "502 Bad", "503 Service", "504 Gateway"]
+            .iter()
+            .any(|it| text.contains(it)) =>
+        {
+            THROTTLED
+        }
         _ if text.contains("certificate") => UNTRUSTED,
         _ => io::ErrorKind::Other,
     };

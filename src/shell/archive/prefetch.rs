@@ -12,6 +12,7 @@ use object_store::{ObjectStore, ObjectStoreExt};
 use tokio::runtime::Handle;
 use tokio::task::{AbortHandle, JoinHandle};
 
+use super::errors::{THROTTLED, describe};
 use super::panics::{self, Stops};
 use crate::shell::runtime::uring::soft_limit;
 
@@ -32,7 +33,8 @@ pub(super) struct Prefetch {
     planned: Box<dyn Iterator<Item = Part> + Send + Sync>,
     requested: VecDeque<(Part, JoinHandle<object_store::Result<Bytes>>)>,
     requested_bytes: u64,
-    /// The number of requests at once. It grows while the reader has to wait, and shrinks for good after an error.
+    /// The number of requests at once. It grows while the reader has to wait, and shrinks after an error: for
+    /// good, unless the store was only busy.
     window: usize,
     window_max: usize,
 }
@@ -69,14 +71,17 @@ impl Prefetch {
     pub fn take(&mut self, part: &Part) -> Option<Bytes> {
         let (_, task) = self.requested.pop_front_if(|(next, _)| next == part)?;
         let has_waited = !task.is_finished();
-        let content = futures_lite::future::block_on(task).ok().and_then(Result::ok);
+        let result = futures_lite::future::block_on(task).map_err(io::Error::other);
+        let content = result.and_then(|it| it.map_err(describe));
         self.requested_bytes -= part.1.end - part.1.start;
-        if content.is_none() {
-            self.window_max = (self.window / 2).max(1);
+        match &content {
+            Ok(_) => {}
+            Err(error) if error.kind() == THROTTLED => self.window = (self.window / 2).max(1),
+            Err(_) => self.window_max = (self.window / 2).max(1),
         }
         self.window = (self.window + 2 * usize::from(has_waited)).min(self.window_max);
         self.request();
-        content
+        content.ok()
     }
 
     fn request(&mut self) {
