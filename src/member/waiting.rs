@@ -12,7 +12,7 @@ use super::settings::Settings;
 use super::volume::{File, Joining, KnownPeers, Space, Volume, read_joining};
 use crate::apply::terms::{Committed, KeptTerms};
 use crate::apply::{self, Applier};
-use crate::autopilot::restore::{BackupEnd, Restore};
+use crate::autopilot::restore::{BackupEnd, Moment, Restore};
 use crate::autopilot::{
     self, Decision, FORCED, FRESH_MS, Former, Joiner, Report, Response, State, name_order,
 };
@@ -204,12 +204,22 @@ impl Waiting {
             return self.own.clone();
         }
         let mut response = self.joiner.response_to(report);
-        if let (State::Waiting(waiting), Some(restore)) = (&mut response.state, restore) {
+        if let State::Waiting(waiting) = &mut response.state
+            && report.id != self.joining.id
+        {
             let is_first = waiting.founders.first() == Some(&report.name);
-            if report.id != self.joining.id
-                && !self.compare_restores(&report.name, restore, is_first, now_ms)
-                && is_first
-            {
+            let fits = match restore {
+                Some(restore) => self.compare_restores(&report.name, restore, is_first, now_ms),
+                // Release 0.3.0 would restore the latest state.
+                None if is_first
+                    && self.restore.as_ref().is_some_and(|it| it.moment != Moment::default()) =>
+                {
+                    self.other_restore = Some((report.name.clone(), now_ms));
+                    false
+                }
+                None => true,
+            };
+            if !fits && is_first {
                 waiting.founders.clear();
             }
         }

@@ -158,6 +158,20 @@ fn founders_restore_a_time_or_a_revision_only_if_all_name_the_same() {
 }
 
 #[test]
+fn founders_with_a_moment_do_not_follow_a_release_that_ignores_it() {
+    let Some(old) = crate::upgrade::binary_or_skip("a founder of 0.3.0", "b46aeed") else { return };
+    let mut managed = Managed::stopped(3, 3);
+    let url = format!("--ringd-backup-url=file://{}", managed.path("archive").display());
+    managed.flags = vec![url, "--ringd-restore-backup=latest".to_owned()];
+    managed.cluster.members[0].own_binary = Some(old);
+    managed.launch(0);
+    managed.flags.push("--ringd-restore-to-revision=2".to_owned());
+    (1..3).for_each(|at| managed.launch(at));
+    managed.wait_for_reason(1, "and moment");
+    managed.wait_for_reason(0, "to find the same first members");
+}
+
+#[test]
 fn latest_waits_for_a_backup_and_if_present_does_not() {
     let mut managed = Managed::stopped(1, 1);
     let url = format!("--ringd-backup-url=file://{}", managed.path("archive").display());
