@@ -112,7 +112,18 @@ impl<'a> ChangeLog<'a> {
 
     fn add_revision(&mut self, mut found: Series, ms: u64) {
         let has_ended = self.series.sum.as_ref().is_none_or(|sum| sum.ms.1.abs_diff(ms) > PAUSE_MS);
-        if has_ended || found.is_large() || self.series.rows.len() >= WAITING_MAX {
+        // Routine deletions in one folder must not hide the beginning of others.
+        let leaves_folder =
+            self.series.sum.as_ref().zip(found.sum.as_ref()).is_some_and(|(sum, next)| {
+                !next
+                    .key
+                    .starts_with(&sum.key[..memchr::memrchr(b'/', &sum.key).map_or(0, |at| at + 1)])
+            });
+        if has_ended
+            || (leaves_folder && self.series.is_large())
+            || found.is_large()
+            || self.series.rows.len() >= WAITING_MAX
+        {
             self.flush();
         }
         match found.is_large() {
@@ -174,13 +185,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn single_deletions_are_summed_up_until_they_pause() {
+    fn single_deletions_are_summed_up_until_they_pause_or_leave_their_folder() {
         let mut rows = Vec::new();
         let mut out = |row: Row| rows.push((row.key, row.keys, row.revisions));
         let mut log = ChangeLog::new(&|_| true, true, &mut out);
-        for revision in (1..=30).chain([40]) {
+        for revision in (1..=60).chain([70]) {
+            let folder = if revision <= 30 { "a" } else { "b" };
             let (mut found, ms, key) =
-                (Series::default(), revision as u64 * 500, format!("/a/{revision}").into());
+                (Series::default(), revision as u64 * 500, format!("/{folder}/{revision}").into());
             found.push(Row {
                 action: Action::Delete,
                 key,
@@ -192,6 +204,13 @@ mod tests {
             log.add_revision(found, ms);
         }
         log.flush();
-        assert_eq!(rows, [("/a/".into(), 30, (1, 30)), ("/a/40".into(), 1, (40, 40))]);
+        assert_eq!(
+            rows,
+            [
+                ("/a/".into(), 30, (1, 30)),
+                ("/b/".into(), 30, (31, 60)),
+                ("/b/70".into(), 1, (70, 70))
+            ]
+        );
     }
 }

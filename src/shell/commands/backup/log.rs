@@ -97,7 +97,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     }
     let end = match rows {
         _ if is_json => "]}",
-        0 => "No such change was found.",
+        0 => "No such change was found in the ranges above.",
         _ => "The moment before a change is --to-revision with its revision minus 1.",
     };
     if errors.is_empty() {
