@@ -7,6 +7,9 @@ pub(crate) const ROOT: &str = "/registry/";
 /// The field numbers that lead to `metadata.deletionTimestamp` in a stored protobuf object.
 const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 
+/// The same for `metadata.uid`.
+const UID: [u64; 3] = [2, 1, 5];
+
 /// The key of a namespace, or of an object within one.
 pub(crate) struct Key<'a> {
     root: &'a str,
@@ -70,6 +73,24 @@ impl State {
             }
         };
         if is_terminating { State::Terminating } else { State::Live }
+    }
+}
+
+/// Whether `value` is an object of Kubernetes, in any encoding.
+pub(crate) fn is_object(value: &[u8]) -> bool {
+    ["k8s", "{\"apiVersion\"", "{\"kind\""].iter().any(|it| value.starts_with(it.as_bytes()))
+}
+
+/// The ID that tells an object from an earlier one with the same name.
+pub(super) fn uid(value: &[u8]) -> Option<Vec<u8>> {
+    match value.strip_prefix(b"k8s\0") {
+        Some(object) => UID.into_iter().try_fold(object, field).map(Vec::from),
+        None if is_object(value) => {
+            serde_json::from_slice::<serde_json::Value>(value).ok()?["metadata"]["uid"]
+                .as_str()
+                .map(Vec::from)
+        }
+        None => None,
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::kubernetes::{Key, State};
+use super::kubernetes::{self, Key, State};
 use super::{SegmentName, Source};
 use crate::apply::envelope;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -16,8 +16,9 @@ const TXN_OPS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 768 << 10;
 /// Each transaction also requires that a key has not this impossible revision. So a later undo can find it in the archive.
 const SIGNATURE: i64 = -0x756e_646f;
-/// A key with a lease and one of these segments counts as a lock.
-const LOCK_WORDS: [&str; 6] = ["lock", "locks", "mutex", "leader", "election", "elections"];
+/// A key with a lease and one of these words counts as a lock.
+const LOCK_WORDS: [&str; 7] =
+    ["master", "lock", "locks", "mutex", "leader", "election", "elections"];
 
 /// What undoing does to one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -33,6 +34,8 @@ pub(crate) struct Change {
     pub is_lock: bool,
     /// The Kubernetes state of the current value.
     pub state: State,
+    /// Whether the current value is another Kubernetes object than the earlier one.
+    has_other_uid: bool,
     /// The length of the API server's prefix in the key, if that is known.
     pub root: Option<usize>,
 }
@@ -42,13 +45,13 @@ fn is_lock(kv: &KeyValue) -> bool {
         |segment: &[u8]| LOCK_WORDS.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(segment));
     match kv.lease {
         0 => {
-            kv.value.starts_with(b"k8s")
+            kubernetes::is_object(&kv.value)
                 && kv.key.rsplit(|it| *it == b'/').nth(2) == Some(b"leases")
         }
         // etcd's locks and elections name the key after its lease.
         lease => {
             kv.key.ends_with(format!("/{lease:x}").as_bytes())
-                || kv.key.split(|it| *it == b'/').any(is_word)
+                || kv.key.split(|it| !it.is_ascii_alphanumeric()).any(is_word)
         }
     }
 }
@@ -79,6 +82,14 @@ impl Change {
         key.namespace == namespace && (key.is_namespace() || is_replaced || is_deleted)
     }
 
+    /// Whether somebody has created this object of `namespace` anew. Kubernetes itself does that with its CA.
+    pub fn is_created_again(&self, namespace: &str) -> bool {
+        let is_within = self
+            .kubernetes_key()
+            .is_some_and(|it| it.namespace == namespace && it.name != "kube-root-ca.crt");
+        is_within && self.has_other_uid && !self.is_lost_with(namespace)
+    }
+
     fn bytes(&self) -> usize {
         3 * self.key.len() + self.earlier.as_ref().map_or(0, |(value, _)| value.len())
     }
@@ -105,6 +116,9 @@ impl Difference {
             if earlier.as_ref().is_none_or(|kv| (&kv.value, kv.lease) != (&now.value, now.lease)) {
                 let (is_lock, state) =
                     (earlier.iter().chain([&now]).any(is_lock), State::of(&now.value));
+                let has_other_uid = earlier
+                    .as_ref()
+                    .is_some_and(|kv| kubernetes::uid(&kv.value) != kubernetes::uid(&now.value));
                 // Copies let go of the page that the key and the value are part of.
                 let key = Bytes::copy_from_slice(&now.key);
                 let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));
@@ -117,6 +131,7 @@ impl Difference {
                         created,
                         is_lock,
                         state,
+                        has_other_uid,
                         root: None,
                     },
                 );
@@ -137,6 +152,7 @@ impl Difference {
                     created: kv.create_revision,
                     is_lock,
                     state: State::Live,
+                    has_other_uid: false,
                     root: None,
                 },
             );

@@ -131,12 +131,13 @@ fn undo_leaves_locks_alone_unless_it_is_asked() {
     let revision = lock(&released);
     lab.ctl(&server, "del --prefix /job/");
     lock(&held);
+    lab.put(&server, "/migrate.lock", &format!("x --lease {held}"));
     let undo = format!(
         "backup undo --endpoints {} --prefix / --to-revision {revision} --yes",
         server.endpoint()
     );
-    assert!(lab.run(&undo).contains("2 skipped, because they belong to locks"));
-    assert_eq!(lab.dump(&server), format!("/job/{held} x"));
+    assert!(lab.run(&undo).contains("3 skipped, because they belong to locks"));
+    assert_eq!(lab.dump(&server), format!("/job/{held} x /migrate.lock x"));
     lab.run(&format!("{undo} --include-locks"));
     assert_eq!(lab.dump(&server), format!("/job/{released} x"));
 }
@@ -189,8 +190,11 @@ fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
     assert_eq!(delete(), "1\n");
     lab.refuses(&format!("{undo} {marked} --namespace shop"), "was already terminating");
     std::thread::scope(|scope| {
-        scope.spawn(|| lab.run(&format!("{undo} {revision} --namespace shop")));
-        crate::eventually("the controller deletes it again", || (delete() == "1\n").then_some(()));
+        scope.spawn(|| lab.run(&format!("{undo} {revision} --namespace shop --wait 17s")));
+        crate::eventually("it is back", || (lab.dump(&server) == before).then_some(()));
+        // A webhook holds up the controller.
+        std::thread::sleep(std::time::Duration::from_secs(8));
+        delete();
         lab.ctl(&server, &format!("compaction {marked}"));
     });
     assert_eq!(lab.dump(&server), before);
@@ -207,4 +211,41 @@ fn namespace_is_restored_below_exactly_the_given_prefix() {
         server.endpoint()
     ));
     assert_eq!(lab.dump(&server), "/k/a/namespaces/n 1 /k/a/pods/n/p 1");
+}
+
+#[test]
+fn namespace_is_incomplete_if_an_object_is_new_or_may_be_terminating() {
+    let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let put = |key: &str, value: &str| lab.put(&server, &format!("/registry/{key}"), value);
+    let object = |metadata: &str| format!(r#"'{{"kind":"K","metadata":{{{metadata}}}}}'"#);
+    put("namespaces/n", &object(""));
+    put("configmaps/n/a", &object(r#""uid":"1""#));
+    let (revision, before) = (put("secrets/n/a", "k8s:enc:1"), lab.dump(&server));
+    put("namespaces/n", &object(r#""deletionTimestamp":"x""#));
+    let undo = format!(
+        "backup undo --endpoints {} --namespace n --to-revision {revision} --wait 1s --yes",
+        server.endpoint()
+    );
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.refuses(&undo, "it may be terminating"));
+        crate::eventually("it is back", || (lab.dump(&server) == before).then_some(()));
+        put("secrets/n/a", "k8s:enc:2");
+    });
+    put("secrets/n/a", "k8s:enc:1");
+    put("configmaps/n/a", &object(r#""uid":"2""#));
+    lab.refuses(&undo, "it was created again");
+}
+
+#[test]
+fn undo_refuses_the_archive_of_another_cluster() {
+    let lab = Lab::new();
+    let (_own, other) =
+        (lab.server(&[]), Server::start(Kind::Ringd, &["--initial-cluster-token=other"]));
+    lab.wait_for(1);
+    lab.put(&other, "a", "1");
+    let undo = format!(
+        "backup undo URL --endpoints {} --prefix a --to-revision 1 --yes",
+        other.endpoint()
+    );
+    lab.refuses(&undo, "no timeline of cluster");
 }

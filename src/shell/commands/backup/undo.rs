@@ -9,7 +9,7 @@ mod write;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use clap::builder::ArgPredicate;
 use clap::parser::ValueSource;
@@ -22,6 +22,7 @@ use crate::archive::undo::Change;
 use crate::archive::{Target, moment};
 use crate::ctl::args::Global;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
+use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::{self, Context};
 use crate::shell::commands::out;
 use compare::{Earlier, compare};
@@ -29,9 +30,9 @@ use review::review;
 
 pub const AFTER_HELP: &str = "The cluster is reached with the options of `ringd ctl`, such as --endpoints, --cacert, --cert, \
     --key and --user, or their ETCDCTL_* variables. The exit code is 1 if a key could not be written.";
-/// A namespace is back once Kubernetes has deleted nothing in it for this long. Its controller waits 5 s before it begins.
-const QUIET: Duration = Duration::from_secs(6);
-/// How often the objects of a namespace are written again, and how often they are compared.
+/// The time between two comparisons of a namespace. Its controller waits 5 s before it begins.
+const ROUND: Duration = Duration::from_secs(6);
+/// How often the objects of a namespace are written again, and how many comparisons may find a loss.
 const REWRITES_MAX: usize = 3;
 const ROUNDS_MAX: usize = 50;
 
@@ -68,6 +69,9 @@ pub struct Arguments {
     /// Also write objects of a Kubernetes namespace that seems to be terminating
     #[arg(long)]
     ignore_terminating: bool,
+    /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s
+    #[arg(long, value_name = "DURATION", default_value = "35s", value_parser = moment::parse_length_ms)]
+    wait: u64,
     /// Write a value that is too large for a transaction with a plain put. That overwrites a write at the same instant
     #[arg(long)]
     put_large_values: bool,
@@ -160,12 +164,15 @@ fn apply(
     eprintln!("waiting to see whether Kubernetes deletes objects again");
     let is_watched = |change: &Change| namespaces.iter().any(|name| change.is_lost_with(name));
     let (mut rewrites, mut known) = (0, 0);
-    for _ in 0..ROUNDS_MAX {
-        std::thread::sleep(QUIET);
+    let quiet = Duration::from_millis(if was_terminating { arguments.wait } else { 0 });
+    let (mut quiet_since, mut rounds) = (Instant::now(), 0);
+    while rounds < ROUNDS_MAX {
+        std::thread::sleep(ROUND);
         let (lost, _) = match (compare(arguments, context, &earlier, None), &earlier) {
             // The API server compacts every five minutes. The archive still has that revision.
             (Err(_), &Earlier::History(revision)) => {
                 earlier = compare::earlier(arguments, context, Target::Revision(revision))?;
+                rounds += 1;
                 continue;
             }
             (compared, _) => compared?,
@@ -181,8 +188,23 @@ fn apply(
         });
         let again = review(arguments, context, &earlier, lost)?;
         if again.changes.is_empty() {
-            return Ok(!kept.iter().any(is_refused) && refused.iter().all(|it| is_watched(it)));
+            if quiet_since.elapsed() < quiet {
+                continue;
+            }
+            let unknown = Vec::from_iter(
+                kept.iter().filter(|it| was_terminating && it.state == State::Encrypted),
+            );
+            for change in &unknown {
+                out::print(format!(
+                    "{} is encrypted and has changed, so it may be terminating\n",
+                    quote(&change.key)
+                ));
+            }
+            return Ok(unknown.is_empty()
+                && !kept.iter().any(is_refused)
+                && refused.iter().all(|it| is_watched(it)));
         }
+        rounds += 1;
         if std::mem::replace(&mut known, again.changes.len()) < again.changes.len() {
             continue;
         }
@@ -192,7 +214,7 @@ fn apply(
         }
         write::write(context, &again.changes, arguments.put_large_values).map_err(failure)?;
         refused.retain(|it| again.changes.iter().all(|written| written.key != it.key));
-        (rewrites, known) = (rewrites + 1, 0);
+        (rewrites, known, quiet_since) = (rewrites + 1, 0, Instant::now());
     }
     out::error(
         "Error: some objects do not stay; find the controller that deletes them, or their missing owner",

@@ -11,9 +11,9 @@ use prost::Message;
 use super::Arguments;
 use super::write::get;
 use crate::apply::Applier;
-use crate::archive::Target;
 use crate::archive::kubernetes::State;
 use crate::archive::undo::{self, Change, Difference};
+use crate::archive::{Catalog, Target, Timeline};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
@@ -46,7 +46,14 @@ pub fn earlier(
     if let (Target::Revision(revision), false) = (target, names_archive) {
         probe.revision = revision;
         match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
-            Ok(_) => {
+            Ok(response) => {
+                // The revision is probably from the log of that archive. The undo does not need a store that works.
+                if let Some(Ok((_, catalog))) =
+                    arguments.url.as_ref().map(|url| Archive::open(url, &[]))
+                {
+                    timelines(arguments, &catalog, response.header.unwrap_or_default().cluster_id)
+                        .map_err(Failure::error)?;
+                }
                 eprintln!("using revision {revision} of the cluster's own history");
                 return Ok(Earlier::History(revision));
             }
@@ -67,6 +74,24 @@ pub fn earlier(
     restore(arguments, url, target, header.unwrap_or_default().cluster_id).map_err(Failure::error)
 }
 
+/// The timelines that `--timeline` names, or else those of `cluster`; at least one.
+fn timelines<'a>(
+    arguments: &Arguments,
+    catalog: &'a Catalog,
+    cluster: u64,
+) -> Result<Vec<&'a Timeline>, String> {
+    let mut timelines = arguments.access.timelines(catalog)?;
+    timelines.retain(|it| {
+        arguments.access.timeline.is_some() || it.origin().is_some_and(|(id, _)| id == cluster)
+    });
+    if timelines.is_empty() {
+        return Err(format!(
+            "the archive has no timeline of cluster {cluster:x}; choose one with --timeline"
+        ));
+    }
+    Ok(timelines)
+}
+
 fn restore(
     arguments: &Arguments,
     url: &str,
@@ -74,17 +99,8 @@ fn restore(
     cluster: u64,
 ) -> Result<Earlier, String> {
     let (mut archive, catalog) = Archive::open(url, &arguments.access.identity)?;
-    let mut timelines = arguments.access.timelines(&catalog)?;
-    if arguments.access.timeline.is_none() {
-        timelines.retain(|it| it.origin().is_some_and(|(id, _)| id == cluster));
-        if timelines.is_empty() {
-            return Err(format!(
-                "the archive has no timeline of cluster {cluster:x}; choose one with --timeline"
-            ));
-        }
-    }
     // A restored copy has the same cluster ID, so that alone cannot choose among several.
-    let timeline = choose::only(&timelines)?;
+    let timeline = choose::only(&timelines(arguments, &catalog, cluster)?)?;
     let plan = arguments.moment.plan(&mut archive, timeline, target)?;
     let (replay, _) = archive.restore(&plan, Place::Temporary(None), true)?;
     let (id, revision) = (timeline.id(), replay.applier.mvcc.current_revision());
@@ -248,7 +264,7 @@ pub fn compare(
     changes.retain(|it| {
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
-                Some(name) => it.is_lost_with(name),
+                Some(name) => it.is_lost_with(name) || it.is_created_again(name),
                 None => it.seen == 0 || !arguments.deleted_only,
             }
     });

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::Arguments;
 use super::compare::Earlier;
 use super::write::get;
-use crate::archive::kubernetes::State;
+use crate::archive::kubernetes::{State, is_object};
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -64,6 +64,13 @@ pub fn review(
                 it.namespace
             );
             (": its namespace is terminating".to_owned(), summary)
+        } else if arguments.namespace.as_ref().is_some_and(|name| change.is_created_again(name)) {
+            reviewed.is_incomplete = true;
+            (
+                ": it was created again".to_owned(),
+                "new objects have their names; to replace one, undo it with --prefix KEY"
+                    .to_owned(),
+            )
         } else if is_unknown {
             reviewed.is_incomplete = true;
             (
@@ -112,11 +119,6 @@ fn terminating(
     earlier: &Earlier,
     changes: &[Change],
 ) -> Result<BTreeSet<Bytes>, Failure> {
-    let is_object = |value: &Bytes| {
-        value.starts_with(b"k8s")
-            || value.starts_with(b"{\"apiVersion\"")
-            || value.starts_with(b"{\"kind\"")
-    };
     let objects =
         changes.iter().filter(|it| it.earlier.as_ref().is_some_and(|(value, _)| is_object(value)));
     let keys: BTreeSet<Bytes> =
