@@ -31,6 +31,9 @@ spec:
             {{- with .Values.podLabels }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          {{- with .Values.podAnnotations }}
+          annotations: {{ toJson . }}
+          {{- end }}
         spec:
           {{- include "ringd.pod" . | nindent 10 }}
           serviceAccountName: {{ include "ringd.name" . }}
