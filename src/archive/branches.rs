@@ -9,11 +9,12 @@ use std::rc::Rc;
 use bytes::Bytes;
 
 use super::ancestors::{Ancestors, tips};
-use super::catalog::{Timeline, annotations_at};
-use super::listing::Interval;
+use super::catalog::{Chain, Timeline, annotations_at};
+
+use super::IDLE_INTERVAL_MS;
 use super::names::{self, Event, Point, SegmentName, SnapshotName};
 use super::replay::Source;
-use super::retention::covered_ms;
+use super::retention::running_ms;
 use super::segment::Content;
 use crate::apply::envelope;
 use crate::apply::terms::{Identity, Terms};
@@ -28,6 +29,8 @@ pub(crate) struct Branch {
     pub(super) points: BTreeSet<Point>,
     /// The reason why this branch could not be compared with a longer one.
     pub doubt: Option<String>,
+    /// Whether its leader was still confirmed after a longer branch had passed its tip.
+    pub(super) is_contested: bool,
 }
 
 /// The reason why a comparison has no result.
@@ -42,19 +45,28 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
     let mut branches = Vec::<Branch>::new();
     for Ancestors { tip, points } in tips(timeline) {
-        let mut new = Branch { objects: timeline.at(&points), tip, points, doubt: None };
+        let mut new =
+            Branch { objects: timeline.at(&points), tip, points, doubt: None, is_contested: false };
         let mut is_continued = false;
         for longer in &mut branches {
-            let continues = reader.continues(&longer.objects, &new).unwrap_or_else(|unknown| {
-                let is_harmless = match unknown {
-                    Unknown::NeverRecorded => is_in_order(&new, &longer.objects),
-                    Unknown::Lost(why) => {
-                        new.doubt = Some(why);
-                        false
-                    }
-                };
-                has_expired(&new, &longer.objects) || (is_harmless && !has_seen_fork(&new, longer))
-            });
+            if outlasts(&new, &longer.objects) {
+                new.is_contested = true;
+                continue;
+            }
+            let continues =
+                reader.continues(&longer.objects, &new.objects, tip).unwrap_or_else(|unknown| {
+                    let is_harmless = match unknown {
+                        Unknown::NeverRecorded => true,
+                        Unknown::Lost(why) => {
+                            new.doubt = Some(why);
+                            is_left_over(&new, longer)
+                        }
+                    };
+                    has_expired(&new, &longer.objects)
+                        || (is_harmless
+                            && is_in_order(&new, &longer.objects)
+                            && !has_seen_fork(&new, longer))
+                });
             if continues {
                 longer.points.extend(&new.points);
                 (longer.objects, is_continued) = (timeline.at(&longer.points), true);
@@ -63,6 +75,55 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
         branches.extend((!is_continued).then_some(new));
     }
     branches
+}
+
+/// The last point of `chain` that is in the past of another branch, and that no other chain has.
+pub(crate) fn last_shared(
+    source: &mut Source<'_>,
+    timeline: &Timeline,
+    chain: &Chain,
+) -> Result<Option<Point>, String> {
+    let (branches, mut chains) = (split(source, timeline), timeline.chains());
+    chains.retain(|it| it != chain);
+    let mut points: Vec<Point> =
+        [chain.root().at].into_iter().chain(chain.segments.iter().map(|it| it.to)).collect();
+    let own = timeline.at(&points.iter().copied().collect());
+    let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
+    let (mut shared, mut error) = (None, None);
+    points.retain(|at| {
+        !chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&at.index))
+    });
+    for other in branches.iter().filter(|it| !it.points.contains(&chain.end())) {
+        let count = points.partition_point(|at| {
+            at.index <= other.tip.index
+                && reader.continues(&other.objects, &own, *at).unwrap_or_else(|unknown| {
+                    error = Some(match unknown {
+                        Unknown::Lost(why) => why,
+                        Unknown::NeverRecorded => "no snapshot records where they part".to_owned(),
+                    });
+                    false
+                })
+        });
+        shared = shared.max(points[..count].last().copied());
+    }
+    error.map_or(Ok(shared), Err)
+}
+
+/// Whether `earlier` has only annotations from before a pruned beginning. Release 0.3.0 leaves these when it prunes.
+fn is_left_over(earlier: &Branch, later: &Branch) -> bool {
+    let first = later.objects.snapshots.first().map(|it| it.at);
+    earlier.objects.objects() == 0
+        && first.is_some_and(|at| {
+            earlier.tip < at && !at.is_root() && !later.objects.has_segment_to(at)
+        })
+}
+
+fn outlasts(shorter: &Branch, longer: &Timeline) -> bool {
+    let next = longer
+        .states()
+        .filter(|it| it.at.index > shorter.tip.index)
+        .min_by_key(|it| (it.from, it.at));
+    next.is_some_and(|it| shorter.objects.is_idle_after(shorter.tip, (it.writer, it.since_ms)))
 }
 
 fn is_in_order(earlier: &Branch, later: &Timeline) -> bool {
@@ -85,15 +146,11 @@ fn has_seen_fork(a: &Branch, b: &Branch) -> bool {
 
 /// Whether the writers of `later` have run for so long after `earlier` that pruning may have deleted parts of it.
 fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
-    let mut after = Interval::default();
-    for it in later.states().filter(|it| it.at.index >= earlier.tip.index) {
-        after.add_times(it.writer, (it.since_ms, it.until_ms));
-    }
     let Some(retention_ms) = earlier.objects.retention_ms().or(later.retention_ms()) else {
         return false;
     };
     // Pruning also counts time that no object records.
-    let age_ms = retention_ms - retention_ms / 7;
+    let age_ms = retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS);
     let last_ms = |objects: &Timeline| {
         objects.states().max_by_key(|it| (it.at, it.until_ms)).map(|it| (it.writer, it.until_ms))
     };
@@ -102,7 +159,9 @@ fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
             end_ms.saturating_sub(ms).max(later.store_clock.age_ms(writer, ms).unwrap_or(0))
                 >= age_ms
         });
-    is_old && covered_ms(after.times.into_values().collect()) >= age_ms
+    is_old
+        && earlier.objects.revision() <= later.revision()
+        && running_ms(later, earlier.tip.index..=u64::MAX) >= age_ms
 }
 
 struct Reader<'a, 'b> {
@@ -113,11 +172,16 @@ struct Reader<'a, 'b> {
 }
 
 impl Reader<'_, '_> {
-    /// Whether the log of `longer` leads through the tip of `shorter`.
-    fn continues(&mut self, longer: &Timeline, shorter: &Branch) -> Result<bool, Unknown> {
-        let Branch { objects: shorter, tip, .. } = shorter;
+    /// Whether the log of `longer` leads through the point `tip` of `shorter`.
+    fn continues(
+        &mut self,
+        longer: &Timeline,
+        shorter: &Timeline,
+        tip: Point,
+    ) -> Result<bool, Unknown> {
         if let Ok((term, data)) = self.entry(longer, tip.index) {
-            if ![Point::after(tip.index, term, &data), Point::root(tip.index, term)].contains(tip) {
+            if ![Point::after(tip.index, term, &data), Point::root(tip.index, term)].contains(&tip)
+            {
                 return Ok(false);
             }
             // Only a proposal has an ID that no other log has.

@@ -95,12 +95,13 @@ pub struct Timeline {
 pub(super) struct State {
     pub at: Point,
     pub writer: u32,
-    /// The first time of that object.
+    /// The index and the time at which that object begins.
+    pub from: u64,
     pub since_ms: u64,
     pub until_ms: u64,
 }
 
-/// A point at which no segment begins.
+/// The last point of a log.
 pub(super) struct End {
     pub at: Point,
     pub ms: u64,
@@ -200,17 +201,23 @@ impl Timeline {
     }
 
     pub(super) fn states(&self) -> impl Iterator<Item = State> {
-        let snapshots = self.snapshots.iter().map(|it| (it.at, it.writer, it.ms, it.ms));
+        let snapshots = self.snapshots.iter().map(|it| (it.at, it.at, it.writer, it.ms, it.ms));
         let segments = self
             .segments
             .iter()
-            .map(|it| (it.to, it.writer, it.first_ms.min(it.last_ms), it.last_ms));
+            .map(|it| (it.from, it.to, it.writer, it.first_ms.min(it.last_ms), it.last_ms));
         let annotations =
             self.annotations.iter().filter(|it| it.is_idle() || it.event == Event::Snapshot);
         let all = snapshots
             .chain(segments)
-            .chain(annotations.map(|it| (it.at, it.writer, it.since_ms, it.until_ms)));
-        all.map(|(at, writer, since_ms, until_ms)| State { at, writer, since_ms, until_ms })
+            .chain(annotations.map(|it| (it.at, it.at, it.writer, it.since_ms, it.until_ms)));
+        all.map(|(from, at, writer, since_ms, until_ms)| State {
+            at,
+            writer,
+            from: from.index,
+            since_ms,
+            until_ms,
+        })
     }
 
     pub(super) fn has_segment_to(&self, point: Point) -> bool {
@@ -262,9 +269,34 @@ impl Timeline {
         all.filter(|(_, merged)| merged.is_none()).map(|(segment, _)| segment)
     }
 
-    /// The points at which no segment begins, by index.
+    /// Whether a confirmed leader was idle at `point` after this `reading` of another writer's clock.
+    pub(super) fn is_idle_after(&self, point: Point, reading: (u32, u64)) -> bool {
+        let mut idle =
+            annotations_at(&self.annotations, point).iter().filter(|it| it.event == Event::Idle);
+        idle.any(|it| self.store_clock.is_later((it.writer, it.until_ms), reading))
+    }
+
+    /// The points at which a confirmed leader was still idle after another one had continued them. One of the two runs on a copy.
+    pub(super) fn contested(&self) -> BTreeSet<Point> {
+        let mut points = BTreeMap::<Point, bool>::new();
+        for next in
+            self.segments.iter().filter(|it| !annotations_at(&self.annotations, it.from).is_empty())
+        {
+            *points.entry(next.from).or_insert(true) &=
+                self.is_idle_after(next.from, (next.writer, next.first_ms));
+        }
+        points.into_iter().filter_map(|(at, is_contested)| is_contested.then_some(at)).collect()
+    }
+
+    /// The points at which no segment begins, and the contested ones, by index.
     pub(super) fn ends(&self) -> Vec<End> {
-        let begins: BTreeSet<Point> = self.segments.iter().map(|name| name.from).collect();
+        let contested = self.contested();
+        let begins: BTreeSet<Point> = self
+            .segments
+            .iter()
+            .map(|name| name.from)
+            .filter(|at| !contested.contains(at))
+            .collect();
         let snapshots = self
             .snapshots
             .iter()

@@ -2,7 +2,7 @@
 
 use super::branches::{self, Branch};
 use super::catalog::{Chain, State, Timeline};
-use super::names::Point;
+use super::names::{Point, SnapshotName};
 use super::plan::{Plan, Target};
 use super::replay::Source;
 use super::times::{self, Occurs, TOLERANCE_MS};
@@ -43,6 +43,14 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
 
 pub(super) fn find(branches: &[Branch], chains: &[Chain], target: Target) -> Found {
     let concerned = branches.iter().enumerate().filter(|(_, it)| may_have(it, target));
+    // An old disk begins with a snapshot of its last revision. The original has the write that made it.
+    let lacks_write =
+        |it: &Branch| first_upload(it).is_some_and(|it| target == Target::Revision(it.revision));
+    let has_write = |(_, it): (usize, &Branch)| {
+        !lacks_write(it) && matches!(find_in(it, chains, target), Found::One(..))
+    };
+    let concerned =
+        concerned.clone().filter(|(_, it)| !lacks_write(it) || !concerned.clone().any(has_write));
     let mut results = concerned.map(|(at, branch)| (at, find_in(branch, chains, target)));
     let Some((first, mut found)) = results.next() else { return Found::Nothing };
     for (at, other) in results {
@@ -63,11 +71,19 @@ pub(super) fn find(branches: &[Branch], chains: &[Chain], target: Target) -> Fou
     found
 }
 
+/// The snapshot with which the uploads of `branch` have begun, unless it is gone.
+fn first_upload(branch: &Branch) -> Option<&SnapshotName> {
+    branch
+        .objects
+        .snapshots
+        .first()
+        .filter(|it| it.at.is_root() && branch.points.first() == Some(&it.at))
+}
+
 /// False only if the log of `branch` ends before `target`, or its uploads have begun after it. Missing objects may have
 /// any other moment.
-fn may_have(Branch { objects, tip, points, .. }: &Branch, target: Target) -> bool {
-    let first =
-        objects.snapshots.first().filter(|it| it.at.is_root() && points.first() == Some(&it.at));
+fn may_have(branch: &Branch, target: Target) -> bool {
+    let (Branch { objects, tip, .. }, first) = (branch, first_upload(branch));
     match target {
         Target::Latest => true,
         Target::Index(index) => index <= tip.index && first.is_none_or(|it| it.at.index <= index),

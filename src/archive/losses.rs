@@ -1,8 +1,12 @@
 //! Finds from a listing the objects that a timeline should have and lacks.
 
+use std::cell::OnceCell;
+use std::collections::BTreeMap;
+
 use super::branches::Branch;
 use super::catalog::{Chain, Timeline};
 use super::names::{self, Annotation, Event, SegmentName, SnapshotName};
+use super::retention::running_ms;
 use super::{Recipients, Settings, times};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -19,85 +23,117 @@ pub(crate) struct Loss {
 
 /// Checks each branch by itself, so that none hides a loss of another.
 pub(crate) fn losses_of(branches: &[Branch]) -> Vec<Loss> {
-    distinct(branches.iter().flat_map(|it| losses(&it.objects)).collect())
+    let last_date = |it: &Branch| {
+        let last = it.objects.states().max_by_key(|it| (it.at, it.until_ms))?;
+        it.objects.store_clock.date_ms(last.writer, last.until_ms)
+    };
+    let dates: Vec<Option<u64>> = branches.iter().map(last_date).collect();
+    let of_others =
+        |own: usize| dates[..own].iter().chain(&dates[own + 1..]).flatten().max().copied();
+    distinct(
+        branches.iter().enumerate().flat_map(|(at, it)| find(&it.objects, of_others(at))).collect(),
+    )
 }
 
 pub(super) fn losses(timeline: &Timeline) -> Vec<Loss> {
+    distinct(find(timeline, None))
+}
+
+fn settings(retention_s: u32) -> Settings {
+    Settings::new(Recipients::default(), u64::from(retention_s) * 1_000)
+}
+
+/// Whether a leader may have pruned the objects before `snapshot`. Those of other branches have run until the store's
+/// date `others_ms`.
+fn may_be_base(
+    timeline: &Timeline,
+    snapshot: &SnapshotName,
+    has_jumps: bool,
+    others_ms: Option<u64>,
+) -> bool {
+    let (SnapshotName { at, writer, ms, .. }, clock) = (*snapshot, &timeline.store_clock);
+    // The leader's present is a little later than its last object.
+    let exceeds = |age_ms: u64, retention_s: u32| {
+        let settings = settings(retention_s.max(snapshot.retention_s));
+        age_ms.saturating_add(settings.idle_interval_ms()) >= settings.retention_ms
+    };
+    if others_ms
+        .zip(clock.date_ms(writer, ms))
+        .is_some_and(|(end_ms, ms)| exceeds(end_ms.saturating_sub(ms), 0))
+    {
+        return true;
+    }
+    // Dates that differ from the writer's clock may be those of a copy of the archive.
+    if clock.error_ms(writer).is_none()
+        && clock.age_ms(writer, ms).is_some_and(|it| !exceeds(it, 0))
+    {
+        return false;
+    }
+    // A retention counts up to the last index that was uploaded with it.
+    let mut ends = BTreeMap::from([(snapshot.retention_s, at.index)]);
+    ends.extend(
+        timeline.segments.iter().filter(|it| it.to > at).map(|it| (it.retention_s, it.to.index)),
+    );
+    ends.into_iter().any(|(retention_s, end)| {
+        // Release 0.3.0 also counts downtime, and records no idle time.
+        let next = timeline
+            .states()
+            .filter(|it| it.at.index > end)
+            .min_by_key(|it| it.at)
+            .map(|it| it.since_ms);
+        let last = timeline.states().filter(|it| it.at.index == end).map(|it| it.until_ms).max();
+        let elapsed_ms = next.max(last).filter(|_| !has_jumps).unwrap_or(0).saturating_sub(ms);
+        exceeds(running_ms(timeline, at.index..=end).max(elapsed_ms), retention_s)
+    })
+}
+
+fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
     let chains = timeline.chains();
     let (last, end_ms) = (chains.last(), chains.last().map_or(0, Chain::last_ms));
-    let retention_s = timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0);
-    let settings = Settings::new(Recipients::default(), u64::from(retention_s) * 1_000);
-    // The leader's present is a little later than the end of the archive.
-    let cutoff_ms =
-        end_ms.saturating_add(settings.idle_interval_ms()).saturating_sub(settings.retention_ms);
+    let settings = settings(timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0));
     let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
     // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
-    let first_recorded = recorded().next().map(|it| it.at.index);
-    // A clock that was set back makes the earlier objects look younger by that much.
-    let set_back_ms = |chain: &Chain| {
-        let sum: i128 = times::jumps(chain)
-            .into_iter()
-            .map(|(from, to)| i128::from(from) - i128::from(to))
-            .sum();
-        u64::try_from(sum).unwrap_or(0)
-    };
-    let cutoff_ms = cutoff_ms.saturating_add(chains.iter().map(set_back_ms).max().unwrap_or(0));
-    let is_old = |it: &SnapshotName| {
-        let clock = &timeline.store_clock;
-        let age_ms = clock.age_ms(it.writer, it.ms).map(|ms| ms + settings.idle_interval_ms());
-        match age_ms {
-            // The leaders of another branch prune this one too.
-            Some(ms) if ms >= settings.retention_ms => true,
-            // Otherwise the dates may be those of a copy of the archive.
-            Some(_) if clock.error_ms(it.writer).is_none() => false,
-            _ => it.ms <= cutoff_ms,
-        }
-    };
-    let is_pruned = |index: u64, ms: u64| {
-        let is_before_all = first_recorded.is_some_and(|first| index < first);
-        let successor = timeline.snapshots.iter().find(|it| index < it.at.index);
-        successor.is_some_and(|it| is_old(it) && (ms <= cutoff_ms.max(it.ms) || is_before_all))
+    let has_recorded = recorded().next().is_some();
+    let has_jumps = chains.iter().any(|it| times::has_wrong_clock(it, u64::MAX));
+    let bases = vec![OnceCell::new(); timeline.snapshots.len()];
+    let is_pruned = |index: u64| {
+        let next = timeline.snapshots.iter().zip(&bases).find(|(it, _)| index < it.at.index);
+        next.is_some_and(|(it, known)| {
+            *known.get_or_init(|| may_be_base(timeline, it, has_jumps, others_ms))
+        })
     };
     let mut found = Vec::new();
     let mut add = |object: String, ms: u64, is_explained: bool, is_latest: bool| {
         found.push(Loss { object, ms, is_expected: is_explained && !is_latest, is_latest });
     };
     for it in recorded().filter(|it| timeline.snapshots.iter().all(|name| name.at != it.at)) {
-        add(object_of(it), it.until_ms, is_pruned(it.at.index, it.until_ms), false);
+        add(object_of(it), it.until_ms, is_pruned(it.at.index), false);
     }
     for it in lost_ends(timeline, &chains) {
         let is_latest = last.is_none_or(|chain| it.at.index > chain.last_index());
-        add(object_of(&it), it.until_ms, is_pruned(it.at.index, it.until_ms), is_latest);
+        add(object_of(&it), it.until_ms, is_pruned(it.at.index), is_latest);
     }
     for run in timeline.stranded(&chains) {
         // A failed snapshot is soon repeated.
         let is_short =
             run.last.last_ms.abs_diff(run.first.first_ms) < settings.snapshot_interval_ms() / 2;
-        let has_failed = run.lacks_snapshot() && first_recorded.is_some() && is_short;
+        let has_failed = run.lacks_snapshot() && has_recorded && is_short;
         let is_latest =
             last.is_none_or(|chain| run.last.last_ms > end_ms || run.goes_beyond(chain));
-        let is_explained = has_failed || is_pruned(run.last.from.index, run.last.last_ms);
+        let is_explained = has_failed || is_pruned(run.last.from.index);
         add(run.missing(), run.first.first_ms, is_explained, is_latest);
     }
     // A loss right before a snapshot leaves no orphaned segments, so the loop above misses it.
     for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
         let before = root.at.index.saturating_sub(1);
         let earlier = || chains.iter().filter(|it| it.root().at.index <= before);
-        if earlier()
-            .map(Chain::last_index)
-            .max()
-            .map_or(first_recorded.is_some(), |last| last <= before)
+        if earlier().map(Chain::last_index).max().map_or(has_recorded, |last| last <= before)
             && !timeline.has_segment_to(root.at)
         {
-            add(
-                names::leading_to(timeline.id(), root.at),
-                root.ms,
-                is_pruned(before, root.ms),
-                false,
-            );
+            add(names::leading_to(timeline.id(), root.at), root.ms, is_pruned(before), false);
         }
     }
-    distinct(found)
+    found
 }
 
 fn distinct(mut found: Vec<Loss>) -> Vec<Loss> {

@@ -24,8 +24,9 @@ impl Unneeded {
         }
     }
 
-    /// The objects that lead to the end of `chain`, and to no other end. That includes the parts of its merged segments.
-    pub fn only_of(timeline: &Timeline, chain: &Chain) -> Unneeded {
+    /// The objects that lead to the end of `chain`, but to no other end and not to `shared`. That includes the parts of its
+    /// merged segments.
+    pub fn only_of(timeline: &Timeline, chain: &Chain, shared: Option<Point>) -> Unneeded {
         let leading_to = |mut points: BTreeSet<Point>| {
             for segment in timeline.segments.iter().rev() {
                 if points.contains(&segment.to) {
@@ -35,13 +36,19 @@ impl Unneeded {
             points
         };
         let others = leading_to(
-            timeline.ends().iter().map(|it| it.at).filter(|at| *at != chain.end()).collect(),
+            timeline
+                .ends()
+                .iter()
+                .map(|it| it.at)
+                .filter(|at| *at != chain.end())
+                .chain(shared)
+                .collect(),
         );
         let own = &leading_to(BTreeSet::from([chain.end()])) - &others;
         let mut unneeded = Unneeded::all(timeline);
         unneeded.snapshots.retain(|it| own.contains(&it.at));
         unneeded.segments.retain(|it| own.contains(&it.to));
-        // An annotation may outlast the part of a merged segment that it belongs to.
+        // An annotation may outlast the part of a merged segment that it belongs to. A contested end has nothing else.
         let is_within = |it: &Annotation| {
             let passes = |name: &SegmentName| {
                 name.writer == it.writer && (name.from..name.to).contains(&it.at)
@@ -50,7 +57,9 @@ impl Unneeded {
                 && !others.contains(&it.at)
                 && unneeded.segments.iter().any(passes)
         };
-        unneeded.annotations.retain(|it| own.contains(&it.at) || is_within(it));
+        unneeded.annotations.retain(|it| {
+            own.contains(&it.at) || is_within(it) || (it.at == chain.end() && it.is_idle())
+        });
         unneeded
     }
 
@@ -117,7 +126,7 @@ fn unneeded_of_all(
     ];
     let kept = ends
         .iter()
-        .filter(|end| !is_old(end.at, (end.writer, end.ms)))
+        .filter(|end| !cutoff.has_expired(timeline, end.at.index, (end.writer, end.ms)))
         .chain(last.into_iter().flatten());
     // Whether each old snapshot is needed. All later ones are.
     let old = timeline.snapshots.iter().filter(|name| is_old(name.at, (name.writer, name.ms)));

@@ -5,6 +5,7 @@
 //! of a member run at the same time with different clocks, so the store's dates must agree too.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 
 use super::catalog::{Chain, Timeline};
 use super::listing::{Interval, Listing};
@@ -101,8 +102,19 @@ impl Cutoff {
     }
 }
 
+/// For how long the writers of `timeline` have run within `indexes`.
+pub(super) fn running_ms(timeline: &Timeline, indexes: RangeInclusive<u64>) -> u64 {
+    let mut interval = Interval::default();
+    for it in
+        timeline.states().filter(|it| indexes.contains(&it.from) && indexes.contains(&it.at.index))
+    {
+        interval.add_times(it.writer, (it.since_ms, it.until_ms));
+    }
+    covered_ms(interval.times.into_values().collect())
+}
+
 /// The length of the union of `times`. Copies of a member write at the same time.
-pub(super) fn covered_ms(mut times: Vec<(u64, u64)>) -> u64 {
+fn covered_ms(mut times: Vec<(u64, u64)>) -> u64 {
     times.sort_unstable();
     let (mut sum_ms, mut end_ms) = (0, 0);
     for (first_ms, last_ms) in times {

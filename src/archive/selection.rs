@@ -23,18 +23,29 @@ pub enum Refusal {
     Other(String),
 }
 
+#[derive(Clone, Copy)]
+pub struct Request {
+    pub target: Target,
+    /// Counts the chains from 1.
+    pub range: Option<usize>,
+    /// Whether a doubt about the leader's clock only causes a warning.
+    pub trusts_clock: bool,
+}
+
 pub struct Selected {
     pub chain: Chain,
     pub plan: Plan,
     /// Says that a clock may have been wrong.
     pub warning: Option<String>,
+    /// Says that the result is from one of several branches.
+    pub note: Option<String>,
 }
 
-/// Chooses the chain and the objects for `target`. `range` counts the chains from 1. Messages show times in the zone of `now`.
+/// Chooses the chain and the objects for `target`. Messages show times in the zone of `now`.
 pub fn select(
     source: &mut Source<'_>,
     timeline: &Timeline,
-    (target, range): (Target, Option<usize>),
+    Request { target, range, trusts_clock }: Request,
     now: &ZonedDateTime,
 ) -> Result<Selected, Refusal> {
     let (mut chains, zone) = (timeline.chains(), now.time_zone());
@@ -48,8 +59,8 @@ pub fn select(
         }
         None => choice::find(&branches, &chains, target),
     };
-    let (chain, plan) = match found {
-        Found::One(at, plan) => (chains.swap_remove(at), *plan),
+    let (at, chain, plan) = match found {
+        Found::One(at, plan) => (at, chains[at].clone(), *plan),
         Found::Nothing => return Err(why_not(&chains, target, zone)),
         Found::Fork(a, b) => {
             let fork = describe_fork([&branches[a], &branches[b]], &chains);
@@ -69,9 +80,19 @@ pub fn select(
         let mut own = branches.iter().filter(|it| it.points.contains(&chain.end()));
         own.try_for_each(|branch| expect_complete(&branch.objects, &chain, zone))?;
     }
-    let warning =
-        check_clock(timeline, (&chain, &plan), has_wrong_clock, zone).map_err(Refusal::Ranges)?;
-    Ok(Selected { chain, plan, warning })
+    let warning = match check_clock(timeline, (&chain, &plan), has_wrong_clock, zone) {
+        Ok(warning) => warning,
+        Err(doubt) if trusts_clock => Some(doubt),
+        Err(doubt) => {
+            return Err(Refusal::Ranges(format!(
+                "{doubt}; choose {BY_REVISION}, or add --trust-clock"
+            )));
+        }
+    };
+    let note = (range.is_none() && branches.len() > 1).then(|| {
+        format!("using range {}; {}", at + 1, describe_fork([&branches[0], &branches[1]], &chains))
+    });
+    Ok(Selected { chain, plan, warning, note })
 }
 
 /// Says how two branches differ, the longer first. `chains` are those of the whole timeline.
@@ -89,6 +110,10 @@ pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String 
     match &branches[1].doubt {
         Some(why) => format!(
             "{shorter} and {longer} may have different writes, and cannot be compared: {why}"
+        ),
+        None if branches[1].is_contested => format!(
+            "{shorter} was still current after {longer} had passed it, as with a copy of a data directory, or \
+             with a wrong clock"
         ),
         None => format!(
             "{shorter} and {longer} have different writes, as after a start from a copy of a data directory"
@@ -135,15 +160,15 @@ fn check_clock(
         };
         return Err(format!(
             "no leader has recorded the time from {} to {}, and {why}, so it may be a jump of the clock and no \
-             downtime; choose the first of these times, or {BY_REVISION}",
+             downtime; the first of these times can be restored",
             show(from_ms, zone),
             show(to_ms, zone)
         ));
     }
     if times::may_be_repeated(chain, ms) {
-        return Err(format!(
-            "a new leader's clock was behind, so its predecessor may have shown this time too; choose {BY_REVISION}"
-        ));
+        let doubt =
+            "a new leader's clock was behind, so its predecessor may have shown this time too";
+        return Err(doubt.to_owned());
     }
     let Some(error_ms) = period.writers.iter().find_map(|writer| store_clock.error_ms(*writer))
     else {
@@ -156,8 +181,8 @@ fn check_clock(
     let finding = format!(
         "by the store's dates, the leader's clock was {seconds} s {direction} when it showed this time"
     );
-    match (store_clock.is_confirmed() && (is_ahead || has_wrong_clock), is_ahead) {
-        (true, _) => Err(format!("{finding}; choose {BY_REVISION}")),
+    match (period.writers.iter().any(|writer| store_clock.refutes(*writer)), is_ahead) {
+        (true, _) => Err(finding),
         (false, true) => Ok(Some(finding)),
         (false, false) => {
             Ok(Some(format!("{finding}, unless the archive is a copy or its uploads were late")))

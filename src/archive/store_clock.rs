@@ -35,10 +35,40 @@ pub(super) fn undated(
     |folder, after, visit| bucket.list(folder, after, &mut |name, bytes| visit(name, bytes, None))
 }
 
+/// The times and dates of one writer's objects. An offset is a date minus a time.
+#[derive(Clone)]
+struct Uploads {
+    /// The lowest and the highest value.
+    times: (u64, u64),
+    dates: (u64, u64),
+    /// Any upload may be delayed, so the lowest offset counts.
+    offset_ms: i64,
+    /// The number of objects whose time is ahead of their date, and of those whose time agrees with it.
+    ahead: u64,
+    agreeing: u64,
+}
+
+impl Uploads {
+    /// How far the writer's clock was behind that of the store at most. A negative value means ahead.
+    fn offset_ms(&self) -> i64 {
+        // The store's clock may have jumped for a moment, and so may that of a writer of release 0.3.0.
+        if self.ahead > 0 && self.agreeing > 2 * self.ahead { 0 } else { self.offset_ms }
+    }
+
+    fn agrees(&self) -> bool {
+        self.offset_ms().unsigned_abs() <= AGREEMENT_MS
+    }
+
+    /// Whether the dates have advanced about as fast as the times. Those of a copy do not.
+    fn keeps_pace(&self) -> bool {
+        let [times_ms, dates_ms] = [self.times, self.dates].map(|(first, last)| last - first);
+        times_ms > AGREEMENT_MS && (times_ms / 2..times_ms.saturating_mul(2)).contains(&dates_ms)
+    }
+}
+
 #[derive(Clone, Default)]
 pub(super) struct StoreClock {
-    /// For each writer, how far its clock was behind that of the store at most. A negative value means ahead.
-    offsets: BTreeMap<u32, i64>,
+    writers: BTreeMap<u32, Uploads>,
     /// The last date of any object.
     last_ms: u64,
     /// The date of one snapshot, and whether another one differs. Some stores give all objects of a listing one date.
@@ -59,14 +89,28 @@ impl StoreClock {
         if matches!(name, Name::Snapshot(_)) {
             self.advances |= *self.snapshot_ms.get_or_insert(stored_ms) != stored_ms;
         }
-        // Any upload may be delayed, so the fastest one counts.
         let offset_ms = stored_ms.wrapping_sub(ms) as i64;
-        self.offsets.entry(writer).and_modify(|it| *it = offset_ms.min(*it)).or_insert(offset_ms);
+        let first = Uploads {
+            times: (ms, ms),
+            dates: (stored_ms, stored_ms),
+            offset_ms,
+            ahead: 0,
+            agreeing: 0,
+        };
+        let it = self.writers.entry(writer).or_insert(first);
+        it.times = (it.times.0.min(ms), it.times.1.max(ms));
+        it.dates = (it.dates.0.min(stored_ms), it.dates.1.max(stored_ms));
+        it.offset_ms = it.offset_ms.min(offset_ms);
+        it.ahead += u64::from(ms.saturating_sub(stored_ms) > AGREEMENT_MS);
+        it.agreeing += u64::from(ms.abs_diff(stored_ms) <= AGREEMENT_MS);
     }
 
     /// The store's time when the clock of `writer` showed the Unix time `ms`.
     pub fn date_ms(&self, writer: u32, ms: u64) -> Option<u64> {
-        self.offsets.get(&writer).filter(|_| self.advances).map(|it| ms.saturating_add_signed(*it))
+        self.writers
+            .get(&writer)
+            .filter(|_| self.advances)
+            .map(|it| ms.saturating_add_signed(it.offset_ms()))
     }
 
     /// How long before the last upload that was.
@@ -74,21 +118,39 @@ impl StoreClock {
         Some(self.last_ms.saturating_sub(self.date_ms(writer, ms)?))
     }
 
+    /// Whether one writer has clearly read its clock after another. Each reading is a writer and its Unix time.
+    pub fn is_later(&self, (writer, ms): (u32, u64), (other, other_ms): (u32, u64)) -> bool {
+        let Some((own, other)) = self.writers.get(&writer).zip(self.writers.get(&other)) else {
+            return false;
+        };
+        let by_times = ms.wrapping_sub(other_ms) as i64;
+        let by_dates = by_times.saturating_add(own.offset_ms()).saturating_sub(other.offset_ms());
+        let is_clear = |difference_ms: i64| difference_ms > AGREEMENT_MS as i64;
+        // In a copy of the archive, all writers seem to have ended at once.
+        let may_be_copy = own.dates.1 - own.dates.0 <= AGREEMENT_MS
+            && own.times.1 - own.times.0 > 2 * AGREEMENT_MS;
+        (is_clear(by_dates) && (own.agrees() || is_clear(by_times)))
+            || (may_be_copy && is_clear(by_times))
+    }
+
     /// Whether the store confirms that two writers have had the same clock.
     pub fn agree(&self, [a, b]: [u32; 2]) -> bool {
-        self.offsets
-            .get(&a)
-            .zip(self.offsets.get(&b))
-            .is_some_and(|(a, b)| a.abs_diff(*b) <= AGREEMENT_MS)
+        let both = self.writers.get(&a).zip(self.writers.get(&b));
+        both.is_some_and(|(a, b)| a.offset_ms().abs_diff(b.offset_ms()) <= AGREEMENT_MS)
     }
 
     /// The offset of `writer`, if the store does not confirm its clock.
     pub fn error_ms(&self, writer: u32) -> Option<i64> {
-        self.offsets.get(&writer).copied().filter(|ms| ms.unsigned_abs() > AGREEMENT_MS)
+        self.writers.get(&writer).filter(|it| !it.agrees()).map(Uploads::offset_ms)
     }
 
-    /// Whether any writer confirms the clock of the store.
-    pub fn is_confirmed(&self) -> bool {
-        self.offsets.keys().any(|writer| self.error_ms(*writer).is_none())
+    /// Whether the store and another writer contradict the clock of `writer`, and a copy of the archive cannot explain that.
+    pub fn refutes(&self, writer: u32) -> bool {
+        let Some(own) = self.writers.get(&writer).filter(|it| !it.agrees()) else { return false };
+        self.writers.values().filter(|it| it.agrees()).any(|witness| {
+            own.offset_ms() < 0
+                || own.keeps_pace()
+                || own.dates.0.saturating_sub(witness.dates.0) > AGREEMENT_MS
+        })
     }
 }

@@ -225,7 +225,7 @@ fn pruning_a_range_keeps_the_parts_that_another_one_needs() {
     let mut names = Names::run(10, 30, 99);
     names.add(segment(10, 30, 1)).add(segment(30, 50, 1)).add(other);
     let found = names.add(clocks::annotation(45, 1, 45..46, Event::Idle)).timeline();
-    let unneeded = prune::Unneeded::only_of(&found, &found.chains()[1]);
+    let unneeded = prune::Unneeded::only_of(&found, &found.chains()[1], None);
     names.delete(&unneeded.batches().concat()).unwrap();
     assert_eq!(names.0, Names::run(10, 20, 99).add(other).0);
 }

@@ -158,8 +158,15 @@ fn pause(
             it.until_ms = it.until_ms.min(limit_ms).max(it.since_ms);
         }
     }
+    // An unconfirmed segment may have got its last time after the clock was set back.
+    let is_set_back = |it: &Annotation| {
+        it.writer == writer
+            && it.jumped_to().is_some_and(|to_ms| since_ms <= to_ms && to_ms < it.until_ms)
+    };
+    let is_redated =
+        previous.is_some_and(|it| it.first_ms > it.last_ms) && annotations.iter().any(is_set_back);
     // Each reading of a clock at this point, with its writer.
-    let mut readings = vec![(writer, since_ms)];
+    let mut readings = vec![(writer.wrapping_add(is_redated.into()), since_ms)];
     readings.extend(chain.snapshots().iter().filter(|it| it.at == at).map(|it| (it.writer, it.ms)));
     for it in &annotations {
         readings.extend([(it.writer, it.since_ms), (it.writer, it.until_ms)]);

@@ -19,7 +19,7 @@ use ringd::archive::{
     Target, Timeline, Workspace,
 };
 use ringd::internals::{
-    DatedBucket, Selected, Visitor, dated_catalog, missing_objects, run_dated, select,
+    DatedBucket, Request, Selected, Visitor, dated_catalog, missing_objects, run_dated, select,
 };
 use ringd::node::io::{Done, Io, Queue, Work};
 use ringd::proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -182,7 +182,7 @@ impl Archive {
             .to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let mut source =
             Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
-        select(&mut source, timeline, (target, range), &now)
+        select(&mut source, timeline, Request { target, range, trusts_clock: false }, &now)
             .map_err(|refusal| format!("refused: {refusal:?}"))
     }
 
@@ -415,7 +415,7 @@ impl World {
     /// Restores `target`, and compares it with the reference model. Returns the restored index.
     fn check_restore(&mut self, target: Target) -> Result<u64, String> {
         self.archive.now_ms = self.unix_ms();
-        let Selected { chain, plan, warning } = self.archive.choose(target)?;
+        let Selected { chain, plan, warning, .. } = self.archive.choose(target)?;
         let replay = self.archive.reliably(|archive| archive.restore(&plan))?;
         let applier = &replay.applier;
         self.count("moments restored from the archive");

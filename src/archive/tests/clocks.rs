@@ -22,13 +22,19 @@ pub(super) fn restore(names: &mut Names, target: Target) -> String {
 fn restore_dated(names: &mut Names, target: Target, behind: &[i64]) -> String {
     let mut timeline = names.timeline();
     for (writer, seconds) in (1..).zip(behind) {
-        let name = segment(9_999, 10_000, writer);
+        let index = 10_000 * u64::from(writer);
+        let name = segment(index - 1, index, writer);
         timeline.store_clock.add(&Name::Segment(name), shifted(name, *seconds).last_ms);
     }
     let now = jiff::Timestamp::from_second(100).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let mut source =
         Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
-    match selection::select(&mut source, &timeline, (target, None), &now) {
+    match selection::select(
+        &mut source,
+        &timeline,
+        selection::Request { target, range: None, trusts_clock: false },
+        &now,
+    ) {
         Ok(selection::Selected { plan, warning, .. }) => {
             format!(
                 "index {}.{}",
@@ -166,4 +172,22 @@ fn last_moments_of_a_stopped_leader_yield_to_its_successor() {
     expect(names.add(annotation(20, 1, 20..22, Event::Stop)), &[(22, "index 20.")]);
     expect(names.clone().add(shifted(segment(20, 30, 2), -5)), &[(22, "more than once")]);
     expect(names.add(segment(20, 30, 2)), &[(22, "index 30.")]);
+}
+
+#[test]
+fn leader_that_stays_idle_after_a_copy_has_continued_keeps_its_range() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(annotation(20, 1, 20..90, Event::Idle)).add(segment(20, 30, 2));
+    assert!(
+        restore_dated(&mut names, Target::Latest, &[0, 0]).contains("range 2 was still current")
+    );
+    // The second leader came later, with a slow clock.
+    assert_eq!(restore_dated(&mut names, Target::Latest, &[0, 70]), "index 30.");
+}
+
+#[test]
+fn unconfirmed_segment_claims_no_time_that_the_clock_has_jumped_back_over() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(SegmentName { last_ms: 1_000, is_late: true, ..segment(20, 22, 1) });
+    expect(names.add(annotation(22, 1, 22..22, Event::Jump(2_000))), &[(5, "NotYet")]);
 }

@@ -120,3 +120,19 @@ fn object_that_is_written_during_a_listing_is_no_loss() {
     let found = &catalog.timelines()[0];
     assert_eq!((ranges(found), losses::losses(found)), (vec![(10, 50)], Vec::new()));
 }
+
+#[test]
+fn neither_an_earlier_retention_nor_a_clock_that_is_ahead_excuses_a_loss() {
+    let mut names = Names::run(10, 20, 99);
+    names
+        .add(SnapshotName { retention_s: 70, ..snapshot(30) })
+        .add(SegmentName { retention_s: 70, ..segment(30, 60, 1) });
+    assert_eq!(failures(&names).len(), 1);
+    names.add(annotation(60, 1, 60..60, Event::Jump(HOUR_MS))).add(annotation(
+        60,
+        2,
+        3_600..3_603,
+        Event::Idle,
+    ));
+    assert_eq!(failures(&names).len(), 1);
+}

@@ -12,6 +12,12 @@ fn start(lab: &Lab, dir: &str, flags: &[&str]) -> Server {
     Server::start_at(Kind::Ringd, &[&[lab.flag().as_str()], flags].concat(), &lab.path(dir))
 }
 
+fn copy_original(lab: &Lab) {
+    let copied =
+        Command::new("cp").arg("-a").args(["original", "copy"].map(|it| lab.path(it))).status();
+    assert!(copied.is_ok_and(|it| it.success()));
+}
+
 #[test]
 fn idle_cluster_is_restorable_up_to_now_and_up_to_its_stop() {
     let lab = Lab::new();
@@ -80,9 +86,7 @@ fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() 
         server.stop();
     };
     run("original", 1);
-    let copied =
-        Command::new("cp").arg("-a").args(["original", "copy"].map(|it| lab.path(it))).status();
-    assert!(copied.is_ok_and(|it| it.success()));
+    copy_original(&lab);
     run("original", 8);
     // These writes are more than the log that a restart keeps, so the copy seems to follow after a gap.
     let mut copy = Server::start_at(Kind::Ringd, &[], &lab.path("copy"));
@@ -149,9 +153,7 @@ fn copy_with_as_many_writes_and_restarts_as_the_original_is_told_apart() {
         server.stop();
     };
     run("original", 1);
-    let copied =
-        Command::new("cp").arg("-a").args(["original", "copy"].map(|it| lab.path(it))).status();
-    assert!(copied.is_ok_and(|it| it.success()));
+    copy_original(&lab);
     for dir in ["original", "copy"] {
         run(dir, 1);
         run(dir, 0);
@@ -181,5 +183,27 @@ fn writes_within_one_upload_interval_share_a_segment() {
     assert_eq!(
         (lab.objects("entries").len(), lab.dump(&lab.restore("", &[]))),
         (2, "a 3".to_owned())
+    );
+}
+
+#[test]
+fn pruning_a_copy_that_has_started_first_keeps_the_past_of_the_original() {
+    let lab = Lab::new();
+    let run = |dir: &str, value: &str| {
+        let mut server = start(&lab, dir, &[]);
+        lab.put(&server, "a", value);
+        eventually("it is uploaded", || (metric(&server, "age_seconds") == 0.0).then_some(()));
+        server.stop();
+    };
+    ["first", "second"].iter().for_each(|value| run("original", value));
+    copy_original(&lab);
+    ["copy", "original"].iter().for_each(|dir| run(dir, dir));
+    let timeline = &lab.timelines()[0];
+    let (id, end) = (&timeline["id"], &timeline["ranges"][0]["last_time"]);
+    lab.run(&format!("backup prune URL --timeline {id} --range-ending {end} --force --yes"));
+    lab.run("backup verify URL");
+    assert_eq!(
+        ["--to-revision 2", ""].map(|it| lab.dump(&lab.restore(it, &[]))),
+        ["a first", "a original"]
     );
 }

@@ -385,6 +385,7 @@ fn member_whose_disk_was_rolled_back_or_forced_harms_no_earlier_range() {
 fn copy_of_a_data_directory_neither_hides_nor_prunes_the_original() {
     let lab = Lab::new();
     let mut original = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
+    lab.wait_for(1);
     lab.wait_for(lab.put(&original, "a", "1"));
     original.stop();
     let copied = Command::new("cp").arg("-r").args([lab.path("data"), lab.path("copy")]).status();

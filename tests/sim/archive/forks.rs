@@ -1,7 +1,7 @@
 //! A copy of all disks writes to the archive of the original, and then objects are lost or damaged.
 //!
 //! A fault may turn a restore into a refusal. It must not change the result, nor turn a refusal into a result, as long as any
-//! object of the other side is left.
+//! object of the other side is left within the retention.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -36,13 +36,19 @@ fn indexes(name: &str) -> RangeInclusive<u64> {
     if name.contains("/entries/") { index(2) + 1..=index(0) } else { index(0)..=index(0) }
 }
 
+/// Whether the object `name` is about its uploader's log. A leader also annotates snapshots and forks of the other side.
+fn is_own(name: &str) -> bool {
+    !["-snapshot", "-fork", "/probes/"].iter().any(|word| name.contains(word))
+}
+
 fn restart(world: &mut World) {
     world.member_ids().into_iter().for_each(|id| world.stop(id));
     world.member_ids().into_iter().for_each(|id| world.start(id));
 }
 
 impl Fork {
-    fn new(seed: u64, random: &mut Random) -> Fork {
+    /// Copies the disks after the original was idle for `idle_us`. The copy does not run yet.
+    fn copy(seed: u64, idle_us: u64, random: &mut Random) -> Fork {
         let copied_us = random.between(3_000_000, 5_000_000);
         let sides = [(); 2].map(|()| {
             let quiet =
@@ -56,6 +62,8 @@ impl Fork {
             let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..small });
             (world.is_healed, world.archive.has_other_history) = (true, true);
             world.run_until(copied_us);
+            world.clients_stop = idle_us > 0;
+            world.run_until(copied_us + idle_us);
             world
         });
         let last = sides[1].nodes().map(|(_, node)| node.raft().last_index().0).max();
@@ -64,16 +72,21 @@ impl Fork {
             written: BTreeMap::new(),
             parted: last.expect("a member") + EMPTY_ENTRIES,
         };
-        let ([original, copy], jump_ms) =
+        let ([_, copy], jump_ms) =
             (&mut fork.sides, random.pick(&[0, 0, -4_000, -20_000, 3_600_000]));
         for id in copy.member_ids() {
             copy.stop(id);
             (copy.member(id).random, copy.member(id).wall_jump_ms) =
                 (Random::new(!seed - id), jump_ms);
         }
+        fork
+    }
+
+    fn new(seed: u64, random: &mut Random) -> Fork {
+        let mut fork = Fork::copy(seed, 0, random);
         if random.one_in(2) {
             // Both sides then have the same terms.
-            restart(original);
+            restart(&mut fork.sides[0]);
         }
         let runs_beside = random.one_in(3);
         fork.run(random.pick(&[u64::from(!runs_beside) * 3, 6]));
@@ -99,8 +112,8 @@ impl Fork {
         for side in (0..2 * seconds * 1_000_000 / STEP_US).map(|step| step as usize % 2) {
             let world = &mut self.sides[side];
             world.run_until(world.now_us + STEP_US);
-            for name in world.archive.objects.keys() {
-                self.written.entry(name.clone()).or_insert((side, world.unix_ms()));
+            for (name, (_, ms)) in &world.archive.objects {
+                self.written.entry(name.clone()).or_insert((side, *ms));
             }
             world.archive.now_ms = world.unix_ms();
             let recent = self
@@ -123,17 +136,28 @@ impl Fork {
         &mut self.sides[0].archive
     }
 
-    /// The highest index that each side has left. A leader also annotates snapshots and forks of the other side.
+    /// The highest index that each side has left.
     fn ends(&self) -> [u64; 2] {
         let names = self.sides[0].archive.objects.keys();
-        let own = names
-            .filter(|it| !["-snapshot", "-fork", "/probes/"].iter().any(|word| it.contains(word)));
+        let own = names.filter(|it| is_own(it));
         [0, 1].map(|side| {
             own.clone()
                 .filter(|it| self.written[*it].0 == side)
                 .map(|it| *indexes(it).end())
                 .max()
                 .unwrap_or(0)
+        })
+    }
+
+    /// Whether each side has an object within the retention. Otherwise a loss is the same as pruning.
+    fn is_retained(&self) -> bool {
+        let archive = &self.sides[0].archive;
+        let recent = archive
+            .objects
+            .iter()
+            .filter(|(_, (_, ms))| ms + RETENTION_MS > archive.now_ms + 2 * LATE_MS);
+        [0, 1].iter().all(|side| {
+            recent.clone().any(|(name, _)| is_own(name) && self.written[name].0 == *side)
         })
     }
 
@@ -205,13 +229,13 @@ fn lost_objects_hide_no_fork_and_a_fork_hides_no_lost_object() {
         for faults in single.chain(several) {
             fork.archive().objects = whole.clone();
             faults.iter().for_each(|(name, is_lost)| fork.hit(name, *is_lost));
-            let ends = fork.ends();
+            let (ends, is_retained) = (fork.ends(), fork.is_retained());
             for (target, whole_plan, state) in &wanted {
                 // Nothing shows that a side has lost all of its newest objects.
                 let is_visible = ends == whole_ends
                     || (*target == Target::Latest && ends.iter().all(|end| *end > parted));
                 if let (true, Ok(Selected { plan, .. })) =
-                    (is_visible, fork.archive().choose(*target))
+                    (is_visible && is_retained, fork.archive().choose(*target))
                     && Some(format!("{plan:?}")) != *whole_plan
                     && let Some(found) = fork.state(&plan)
                 {
@@ -238,6 +262,32 @@ fn lost_objects_hide_no_fork_and_a_fork_hides_no_lost_object() {
                     );
                 }
             }
+        }
+    }
+}
+
+#[test]
+fn copy_of_an_idle_cluster_neither_hides_nor_prunes_its_state() {
+    for seed in seeds(6) {
+        let mut fork = Fork::copy(seed, 20_000_000, &mut Random::new(seed));
+        let [original, copy] = &mut fork.sides;
+        let last = original.check_restore(Target::Latest).expect("a restore");
+        copy.member_ids().into_iter().for_each(|id| copy.start(id));
+        for _ in 0..4 {
+            fork.run(12);
+            let original = &mut fork.sides[0];
+            original.archive.range = None;
+            assert!(
+                original.check_restore(Target::Latest).is_err_and(|it| it.contains("--range")),
+                "seed {seed}"
+            );
+            original.archive.range = original
+                .archive
+                .chains()
+                .iter()
+                .position(|it| it.last_index() == last)
+                .map(|at| at + 1);
+            assert_eq!(original.check_restore(Target::Latest), Ok(last), "seed {seed}");
         }
     }
 }

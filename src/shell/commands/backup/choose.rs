@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 
 use super::archive::Archive;
 use super::list;
-use crate::archive::selection::{Refusal, Selected, select};
+use crate::archive::selection::{Refusal, Request, Selected, select};
 use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment};
 
 /// A successor continues the archive within this time after the orderly stop of a leader.
@@ -40,6 +40,9 @@ pub struct Moment {
     /// The range as `ringd backup list` numbers it, if several have the moment
     #[arg(long, value_name = "NUMBER")]
     pub range: Option<usize>,
+    /// Restore the time by the leader's clock even if that clock may have been wrong
+    #[arg(long, requires = "to_time")]
+    pub trust_clock: bool,
 }
 
 /// Formats a Unix time in the local zone.
@@ -107,6 +110,7 @@ impl Moment {
         timeline: &Timeline,
         target: Target,
     ) -> Result<(Chain, Plan), String> {
+        let request = Request { target, range: self.range, trusts_clock: self.trust_clock };
         let (mut listed, mut deadline) = (Catalog::default(), None);
         loop {
             let timeline =
@@ -124,11 +128,9 @@ impl Moment {
                             Instant::now() + Duration::from_millis(wait_ms + IDLE_INTERVAL_MS)
                         })
             };
-            match archive.read(|source| {
-                select(source, timeline, (target, self.range), &ZonedDateTime::now())
-            }) {
-                Ok(Selected { chain, plan, warning }) => {
-                    warning.inspect(|it| eprintln!("warning: {it}"));
+            match archive.read(|source| select(source, timeline, request, &ZonedDateTime::now())) {
+                Ok(Selected { chain, plan, warning, note }) => {
+                    warning.iter().chain(&note).for_each(|it| eprintln!("warning: {it}"));
                     return Ok((chain, plan));
                 }
                 // The numbers of the ranges can change with a new listing.

@@ -1,6 +1,7 @@
 //! `ringd backup prune`: deletes timelines, or one range, that a person names.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use clap::Args;
 use indicatif::HumanBytes;
@@ -9,8 +10,11 @@ use super::archive::Archive;
 use super::choose::{self, Access, now_ms};
 use super::list;
 use crate::archive::prune::Unneeded;
-use crate::archive::{Bucket, activity};
+use crate::archive::{Bucket, activity, branches};
 use crate::shell::commands::out;
+
+const UNCOMPARED: &str =
+    "This range may have the past of another one; if you are sure, add --without-comparing.";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -23,6 +27,12 @@ pub struct Arguments {
     /// Only the range that ends at this time, exactly as `ringd backup list` shows it. What other ranges need stays
     #[arg(long, value_name = "TIME")]
     range_ending: Option<String>,
+    /// File with the age secret key, to find what an encrypted range shares with others; may be repeated
+    #[arg(long, short = 'i', value_name = "FILE")]
+    identity: Vec<PathBuf>,
+    /// Delete the whole range even if it cannot be compared with the others
+    #[arg(long, requires = "range_ending")]
+    without_comparing: bool,
     /// Delete, instead of only showing what would go
     #[arg(long)]
     yes: bool,
@@ -35,7 +45,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     // The number of a range would name another one in a second run.
     let end_ms =
         arguments.range_ending.as_ref().map(|it| choose::time("--range-ending", it)).transpose()?;
-    let (mut archive, catalog) = Archive::open(&arguments.url, &[])?;
+    let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.identity)?;
     let mut named = BTreeMap::new();
     for id in &arguments.timeline {
         let access = Access { identity: Vec::new(), timeline: Some(id.clone()) };
@@ -53,7 +63,15 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         keeps_some |= !kept.is_empty();
         all.push(match (end_ms, &chains[..]) {
             (None, _) => Unneeded::all(timeline),
-            (_, [chain]) => Unneeded::only_of(timeline, chain),
+            (_, [chain]) if arguments.without_comparing => Unneeded::only_of(timeline, chain, None),
+            (_, [chain]) => {
+                let shared = archive.read(|source| branches::last_shared(source, timeline, chain));
+                Unneeded::only_of(
+                    timeline,
+                    chain,
+                    shared.map_err(|why| format!("{why}\n{UNCOMPARED}"))?,
+                )
+            }
             _ => {
                 return Err(format!(
                     "{} ranges of timeline {id:016x} end at that time",
