@@ -26,6 +26,7 @@ IMAGE = f"docker.io/library/ringd:{VERSION}"
 UPGRADE, ROLLBACK = blocks(PAGE, "Upgrade")
 # While a majority runs. A request that is lost with a member takes 2 s of it, and an election 2 s.
 PAUSE_MAX_S = 10
+HAS_STOPPED = "kubectl get pods -o 'jsonpath={..lastState.terminated.exitCode}' | grep 1"
 
 
 class Release:
@@ -213,6 +214,31 @@ def start_s3(node: Machine) -> str:
     return f"s3://backups/ringd?endpoint=http://{node.address}:8333"
 
 
+def wait_for_backup(release: Release) -> None:
+    for pod in release.pods():
+        metrics = f"curl -sf http://{pod['status']['podIP']}:2381/metrics"
+        release.cluster.first.wait_for(f"{metrics} | grep -x 'ringd_backup_age_seconds 0'")
+
+
+def restore_revision(release: Release, restore: str) -> None:
+    """Goes back to before a deletion of all keys, and lets the chart's job verify the archive."""
+    cluster, client = release.cluster, release.client
+    deleted = client.call(client.address, "kv/deleterange", {"key": "AA==", "range_end": "AA=="})
+    revision = int(deleted["header"]["revision"]) - 1
+    wait_for_backup(release)
+    cluster.run("kubectl delete --wait=false pvc,pods --all")
+    cluster.first.wait_for(HAS_STOPPED)
+    cluster.run(restore.replace("=latest", f"=latest,backup.restoreToRevision={revision}"))
+    release.check()
+    say(f"restored revision {revision}")
+    cluster.run(f"""
+        helm upgrade ringd {CHART} --reuse-values --set-literal backup.verify.schedule='* * * * *' \\
+            --set backup.verify.identitySecret=ringd-backup-key
+        """)
+    cluster.first.wait_for("kubectl logs -l app.kubernetes.io/component=verify | grep 'is sound'")
+    say("the job has verified the archive")
+
+
 def backup(cluster: Kubernetes) -> None:
     """The root password, and the loss of all volumes with a backup."""
     [password] = blocks(PAGE, "Password and TLS")
@@ -226,13 +252,9 @@ def backup(cluster: Kubernetes) -> None:
     release.client.password = "sesame"
     with release.step("turn on the backup"):
         cluster.run(fill(turn_on, KEY="user", SECRET="secret", URL=url, RECIPIENT=recipient))
-    for pod in release.pods():
-        metrics = f"curl -sf http://{pod['status']['podIP']}:2381/metrics"
-        cluster.first.wait_for(f"{metrics} | grep -x 'ringd_backup_age_seconds 0'")
-
+    wait_for_backup(release)
     cluster.run("kubectl delete --wait=false pvc,pods --all")
-    ended = "kubectl get pods -o 'jsonpath={..lastState.terminated.exitCode}' | grep 1"
-    cluster.first.wait_for(ended)
+    cluster.first.wait_for(HAS_STOPPED)
     expect(not any(map(is_ready, release.pods())), "an empty cluster serves")
     cluster.run(restore)
     release.check()
@@ -241,6 +263,7 @@ def backup(cluster: Kubernetes) -> None:
     with release.step("take the key away"):
         cluster.run(take_away)
     expect(release.containers() == before, "a pod has restarted")
+    restore_revision(release, restore)
     cluster.nodes[-1].run("systemctl stop s3")
     release.finish()
 
