@@ -82,12 +82,14 @@ impl Change {
         key.namespace == namespace && (key.is_namespace() || is_replaced || is_deleted)
     }
 
-    /// Whether somebody has created this object of `namespace` anew. Kubernetes itself does that with its CA.
+    /// Whether somebody has created this object of `namespace` anew. Kubernetes itself does that with its CA, and with
+    /// the endpoints of services.
     pub fn is_created_again(&self, namespace: &str) -> bool {
         let is_within = self
             .kubernetes_key()
             .is_some_and(|it| it.namespace == namespace && it.name != "kube-root-ca.crt");
-        is_within && self.has_other_uid && !self.is_lost_with(namespace)
+        let is_derived = memchr::memmem::find(&self.key, b"/services/endpoints/").is_some();
+        is_within && self.has_other_uid && !is_derived && !self.is_lost_with(namespace)
     }
 
     fn bytes(&self) -> usize {

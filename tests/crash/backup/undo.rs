@@ -221,18 +221,22 @@ fn namespace_is_incomplete_if_an_object_is_new_or_may_be_terminating() {
     put("namespaces/n", &object(""));
     put("configmaps/n/a", &object(r#""uid":"1""#));
     let (revision, before) = (put("secrets/n/a", "k8s:enc:1"), lab.dump(&server));
-    put("namespaces/n", &object(r#""deletionTimestamp":"x""#));
     let undo = format!(
         "backup undo --endpoints {} --namespace n --to-revision {revision} --wait 1s --yes",
         server.endpoint()
     );
-    std::thread::scope(|scope| {
-        scope.spawn(|| lab.refuses(&undo, "it may be terminating"));
-        crate::eventually("it is back", || (lab.dump(&server) == before).then_some(()));
-        put("secrets/n/a", "k8s:enc:2");
-    });
-    put("secrets/n/a", "k8s:enc:1");
-    put("configmaps/n/a", &object(r#""uid":"2""#));
+    for (key, value, cause) in [
+        ("secrets/n/a", "k8s:enc:2", "it may be terminating"),
+        ("configmaps/n/a", &object(r#""uid":"2""#), "it was created again"),
+    ] {
+        put("secrets/n/a", "k8s:enc:1");
+        put("namespaces/n", &object(r#""deletionTimestamp":"x""#));
+        std::thread::scope(|scope| {
+            scope.spawn(|| lab.refuses(&undo, cause));
+            crate::eventually("it is back", || (lab.dump(&server) == before).then_some(()));
+            put(key, value);
+        });
+    }
     lab.refuses(&undo, "it was created again");
 }
 

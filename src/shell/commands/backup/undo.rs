@@ -102,7 +102,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         if let Some(name) = &arguments.namespace {
             earlier.expect_namespace(context, &arguments.prefix[0], name)?;
         }
-        let (changes, shown_at) = compare(arguments, context, &earlier, arguments.shown_at)?;
+        let (changes, shown_at) = compare_settled(arguments, context, &earlier)?;
         let reviewed = review(arguments, context, &earlier, changes)?;
         // A time such as "10m ago" would mean another moment in the next run.
         let time = if let Target::Time(ms) = target {
@@ -141,6 +141,32 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
     })
 }
 
+/// Like [`compare`], but waits while the namespace controller is deleting. If the namespace came back during its pass, other
+/// controllers would replace the objects that it deletes next.
+fn compare_settled(
+    arguments: &Arguments,
+    context: &mut Context,
+    earlier: &Earlier,
+) -> Result<(Vec<Change>, i64), Failure> {
+    let mut found = compare(arguments, context, earlier, arguments.shown_at)?;
+    let waits = arguments.namespace.is_some() && arguments.yes && arguments.shown_at.is_none();
+    // Before the first pass, only the namespace itself has changed.
+    let mut known = 1;
+    for _ in 0..ROUNDS_MAX {
+        let is_terminating =
+            found.0.iter().any(|it| it.namespace().is_some() && it.state != State::Live);
+        if !waits
+            || !is_terminating
+            || std::mem::replace(&mut known, found.0.len()) >= found.0.len()
+        {
+            break;
+        }
+        std::thread::sleep(ROUND / 2);
+        found = compare(arguments, context, earlier, None)?;
+    }
+    Ok(found)
+}
+
 /// Returns whether all `changes` were made, and have lasted.
 fn apply(
     arguments: &Arguments,
@@ -177,6 +203,10 @@ fn apply(
             }
             (compared, _) => compared?,
         };
+        let is_new = |change: &&Change| namespaces.iter().any(|name| change.is_created_again(name));
+        let mut doubts = Vec::from_iter(
+            lost.iter().filter(is_new).map(|it| (quote(&it.key), "it was created again")),
+        );
         let is_refused = |change: &Change| refused.iter().any(|it| it.key == change.key);
         // The controller also changes the namespace and replaces its account. Any other write is that of a user.
         let (lost, kept): (Vec<_>, Vec<_>) = lost.into_iter().filter(is_watched).partition(|it| {
@@ -191,16 +221,12 @@ fn apply(
             if quiet_since.elapsed() < quiet {
                 continue;
             }
-            let unknown = Vec::from_iter(
-                kept.iter().filter(|it| was_terminating && it.state == State::Encrypted),
-            );
-            for change in &unknown {
-                out::print(format!(
-                    "{} is encrypted and has changed, so it may be terminating\n",
-                    quote(&change.key)
-                ));
-            }
-            return Ok(unknown.is_empty()
+            let unknown = kept.iter().filter(|it| was_terminating && it.state == State::Encrypted);
+            doubts.extend(unknown.map(|it| {
+                (quote(&it.key), "it is encrypted and has changed, so it may be terminating")
+            }));
+            doubts.iter().for_each(|(key, why)| out::print(format!("left alone {key}: {why}\n")));
+            return Ok(doubts.is_empty()
                 && !kept.iter().any(is_refused)
                 && refused.iter().all(|it| is_watched(it)));
         }
