@@ -11,7 +11,7 @@ use super::retention::{Cutoff, Present};
 use super::segment::Segment;
 use super::snapshot::SnapshotWriter;
 use super::store_clock::{DatedBucket, dated, undated};
-use super::{Bucket, Settings, prune};
+use super::{Bucket, Settings, Writes, prune};
 use crate::mvcc::GuardedReader;
 use crate::store::Corruption;
 
@@ -34,6 +34,7 @@ pub enum Lane {
 pub struct Job {
     pub(crate) task: Task,
     pub(crate) settings: Arc<Settings>,
+    pub(crate) writes: Writes,
 }
 
 pub(crate) enum Task {
@@ -126,13 +127,18 @@ impl Job {
     /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
     pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
         let Task::Inventory { timeline, end, present } = self.task else { return self.run(bucket) };
-        let listing = Listing::whole(&mut dated(bucket), timeline, present.index);
+        let listing = self
+            .writes
+            .remove_parts(bucket)
+            .and_then(|()| Listing::whole(&mut dated(bucket), timeline, present.index));
         let result = listing.map(|it| inventory(bucket, &self.settings, it, end, present));
         Outcome { lane: self.lane(), action: LIST_ACTION, result }
     }
 
     pub fn run(self, bucket: &mut dyn Bucket) -> Outcome {
         let (lane, settings) = (self.lane(), &*self.settings);
+        // New entries are uploaded again. Pruning must not delete a part at the moment when that replaces it.
+        let writes = &if lane == Lane::Upkeep { self.writes } else { Writes::default() };
         let (action, result) = match self.task {
             Task::Probe { member, number } => {
                 ("write a test object", probe(bucket, names::probe(member, number)))
@@ -143,25 +149,28 @@ impl Job {
             ),
             Task::Annotate(it) => (
                 "upload entries",
-                put(bucket, &it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
+                writes.put(bucket, it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
             ),
             Task::Upload(segment, encoded) => {
-                let bytes = upload(bucket, settings, &segment, &encoded);
+                let bytes = upload(bucket, (settings, writes), &segment, &encoded);
                 ("upload entries", bytes.map(|bytes| TaskResult::Uploaded(segment, bytes)))
             }
             Task::Merge(segment) => (
                 "upload merged entries",
-                upload(bucket, settings, &segment, &OnceLock::new()).map(TaskResult::Merged),
+                upload(bucket, (settings, writes), &segment, &OnceLock::new())
+                    .map(TaskResult::Merged),
             ),
             Task::Snapshot(writer, reader) => {
-                match snapshot_step(bucket, settings, writer, *reader) {
+                match snapshot_step(bucket, (settings, writes), writer, *reader) {
                     // Only a complete snapshot shows that snapshots work again.
                     step @ Ok(TaskResult::SnapshotContinues(_)) => ("continue a snapshot", step),
                     end => ("upload a snapshot", end),
                 }
             }
             Task::Inventory { timeline, end, present } => {
-                let listing = Listing::whole(&mut undated(bucket), timeline, present.index);
+                let listing = writes
+                    .remove_parts(bucket)
+                    .and_then(|()| Listing::whole(&mut undated(bucket), timeline, present.index));
                 (LIST_ACTION, listing.map(|it| inventory(bucket, settings, it, end, present)))
             }
         };
@@ -176,45 +185,21 @@ fn probe(bucket: &mut dyn Bucket, name: String) -> io::Result<TaskResult> {
     Ok(TaskResult::Probed)
 }
 
-/// Takes the `error` of an upload for a success if all `bytes` of the object are there. A write-once bucket refuses the
-/// repetition of a request whose response was lost.
-fn unless_stored(
-    bucket: &mut dyn Bucket,
-    (name, bytes): (&str, u64),
-    error: io::Error,
-) -> io::Result<()> {
-    let (folder, _) = name.rsplit_once('/').unwrap_or_default();
-    let mut stored = None;
-    let _ = bucket.list(folder, &name[..name.len() - 1], &mut |it, size| {
-        stored = stored.or((it == name).then_some(size))
-    });
-    if stored.is_some_and(|size| size < bytes) {
-        // The store has kept a part. Pruning would take it for the whole.
-        let _ = bucket.delete(&[name.to_owned()]);
-    }
-    if stored == Some(bytes) { Ok(()) } else { Err(error) }
-}
-
-fn put(bucket: &mut dyn Bucket, name: &str, content: Bytes) -> io::Result<()> {
-    let bytes = content.len() as u64;
-    bucket.put(name, content).or_else(|error| unless_stored(bucket, (name, bytes), error))
-}
-
 fn upload(
     bucket: &mut dyn Bucket,
-    settings: &Settings,
+    (settings, writes): (&Settings, &Writes),
     segment: &Segment,
     encoded: &OnceLock<Bytes>,
 ) -> io::Result<u64> {
     let object =
         encoded.get().cloned().map_or_else(|| segment.encode(&settings.recipients, bucket), Ok)?;
     let bytes = encoded.get_or_init(|| object.clone()).len() as u64;
-    put(bucket, &segment.name.to_string(), object).map(|()| bytes)
+    writes.put(bucket, segment.name.to_string(), object).map(|()| bytes)
 }
 
 fn snapshot_step(
     bucket: &mut dyn Bucket,
-    settings: &Settings,
+    (settings, writes): (&Settings, &Writes),
     mut writer: Box<SnapshotWriter>,
     guarded: GuardedReader,
 ) -> io::Result<TaskResult> {
@@ -225,7 +210,9 @@ fn snapshot_step(
     drop(guarded);
     let sent = writer.send(bucket, settings);
     let is_done = sent.or_else(|error| {
-        unless_stored(bucket, (&writer.name.to_string(), writer.name.bytes), error).map(|()| true)
+        writes
+            .unless_stored(bucket, (writer.name.to_string(), writer.name.bytes), error)
+            .map(|()| true)
     })?;
     Ok(if is_done {
         TaskResult::SnapshotDone(writer.name)

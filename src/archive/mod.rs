@@ -9,6 +9,7 @@
 //! snapshot.rs   an object with the whole state: an etcd backup
 //! codec.rs      compression and encryption
 //! jobs.rs       what a member does with the store, on other threads
+//! writes.rs     what a failed write has left
 //! catalog.rs    which moments a listing can restore
 //! ancestors.rs  which points the names link to one log
 //! branches.rs   which objects have the entries of one log
@@ -57,6 +58,7 @@ pub(crate) mod store_clock;
 mod tests;
 pub(crate) mod times;
 pub(crate) mod undo;
+mod writes;
 
 use std::io;
 use std::ops::Range;
@@ -77,6 +79,7 @@ pub(crate) use retention::Present;
 pub(crate) use segment::{Body, Mark, Segment};
 pub use snapshot::Manifest;
 pub(crate) use snapshot::SnapshotWriter;
+pub(crate) use writes::Writes;
 
 /// Time between two annotations of an idle cluster, with the default settings.
 pub(crate) const IDLE_INTERVAL_MS: u64 = 30_000;

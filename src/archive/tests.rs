@@ -139,9 +139,13 @@ impl Names {
     fn prune(&mut self, end: Point, ms: u64, retention_ms: u64) -> Inventory {
         let present = Present { ms, index: end.index, steady_ms: HOUR_MS, silent_ms: 0 };
         let settings = Settings::new(Recipients::default(), retention_ms).into();
-        match (Job { task: Task::Inventory { timeline: 7, end, present }, settings })
-            .run(self)
-            .result
+        match (Job {
+            task: Task::Inventory { timeline: 7, end, present },
+            settings,
+            writes: Writes::default(),
+        })
+        .run(self)
+        .result
         {
             Ok(TaskResult::Inventory(inventory)) => inventory,
             _ => panic!("an inventory"),

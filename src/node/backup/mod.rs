@@ -16,7 +16,7 @@ mod upload;
 use std::sync::Arc;
 
 use crate::apply::{checksum, history};
-use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult};
+use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes};
 use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
@@ -70,6 +70,7 @@ enum Stage {
 
 pub(super) struct Backup {
     settings: Arc<Settings>,
+    writes: Writes,
     /// A number for the names of objects. It begins at random, and rises with each run of uploads and each jump of the clock.
     writer: u32,
     /// The history ID of the cluster; 0 until it is known.
@@ -332,6 +333,7 @@ impl Node {
     pub fn back_up(&mut self, settings: Settings) {
         let mut backup = Box::new(Backup {
             settings: Arc::new(settings),
+            writes: Writes::default(),
             writer: checksum::mix(self.options.seed, self.options.first_id) as u32,
             timeline: 0,
             stage: Stage::Following { listed_ms: None },
@@ -464,7 +466,7 @@ impl Node {
                 let is_free = backup.lane(lane).is_free(node.now_ms);
                 let task = is_free.then(|| backup.next_task(node, lane))??;
                 backup.lane(lane).begin();
-                Some(Job { task, settings: backup.settings.clone() })
+                Some(Job { task, settings: backup.settings.clone(), writes: backup.writes.clone() })
             })
         })?
     }

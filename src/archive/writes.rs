@@ -1,0 +1,74 @@
+//! Finds out what a failed write has left in the store: nothing, the whole object, or a part of it.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+
+use super::Bucket;
+
+/// Maximum number of failed writes that wait for their check. After a failure, a member begins no new snapshot until a test
+/// write succeeds.
+const UNCHECKED_MAX: usize = 64;
+
+/// The name and the whole size of an object.
+type Object = (String, u64);
+
+/// The failed writes of one member whose result is unknown. Its jobs share them.
+#[derive(Clone, Default)]
+pub(crate) struct Writes(Arc<Mutex<VecDeque<Object>>>);
+
+impl Writes {
+    pub(super) fn put(
+        &self,
+        bucket: &mut dyn Bucket,
+        name: String,
+        content: Bytes,
+    ) -> io::Result<()> {
+        let bytes = content.len() as u64;
+        bucket.put(&name, content).or_else(|error| self.unless_stored(bucket, (name, bytes), error))
+    }
+
+    /// Takes the `error` of an upload for a success if the whole object is there. A write-once bucket refuses the repetition
+    /// of a request whose response was lost.
+    pub(super) fn unless_stored(
+        &self,
+        bucket: &mut dyn Bucket,
+        object: Object,
+        error: io::Error,
+    ) -> io::Result<()> {
+        let is_stored = check(bucket, &object).unwrap_or_else(|_| {
+            let mut unchecked = self.unchecked();
+            if unchecked.len() < UNCHECKED_MAX && !unchecked.contains(&object) {
+                unchecked.push_back(object);
+            }
+            false
+        });
+        if is_stored { Ok(()) } else { Err(error) }
+    }
+
+    /// Call this before pruning, which would take a part for the whole.
+    pub(super) fn remove_parts(&self, bucket: &mut dyn Bucket) -> io::Result<()> {
+        let all = self.unchecked().clone();
+        all.iter().try_for_each(|object| {
+            check(bucket, object).map(|_| self.unchecked().retain(|it| it != object))
+        })
+    }
+
+    fn unchecked(&self) -> MutexGuard<'_, VecDeque<Object>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns whether the whole object is stored, and deletes a part of it.
+fn check(bucket: &mut dyn Bucket, (name, bytes): &Object) -> io::Result<bool> {
+    let ((folder, _), mut stored) = (name.rsplit_once('/').unwrap_or_default(), None);
+    bucket.list(folder, &name[..name.len() - 1], &mut |it, size| {
+        stored = stored.or((it == name).then_some(size))
+    })?;
+    if stored.is_some_and(|size| size < *bytes) {
+        bucket.delete(std::slice::from_ref(name))?;
+    }
+    Ok(stored == Some(*bytes))
+}
