@@ -77,36 +77,55 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     branches
 }
 
-/// The last point of `chain` that is in the past of another branch, and that no other chain has.
-pub(crate) fn last_shared(
+/// The part of a chain that is also the past of another branch, whose own chains lack it.
+#[derive(Default)]
+pub(crate) struct Shared {
+    pub last: Option<Point>,
+    /// The segment after that point, if it has writes from before and from after the fork.
+    pub mixed: Option<SegmentName>,
+}
+
+pub(crate) fn shared(
     source: &mut Source<'_>,
     timeline: &Timeline,
     chain: &Chain,
-) -> Result<Option<Point>, String> {
-    let (branches, mut chains) = (split(source, timeline), timeline.chains());
-    chains.retain(|it| it != chain);
-    let mut points: Vec<Point> =
-        [chain.root().at].into_iter().chain(chain.segments.iter().map(|it| it.to)).collect();
-    let own = timeline.at(&points.iter().copied().collect());
-    let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
-    let (mut shared, mut error) = (None, None);
-    points.retain(|at| {
-        !chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&at.index))
-    });
-    for other in branches.iter().filter(|it| !it.points.contains(&chain.end())) {
-        let count = points.partition_point(|at| {
-            at.index <= other.tip.index
-                && reader.continues(&other.objects, &own, *at).unwrap_or_else(|unknown| {
-                    error = Some(match unknown {
-                        Unknown::Lost(why) => why,
-                        Unknown::NeverRecorded => "no snapshot records where they part".to_owned(),
-                    });
-                    false
-                })
-        });
-        shared = shared.max(points[..count].last().copied());
+) -> Result<Shared, String> {
+    let branches = split(source, timeline);
+    let all = BTreeSet::from_iter(
+        [chain.root().at].into_iter().chain(chain.segments.iter().map(|it| it.to)),
+    );
+    let (own, mut reader) =
+        (timeline.at(&all), Reader { source, terms: BTreeMap::new(), segment: None });
+    let (mut shared, mut error) = (Shared::default(), None);
+    let mut known =
+        |result: Result<bool, Unknown>| result.map_err(|unknown| error = Some(unknown)) == Ok(true);
+    for Branch { objects: other, tip, .. } in
+        branches.iter().filter(|it| !it.points.contains(&chain.end()))
+    {
+        let chains = other.chains();
+        let lacks = |index: u64| {
+            index <= tip.index
+                && !chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&index))
+        };
+        let points = Vec::from_iter(all.iter().copied().filter(|at| lacks(at.index)));
+        let count = points.partition_point(|at| known(reader.continues(other, &own, *at)));
+        let Some(&last) = points[..count].last().filter(|at| Some(**at) >= shared.last) else {
+            continue;
+        };
+        // Both sides may begin with the same empty entry.
+        let is_empty = reader.entry(&own, last.index + 1).is_ok_and(|(_, data)| data.is_empty());
+        let index = last.index + 1 + u64::from(is_empty);
+        let next =
+            chain.segments.iter().find(|it| it.from == last && index < it.to.index && lacks(index));
+        let mixed = next.filter(|_| known(reader.compare(other, &own, index))).copied();
+        shared =
+            Shared { last: Some(last), mixed: mixed.or(shared.mixed.filter(|it| it.from == last)) };
     }
-    error.map_or(Ok(shared), Err)
+    match error {
+        None => Ok(shared),
+        Some(Unknown::Lost(why)) => Err(why),
+        Some(Unknown::NeverRecorded) => Err("no snapshot records where the ranges part".to_owned()),
+    }
 }
 
 /// Whether `earlier` has only annotations from before a pruned beginning. Release 0.3.0 leaves these when it prunes.

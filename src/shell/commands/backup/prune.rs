@@ -13,6 +13,8 @@ use crate::archive::prune::Unneeded;
 use crate::archive::{Bucket, activity, branches};
 use crate::shell::commands::out;
 
+const MIXED: &str = "are in one object, and the first of them are also the past of another range; to give up these \
+                     moments, add --force";
 const UNCOMPARED: &str =
     "This range may have the past of another one; if you are sure, add --without-comparing.";
 
@@ -36,7 +38,7 @@ pub struct Arguments {
     /// Delete, instead of only showing what would go
     #[arg(long)]
     yes: bool,
-    /// Also delete what a cluster may still write to, or the last state of the archive
+    /// Also delete what a cluster may still write to, the last state of the archive, or the object in which two ranges part
     #[arg(long)]
     force: bool,
 }
@@ -65,12 +67,13 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             (None, _) => Unneeded::all(timeline),
             (_, [chain]) if arguments.without_comparing => Unneeded::only_of(timeline, chain, None),
             (_, [chain]) => {
-                let shared = archive.read(|source| branches::last_shared(source, timeline, chain));
-                Unneeded::only_of(
-                    timeline,
-                    chain,
-                    shared.map_err(|why| format!("{why}\n{UNCOMPARED}"))?,
-                )
+                let shared = archive.read(|source| branches::shared(source, timeline, chain));
+                let shared = shared.map_err(|why| format!("{why}\n{UNCOMPARED}"))?;
+                if let Some(mixed) = shared.mixed.filter(|_| !arguments.force) {
+                    let (first, last) = (choose::show(mixed.first_ms), choose::show(mixed.last_ms));
+                    return Err(format!("the writes from {first} to {last} {MIXED}"));
+                }
+                Unneeded::only_of(timeline, chain, shared.last)
             }
             _ => {
                 return Err(format!(
