@@ -1,6 +1,6 @@
 //! Decides whether a cluster still writes to a timeline.
 
-use super::catalog::{Chain, Timeline};
+use super::catalog::{Chain, Timeline, newest};
 
 /// A cluster may still run if it has uploaded within this time, which exceeds the longest upload interval.
 const ACTIVE_MS: u64 = 360_000;
@@ -28,12 +28,12 @@ pub(crate) fn is_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> b
 /// Whether `child` was restored from `parent` and has taken its place. A copy for a test runs beside its parent.
 pub(crate) fn succeeds(child: &Timeline, parent: &Timeline) -> bool {
     child.origin().is_some_and(|(_, id)| id == Some(parent.id()))
-        && parent.chains().last().is_none_or(|last| {
+        && newest(&parent.chains()).is_none_or(|last| {
             last.has_stopped() || child.chains().iter().all(|it| last.last_ms() <= it.root().ms)
         })
 }
 
 /// The last time of `chains` that is not in the future.
 pub(crate) fn newest_ms(chains: &[Chain], now_ms: u64) -> Option<u64> {
-    chains.iter().map(Chain::last_ms).rfind(|ms| *ms <= now_ms + AHEAD_MAX_MS)
+    chains.iter().map(Chain::last_ms).filter(|ms| *ms <= now_ms + AHEAD_MAX_MS).max()
 }

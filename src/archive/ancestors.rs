@@ -53,10 +53,16 @@ fn links(timeline: &Timeline) -> Vec<Link> {
         may_be_merged: merged.is_some(),
         ..link(it.to, it.writer)
     });
-    // The writer of a fork's annotation does not have that point.
-    let annotations = timeline.annotations.iter().filter(|it| it.event != Event::Fork).map(|it| {
-        Link { may_be_merged: true, may_be_tip: it.jumped_to().is_none(), ..link(it.at, it.writer) }
-    });
+    // The writer of a fork's annotation does not have that point, and that of a start may only seem to.
+    let annotations = timeline
+        .annotations
+        .iter()
+        .filter(|it| !matches!(it.event, Event::Fork | Event::Start))
+        .map(|it| Link {
+            may_be_merged: true,
+            may_be_tip: it.jumped_to().is_none(),
+            ..link(it.at, it.writer)
+        });
     let mut links: Vec<Link> = snapshots.chain(segments).chain(annotations).collect();
     links.sort_unstable();
     links

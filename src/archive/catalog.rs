@@ -271,8 +271,12 @@ impl Timeline {
 
     /// Whether a confirmed leader was idle at `point` after this `reading` of another writer's clock.
     pub(super) fn is_idle_after(&self, point: Point, reading: (u32, u64)) -> bool {
+        let annotations = annotations_at(&self.annotations, point);
+        // The store's clock may have jumped together with the writer's.
+        let jumped: BTreeSet<u32> =
+            annotations.iter().filter(|it| it.jumped_to().is_some()).map(|it| it.writer).collect();
         let mut idle =
-            annotations_at(&self.annotations, point).iter().filter(|it| it.event == Event::Idle);
+            annotations.iter().filter(|it| it.event == Event::Idle && !jumped.contains(&it.writer));
         idle.any(|it| self.store_clock.is_later((it.writer, it.until_ms), reading))
     }
 
@@ -338,11 +342,11 @@ impl Timeline {
         Some(Chain { snapshots, segments, annotations })
     }
 
-    /// The gapless ranges that can be restored, in the order in which they end. Branches have the same beginning.
+    /// The gapless ranges that can be restored, in the order of their last writes. Branches have the same beginning.
     pub fn chains(&self) -> Vec<Chain> {
         let mut chains: Vec<_> =
             self.ends().iter().filter_map(|end| self.chain_to(end.at)).collect();
-        chains.sort_by_key(|chain| (chain.last_ms(), chain.last_index()));
+        chains.sort_by_key(|chain| (chain.written_ms(), chain.last_index()));
         chains
     }
 
@@ -364,6 +368,11 @@ impl Timeline {
         }
         runs.into_values().collect()
     }
+}
+
+/// The one of `chains` that ends last.
+pub(crate) fn newest(chains: &[Chain]) -> Option<&Chain> {
+    chains.iter().max_by_key(|it| (it.last_ms(), it.last_index()))
 }
 
 /// Those of the sorted `annotations` that are at `point`.
@@ -436,6 +445,12 @@ impl Chain {
     /// Whether the chain ends before this index or this revision. Changes of users and leases have no revision.
     pub(crate) fn lacks(&self, index: u64, revision: i64) -> bool {
         index > self.last_index() || revision > self.last_revision()
+    }
+
+    /// The time of the last segment or snapshot.
+    pub(super) fn written_ms(&self) -> u64 {
+        let snapshots = self.snapshots.iter().filter(|it| it.at == self.end()).map(|it| it.ms);
+        snapshots.chain(self.segments.last().map(|it| it.last_ms)).max().unwrap_or(0)
     }
 
     /// The last time at which the last state is known to have been current.

@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use super::branches::Branch;
-use super::catalog::{Chain, Timeline};
+use super::catalog::{Chain, Timeline, annotations_at, newest};
 use super::names::{self, Annotation, Event, SegmentName, SnapshotName};
 use super::retention::running_ms;
 use super::{Recipients, Settings, times};
@@ -74,6 +74,8 @@ fn may_be_base(
     ends.extend(
         timeline.segments.iter().filter(|it| it.to > at).map(|it| (it.retention_s, it.to.index)),
     );
+    let is_recorded =
+        timeline.annotations.iter().any(|it| it.event == Event::Snapshot && it.at < at);
     ends.into_iter().any(|(retention_s, end)| {
         // Release 0.3.0 also counts downtime, and records no idle time.
         let next = timeline
@@ -82,14 +84,15 @@ fn may_be_base(
             .min_by_key(|it| it.at)
             .map(|it| it.since_ms);
         let last = timeline.states().filter(|it| it.at.index == end).map(|it| it.until_ms).max();
-        let elapsed_ms = next.max(last).filter(|_| !has_jumps).unwrap_or(0).saturating_sub(ms);
+        let elapsed_ms =
+            next.max(last).filter(|_| !has_jumps && !is_recorded).unwrap_or(0).saturating_sub(ms);
         exceeds(running_ms(timeline, at.index..=end).max(elapsed_ms), retention_s)
     })
 }
 
 fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
     let chains = timeline.chains();
-    let (last, end_ms) = (chains.last(), chains.last().map_or(0, Chain::last_ms));
+    let (last, end_ms) = (newest(&chains), newest(&chains).map_or(0, Chain::last_ms));
     let settings = settings(timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0));
     let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
     // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
@@ -117,14 +120,21 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
         // A failed snapshot is soon repeated.
         let is_short =
             run.last.last_ms.abs_diff(run.first.first_ms) < settings.snapshot_interval_ms() / 2;
-        let has_failed = run.lacks_snapshot() && has_recorded && is_short;
+        // A complete snapshot would have an annotation beside that of the start.
+        let has_start = annotations_at(&timeline.annotations, run.first.from)
+            .iter()
+            .any(|it| it.event == Event::Start);
+        let has_failed = run.lacks_snapshot() && has_recorded && (has_start || is_short);
         let is_latest =
             last.is_none_or(|chain| run.last.last_ms > end_ms || run.goes_beyond(chain));
         let is_explained = has_failed || is_pruned(run.last.from.index);
         add(run.missing(), run.first.first_ms, is_explained, is_latest);
     }
     // A loss right before a snapshot leaves no orphaned segments, so the loop above misses it.
-    for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
+    // The last snapshot may have overtaken its segment.
+    let is_settled =
+        |it: &&Chain| last != Some(*it) || !it.segments.is_empty() || !it.annotations.is_empty();
+    for root in chains.iter().filter(is_settled).map(Chain::root).filter(|it| !it.at.is_root()) {
         let before = root.at.index.saturating_sub(1);
         let earlier = || chains.iter().filter(|it| it.root().at.index <= before);
         if earlier().map(Chain::last_index).max().map_or(has_recorded, |last| last <= before)

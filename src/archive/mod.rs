@@ -20,6 +20,7 @@
 //! prune.rs      which objects are no longer needed
 //! times.rs      where a chain has a time
 //! store_clock.rs whether the store's dates confirm these times
+//! ranges.rs     the numbers and IDs of chains
 //! choice.rs     which chain has a moment
 //! selection.rs  whether a moment is restored or refused
 //! plan.rs       which objects a restore needs
@@ -48,6 +49,7 @@ pub(crate) mod moment;
 mod names;
 mod plan;
 pub(crate) mod prune;
+pub(crate) mod ranges;
 mod replay;
 mod retention;
 mod segment;
@@ -65,6 +67,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+pub(crate) use catalog::newest;
 pub use catalog::{Catalog, Chain, Stranded, Timeline};
 pub use choice::{Choice, choose};
 pub use codec::{Identities, Recipients};

@@ -99,6 +99,8 @@ pub(crate) struct Annotation {
 /// The event that an annotation records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Event {
+    /// The writer has begun. Segments may be uploaded long after their times, so this one dates its clock.
+    Start,
     Idle,
     Stop,
     /// The clock jumped to this time. Later objects have the next writer number.
@@ -134,6 +136,7 @@ impl fmt::Display for Annotation {
             annotations_folder(self.timeline)
         )?;
         match self.event {
+            Event::Start => f.write_str("start"),
             Event::Idle => f.write_str("idle"),
             Event::Stop => f.write_str("stop"),
             Event::Jump(ms) => write!(f, "jump-{ms}"),
@@ -229,6 +232,7 @@ impl Name {
                 until_ms: fields.number(10)?,
                 writer: fields.number(16)?,
                 event: match fields.0.next()? {
+                    "start" => Event::Start,
                     "idle" => Event::Idle,
                     "stop" => Event::Stop,
                     "jump" => Event::Jump(fields.number(10)?),

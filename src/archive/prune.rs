@@ -206,6 +206,7 @@ fn unneeded_annotations(
         timeline.segments.iter().filter(|it| it.is_late).map(|it| it.from).collect();
     let mut seen = BTreeSet::new();
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
+        Event::Start => it.at.index < first.min(base) && !indexes.contains_key(&it.writer),
         // These stay until the snapshots before them are really gone.
         Event::Jump(_) | Event::Fork => {
             timeline.snapshots.first().is_some_and(|first| it.at.index < first.at.index.min(base))

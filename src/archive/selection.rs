@@ -4,14 +4,17 @@ use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
 use super::branches::{self, Branch};
-use super::catalog::{Chain, Timeline};
+use super::catalog::{Chain, Timeline, newest};
 use super::choice::{self, Found};
 use super::losses;
 use super::moment::{show, unix_ms};
 use super::plan::{Plan, Target};
+use super::ranges::{self, RangeId};
 use super::replay::Source;
 use super::times::{self, Occurs};
 
+pub(crate) const RENUMBERED: &str =
+    "the numbers of the ranges change while a cluster writes, so use --range-id";
 const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -28,6 +31,8 @@ pub struct Request {
     pub target: Target,
     /// Counts the chains from 1.
     pub range: Option<usize>,
+    /// Overrides `range`.
+    pub range_id: Option<RangeId>,
     /// Whether a doubt about the leader's clock only causes a warning.
     pub trusts_clock: bool,
 }
@@ -45,12 +50,14 @@ pub struct Selected {
 pub fn select(
     source: &mut Source<'_>,
     timeline: &Timeline,
-    Request { target, range, trusts_clock }: Request,
+    Request { target, range, range_id, trusts_clock }: Request,
     now: &ZonedDateTime,
 ) -> Result<Selected, Refusal> {
     let (mut chains, zone) = (timeline.chains(), now.time_zone());
     let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
     let branches = branches::split(source, timeline);
+    let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
+    let range = range_id.map(|id| id.position(&chains).map_or(0, |at| at + 1)).or(range);
     let found = match range {
         Some(number) => {
             chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
@@ -65,13 +72,13 @@ pub fn select(
         Found::Fork(a, b) => {
             let fork = describe_fork([&branches[a], &branches[b]], &chains);
             return Err(Refusal::Ranges(format!(
-                "{fork}; if a range is right, choose one with --range"
+                "{fork}; if a range is right, choose one with --range-id"
             )));
         }
         Found::WrongClock(at, _) => {
             return Err(Refusal::Ranges(format!(
                 "range {} has this time, but other writes contradict it, as with a wrong clock; if a range is right, \
-                 choose one with --range",
+                 choose one with --range-id",
                 at + 1
             )));
         }
@@ -89,9 +96,15 @@ pub fn select(
             )));
         }
     };
-    let note = (range.is_none() && branches.len() > 1).then(|| {
-        format!("using range {}; {}", at + 1, describe_fork([&branches[0], &branches[1]], &chains))
-    });
+    let note = match (range, &branches[..]) {
+        (None, [a, b, ..]) => {
+            Some(format!("using range {}; {}", at + 1, describe_fork([a, b], &chains)))
+        }
+        (Some(number), _) if is_unstable => {
+            Some(format!("{RENUMBERED}; range {number} now has the ID {}", RangeId::of(&chain)))
+        }
+        _ => None,
+    };
     Ok(Selected { chain, plan, warning, note })
 }
 
@@ -192,7 +205,7 @@ fn check_clock(
 
 fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
     let outside = Refusal::Ranges("this moment is in no range that can be restored".to_owned());
-    let Some(last) = chains.last() else {
+    let Some(last) = newest(chains) else {
         return Refusal::Ranges("there is no such range, or no complete snapshot".to_owned());
     };
     let Target::Time(ms) = target else { return outside };

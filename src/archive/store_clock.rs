@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::Bucket;
-use super::names::Name;
+use super::names::{Event, Name};
 use super::times::TOLERANCE_MS;
 
 /// S3 dates its objects in whole seconds.
@@ -46,6 +46,9 @@ struct Uploads {
     /// The number of objects whose time is ahead of their date, and of those whose time agrees with it.
     ahead: u64,
     agreeing: u64,
+    /// Whether any object is of a kind that is uploaded without a delay.
+    has_prompt: bool,
+    count: u64,
 }
 
 impl Uploads {
@@ -57,6 +60,12 @@ impl Uploads {
 
     fn agrees(&self) -> bool {
         self.offset_ms().unsigned_abs() <= AGREEMENT_MS
+    }
+
+    /// Whether the offset may be the wait for the next upload, with a long upload interval.
+    fn may_have_waited(&self) -> bool {
+        let interval_ms = (self.dates.1 - self.dates.0).checked_div(self.count.saturating_sub(2));
+        !self.has_prompt && interval_ms.is_none_or(|ms| self.offset_ms().unsigned_abs() / 2 <= ms)
     }
 
     /// Whether the dates have advanced about as fast as the times. Those of a copy do not.
@@ -89,6 +98,14 @@ impl StoreClock {
         if matches!(name, Name::Snapshot(_)) {
             self.advances |= *self.snapshot_ms.get_or_insert(stored_ms) != stored_ms;
         }
+        let event = if let Name::Annotation(it) = name { Some(it.event) } else { None };
+        self.add_reading((writer, ms), stored_ms, event.is_some_and(|it| it != Event::Snapshot));
+        if let Some(Event::Jump(to_ms)) = event {
+            self.add_reading((writer.wrapping_add(1), to_ms), stored_ms, true);
+        }
+    }
+
+    fn add_reading(&mut self, (writer, ms): (u32, u64), stored_ms: u64, is_prompt: bool) {
         let offset_ms = stored_ms.wrapping_sub(ms) as i64;
         let first = Uploads {
             times: (ms, ms),
@@ -96,11 +113,15 @@ impl StoreClock {
             offset_ms,
             ahead: 0,
             agreeing: 0,
+            has_prompt: false,
+            count: 0,
         };
         let it = self.writers.entry(writer).or_insert(first);
         it.times = (it.times.0.min(ms), it.times.1.max(ms));
         it.dates = (it.dates.0.min(stored_ms), it.dates.1.max(stored_ms));
         it.offset_ms = it.offset_ms.min(offset_ms);
+        it.count += 1;
+        it.has_prompt |= is_prompt;
         it.ahead += u64::from(ms.saturating_sub(stored_ms) > AGREEMENT_MS);
         it.agreeing += u64::from(ms.abs_diff(stored_ms) <= AGREEMENT_MS);
     }
@@ -126,11 +147,13 @@ impl StoreClock {
         let by_times = ms.wrapping_sub(other_ms) as i64;
         let by_dates = by_times.saturating_add(own.offset_ms()).saturating_sub(other.offset_ms());
         let is_clear = |difference_ms: i64| difference_ms > AGREEMENT_MS as i64;
-        // In a copy of the archive, all writers seem to have ended at once.
-        let may_be_copy = own.dates.1 - own.dates.0 <= AGREEMENT_MS
-            && own.times.1 - own.times.0 > 2 * AGREEMENT_MS;
-        (is_clear(by_dates) && (own.agrees() || is_clear(by_times)))
-            || (may_be_copy && is_clear(by_times))
+        // The dates of a mirror can put any object late, so they overrule the times only if they look like the first dates.
+        let is_slow_successor = own.agrees()
+            && (other.keeps_pace() || other.dates.0.saturating_sub(own.dates.1) > AGREEMENT_MS);
+        match is_clear(by_dates) {
+            true => own.agrees() || is_clear(by_times),
+            false => is_clear(by_times) && !other.agrees() && !is_slow_successor,
+        }
     }
 
     /// Whether the store confirms that two writers have had the same clock.
@@ -148,9 +171,9 @@ impl StoreClock {
     pub fn refutes(&self, writer: u32) -> bool {
         let Some(own) = self.writers.get(&writer).filter(|it| !it.agrees()) else { return false };
         self.writers.values().filter(|it| it.agrees()).any(|witness| {
-            own.offset_ms() < 0
-                || own.keeps_pace()
-                || own.dates.0.saturating_sub(witness.dates.0) > AGREEMENT_MS
+            let is_no_copy =
+                own.keeps_pace() || own.dates.0.saturating_sub(witness.dates.0) > AGREEMENT_MS;
+            own.offset_ms() < 0 || (!own.may_have_waited() && is_no_copy)
         })
     }
 }

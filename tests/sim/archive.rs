@@ -125,7 +125,9 @@ impl Archive {
     }
 
     fn store(&mut self, name: &str, content: Bytes) {
-        let before = self.objects.insert(name.to_owned(), (content.clone(), self.now_ms));
+        let before = self
+            .objects
+            .insert(name.to_owned(), (content.clone(), self.now_ms + self.clocks.store_ahead_ms));
         assert!(before.is_none_or(|(before, _)| before == content), "{name} got another content");
     }
 
@@ -182,8 +184,13 @@ impl Archive {
             .to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let mut source =
             Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
-        select(&mut source, timeline, Request { target, range, trusts_clock: false }, &now)
-            .map_err(|refusal| format!("refused: {refusal:?}"))
+        select(
+            &mut source,
+            timeline,
+            Request { target, range, range_id: None, trusts_clock: false },
+            &now,
+        )
+        .map_err(|refusal| format!("refused: {refusal:?}"))
     }
 
     fn restore(&mut self, plan: &Plan) -> Result<Replay, String> {

@@ -23,8 +23,8 @@ fn restore_dated(names: &mut Names, target: Target, behind: &[i64]) -> String {
     let mut timeline = names.timeline();
     for (writer, seconds) in (1..).zip(behind) {
         let index = 10_000 * u64::from(writer);
-        let name = segment(index - 1, index, writer);
-        timeline.store_clock.add(&Name::Segment(name), shifted(name, *seconds).last_ms);
+        let name = Name::Annotation(annotation(index, writer, index..index, Event::Start));
+        timeline.store_clock.add(&name, index.strict_add_signed(*seconds) * 1_000);
     }
     let now = jiff::Timestamp::from_second(100).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let mut source =
@@ -32,7 +32,7 @@ fn restore_dated(names: &mut Names, target: Target, behind: &[i64]) -> String {
     match selection::select(
         &mut source,
         &timeline,
-        selection::Request { target, range: None, trusts_clock: false },
+        selection::Request { target, range: None, range_id: None, trusts_clock: false },
         &now,
     ) {
         Ok(selection::Selected { plan, warning, .. }) => {
@@ -179,8 +179,14 @@ fn leader_that_stays_idle_after_a_copy_has_continued_keeps_its_range() {
     let mut names = Names::run(10, 20, 99);
     names.add(annotation(20, 1, 20..90, Event::Idle)).add(segment(20, 30, 2));
     assert!(
-        restore_dated(&mut names, Target::Latest, &[0, 0]).contains("range 2 was still current")
+        restore_dated(&mut names, Target::Latest, &[0, 0]).contains("range 1 was still current")
     );
+    assert!(
+        restore_dated(&mut names, Target::Latest, &[500, 570]).contains("was still current"),
+        "in a mirror"
+    );
+    let jump = annotation(20, 1, 20..90, Event::Jump(21_000));
+    assert_eq!(restore_dated(names.clone().add(jump), Target::Latest, &[0, 0]), "index 30.");
     // The second leader came later, with a slow clock.
     assert_eq!(restore_dated(&mut names, Target::Latest, &[0, 70]), "index 30.");
 }
@@ -190,4 +196,16 @@ fn unconfirmed_segment_claims_no_time_that_the_clock_has_jumped_back_over() {
     let mut names = Names::run(10, 20, 99);
     names.add(SegmentName { last_ms: 1_000, is_late: true, ..segment(20, 22, 1) });
     expect(names.add(annotation(22, 1, 22..22, Event::Jump(2_000))), &[(5, "NotYet")]);
+}
+
+#[test]
+fn late_segments_alone_refute_no_clock() {
+    let mut clock = store_clock::StoreClock::default();
+    clock.add(&Name::Segment(segment(0, 10, 1)), 10_000);
+    [60, 120]
+        .iter()
+        .for_each(|to| clock.add(&Name::Segment(segment(to - 50, *to, 2)), (to + 7) * 1_000));
+    assert_eq!((clock.refutes(2), clock.error_ms(2)), (false, Some(7_000)));
+    clock.add(&Name::Annotation(annotation(10, 2, 11..11, Event::Start)), 11_000);
+    assert_eq!(clock.error_ms(2), None);
 }

@@ -136,3 +136,14 @@ fn neither_an_earlier_retention_nor_a_clock_that_is_ahead_excuses_a_loss() {
     ));
     assert_eq!(failures(&names).len(), 1);
 }
+
+#[test]
+fn downtime_excuses_no_loss() {
+    let mut names = archive();
+    names.prune(point(60, 0), 60_000, 40_000);
+    names
+        .add(annotation(60, 2, 3_600..3_601, Event::Idle))
+        .0
+        .remove(&segment(30, 40, 1).to_string());
+    assert_eq!(failures(&names).len(), 1);
+}

@@ -1,4 +1,4 @@
-//! The leader records idle periods, shutdowns, clock jumps and forks as annotations.
+//! The leader records starts, idle periods, shutdowns, clock jumps and forks as annotations.
 
 use super::upload::Queued;
 use super::{Backup, Stage};
@@ -74,6 +74,13 @@ impl Backup {
         }
         if has_advanced {
             self.annotate((since_ms, proven_ms), Event::Idle);
+        }
+    }
+
+    pub(super) fn annotate_start(&mut self, node: &Node) {
+        // Otherwise the present belongs to a later writer.
+        if self.marks.next_jump().is_none() {
+            self.annotate((node.unix_ms(), node.unix_ms()), Event::Start);
         }
     }
 

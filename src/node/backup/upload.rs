@@ -172,6 +172,7 @@ impl Backup {
             node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
         );
         self.stage = Upload::at(end, base, pause);
+        self.annotate_start(node);
         self.annotate_fork(node);
         // A copy of this member can have the same empty entry at the same index, but never the same proposal. This one only
         // lists the alarms.

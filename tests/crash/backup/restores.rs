@@ -404,6 +404,17 @@ fn copy_of_a_data_directory_neither_hides_nor_prunes_the_original() {
         lab.refuses(&format!("backup restore URL {flags}"), "choose one with --range");
     }
     assert_eq!(lab.dump(&lab.restore("--range 1", &[])), "a original");
+    // The original becomes range 2.
+    let by_id = format!("--range-id {}", lab.timelines()[0]["ranges"][0]["id"]);
+    lab.wait_for(lab.put(&original, "a", "later"));
+    assert_eq!(lab.dump(&lab.restore(&by_id, &[])), "a later");
+    let undo = format!(
+        "backup undo URL --endpoints {} --prefix a --to-time {time} --yes",
+        original.endpoint()
+    );
+    lab.refuses(&format!("{undo} --range 1"), "use --range-id");
+    lab.run(&format!("{undo} {by_id}"));
+    assert_eq!(lab.dump(&original), "a original");
     assert_eq!(lab.dump(&lab.restore("--to-revision 2", &[])), "a 1");
 }
 

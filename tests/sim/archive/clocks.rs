@@ -25,6 +25,8 @@ pub struct Clocks {
     pub restored: BTreeSet<u64>,
     /// The times that all clocks have jumped over, in a scripted run.
     pub skipped: std::ops::Range<u64>,
+    /// How far the store's clock has jumped with them.
+    pub store_ahead_ms: u64,
 }
 
 impl Clocks {

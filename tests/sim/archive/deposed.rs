@@ -132,6 +132,7 @@ fn suspended_leader_hides_no_uploads() {
     world.clients_stop = true;
     world.run_until(29 * SECOND_US);
     world.members.values_mut().for_each(|member| member.wall_jump_ms = 3_600_000);
+    world.archive.clocks.store_ahead_ms = 3_600_000;
     world.archive.clocks.skipped = world.unix_ms() - 1_000..world.unix_ms() + 3_601_000;
     expect_state_of_successor(&mut world);
 }

@@ -9,8 +9,9 @@ use jiff::tz::TimeZone;
 
 use super::archive::Archive;
 use super::list;
+use crate::archive::ranges::RangeId;
 use crate::archive::selection::{Refusal, Request, Selected, select};
-use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment};
+use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment, newest};
 
 /// A successor continues the archive within this time after the orderly stop of a leader.
 const HANDOVER_MS: u64 = 5_000;
@@ -40,6 +41,9 @@ pub struct Moment {
     /// The range as `ringd backup list` numbers it, if several have the moment
     #[arg(long, value_name = "NUMBER")]
     pub range: Option<usize>,
+    /// The range with this ID, which stays valid while clusters write. It overrides --range
+    #[arg(long, value_name = "ID")]
+    pub range_id: Option<RangeId>,
     /// Restore the time by the leader's clock even if that clock may have been wrong
     #[arg(long, requires = "to_time")]
     pub trust_clock: bool,
@@ -93,6 +97,10 @@ pub fn only<'a>(timelines: &[&'a Timeline]) -> Result<&'a Timeline, String> {
 }
 
 impl Moment {
+    pub fn names_range(&self) -> bool {
+        self.range.is_some() || self.range_id.is_some()
+    }
+
     /// Returns the target, and prints how a time was understood.
     pub fn target(&self) -> Result<Target, String> {
         match (&self.to_time, self.to_index) {
@@ -110,7 +118,12 @@ impl Moment {
         timeline: &Timeline,
         target: Target,
     ) -> Result<(Chain, Plan), String> {
-        let request = Request { target, range: self.range, trusts_clock: self.trust_clock };
+        let request = Request {
+            target,
+            range: self.range,
+            range_id: self.range_id,
+            trusts_clock: self.trust_clock,
+        };
         let (mut listed, mut deadline) = (Catalog::default(), None);
         loop {
             let timeline =
@@ -134,7 +147,9 @@ impl Moment {
                     return Ok((chain, plan));
                 }
                 // The numbers of the ranges can change with a new listing.
-                Err(Refusal::NotYet(_)) if self.range.is_none() && may_wait() => {
+                Err(Refusal::NotYet(_))
+                    if (self.range.is_none() || self.range_id.is_some()) && may_wait() =>
+                {
                     std::thread::sleep(POLL_INTERVAL)
                 }
                 Err(Refusal::NotYet(why) | Refusal::Ranges(why)) => {
@@ -149,7 +164,7 @@ impl Moment {
 
 /// The time within which a running cluster would extend `timeline` towards `target`.
 fn wait_ms(timeline: &Timeline, target: Target) -> u64 {
-    match (timeline.chains().last(), target) {
+    match (newest(&timeline.chains()), target) {
         (Some(chain), Target::Time(ms)) if ms <= now_ms() => {
             let limit_ms = HANDOVER_MS + if chain.has_stopped() { 0 } else { IDLE_INTERVAL_MS };
             chain.last_ms().saturating_add(limit_ms).saturating_sub(now_ms())

@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::archive::Archive;
 use super::choose::show;
+use crate::archive::ranges::RangeId;
 use crate::archive::{Timeline, times};
 
 #[derive(Debug, Args)]
@@ -57,12 +58,13 @@ fn lines(timeline: &Timeline) -> Vec<String> {
         } else {
             ""
         };
+        let id = RangeId::of(chain);
         let encrypted = match chain.encryption() {
             (true, false) => ", encrypted",
             (true, true) => ", partly in plain text",
             _ => "",
         };
-        lines.push(format!("  range {number}: {times}, {revisions}{encrypted}{overlaps}"));
+        lines.push(format!("  range {number}: {times}, {revisions}{encrypted}{overlaps}, ID {id}"));
         for (from_ms, to_ms) in times::jumps(chain) {
             lines.push(format!("    the clock jumped from {} to {}", show(from_ms), show(to_ms)));
         }
@@ -79,6 +81,7 @@ fn as_json(timeline: &Timeline) -> Value {
     let ranges = chains.iter().map(|chain| {
         let jumps = times::jumps(chain).into_iter();
         json!({
+            "id": RangeId::of(chain).to_string(),
             "first_time": show(chain.root().ms),
             "last_time": show(chain.last_ms()),
             "first_revision": chain.root().revision,

@@ -11,6 +11,7 @@ use super::archive::{Archive, Output, Place};
 use super::choose::{self, Access, Moment, show};
 use crate::apply::replay::Rebirth;
 use crate::apply::{self, Applier};
+use crate::archive::ranges::RangeId;
 use crate::archive::{Catalog, Chain, Plan, Target, Timeline};
 use crate::config::{Config, Extensions};
 use crate::membership::Cluster;
@@ -90,7 +91,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     match (member, &arguments.output) {
         (Some((data_dir, cluster, own)), _) => {
             let (report, flags) = restore.to_member(&mut archive, &data_dir, (&cluster, own))?;
-            let range = arguments.moment.range.map_or(String::new(), |it| format!(" --range {it}"));
+            let range = arguments.moment.names_range().then(|| RangeId::of(&restore.plan.0));
+            let range = range.map_or(String::new(), |id| format!(" --range-id {id}"));
             let hint = format!("\nRestore the other members with: {flags}{range}");
             Ok(if cluster.members().len() > 1 { report + &hint } else { report })
         }

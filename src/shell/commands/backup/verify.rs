@@ -55,7 +55,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         let branches = archive.read(|source| branches::split(source, timeline));
         for other in branches.iter().skip(1) {
             let fork = describe_fork([&branches[0], other], &chains);
-            report(Ok(format!("note: a restore needs --range, because {fork}")));
+            report(Ok(format!("note: a restore needs --range-id, because {fork}")));
         }
         for Loss { object, ms, is_latest, .. } in
             losses_of(&branches).into_iter().filter(|it| !it.is_expected)

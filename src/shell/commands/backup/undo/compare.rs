@@ -12,14 +12,16 @@ use super::Arguments;
 use super::write::get;
 use crate::apply::Applier;
 use crate::archive::kubernetes::State;
+use crate::archive::selection::RENUMBERED;
 use crate::archive::undo::{self, Change, Difference};
-use crate::archive::{Catalog, Target, Timeline};
+use crate::archive::{Catalog, Target, Timeline, ranges};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
 use crate::proto::{etcdserverpb as pb, prefix_end};
 use crate::shell::commands::backup::archive::{Archive, Place};
 use crate::shell::commands::backup::choose::{self, POLL_INTERVAL, show};
+use crate::shell::commands::backup::list;
 use crate::shell::commands::ctl::{self, Context};
 
 /// Keys in one response. With the largest values, that is 300 MB.
@@ -42,7 +44,7 @@ pub fn earlier(
     let key = range_of(&arguments.prefix[0]).0;
     let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
     // The cluster's own revisions may be those of another timeline or range.
-    let names_archive = arguments.access.timeline.is_some() || arguments.moment.range.is_some();
+    let names_archive = arguments.access.timeline.is_some() || arguments.moment.names_range();
     if let (Target::Revision(revision), false) = (target, names_archive) {
         probe.revision = revision;
         match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
@@ -101,6 +103,13 @@ fn restore(
     let (mut archive, catalog) = Archive::open(url, &arguments.access.identity)?;
     // A restored copy has the same cluster ID, so that alone cannot choose among several.
     let timeline = choose::only(&timelines(arguments, &catalog, cluster)?)?;
+    let has_number = arguments.moment.range.is_some() && arguments.moment.range_id.is_none();
+    if has_number
+        && arguments.yes
+        && ranges::may_be_renumbered(&timeline.chains(), choose::now_ms())
+    {
+        return Err(format!("{RENUMBERED}\n{}", list::text([timeline])));
+    }
     let plan = arguments.moment.plan(&mut archive, timeline, target)?;
     let (replay, _) = archive.restore(&plan, Place::Temporary(None), true)?;
     let (id, revision) = (timeline.id(), replay.applier.mvcc.current_revision());
