@@ -232,7 +232,8 @@ def restore_revision(release: Release, restore: str) -> None:
     release.check()
     say(f"restored revision {revision}")
     cluster.run(f"""
-        helm upgrade ringd {CHART} --reuse-values --set-literal backup.verify.schedule='* * * * *' \\
+        helm upgrade ringd {CHART} --reuse-values \\
+            --set-literal backup.verify.schedule='* * * * *' \\
             --set backup.verify.identitySecret=ringd-backup-key
         """)
     cluster.first.wait_for("kubectl logs -l app.kubernetes.io/component=verify | grep 'is sound'")
