@@ -89,7 +89,11 @@ impl Change {
             .kubernetes_key()
             .is_some_and(|it| it.namespace == namespace && it.name != "kube-root-ca.crt");
         let is_derived = memchr::memmem::find(&self.key, b"/services/endpoints/").is_some();
-        is_within && self.has_other_uid && !is_derived && !self.is_lost_with(namespace)
+        is_within
+            && self.has_other_uid
+            && !is_derived
+            && !self.is_lock
+            && !self.is_lost_with(namespace)
     }
 
     fn bytes(&self) -> usize {

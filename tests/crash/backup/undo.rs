@@ -198,6 +198,13 @@ fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
         lab.ctl(&server, &format!("compaction {marked}"));
     });
     assert_eq!(lab.dump(&server), before);
+    // A second run has nothing to write at first, but watches all the same.
+    std::thread::scope(|scope| {
+        scope.spawn(|| lab.run(&format!("{undo} {revision} --namespace shop --wait 1s")));
+        std::thread::sleep(std::time::Duration::from_secs(2));
+        delete();
+    });
+    assert_eq!(lab.dump(&server), before);
 }
 
 #[test]

@@ -128,6 +128,12 @@ impl Archive {
         Ok((archive, catalog))
     }
 
+    /// Lists the archive at `url` once. `None` if that fails, or finds nothing.
+    pub fn try_list(url: &str) -> Option<Catalog> {
+        let mut bucket = ObjectBucket::for_reading(&Location::parse(url).ok()?);
+        Catalog::list(&mut bucket).ok().filter(|it| !it.timelines().is_empty())
+    }
+
     pub fn list(&mut self) -> Result<Catalog, String> {
         self.bucket
             .while_throttled(|bucket| Catalog::list_dated(bucket))

@@ -149,7 +149,7 @@ fn compare_settled(
     earlier: &Earlier,
 ) -> Result<(Vec<Change>, i64), Failure> {
     let mut found = compare(arguments, context, earlier, arguments.shown_at)?;
-    let waits = arguments.namespace.is_some() && arguments.yes && arguments.shown_at.is_none();
+    let waits = arguments.namespace.is_some() && arguments.shown_at.is_none();
     // Before the first pass, only the namespace itself has changed.
     let mut known = 1;
     for _ in 0..ROUNDS_MAX {
@@ -181,9 +181,12 @@ fn apply(
         .iter()
         .filter(|it| it.state != State::Live && it.earlier.is_some())
         .filter_map(Change::namespace);
-    let was_terminating = revived.clone().next().is_some();
+    // A namespace that exists may have been terminating until an interrupted run.
+    let was_gone = changes.iter().any(|it| it.namespace().is_some() && it.seen == 0);
+    let was_terminating =
+        revived.clone().next().is_some() || (arguments.namespace.is_some() && !was_gone);
     let namespaces: Vec<&str> = revived.chain(arguments.namespace.as_deref()).collect();
-    if namespaces.is_empty() || changes.is_empty() {
+    if namespaces.is_empty() || !arguments.yes {
         return Ok(refused.is_empty());
     }
     // The namespace controller finishes a pass that it has begun, even if the namespace is no longer terminating.

@@ -50,9 +50,7 @@ pub fn earlier(
         match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
             Ok(response) => {
                 // The revision is probably from the log of that archive. The undo does not need a store that works.
-                if let Some(Ok((_, catalog))) =
-                    arguments.url.as_ref().map(|url| Archive::open(url, &[]))
-                {
+                if let Some(catalog) = arguments.url.as_deref().and_then(Archive::try_list) {
                     timelines(arguments, &catalog, response.header.unwrap_or_default().cluster_id)
                         .map_err(Failure::error)?;
                 }
