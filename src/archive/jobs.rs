@@ -127,10 +127,12 @@ impl Job {
     /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
     pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
         let Task::Inventory { timeline, end, present } = self.task else { return self.run(bucket) };
-        let listing = self
-            .writes
-            .remove_parts(bucket)
-            .and_then(|()| Listing::whole(&mut dated(bucket), timeline, present.index));
+        self.writes.remove_parts(bucket);
+        let listing = Listing::whole(
+            &mut self.writes.hide_parts(&mut dated(bucket)),
+            timeline,
+            present.index,
+        );
         let result = listing.map(|it| inventory(bucket, &self.settings, it, end, present));
         Outcome { lane: self.lane(), action: LIST_ACTION, result }
     }
@@ -168,9 +170,12 @@ impl Job {
                 }
             }
             Task::Inventory { timeline, end, present } => {
-                let listing = writes
-                    .remove_parts(bucket)
-                    .and_then(|()| Listing::whole(&mut undated(bucket), timeline, present.index));
+                writes.remove_parts(bucket);
+                let listing = Listing::whole(
+                    &mut writes.hide_parts(&mut undated(bucket)),
+                    timeline,
+                    present.index,
+                );
                 (LIST_ACTION, listing.map(|it| inventory(bucket, settings, it, end, present)))
             }
         };

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::Bucket;
+use super::store_clock::{Lister, Visitor};
 
 /// Maximum number of failed writes that wait for their check. After a failure, a member begins no new snapshot until a test
 /// write succeeds.
@@ -48,12 +49,26 @@ impl Writes {
         if is_stored { Ok(()) } else { Err(error) }
     }
 
-    /// Call this before pruning, which would take a part for the whole.
-    pub(super) fn remove_parts(&self, bucket: &mut dyn Bucket) -> io::Result<()> {
+    /// Deletes the partial objects, as far as the store allows that.
+    pub(super) fn remove_parts(&self, bucket: &mut dyn Bucket) {
+        let mut all = std::mem::take(&mut *self.unchecked());
+        all.retain(|object| check(bucket, object).is_err());
+        self.unchecked().extend(all);
+    }
+
+    /// Leaves the remaining partial objects out of a listing. Pruning would take them for whole ones.
+    pub(super) fn hide_parts(
+        &self,
+        list: Lister<'_>,
+    ) -> impl FnMut(&str, &str, Visitor<'_>) -> io::Result<()> {
         let all = self.unchecked().clone();
-        all.iter().try_for_each(|object| {
-            check(bucket, object).map(|_| self.unchecked().retain(|it| it != object))
-        })
+        move |folder, after, visit| {
+            list(folder, after, &mut |name, size, date| {
+                if !all.iter().any(|(it, bytes)| it == name && size < *bytes) {
+                    visit(name, size, date);
+                }
+            })
+        }
     }
 
     fn unchecked(&self) -> MutexGuard<'_, VecDeque<Object>> {
@@ -71,4 +86,21 @@ fn check(bucket: &mut dyn Bucket, (name, bytes): &Object) -> io::Result<bool> {
         bucket.delete(std::slice::from_ref(name))?;
     }
     Ok(stored == Some(*bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_partial_object_is_hidden() {
+        let (writes, mut listed) = (Writes::default(), String::new());
+        writes.unchecked().extend([("a".to_owned(), 5), ("b".to_owned(), 9)]);
+        let list: Lister<'_> = &mut |_, _, visit| {
+            ["a", "b", "c"].iter().for_each(|name| visit(name, 5, None));
+            Ok(())
+        };
+        writes.hide_parts(list)("", "", &mut |name, _, _| listed += name).unwrap();
+        assert_eq!(listed, "ac");
+    }
 }
