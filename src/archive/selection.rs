@@ -15,6 +15,8 @@ use super::times::{self, Occurs};
 
 pub(crate) const RENUMBERED: &str =
     "the numbers of the ranges change while a cluster writes, so use --range-id";
+const DRIFTED: &str = "the store's dates do not confirm the leader's clock from this time on; it may have fallen behind, or \
+                       its uploads were late";
 const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -185,6 +187,9 @@ fn check_clock(
     }
     let Some(error_ms) = period.writers.iter().find_map(|writer| store_clock.error_ms(*writer))
     else {
+        if period.writers.iter().any(|writer| store_clock.has_drifted_by(*writer, ms)) {
+            return Ok(Some(DRIFTED.to_owned()));
+        }
         let warning =
             "times are those of the leader's clock, which has been wrong; see `ringd backup list`";
         return Ok(has_wrong_clock.then(|| warning.to_owned()));

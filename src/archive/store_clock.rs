@@ -48,7 +48,10 @@ struct Uploads {
     agreeing: u64,
     /// Whether any object is of a kind that is uploaded without a delay.
     has_prompt: bool,
+    /// The number of all objects.
     count: u64,
+    /// The last time that agrees with its date.
+    agreed_ms: u64,
 }
 
 impl Uploads {
@@ -115,6 +118,7 @@ impl StoreClock {
             agreeing: 0,
             has_prompt: false,
             count: 0,
+            agreed_ms: 0,
         };
         let it = self.writers.entry(writer).or_insert(first);
         it.times = (it.times.0.min(ms), it.times.1.max(ms));
@@ -123,7 +127,9 @@ impl StoreClock {
         it.count += 1;
         it.has_prompt |= is_prompt;
         it.ahead += u64::from(ms.saturating_sub(stored_ms) > AGREEMENT_MS);
-        it.agreeing += u64::from(ms.abs_diff(stored_ms) <= AGREEMENT_MS);
+        if ms.abs_diff(stored_ms) <= AGREEMENT_MS {
+            (it.agreeing, it.agreed_ms) = (it.agreeing + 1, it.agreed_ms.max(ms));
+        }
     }
 
     /// The store's time when the clock of `writer` showed the Unix time `ms`.
@@ -151,7 +157,11 @@ impl StoreClock {
         let is_slow_successor = own.agrees()
             && (other.keeps_pace() || other.dates.0.saturating_sub(own.dates.1) > AGREEMENT_MS);
         match is_clear(by_dates) {
-            true => own.agrees() || is_clear(by_times),
+            // One of the clocks may have drifted since, so the dates must overlap too.
+            true => {
+                is_clear(by_times)
+                    || (own.agrees() && own.dates.1.saturating_sub(other.dates.0) > TOLERANCE_MS)
+            }
             false => is_clear(by_times) && !other.agrees() && !is_slow_successor,
         }
     }
@@ -165,6 +175,12 @@ impl StoreClock {
     /// The offset of `writer`, if the store does not confirm its clock.
     pub fn error_ms(&self, writer: u32) -> Option<i64> {
         self.writers.get(&writer).filter(|it| !it.agrees()).map(Uploads::offset_ms)
+    }
+
+    /// Whether no date has confirmed the clock of `writer` since it showed the Unix time `ms`. The clocks of a
+    /// paused machine fall behind without a jump.
+    pub fn has_drifted_by(&self, writer: u32, ms: u64) -> bool {
+        self.writers.get(&writer).is_some_and(|it| it.agreed_ms < ms.min(it.times.1))
     }
 
     /// Whether the store and another writer contradict the clock of `writer`, and a copy of the archive cannot explain that.

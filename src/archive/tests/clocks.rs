@@ -208,4 +208,5 @@ fn late_segments_alone_refute_no_clock() {
     assert_eq!((clock.refutes(2), clock.error_ms(2)), (false, Some(7_000)));
     clock.add(&Name::Annotation(annotation(10, 2, 11..11, Event::Start)), 11_000);
     assert_eq!(clock.error_ms(2), None);
+    assert_eq!([11_000, 50_000].map(|ms| clock.has_drifted_by(2, ms)), [false, true]);
 }
