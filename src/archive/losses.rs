@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use super::branches::Branch;
-use super::catalog::{Chain, Timeline, annotations_at, newest};
+use super::catalog::{Chain, Timeline, annotations_at};
 use super::names::{self, Annotation, Event, SegmentName, SnapshotName};
 use super::retention::running_ms;
 use super::{Recipients, Settings, times};
@@ -92,7 +92,7 @@ fn may_be_base(
 
 fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
     let chains = timeline.chains();
-    let (last, end_ms) = (newest(&chains), newest(&chains).map_or(0, Chain::last_ms));
+    let last = chains.iter().max_by_key(|it| it.last_index());
     let settings = settings(timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0));
     let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
     // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
@@ -125,16 +125,12 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
             .iter()
             .any(|it| it.event == Event::Start);
         let has_failed = run.lacks_snapshot() && has_recorded && (has_start || is_short);
-        let is_latest =
-            last.is_none_or(|chain| run.last.last_ms > end_ms || run.goes_beyond(chain));
+        let is_latest = last.is_none_or(|chain| run.goes_beyond(chain));
         let is_explained = has_failed || is_pruned(run.last.from.index);
         add(run.missing(), run.first.first_ms, is_explained, is_latest);
     }
     // A loss right before a snapshot leaves no orphaned segments, so the loop above misses it.
-    // The last snapshot may have overtaken its segment.
-    let is_settled =
-        |it: &&Chain| last != Some(*it) || !it.segments.is_empty() || !it.annotations.is_empty();
-    for root in chains.iter().filter(is_settled).map(Chain::root).filter(|it| !it.at.is_root()) {
+    for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
         let before = root.at.index.saturating_sub(1);
         let earlier = || chains.iter().filter(|it| it.root().at.index <= before);
         if earlier().map(Chain::last_index).max().map_or(has_recorded, |last| last <= before)
