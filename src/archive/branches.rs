@@ -1,7 +1,8 @@
 //! Splits a timeline into branches, each of which has the entries of one log.
 //!
 //! A copy of a data directory writes other entries at the same indexes, and may also begin after a gap. So objects share a
-//! branch only if their names or their content show it. If a missing or damaged object would be needed for that, they stay apart.
+//! branch only if their names or their content show it. If a missing or damaged object would be needed for that, they
+//! stay apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -77,7 +78,7 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     branches
 }
 
-/// The part of a chain that is also the past of another branch, whose own chains lack it.
+/// The part of a chain that is also the past of another branch.
 #[derive(Default)]
 pub(crate) struct Shared {
     pub last: Option<Point>,
@@ -99,9 +100,14 @@ pub(crate) fn shared(
     let (mut shared, mut error) = (Shared::default(), None);
     let mut known =
         |result: Result<bool, Unknown>| result.map_err(|unknown| error = Some(unknown)) == Ok(true);
-    for Branch { objects: other, tip, .. } in
+    for Branch { objects: other, tip, points: known_points, .. } in
         branches.iter().filter(|it| !it.points.contains(&chain.end()))
     {
+        // A missing object may separate these points from the end of that branch.
+        let linked = all.intersection(known_points).last().copied();
+        if linked > shared.last {
+            shared = Shared { last: linked, mixed: None };
+        }
         let chains = other.chains();
         let lacks = |index: u64| {
             index <= tip.index
@@ -112,6 +118,12 @@ pub(crate) fn shared(
         let Some(&last) = points[..count].last().filter(|at| Some(**at) >= shared.last) else {
             continue;
         };
+        // The first snapshot of an old disk has an old state with a recent time.
+        if last.is_root()
+            && other.states().any(|it| it.at.index > last.index && it.until_ms < chain.root().ms)
+        {
+            continue;
+        }
         // Both sides may begin with the same empty entry.
         let is_empty = reader.entry(&own, last.index + 1).is_ok_and(|(_, data)| data.is_empty());
         let index = last.index + 1 + u64::from(is_empty);

@@ -280,7 +280,8 @@ impl Timeline {
         idle.any(|it| self.store_clock.is_later((it.writer, it.until_ms), reading))
     }
 
-    /// The points at which a confirmed leader was still idle after another one had continued them. One of the two runs on a copy.
+    /// The points at which a confirmed leader was still idle after another one had continued them. One of the two
+    /// runs on a copy.
     pub(super) fn contested(&self) -> BTreeSet<Point> {
         let mut points = BTreeMap::<Point, bool>::new();
         for next in

@@ -65,10 +65,19 @@ pub(super) fn find(branches: &[Branch], chains: &[Chain], target: Target) -> Fou
                     found = other;
                 }
             }
+            // One branch may have merged the shared segments with later ones.
+            (Found::One(_, a), Found::One(_, b))
+                if is_within(a, &branches[at]) || is_within(b, &branches[first]) => {}
             _ => return Found::Fork(first, at),
         }
     }
     found
+}
+
+/// Whether `plan` is for a revision or an index, and has only entries of `branch`.
+fn is_within(plan: &Plan, branch: &Branch) -> bool {
+    matches!(plan.target, Target::Revision(_) | Target::Index(_))
+        && plan.segments.last().is_some_and(|it| branch.points.contains(&it.to))
 }
 
 /// The snapshot with which the uploads of `branch` have begun, unless it is gone.
