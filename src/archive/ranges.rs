@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use super::branches::Branch;
 use super::catalog::Chain;
 
 /// How long a person may take from `ringd backup list` to the next command.
@@ -23,17 +24,31 @@ impl RangeId {
         }
     }
 
-    /// The position of that chain among `chains`. `None` if it is gone, or if several may continue it.
-    pub(super) fn position(self, chains: &[Chain]) -> Option<usize> {
-        let has_it = |chain: &Chain| {
-            (chain.root().at.index..=chain.last_index()).contains(&self.index)
-                && chain.writers().any(|it| it == self.writer)
+    /// The position of that chain among `chains`. `None` if it is gone, or if several branches may continue it.
+    pub(super) fn position(self, branches: &[Branch], chains: &[Chain]) -> Option<usize> {
+        // A copy shares the earlier objects of this writer, but neither its later ones nor its end.
+        let reach = |branch: &Branch| {
+            let last = branch
+                .objects
+                .states()
+                .filter(|it| it.writer == self.writer)
+                .map(|it| it.at)
+                .max()?;
+            Some((last.index, last == branch.tip))
         };
-        let mut found = Vec::from_iter((0..chains.len()).filter(|at| has_it(&chains[*at])));
-        if found.len() > 1 {
-            found.retain(|at| RangeId::of(&chains[*at]).writer == self.writer);
-        }
-        found.first().copied().filter(|_| found.len() == 1)
+        let best =
+            branches.iter().filter_map(reach).max().filter(|(index, _)| *index >= self.index)?;
+        let [branch] = Vec::from_iter(branches.iter().filter(|it| reach(it) == Some(best)))[..]
+        else {
+            return None;
+        };
+        let has_it = |it: &Chain| {
+            branch.points.contains(&it.end())
+                && (it.root().at.index..=it.last_index()).contains(&self.index)
+        };
+        (0..chains.len())
+            .filter(|at| has_it(&chains[*at]))
+            .max_by_key(|at| chains[*at].last_index())
     }
 }
 

@@ -59,7 +59,7 @@ pub fn select(
     let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
     let branches = branches::split(source, timeline);
     let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
-    let range = range_id.map(|id| id.position(&chains).map_or(0, |at| at + 1)).or(range);
+    let range = range_id.map(|id| id.position(&branches, &chains).map_or(0, |at| at + 1)).or(range);
     let found = match range {
         Some(number) => {
             chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();

@@ -35,11 +35,11 @@ impl Choice {
 }
 
 /// The moment to restore; by default the latest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Moment {
     pub unix_ms: Option<u64>,
     pub revision: Option<i64>,
-    pub range: Option<usize>,
+    pub range: Option<String>,
 }
 
 /// How far a backup reaches. That of an older copy is less.

@@ -165,7 +165,7 @@ pub const FLAGS: &[Flag] = {
             Text,
             "",
             Member,
-            "With --ringd-restore-backup, the range as `ringd backup list` numbers it, if several have the moment.",
+            "With --ringd-restore-backup, the ID of a range from `ringd backup list`, if several have the moment.",
         ),
         supported(
             "ringd-backup-identity-file",

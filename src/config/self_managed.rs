@@ -49,11 +49,11 @@ pub(crate) enum RestoreBackup {
 }
 
 /// The moment that `--ringd-restore-backup` restores; by default the latest.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RestoreMoment {
     pub unix_ms: Option<u64>,
     pub revision: Option<i64>,
-    pub range: Option<usize>,
+    pub range: Option<String>,
 }
 
 impl SelfManaged {
@@ -218,7 +218,7 @@ fn moment(s: &Settings) -> Result<RestoreMoment, UsageError> {
     Ok(RestoreMoment {
         unix_ms: unix_ms.transpose()?,
         revision: number(TO_REVISION)?,
-        range: number(RANGE)?.map(|it| it as usize),
+        range: given(RANGE).map(str::to_owned),
     })
 }
 

@@ -40,7 +40,7 @@ fn end_of(timelines: &[Timeline]) -> Option<BackupEnd> {
 
 /// Returns the restore setting that follows from the flags of this process.
 pub(super) fn wanted(settings: &Settings) -> Restore {
-    let RestoreMoment { unix_ms, revision, range } = settings.restore_moment;
+    let RestoreMoment { unix_ms, revision, range } = settings.restore_moment.clone();
     let choice = match &settings.restore {
         _ if !settings.backs_up => Choice::NoBackup,
         RestoreBackup::Stop => Choice::Stop,

@@ -59,7 +59,7 @@ impl Settings {
             peer_urls: config.initial_advertise_peer_urls.iter().map(ToString::to_string).collect(),
             size: managed.map_or(0, |managed| managed.size),
             restore: managed.map_or(RestoreBackup::Ignore, |managed| managed.restore.clone()),
-            restore_moment: managed.map(|managed| managed.moment).unwrap_or_default(),
+            restore_moment: managed.map(|managed| managed.moment.clone()).unwrap_or_default(),
             repair: match (extensions.repair, extensions.repairs_only_stores) {
                 (false, _) => Repair::Nothing,
                 (true, true) => Repair::Stores,

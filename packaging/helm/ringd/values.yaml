@@ -76,7 +76,7 @@ backup:
   # With recipients, the secret NAME-backup-key must have the secret key as
   # backup.key. A change restarts no pod.
   restore: ""
-  # With restore: a time with its zone or a revision, instead of the latest state; and the range, if several have it.
+  # With restore: a time with its zone or a revision, instead of the latest state; and a range's ID, if several have it.
   restoreToTime: ""
   restoreToRevision: ""
   restoreRange: ""

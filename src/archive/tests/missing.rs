@@ -147,3 +147,36 @@ fn downtime_excuses_no_loss() {
         .remove(&segment(30, 40, 1).to_string());
     assert_eq!(failures(&names).len(), 1);
 }
+
+#[test]
+fn id_of_a_range_follows_its_writer_and_never_names_a_copy() {
+    let mut names = Names::run(10, 30, 99);
+    let id = ranges::RangeId::of(&names.timeline().chains()[0]);
+    names
+        .add(SegmentName { to: point(50, 1), ..segment(20, 50, 2) })
+        .add(SegmentName { retention_s: 99, ..segment(30, 40, 3) });
+    let last_index = |names: &mut Names| {
+        let timeline = names.timeline();
+        let mut source =
+            Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
+        let chains = timeline.chains();
+        id.position(&branches::split(&mut source, &timeline), &chains)
+            .map(|at| chains[at].last_index())
+    };
+    assert_eq!(last_index(&mut names), Some(40));
+    names.0.remove(&segment(20, 30, 1).to_string());
+    assert_eq!(last_index(&mut names), None);
+}
+
+#[test]
+fn past_of_the_original_is_shared_although_its_next_segment_is_missing() {
+    let mut names = Names::run(10, 20, 99);
+    let timeline = names
+        .add(SegmentName { to: point(50, 1), ..segment(20, 50, 2) })
+        .add(SegmentName { retention_s: 99, ..segment(30, 40, 1) })
+        .timeline();
+    let mut source =
+        Source { bucket: &mut names, identities: &Identities::default(), progress: &|_| {} };
+    let shared = branches::shared(&mut source, &timeline, &timeline.chains()[0]);
+    assert_eq!(shared.map(|it| it.last), Ok(Some(point(20, 0))));
+}

@@ -145,7 +145,8 @@ fn founders_restore_a_time_or_a_revision_only_if_all_name_the_same() {
     }
     managed.wait_for_reason(0, "and moment");
     (0..3).for_each(|at| managed.wipe(at));
-    managed.flags = [flags("revision=2"), vec!["--ringd-restore-range=9".to_owned()]].concat();
+    managed.flags =
+        [flags("revision=2"), vec!["--ringd-restore-range=00000001-9".to_owned()]].concat();
     managed.launch_first();
     managed.cluster.wait_for_line(0, "there is no such range");
     for (moment, wanted) in [("revision=2", "k\n2\n"), (&format!("time={time}"), "k\n3\n")] {

@@ -29,5 +29,5 @@ data:
   ETCD_RINGD_RESTORE_TO_REVISION: {{ int64 . | quote }}
   {{- end }}
   {{- with .Values.backup.restoreRange }}
-  ETCD_RINGD_RESTORE_RANGE: {{ int64 . | quote }}
+  ETCD_RINGD_RESTORE_RANGE: {{ quote . }}
   {{- end }}

@@ -110,13 +110,18 @@ pub fn to_founder(
 ) -> Result<String, String> {
     let access = Access { identity: Vec::new(), timeline: Some(timeline) };
     let timeline = choose::only(&access.timelines(&catalog)?)?;
-    let moment = extensions.self_managed.as_ref().map(|it| it.moment).unwrap_or_default();
+    let moment = extensions.self_managed.as_ref().map(|it| it.moment.clone()).unwrap_or_default();
+    let range_id = moment
+        .range
+        .map(|it| it.parse())
+        .transpose()
+        .map_err(|why| format!("--ringd-restore-range: {why}"))?;
     let target = moment.unix_ms.map(Target::Time).or(moment.revision.map(Target::Revision));
     let restore = Restore {
         wal_dir: config.wal_dir.as_deref(),
         compresses: extensions.compression,
         bump: None,
-        plan: Moment { range: moment.range, ..Moment::default() }.plan(
+        plan: Moment { range_id, ..Moment::default() }.plan(
             &mut archive,
             timeline,
             target.unwrap_or(Target::Latest),
