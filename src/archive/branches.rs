@@ -9,10 +9,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::IDLE_INTERVAL_MS;
 use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline, annotations_at};
-
-use super::IDLE_INTERVAL_MS;
 use super::names::{self, Event, Point, SegmentName, SnapshotName};
 use super::replay::Source;
 use super::retention::running_ms;

@@ -35,7 +35,7 @@ pub(crate) fn losses_of(branches: &[Branch]) -> Vec<Loss> {
     )
 }
 
-pub(super) fn losses(timeline: &Timeline) -> Vec<Loss> {
+pub(crate) fn losses(timeline: &Timeline) -> Vec<Loss> {
     distinct(find(timeline, None))
 }
 

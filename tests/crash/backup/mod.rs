@@ -106,15 +106,12 @@ impl Lab {
         listed.ok().and_then(|it| it["timelines"].as_array().cloned()).unwrap_or_default()
     }
 
-    /// Waits until a range of some timeline ends at `revision`, and returns that timeline.
+    /// Waits until the newest range of some timeline ends at `revision`, and returns that timeline.
     #[track_caller]
     fn wait_for(&self, revision: i64) -> Value {
         let has_it = |timeline: &Value| {
-            timeline["ranges"]
-                .as_array()
-                .into_iter()
-                .flatten()
-                .any(|range| range["last_revision"] == revision)
+            let last = timeline["ranges"].as_array().and_then(|ranges| ranges.last());
+            last.is_some_and(|range| range["last_revision"] == revision)
         };
         eventually(&format!("revision {revision} is archived"), || {
             self.timelines().into_iter().find(has_it)

@@ -397,17 +397,25 @@ fn copy_of_a_data_directory_neither_hides_nor_prunes_the_original() {
         &lab.path("copy"),
     );
     super::faults::wait_for_line(&copy, "uploaded a snapshot");
-    lab.wait_for(lab.put(&original, "a", "original"));
+    // The frequent snapshots of the copy can make its range the newest at any time.
+    let write = |server: &Server, value: &str| {
+        lab.put(server, "a", value);
+        eventually("it is uploaded", || {
+            (super::faults::metric(server, "age_seconds") == 0.0).then_some(())
+        });
+    };
+    write(&original, "original");
     let time = moment();
-    (0..4).for_each(|_| _ = lab.wait_for(lab.put(&copy, "a", "copy")));
+    (0..4).for_each(|_| write(&copy, "copy"));
     for flags in [String::new(), format!("--to-time {time}")] {
         lab.refuses(&format!("backup restore URL {flags}"), "choose one with --range");
     }
     assert_eq!(lab.dump(&lab.restore("--range 1", &[])), "a original");
     // The original becomes range 2.
-    let by_id = format!("--range-id {}", lab.timelines()[0]["ranges"][0]["id"]);
-    lab.wait_for(lab.put(&original, "a", "later"));
-    assert_eq!(lab.dump(&lab.restore(&by_id, &[])), "a later");
+    let listed = lab.run("backup list URL");
+    let by_id = listed.lines().find(|it| it.contains("--range-id")).expect("an ID");
+    write(&original, "later");
+    assert_eq!(lab.dump(&lab.restore(by_id, &[])), "a later");
     let undo = format!(
         "backup undo URL --endpoints {} --prefix a --to-time {time} --yes",
         original.endpoint()

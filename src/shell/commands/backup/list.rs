@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 
 use super::archive::Archive;
 use super::choose::show;
+use crate::archive::losses::losses;
 use crate::archive::ranges::RangeId;
 use crate::archive::{Timeline, times};
 
@@ -45,6 +46,7 @@ fn lines(timeline: &Timeline) -> Vec<String> {
     let (id, objects, size) = (timeline.id(), timeline.objects(), HumanBytes(timeline.bytes()));
     let mut lines = vec![format!("timeline {id:016x}{origin}: {objects} objects, {size}")];
     let (chains, mut end_ms) = (timeline.chains(), u64::MAX);
+    let needs_ids = chains.len() > 1 || losses(timeline).iter().any(|it| !it.is_expected);
     for (number, chain) in (1..).zip(&chains) {
         let root = chain.root();
         if end_ms < root.ms {
@@ -58,13 +60,14 @@ fn lines(timeline: &Timeline) -> Vec<String> {
         } else {
             ""
         };
-        let id = RangeId::of(chain);
+
         let encrypted = match chain.encryption() {
             (true, false) => ", encrypted",
             (true, true) => ", partly in plain text",
             _ => "",
         };
-        lines.push(format!("  range {number}: {times}, {revisions}{encrypted}{overlaps}, ID {id}"));
+        lines.push(format!("  range {number}: {times}, {revisions}{encrypted}{overlaps}"));
+        lines.extend(needs_ids.then(|| format!("    --range-id {}", RangeId::of(chain))));
         for (from_ms, to_ms) in times::jumps(chain) {
             lines.push(format!("    the clock jumped from {} to {}", show(from_ms), show(to_ms)));
         }
