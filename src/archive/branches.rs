@@ -174,7 +174,7 @@ fn has_seen_fork(a: &Branch, b: &Branch) -> bool {
     })
 }
 
-/// Whether the writers of `later` have run for so long after `earlier` that pruning may have deleted parts of it.
+/// Whether `earlier` is older than the retention, so that the leaders of `later` may have pruned some of its objects.
 fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
     let Some(retention_ms) = earlier.objects.retention_ms().or(later.retention_ms()) else {
         return false;

@@ -139,7 +139,7 @@ impl Job {
 
     pub fn run(self, bucket: &mut dyn Bucket) -> Outcome {
         let (lane, settings) = (self.lane(), &*self.settings);
-        // New entries are uploaded again. Pruning must not delete a part at the moment when that replaces it.
+        // Failed uploads of entries are retried under the same name, so pruning must not delete them meanwhile.
         let writes = &if lane == Lane::Upkeep { self.writes } else { Writes::default() };
         let (action, result) = match self.task {
             Task::Probe { member, number } => {

@@ -207,3 +207,22 @@ fn pruning_a_copy_that_has_started_first_keeps_the_past_of_the_original() {
         ["a first", "a original"]
     );
 }
+
+#[test]
+fn downtime_in_an_archive_with_other_dates_needs_trust_in_the_clock() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    for path in ["snapshots", "entries", "annotations"].map(|kind| lab.objects(kind)).concat() {
+        let file = std::fs::File::open(path).expect("a file");
+        file.set_modified(SystemTime::now() + Duration::from_secs(3_600)).expect("a time");
+    }
+    let flag = format!("--to-time {}", moment());
+    std::thread::sleep(Duration::from_secs(3));
+    let server = start(&lab, "data", &[]);
+    wait_for_line(&server, "continuing the backup");
+    lab.wait_for(lab.put(&server, "a", "2"));
+    lab.refuses(&format!("backup restore URL {flag}"), "do not confirm that pause");
+    assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 1");
+}
