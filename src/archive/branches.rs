@@ -9,7 +9,6 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
-use super::IDLE_INTERVAL_MS;
 use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::names::{self, Event, Point, SegmentName, SnapshotName};
@@ -179,19 +178,17 @@ fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
     let Some(retention_ms) = earlier.objects.retention_ms().or(later.retention_ms()) else {
         return false;
     };
-    // Pruning also counts time that no object records.
-    let age_ms = retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS);
     let last_ms = |objects: &Timeline| {
         objects.states().max_by_key(|it| (it.at, it.until_ms)).map(|it| (it.writer, it.until_ms))
     };
     let is_old =
         last_ms(&earlier.objects).zip(last_ms(later)).is_some_and(|((writer, ms), (_, end_ms))| {
             end_ms.saturating_sub(ms).max(later.store_clock.age_ms(writer, ms).unwrap_or(0))
-                >= age_ms
+                >= retention_ms
         });
     is_old
         && earlier.objects.revision() <= later.revision()
-        && running_ms(later, earlier.tip.index..=u64::MAX) >= age_ms
+        && running_ms(later, earlier.tip.index..=u64::MAX) >= retention_ms
 }
 
 struct Reader<'a, 'b> {

@@ -224,11 +224,6 @@ impl Timeline {
         self.segments.binary_search_by_key(&point, |it| it.to).is_ok()
     }
 
-    /// Whether a segment or a snapshot ends at `point`.
-    pub(super) fn has_content_at(&self, point: Point) -> bool {
-        self.has_segment_to(point) || self.snapshots.iter().any(|it| it.at == point)
-    }
-
     /// The longest retention that an object was uploaded with.
     pub(super) fn retention_ms(&self) -> Option<u64> {
         let snapshots = self.snapshots.iter().map(|it| it.retention_s);

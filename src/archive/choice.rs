@@ -1,8 +1,9 @@
-//! Chooses the chain from which a moment is restored. Each branch that may have the moment must give the same state.
+//! Chooses the chain from which a moment is restored. All branches must give the same state: one that lacks the moment may
+//! have lost its objects, or may have had a wrong clock.
 
 use super::branches::{self, Branch};
 use super::catalog::{Chain, State, Timeline};
-use super::names::{Point, SnapshotName};
+use super::names::Point;
 use super::plan::{Plan, Target};
 use super::replay::Source;
 use super::times::{self, Occurs, TOLERANCE_MS};
@@ -42,16 +43,7 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
 }
 
 pub(super) fn find(branches: &[Branch], chains: &[Chain], target: Target) -> Found {
-    let concerned = branches.iter().enumerate().filter(|(_, it)| may_have(it, target));
-    // An old disk begins with a snapshot of its last revision. The original has the write that made it.
-    let lacks_write =
-        |it: &Branch| first_upload(it).is_some_and(|it| target == Target::Revision(it.revision));
-    let has_write = |(_, it): (usize, &Branch)| {
-        !lacks_write(it) && matches!(find_in(it, chains, target), Found::One(..))
-    };
-    let concerned =
-        concerned.clone().filter(|(_, it)| !lacks_write(it) || !concerned.clone().any(has_write));
-    let mut results = concerned.map(|(at, branch)| (at, find_in(branch, chains, target)));
+    let mut results = branches.iter().map(|it| find_in(it, chains, target)).enumerate();
     let Some((first, mut found)) = results.next() else { return Found::Nothing };
     for (at, other) in results {
         match (&found, &other) {
@@ -78,30 +70,6 @@ pub(super) fn find(branches: &[Branch], chains: &[Chain], target: Target) -> Fou
 fn is_within(plan: &Plan, branch: &Branch) -> bool {
     matches!(plan.target, Target::Revision(_) | Target::Index(_))
         && plan.segments.last().is_some_and(|it| branch.points.contains(&it.to))
-}
-
-/// The snapshot with which the uploads of `branch` have begun, unless it is gone.
-fn first_upload(branch: &Branch) -> Option<&SnapshotName> {
-    branch
-        .objects
-        .snapshots
-        .first()
-        .filter(|it| it.at.is_root() && branch.points.first() == Some(&it.at))
-}
-
-/// False only if the log of `branch` ends before `target`, or its uploads have begun after it. Missing objects may have
-/// any other moment.
-fn may_have(branch: &Branch, target: Target) -> bool {
-    let (Branch { objects, tip, .. }, first) = (branch, first_upload(branch));
-    match target {
-        Target::Latest => true,
-        Target::Index(index) => index <= tip.index && first.is_none_or(|it| it.at.index <= index),
-        Target::Revision(revision) => {
-            (revision <= objects.revision() || !objects.has_content_at(*tip))
-                && first.is_none_or(|it| it.revision <= revision)
-        }
-        Target::Time(ms) => first.is_none() || objects.states().any(|it| it.since_ms <= ms),
-    }
 }
 
 fn find_in(branch: &Branch, chains: &[Chain], target: Target) -> Found {

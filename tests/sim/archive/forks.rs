@@ -1,7 +1,7 @@
 //! A copy of all disks writes to the archive of the original, and then objects are lost or damaged.
 //!
-//! A fault may turn a restore into a refusal. It must not change the result, nor turn a refusal into a result, as long as any
-//! object of the other side is left within the retention.
+//! A fault may turn a restore into a refusal. It must not change the result, nor turn a refusal into the state of only one
+//! side, as long as each side has an object within the retention.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use ringd::archive::{Plan, Target};
 use ringd::internals::Selected;
 
-use super::{Archive, LATE_MS, RETENTION_MS};
+use super::{Archive, LATE_MS, RETENTION_MS, SKEW_MS};
 use crate::params::Params;
 use crate::random::Random;
 use crate::runs::{quiet_params, seeds};
@@ -155,7 +155,7 @@ impl Fork {
         let recent = archive
             .objects
             .iter()
-            .filter(|(_, (_, ms))| ms + RETENTION_MS > archive.now_ms + 2 * LATE_MS);
+            .filter(|(_, (_, ms))| ms + RETENTION_MS > archive.now_ms + SKEW_MS);
         [0, 1].iter().all(|side| {
             recent.clone().any(|(name, _)| is_own(name) && self.written[name].0 == *side)
         })
@@ -168,6 +168,12 @@ impl Fork {
         let side = (replay.applier.applied_index() > self.parted).then(|| self.written[&last].0);
         let is_refused = matches!(plan.target, Target::Time(ms) if replay.doubt(ms).is_some());
         (!is_refused).then(|| (replay.applier.mvcc.current_revision(), side))
+    }
+
+    /// Whether a restore gives the state that each side really had at `target`.
+    fn is_true_for_both(&mut self, target: Target) -> bool {
+        self.sides[1].archive.objects = self.sides[0].archive.objects.clone();
+        target != Target::Latest && self.sides.iter_mut().all(|it| it.check_restore(target).is_ok())
     }
 
     /// Removes or damages the object `name`, and those of its side and kind that could replace it.
@@ -239,12 +245,11 @@ fn lost_objects_hide_no_fork_and_a_fork_hides_no_lost_object() {
                     && Some(format!("{plan:?}")) != *whole_plan
                     && let Some(found) = fork.state(&plan)
                 {
-                    let is_common = state.is_none()
-                        && found.1.is_none()
-                        && *target != Target::Latest
-                        && fork.sides[0].check_restore(*target).is_ok();
                     assert!(
-                        Some(found) == *state || is_common,
+                        Some(found) == *state
+                            || (state.is_none()
+                                && found.1.is_none()
+                                && fork.is_true_for_both(*target)),
                         "seed {seed}: {target:?} gives {found:?}, not {state:?}, after {faults:#?} in {names:#?}"
                     );
                 }
