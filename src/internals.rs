@@ -5,8 +5,8 @@ pub use crate::mutants::old_rules::OldRule;
 #[cfg(feature = "mutants")]
 pub use crate::mutants::old_rules::set as set_old_rules;
 
+pub use crate::archive::dates::{DatedBucket, Visitor};
 pub use crate::archive::selection::{Refusal, Request, Selected, select};
-pub use crate::archive::store_clock::{DatedBucket, Visitor};
 pub use crate::member::{bootstrap, failure, life, open, serving, settings, volume, waiting};
 
 use crate::archive::{Catalog, Job, Outcome, Source, Timeline, branches, losses};

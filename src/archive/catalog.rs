@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::Bucket;
+use super::dates::{DatedBucket, Lister, Undated, dated};
 use super::losses::losses;
 use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
-use super::store_clock::{DatedBucket, Lister, StoreClock, dated, undated};
+use super::store_clock::StoreClock;
 use super::times::TOLERANCE_MS;
 
 /// All timelines of an archive.
@@ -21,7 +22,7 @@ pub struct Catalog {
 
 impl Catalog {
     pub fn list(bucket: &mut dyn Bucket) -> io::Result<Catalog> {
-        Catalog::list_with(&mut undated(bucket))
+        Catalog::list_dated(&mut Undated(bucket))
     }
 
     pub(crate) fn list_dated(bucket: &mut dyn DatedBucket) -> io::Result<Catalog> {

@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::dates::{DatedBucket, Undated, dated};
 use super::listing::{BATCH_MAX, Listing};
 use super::names::{self, Annotation, Point, SnapshotName};
 use super::retention::{Cutoff, Present};
 use super::segment::Segment;
 use super::snapshot::SnapshotWriter;
-use super::store_clock::{DatedBucket, dated, undated};
 use super::{Bucket, Settings, Writes, prune};
 use crate::mvcc::GuardedReader;
 use crate::store::Corruption;
@@ -124,20 +124,12 @@ impl Job {
         matches!(self.task, Task::Inventory { .. })
     }
 
-    /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
-    pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
-        let Task::Inventory { timeline, end, present } = self.task else { return self.run(bucket) };
-        self.writes.remove_parts(bucket);
-        let listing = Listing::whole(
-            &mut self.writes.hide_parts(&mut dated(bucket)),
-            timeline,
-            present.index,
-        );
-        let result = listing.map(|it| inventory(bucket, &self.settings, it, end, present));
-        Outcome { lane: self.lane(), action: LIST_ACTION, result }
+    pub fn run(self, bucket: &mut dyn Bucket) -> Outcome {
+        self.run_dated(&mut Undated(bucket))
     }
 
-    pub fn run(self, bucket: &mut dyn Bucket) -> Outcome {
+    /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
+    pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
         let (lane, settings) = (self.lane(), &*self.settings);
         // Failed uploads of entries are retried under the same name, so pruning must not delete them meanwhile.
         let writes = &if lane == Lane::Upkeep { self.writes } else { Writes::default() };
@@ -172,7 +164,7 @@ impl Job {
             Task::Inventory { timeline, end, present } => {
                 writes.remove_parts(bucket);
                 let listing = Listing::whole(
-                    &mut writes.hide_parts(&mut undated(bucket)),
+                    &mut writes.hide_parts(&mut dated(bucket)),
                     timeline,
                     present.index,
                 );

@@ -7,8 +7,9 @@ use std::io;
 
 use super::Bucket;
 use super::catalog::Timeline;
+use super::dates::{Lister, Undated, dated};
 use super::names::{self, Event, Name, SegmentName, SnapshotName};
-use super::store_clock::{Lister, StoreClock, undated};
+use super::store_clock::StoreClock;
 
 /// More segments than there are between two snapshots, with the default settings.
 const NEWEST_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
@@ -73,7 +74,7 @@ fn position(snapshots: &[SnapshotName], index: u64) -> usize {
 impl Listing {
     /// Lists the snapshots, and the segments that end at the index `from` or later.
     pub fn from(bucket: &mut dyn Bucket, id: u64, from: u64) -> io::Result<Listing> {
-        Listing::between(&mut undated(bucket), id, from, u64::MAX)
+        Listing::between(&mut dated(&mut Undated(bucket)), id, from, u64::MAX)
     }
 
     /// Segments that begin after the index `own` are the first to be left out: they may be those of another history.

@@ -8,6 +8,7 @@
 //! segment.rs    an object with consecutive entries and their times
 //! snapshot.rs   an object with the whole state: an etcd backup
 //! codec.rs      compression and encryption
+//! dates.rs      listings with the store's dates
 //! jobs.rs       what a member does with the store, on other threads
 //! writes.rs     what a failed write has left
 //! catalog.rs    which moments a listing can restore
@@ -41,6 +42,7 @@ mod catalog;
 pub(crate) mod changes;
 mod choice;
 mod codec;
+pub(crate) mod dates;
 mod jobs;
 pub(crate) mod kubernetes;
 mod listing;

@@ -4,36 +4,12 @@
 //! only confirm the times of the leaders, or put them in doubt.
 
 use std::collections::BTreeMap;
-use std::io;
 
-use super::Bucket;
 use super::names::{Event, Name};
 use super::times::TOLERANCE_MS;
 
 /// S3 dates its objects in whole seconds.
 const AGREEMENT_MS: u64 = TOLERANCE_MS + 1_000;
-
-/// Gets the name and size of an object, and the Unix time at which the store has received it.
-pub type Visitor<'a> = &'a mut dyn FnMut(&str, u64, Option<u64>);
-/// Like [`Bucket::list`], with dates.
-pub(super) type Lister<'a> = &'a mut dyn FnMut(&str, &str, Visitor<'_>) -> io::Result<()>;
-
-/// A [`Bucket`] whose listing has the date of each object.
-pub trait DatedBucket: Bucket {
-    fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()>;
-}
-
-pub(super) fn dated(
-    bucket: &mut dyn DatedBucket,
-) -> impl FnMut(&str, &str, Visitor<'_>) -> io::Result<()> {
-    |folder, after, visit| bucket.list_dated(folder, after, visit)
-}
-
-pub(super) fn undated(
-    bucket: &mut dyn Bucket,
-) -> impl FnMut(&str, &str, Visitor<'_>) -> io::Result<()> {
-    |folder, after, visit| bucket.list(folder, after, &mut |name, bytes| visit(name, bytes, None))
-}
 
 /// The times and dates of one writer's objects. An offset is a date minus a time.
 #[derive(Clone)]

@@ -135,6 +135,10 @@ impl Names {
         Timeline::new(7, self.0.iter().map(|text| Name::parse(text, 1).unwrap()).collect())
     }
 
+    fn listing(&mut self) -> Listing {
+        Listing::whole(&mut dates::dated(&mut dates::Undated(self)), 7, u64::MAX).unwrap()
+    }
+
     /// Runs the inventory of a leader whose uploads end at `end`, and whose clock shows `ms`.
     fn prune(&mut self, end: Point, ms: u64, retention_ms: u64) -> Inventory {
         let present = Present { ms, index: end.index, steady_ms: HOUR_MS, silent_ms: 0 };
@@ -179,10 +183,7 @@ fn unneeded(found: &Timeline, own: Point, ms: u64, merged_ms: u64) -> Vec<String
     let snapshots = found.snapshots.iter().map(ToString::to_string);
     let mut names =
         Names(snapshots.chain(found.segments.iter().map(ToString::to_string)).collect());
-    let (listing, cutoff) = (
-        Listing::whole(&mut store_clock::undated(&mut names), 7, u64::MAX).unwrap(),
-        Cutoff { index: u64::MAX, ms, ..Cutoff::NONE },
-    );
+    let (listing, cutoff) = (names.listing(), Cutoff { index: u64::MAX, ms, ..Cutoff::NONE });
     prune::unneeded(&listing, found.chain_to(own).as_ref(), cutoff, merged_ms).batches().concat()
 }
 
@@ -192,7 +193,7 @@ fn archive_with_more_names_than_fit_is_pruned_in_batches() {
     for (branch, first) in [(None, 2_000), (Some(segment(1_990, 2_400, 2)), 1_500)] {
         let mut names = Names::run(500, 5_000, 500);
         names.0.extend(branch.map(|it| it.to_string()));
-        let listing = Listing::whole(&mut store_clock::undated(&mut names), 7, u64::MAX).unwrap();
+        let listing = names.listing();
         assert_eq!((listing.timeline.segments.len(), listing.oldest.len()), (100, 20));
         let mut prune = || names.prune(point(5_000, 0), 5_000_000, 2_800_000);
         assert!(prune().base.is_some() && (0..20).any(|_| !prune().has_more));

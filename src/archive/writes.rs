@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::Bucket;
-use super::store_clock::{Lister, Visitor};
+use super::dates::{Lister, Visitor};
 
 /// Maximum number of failed writes that wait for their check. After a failure, a member begins no new snapshot until a test
 /// write succeeds.

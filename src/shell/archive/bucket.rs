@@ -17,7 +17,7 @@ use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
 use super::prefetch::{self, Prefetch};
 use super::staging;
-use crate::archive::store_clock::{DatedBucket, Visitor};
+use crate::archive::dates::{DatedBucket, Visitor};
 use crate::archive::{Bucket, ROOT};
 
 const NEVER_WRITTEN: &str = "v1/probes/absent";
