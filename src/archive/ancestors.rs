@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::catalog::Timeline;
 use super::names::{Event, Point};
 
-/// A point that is contested or has no link to a later one, and the points that are known to precede it.
+/// A point that has no link to a later one, and the points that are known to precede it.
 pub(super) struct Ancestors {
     pub tip: Point,
     /// Includes the tip.
@@ -29,12 +29,10 @@ struct Link {
 pub(super) fn tips(timeline: &Timeline) -> impl Iterator<Item = Ancestors> {
     let links = links(timeline);
     let mut open: Vec<Point> = links.iter().filter(|it| it.may_be_tip).map(|it| it.at).collect();
-    let mut contested = timeline.contested();
     std::iter::from_fn(move || {
         let tip = open.pop()?;
-        contested.remove(&tip);
         let points = ancestors(&links[..links.partition_point(|it| it.at <= tip)], tip);
-        open.retain(|at| !points.contains(at) || contested.contains(at));
+        open.retain(|at| !points.contains(at));
         Some(Ancestors { tip, points })
     })
 }

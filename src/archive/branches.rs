@@ -28,8 +28,6 @@ pub(crate) struct Branch {
     pub(super) points: BTreeSet<Point>,
     /// The reason why this branch could not be compared with a longer one.
     pub doubt: Option<String>,
-    /// Whether its leader was still confirmed after a longer branch had passed its tip.
-    pub(super) is_contested: bool,
 }
 
 /// The reason why a comparison has no result.
@@ -44,14 +42,9 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
     let mut branches = Vec::<Branch>::new();
     for Ancestors { tip, points } in tips(timeline) {
-        let mut new =
-            Branch { objects: timeline.at(&points), tip, points, doubt: None, is_contested: false };
+        let mut new = Branch { objects: timeline.at(&points), tip, points, doubt: None };
         let mut is_continued = false;
         for longer in &mut branches {
-            if outlasts(&new, &longer.objects) {
-                new.is_contested = true;
-                continue;
-            }
             let continues =
                 reader.continues(&longer.objects, &new.objects, tip).unwrap_or_else(|unknown| {
                     let is_harmless = match unknown {
@@ -145,14 +138,6 @@ fn is_left_over(earlier: &Branch, later: &Branch) -> bool {
         && first.is_some_and(|at| {
             earlier.tip < at && !at.is_root() && !later.objects.has_segment_to(at)
         })
-}
-
-fn outlasts(shorter: &Branch, longer: &Timeline) -> bool {
-    let next = longer
-        .states()
-        .filter(|it| it.at.index > shorter.tip.index)
-        .min_by_key(|it| (it.from, it.at));
-    next.is_some_and(|it| shorter.objects.is_idle_after(shorter.tip, (it.writer, it.since_ms)))
 }
 
 fn is_in_order(earlier: &Branch, later: &Timeline) -> bool {

@@ -265,39 +265,9 @@ impl Timeline {
         all.filter(|(_, merged)| merged.is_none()).map(|(segment, _)| segment)
     }
 
-    /// Whether a confirmed leader was idle at `point` after this `reading` of another writer's clock.
-    pub(super) fn is_idle_after(&self, point: Point, reading: (u32, u64)) -> bool {
-        let annotations = annotations_at(&self.annotations, point);
-        // The store's clock may have jumped together with the writer's.
-        let jumped: BTreeSet<u32> =
-            annotations.iter().filter(|it| it.jumped_to().is_some()).map(|it| it.writer).collect();
-        let mut idle =
-            annotations.iter().filter(|it| it.event == Event::Idle && !jumped.contains(&it.writer));
-        idle.any(|it| self.store_clock.is_later((it.writer, it.until_ms), reading))
-    }
-
-    /// The points at which a confirmed leader was still idle after another one had continued them. One of the two
-    /// runs on a copy.
-    pub(super) fn contested(&self) -> BTreeSet<Point> {
-        let mut points = BTreeMap::<Point, bool>::new();
-        for next in
-            self.segments.iter().filter(|it| !annotations_at(&self.annotations, it.from).is_empty())
-        {
-            *points.entry(next.from).or_insert(true) &=
-                self.is_idle_after(next.from, (next.writer, next.first_ms));
-        }
-        points.into_iter().filter_map(|(at, is_contested)| is_contested.then_some(at)).collect()
-    }
-
-    /// The points at which no segment begins, and the contested ones, by index.
+    /// The points at which no segment begins, by index.
     pub(super) fn ends(&self) -> Vec<End> {
-        let contested = self.contested();
-        let begins: BTreeSet<Point> = self
-            .segments
-            .iter()
-            .map(|name| name.from)
-            .filter(|at| !contested.contains(at))
-            .collect();
+        let begins: BTreeSet<Point> = self.segments.iter().map(|name| name.from).collect();
         let snapshots = self
             .snapshots
             .iter()

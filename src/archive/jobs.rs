@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::dates::{DatedBucket, Undated, dated};
 use super::listing::{BATCH_MAX, Listing};
 use super::names::{self, Annotation, Point, SnapshotName};
+use super::others::{self, Others};
 use super::retention::{Cutoff, Present};
 use super::segment::Segment;
 use super::snapshot::SnapshotWriter;
@@ -58,6 +59,11 @@ pub(crate) enum Task {
     Merge(Segment),
     /// Takes the next step of a snapshot.
     Snapshot(Box<SnapshotWriter>, Box<GuardedReader>),
+    /// Looks for segments after the point `end` of an idle leader.
+    FindOthers {
+        timeline: u64,
+        end: Point,
+    },
     /// Prunes a timeline, and checks that the point `end` can be restored.
     Inventory {
         timeline: u64,
@@ -85,6 +91,7 @@ pub(crate) enum TaskResult {
     SnapshotDone(SnapshotName),
     /// The member's own store is damaged.
     SnapshotUnreadable(Corruption),
+    Others(Point, Others),
     Inventory(Inventory),
 }
 
@@ -161,6 +168,10 @@ impl Job {
                     end => ("upload a snapshot", end),
                 }
             }
+            Task::FindOthers { timeline, end } => (
+                "list new entries",
+                others::find(bucket, timeline, end.index).map(|it| TaskResult::Others(end, it)),
+            ),
             Task::Inventory { timeline, end, present } => {
                 writes.remove_parts(bucket);
                 let listing = Listing::whole(

@@ -10,6 +10,7 @@
 //! codec.rs      compression and encryption
 //! dates.rs      listings with the store's dates
 //! jobs.rs       what a member does with the store, on other threads
+//! others.rs     who has uploaded beyond an idle leader
 //! writes.rs     what a failed write has left
 //! catalog.rs    which moments a listing can restore
 //! ancestors.rs  which points the names link to one log
@@ -49,6 +50,7 @@ mod listing;
 pub(crate) mod losses;
 pub(crate) mod moment;
 mod names;
+mod others;
 mod plan;
 pub(crate) mod prune;
 pub(crate) mod ranges;
@@ -77,6 +79,7 @@ pub(crate) use jobs::{Inventory, Tail, Task, TaskResult};
 pub use jobs::{Job, Lane, Outcome};
 pub(crate) use names::{Annotation, Event, ROOT};
 pub use names::{Point, SegmentName, SnapshotName};
+pub(crate) use others::Others;
 pub(crate) use plan::segment_requests;
 pub use plan::{Plan, Target};
 pub use replay::{Replay, Source, Workspace};

@@ -48,7 +48,7 @@ impl Unneeded {
         let mut unneeded = Unneeded::all(timeline);
         unneeded.snapshots.retain(|it| own.contains(&it.at));
         unneeded.segments.retain(|it| own.contains(&it.to));
-        // An annotation may outlast the part of a merged segment that it belongs to. A contested end has nothing else.
+        // An annotation may outlast the part of a merged segment that it belongs to.
         let is_within = |it: &Annotation| {
             let passes = |name: &SegmentName| {
                 name.writer == it.writer && (name.from..name.to).contains(&it.at)
@@ -57,9 +57,7 @@ impl Unneeded {
                 && !others.contains(&it.at)
                 && unneeded.segments.iter().any(passes)
         };
-        unneeded.annotations.retain(|it| {
-            own.contains(&it.at) || is_within(it) || (it.at == chain.end() && it.is_idle())
-        });
+        unneeded.annotations.retain(|it| own.contains(&it.at) || is_within(it));
         unneeded
     }
 

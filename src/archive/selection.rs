@@ -126,10 +126,6 @@ pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String 
         Some(why) => format!(
             "{shorter} and {longer} may have different writes, and cannot be compared: {why}"
         ),
-        None if branches[1].is_contested => format!(
-            "{shorter} was still current after {longer} had passed it, as with a copy of a data directory, or \
-             with a wrong clock"
-        ),
         None => format!(
             "{shorter} and {longer} have different writes, as after a start from a copy of a data directory"
         ),

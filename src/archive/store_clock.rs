@@ -121,27 +121,6 @@ impl StoreClock {
         Some(self.last_ms.saturating_sub(self.date_ms(writer, ms)?))
     }
 
-    /// Whether one writer has clearly read its clock after another. Each reading is a writer and its Unix time.
-    pub fn is_later(&self, (writer, ms): (u32, u64), (other, other_ms): (u32, u64)) -> bool {
-        let Some((own, other)) = self.writers.get(&writer).zip(self.writers.get(&other)) else {
-            return false;
-        };
-        let by_times = ms.wrapping_sub(other_ms) as i64;
-        let by_dates = by_times.saturating_add(own.offset_ms()).saturating_sub(other.offset_ms());
-        let is_clear = |difference_ms: i64| difference_ms > AGREEMENT_MS as i64;
-        // The dates of a mirror can put any object late, so they overrule the times only if they look like the first dates.
-        let is_slow_successor = own.agrees()
-            && (other.keeps_pace() || other.dates.0.saturating_sub(own.dates.1) > AGREEMENT_MS);
-        match is_clear(by_dates) {
-            // One of the clocks may have drifted since, so the dates must overlap too.
-            true => {
-                is_clear(by_times)
-                    || (own.agrees() && own.dates.1.saturating_sub(other.dates.0) > TOLERANCE_MS)
-            }
-            false => is_clear(by_times) && !other.agrees() && !is_slow_successor,
-        }
-    }
-
     /// Whether the store confirms that two writers have had the same clock.
     pub fn agree(&self, [a, b]: [u32; 2]) -> bool {
         let both = self.writers.get(&a).zip(self.writers.get(&b));

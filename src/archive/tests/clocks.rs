@@ -175,20 +175,11 @@ fn last_moments_of_a_stopped_leader_yield_to_its_successor() {
 }
 
 #[test]
-fn leader_that_stays_idle_after_a_copy_has_continued_keeps_its_range() {
+fn clock_that_is_set_back_during_a_restart_makes_no_fork() {
     let mut names = Names::run(10, 20, 99);
     names.add(annotation(20, 1, 20..90, Event::Idle)).add(segment(20, 30, 2));
-    assert!(
-        restore_dated(&mut names, Target::Latest, &[0, 0]).contains("range 1 was still current")
-    );
-    assert!(
-        restore_dated(&mut names, Target::Latest, &[500, 570]).contains("was still current"),
-        "in a mirror"
-    );
-    let jump = annotation(20, 1, 20..90, Event::Jump(21_000));
-    assert_eq!(restore_dated(names.clone().add(jump), Target::Latest, &[0, 0]), "index 30.");
-    // The second leader came later, with a slow clock.
-    assert_eq!(restore_dated(&mut names, Target::Latest, &[0, 70]), "index 30.");
+    // The store is a directory with the same clock.
+    assert_eq!(restore_dated(&mut names, Target::Latest, &[0, 0]), "index 30.");
 }
 
 #[test]

@@ -8,6 +8,7 @@
 //! leaves a gap, and a new snapshot follows.
 
 mod annotations;
+mod copies;
 mod leadership;
 mod marks;
 mod retry;
@@ -15,6 +16,7 @@ mod upload;
 
 use std::sync::Arc;
 
+use crate::apply::envelope::Kind;
 use crate::apply::{checksum, history};
 use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes};
 use crate::node::Node;
@@ -325,6 +327,12 @@ impl Backup {
             self.waiting.filter(|(_, ms)| *ms == since_ms).map_or(0, |(ms, _)| node.now_ms - ms);
         node.unix_ms().saturating_sub(since_ms).max(waited_ms).max(1)
     }
+}
+
+/// Proposes an entry that only lists the alarms. A copy of this member can have the same empty entry at the same index,
+/// but never the same proposal. Returns whether the log has taken it.
+fn propose_nothing(node: &mut Node) -> bool {
+    node.propose_as_leader(None, Kind::Alarm, &[]).is_some()
 }
 
 impl Node {

@@ -6,9 +6,9 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::annotations::{FIRST_IDLE_MS, Pause, TAKEOVER_MS};
-use super::{Backup, KEPT_BEFORE_END, Stage};
+use super::copies::Copies;
+use super::{Backup, KEPT_BEFORE_END, Stage, propose_nothing};
 use crate::apply::checksum::mix;
-use crate::apply::envelope::Kind;
 use crate::archive::{
     Annotation, Body, Inventory, Mark, Point, Present, Segment, SegmentName, SnapshotName,
     SnapshotWriter, Task, TaskResult,
@@ -27,7 +27,7 @@ const SMALL_SHARE: usize = 16;
 const REPLAY_FACTOR: u64 = 4;
 const REPLAY_BYTES_MIN: u64 = 1 << 30;
 /// Each object in the archive delays the next inventory by this time, so that listing costs little.
-const LISTING_MS_PER_OBJECT: u64 = 50;
+pub(super) const LISTING_MS_PER_OBJECT: u64 = 50;
 /// The pause instead, while objects wait for their deletion.
 const MORE_PRUNING_MS: u64 = 10_000;
 /// An archive that does not grow gets an inventory this many times less often.
@@ -57,6 +57,7 @@ pub(super) struct Upload {
     /// The object of the first segment in the queue, once a job has made it.
     encoded: Arc<OnceLock<Bytes>>,
     pub pause: Pause,
+    pub copies: Copies,
     next_seal_ms: u64,
     /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
     merging: Option<(Segment, u64)>,
@@ -107,6 +108,7 @@ impl Upload {
             queue: VecDeque::new(),
             encoded: Arc::default(),
             pause,
+            copies: Copies::default(),
             next_seal_ms: 0,
             merging: None,
             merged: None,
@@ -174,9 +176,7 @@ impl Backup {
         self.stage = Upload::at(end, base, pause);
         self.annotate_start(node);
         self.annotate_fork(node);
-        // A copy of this member can have the same empty entry at the same index, but never the same proposal. This one only
-        // lists the alarms.
-        node.propose_as_leader(None, Kind::Alarm, &[]);
+        propose_nothing(node);
     }
 
     fn release(&mut self, node: &mut Node, end: Point) {
@@ -329,6 +329,9 @@ impl Backup {
                 return Some(Task::Merge(segment));
             }
         }
+        if let Some(task) = self.look_for_copies(node) {
+            return Some(task);
+        }
         if self.snapshot.is_none() {
             if let Some(end) = self.due_listing(node) {
                 return Some(Task::Inventory {
@@ -472,6 +475,7 @@ impl Backup {
             TaskResult::SnapshotUnreadable(corruption) => {
                 self.snapshot.take().inspect(|_| node.report_damage(corruption));
             }
+            TaskResult::Others(end, others) => self.others_found(node, end, others),
             TaskResult::Inventory(inventory) => self.inventory_taken(node, inventory),
             TaskResult::Probed | TaskResult::Tail(_) => {}
         }

@@ -276,7 +276,8 @@ fn copy_of_an_idle_cluster_neither_hides_nor_prunes_its_state() {
     for seed in seeds(6) {
         let mut fork = Fork::copy(seed, 20_000_000, &mut Random::new(seed));
         let [original, copy] = &mut fork.sides;
-        let last = original.check_restore(Target::Latest).expect("a restore");
+        // It proposes one entry to tell itself from the copy.
+        let last = original.check_restore(Target::Latest).expect("a restore") + 1;
         copy.member_ids().into_iter().for_each(|id| copy.start(id));
         for _ in 0..4 {
             fork.run(12);
