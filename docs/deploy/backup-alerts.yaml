@@ -25,3 +25,11 @@ groups:
         annotations:
           summary: The last snapshot of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
           description: Restores get slower, and the archive grows. The log of the leader names the cause.
+      - alert: RingdBackupClockWrong
+        expr: max without (instance, pod) (abs(ringd_backup_clock_error_seconds)) > 2
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: The clocks of the leader of {{ $labels.job }} and of its backup's store differ by {{ $value | humanizeDuration }}.
+          description: Restores to these times are refused. Synchronise both clocks.

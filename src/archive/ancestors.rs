@@ -55,7 +55,7 @@ fn links(timeline: &Timeline) -> Vec<Link> {
     let annotations = timeline
         .annotations
         .iter()
-        .filter(|it| !matches!(it.event, Event::Fork | Event::Start))
+        .filter(|it| it.event != Event::Fork && !it.is_about_writer())
         .map(|it| Link {
             may_be_merged: true,
             may_be_tip: it.jumped_to().is_none(),

@@ -23,6 +23,18 @@ pub(super) fn dated(
     |folder, after, visit| bucket.list_dated(folder, after, visit)
 }
 
+/// The size and the date of the object `name`. Members may not be allowed to read it, so this is a listing.
+pub(super) fn look_up(
+    bucket: &mut dyn DatedBucket,
+    name: &str,
+) -> io::Result<Option<(u64, Option<u64>)>> {
+    let ((folder, _), mut found) = (name.rsplit_once('/').unwrap_or_default(), None);
+    bucket.list_dated(folder, &name[..name.len() - 1], &mut |it, size, date_ms| {
+        found = found.or((it == name).then_some((size, date_ms)))
+    })?;
+    Ok(found)
+}
+
 /// A bucket that knows no dates.
 pub(super) struct Undated<'a>(pub &'a mut dyn Bucket);
 

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::dates::{DatedBucket, Undated, dated};
+use super::dates::{self, DatedBucket, Undated, dated};
 use super::listing::{BATCH_MAX, Listing};
 use super::names::{self, Annotation, Point, SnapshotName};
 use super::others::{self, Others};
@@ -64,6 +64,8 @@ pub(crate) enum Task {
         timeline: u64,
         end: Point,
     },
+    /// Finds the date of an object.
+    Date(String),
     /// Prunes a timeline, and checks that the point `end` can be restored.
     Inventory {
         timeline: u64,
@@ -92,6 +94,7 @@ pub(crate) enum TaskResult {
     /// The member's own store is damaged.
     SnapshotUnreadable(Corruption),
     Others(Point, Others),
+    Date(Option<u64>),
     Inventory(Inventory),
 }
 
@@ -172,6 +175,13 @@ impl Job {
                 "list new entries",
                 others::find(bucket, timeline, end.index).map(|it| TaskResult::Others(end, it)),
             ),
+            Task::Date(name) => {
+                let found = dates::look_up(bucket, &name);
+                (
+                    "read a date",
+                    found.map(|it| TaskResult::Date(it.and_then(|(_, date_ms)| date_ms))),
+                )
+            }
             Task::Inventory { timeline, end, present } => {
                 writes.remove_parts(bucket);
                 let listing = Listing::whole(

@@ -64,9 +64,7 @@ fn may_be_base(
         return true;
     }
     // Dates that differ from the writer's clock may be those of a copy of the archive.
-    if clock.error_ms(writer).is_none()
-        && clock.age_ms(writer, ms).is_some_and(|it| !exceeds(it, 0))
-    {
+    if clock.agrees(writer) && clock.age_ms(writer, ms).is_some_and(|it| !exceeds(it, 0)) {
         return false;
     }
     // A retention counts up to the last index that was uploaded with it.

@@ -21,7 +21,8 @@
 //! retention.rs  what is older than the retention
 //! prune.rs      which objects are no longer needed
 //! times.rs      where a chain has a time
-//! store_clock.rs whether the store's dates confirm these times
+//! store_clock.rs the store's dates of each writer
+//! clock_check.rs whether a writer's clock was right
 //! ranges.rs     the numbers and IDs of chains
 //! choice.rs     which chain has a moment
 //! selection.rs  whether a moment is restored or refused
@@ -42,6 +43,7 @@ pub(crate) mod branches;
 mod catalog;
 pub(crate) mod changes;
 mod choice;
+mod clock_check;
 mod codec;
 pub(crate) mod dates;
 mod jobs;
@@ -91,6 +93,11 @@ pub(crate) use writes::Writes;
 
 /// Time between two annotations of an idle cluster, with the default settings.
 pub(crate) const IDLE_INTERVAL_MS: u64 = 30_000;
+const MERGE_INTERVAL_MS: u64 = 300_000;
+
+fn idle_interval_ms(retention_ms: u64) -> u64 {
+    (retention_ms / 7).clamp(1_000, IDLE_INTERVAL_MS)
+}
 
 /// An object store. Each call blocks until it has succeeded, failed or timed out. A failed write may still take effect.
 pub trait Bucket {
@@ -149,7 +156,7 @@ impl Settings {
             retention_ms,
             upload_interval_ms: 1_000,
             segment_bytes: 16 << 20,
-            merge_interval_ms: 300_000,
+            merge_interval_ms: MERGE_INTERVAL_MS,
             merged_grace_ms: 120_000,
             part_bytes: 8 << 20,
             follow_interval_ms: 30_000,
@@ -163,7 +170,7 @@ impl Settings {
 
     /// Time between two annotations of an idle cluster.
     pub(crate) fn idle_interval_ms(&self) -> u64 {
-        (self.retention_ms / 7).clamp(1_000, IDLE_INTERVAL_MS)
+        idle_interval_ms(self.retention_ms)
     }
 
     pub(crate) fn retention_s(&self) -> u32 {

@@ -99,7 +99,7 @@ pub(crate) struct Annotation {
 /// The event that an annotation records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Event {
-    /// The writer has begun. Segments may be uploaded long after their times, so this one dates its clock.
+    /// The writer has begun, or has uploaded its last objects. It measures its clock, unlike one of release 0.3.0.
     Start,
     Idle,
     Stop,
@@ -109,6 +109,11 @@ pub(crate) enum Event {
     Snapshot,
     /// A leader's log has another entry at this index. The times say when it has found that.
     Fork,
+    /// The writer's clock was at least this far behind that of the store; a negative value means ahead. The times are those
+    /// of the last measurement that was right, and of this one.
+    Skew(i64),
+    /// The writer's clock agrees with that of the store, for the first time or after a skew.
+    Sync,
 }
 
 impl Annotation {
@@ -120,6 +125,11 @@ impl Annotation {
     /// Whether a confirmed leader states that nothing was written.
     pub(super) fn is_idle(&self) -> bool {
         matches!(self.event, Event::Idle | Event::Stop)
+    }
+
+    /// Whether this annotation is only about the clock of its writer, and says nothing about the state.
+    pub(super) fn is_about_writer(&self) -> bool {
+        matches!(self.event, Event::Start | Event::Skew(_) | Event::Sync)
     }
 
     pub(super) fn jumped_to(&self) -> Option<u64> {
@@ -141,6 +151,9 @@ impl fmt::Display for Annotation {
             Event::Stop => f.write_str("stop"),
             Event::Jump(ms) => write!(f, "jump-{ms}"),
             Event::Fork => f.write_str("fork"),
+            Event::Skew(ms @ 0..) => write!(f, "behind-{ms}"),
+            Event::Skew(ms) => write!(f, "ahead-{}", ms.unsigned_abs()),
+            Event::Sync => f.write_str("sync"),
             Event::Snapshot => f.write_str("snapshot"),
         }
     }
@@ -202,6 +215,16 @@ pub(super) enum Name {
 }
 
 impl Name {
+    /// The writer, and the last time that its clock has shown before the upload.
+    pub fn reading(&self) -> (u32, u64) {
+        match self {
+            // A last time before the first may be from before a jump of the clock.
+            Name::Segment(it) => (it.writer, it.last_ms.max(it.first_ms)),
+            Name::Snapshot(it) => (it.writer, it.ms),
+            Name::Annotation(it) => (it.writer, it.until_ms),
+        }
+    }
+
     /// Parses the name of an object with `bytes` bytes. Returns `None` for anything that ringd has not written.
     pub fn parse(text: &str, bytes: u64) -> Option<Name> {
         let [ROOT, timeline, folder, file] = text.split('/').collect::<Vec<_>>()[..] else {
@@ -237,6 +260,9 @@ impl Name {
                     "stop" => Event::Stop,
                     "jump" => Event::Jump(fields.number(10)?),
                     "fork" => Event::Fork,
+                    "behind" => Event::Skew(fields.number(10)?),
+                    "ahead" => Event::Skew(-fields.number::<i64>(10)?),
+                    "sync" => Event::Sync,
                     "snapshot" => Event::Snapshot,
                     _ => return None,
                 },

@@ -202,9 +202,15 @@ fn unneeded_annotations(
     }
     let late: BTreeSet<Point> =
         timeline.segments.iter().filter(|it| it.is_late).map(|it| it.from).collect();
-    let mut seen = BTreeSet::new();
+    let writers: BTreeSet<u32> = timeline.states().map(|it| it.writer).collect();
+    let (mut seen, mut synced) = (BTreeSet::new(), BTreeSet::new());
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
-        Event::Start => it.at.index < first.min(base) && !indexes.contains_key(&it.writer),
+        Event::Start | Event::Skew(_) | Event::Sync => {
+            let is_old = it.at.index < first.min(base);
+            let is_replaced = it.event != Event::Start && synced.contains(&it.writer);
+            synced.extend((is_old && it.event == Event::Sync).then_some(it.writer));
+            is_old && (is_replaced || !writers.contains(&it.writer))
+        }
         // These stay until the snapshots before them are really gone.
         Event::Jump(_) | Event::Fork => {
             timeline.snapshots.first().is_some_and(|first| it.at.index < first.at.index.min(base))

@@ -6,6 +6,7 @@ use jiff::tz::TimeZone;
 use super::branches::{self, Branch};
 use super::catalog::{Chain, Timeline, newest};
 use super::choice::{self, Found};
+use super::clock_check::{self, Verdict};
 use super::losses;
 use super::moment::{show, unix_ms};
 use super::plan::{Plan, Target};
@@ -15,13 +16,14 @@ use super::times::{self, Occurs};
 
 pub(crate) const RENUMBERED: &str =
     "the numbers of the ranges change while a cluster writes, so use --range-id";
-const DRIFTED: &str = "the store's dates do not confirm the leader's clock from this time on; it may have fallen behind, or \
-                       its uploads were late";
+const COPIED: &str =
+    "this copy of the archive has lost the store's dates, so only the leader has checked its clock";
+const UNMEASURED: &str = "release 0.3.0 has recorded this time by the leader's clock, and the store's dates do not confirm it";
 const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The time is after the end of the archive. A running cluster may still get there.
+    /// The archive does not reach the time, or does not confirm it yet. A running cluster may still change that.
     NotYet(String),
     /// The list of ranges explains this refusal.
     Ranges(String),
@@ -91,11 +93,10 @@ pub fn select(
     }
     let warning = match check_clock(timeline, (&chain, &plan), has_wrong_clock, zone) {
         Ok(warning) => warning,
-        Err(doubt) if trusts_clock => Some(doubt),
-        Err(doubt) => {
-            return Err(Refusal::Ranges(format!(
-                "{doubt}; choose {BY_REVISION}, or add --trust-clock"
-            )));
+        Err(Doubt { why, .. }) if trusts_clock => Some(why),
+        Err(Doubt { why, may_pass }) => {
+            let refusal = if may_pass { Refusal::NotYet } else { Refusal::Ranges };
+            return Err(refusal(format!("{why}; choose {BY_REVISION}, or add --trust-clock")));
         }
     };
     let note = match (range, &branches[..]) {
@@ -152,56 +153,72 @@ fn expect_complete(branch: &Timeline, chain: &Chain, zone: &TimeZone) -> Result<
     )))
 }
 
-/// Fails if the time of `plan` is that of a wrong clock. Returns a warning if it may be.
+/// A reason to distrust a time.
+struct Doubt {
+    why: String,
+    /// Whether a later upload may end it.
+    may_pass: bool,
+}
+
+/// Fails unless the clocks that have recorded the time of `plan` were right, as far as the archive can show that. Returns
+/// a warning if it cannot.
 fn check_clock(
-    Timeline { store_clock, .. }: &Timeline,
+    timeline: &Timeline,
     (chain, plan): (&Chain, &Plan),
     has_wrong_clock: bool,
     zone: &TimeZone,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, Doubt> {
     let (Target::Time(ms), Some(period)) = (plan.target, plan.period) else { return Ok(None) };
-    // A directory on the same machine has the same clock, so its dates alone prove nothing.
-    if let Some((from_ms, to_ms)) =
-        period.unobserved.filter(|_| has_wrong_clock || !store_clock.agree(period.writers))
-    {
-        let why = if has_wrong_clock {
-            "a clock was wrong"
-        } else {
-            "the store's dates do not confirm that pause"
-        };
-        return Err(format!(
-            "no leader has recorded the time from {} to {}, and {why}, so it may be a jump of the clock and no \
-             downtime; the first of these times can be restored",
+    let pause = period.unobserved.map(|(from_ms, to_ms)| {
+        format!(
+            "no leader has recorded the time from {} to {}, which may be downtime or a jump of the clock",
             show(from_ms, zone),
             show(to_ms, zone)
-        ));
+        )
+    });
+    let doubt = |why: &str, may_pass: bool| {
+        let why = pause.as_ref().map_or(why.to_owned(), |pause| format!("{pause}, and {why}"));
+        Err(Doubt { why, may_pass })
+    };
+    // A directory on the same machine has the same clock, so its dates do not settle these two doubts.
+    if pause.is_some() && has_wrong_clock {
+        return doubt("a clock was wrong", false);
     }
     if times::may_be_repeated(chain, ms) {
-        let doubt =
-            "a new leader's clock was behind, so its predecessor may have shown this time too";
-        return Err(doubt.to_owned());
+        return doubt(
+            "a new leader's clock was behind, so its predecessor may have shown this time too",
+            false,
+        );
     }
-    let Some(error_ms) = period.writers.iter().find_map(|writer| store_clock.error_ms(*writer))
-    else {
-        if period.writers.iter().any(|writer| store_clock.has_drifted_by(*writer, ms)) {
-            return Ok(Some(DRIFTED.to_owned()));
-        }
-        let warning =
-            "times are those of the leader's clock, which has been wrong; see `ringd backup list`";
-        return Ok(has_wrong_clock.then(|| warning.to_owned()));
-    };
-    let (seconds, is_ahead) = ((error_ms.unsigned_abs() + 500) / 1_000, error_ms < 0);
-    let direction = if is_ahead { "ahead" } else { "behind" };
-    let finding = format!(
-        "by the store's dates, the leader's clock was {seconds} s {direction} when it showed this time"
+    let mut warning = has_wrong_clock.then_some(
+        "times are those of the leader's clock, which has been wrong; see `ringd backup list`",
     );
-    match (period.writers.iter().any(|writer| store_clock.refutes(*writer)), is_ahead) {
-        (true, _) => Err(finding),
-        (false, true) => Ok(Some(finding)),
-        (false, false) => {
-            Ok(Some(format!("{finding}, unless the archive is a copy or its uploads were late")))
+    for (writer, ms) in period.readings {
+        match clock_check::judge(timeline, writer, ms) {
+            Verdict::Right => {}
+            Verdict::Copied => warning = warning.or(Some(COPIED)),
+            Verdict::Unmeasured if has_wrong_clock => {
+                return doubt(
+                    "a clock was wrong, and the store's dates do not confirm this time",
+                    false,
+                );
+            }
+            Verdict::Unmeasured => warning = Some(UNMEASURED),
+            Verdict::Unconfirmed => {
+                let why = "the store's dates do not confirm the leader's clock at this time; it may have been wrong, or its uploads were late";
+                return doubt(why, writer == chain.last_reading().0);
+            }
+            Verdict::Wrong(offset_ms) => {
+                let seconds = (offset_ms.unsigned_abs() + 500) / 1_000;
+                let direction = if offset_ms < 0 { "ahead of" } else { "behind" };
+                let why = format!(
+                    "the leader's clock was about {seconds} s {direction} the store's clock around this time"
+                );
+                return doubt(&why, false);
+            }
         }
     }
+    Ok(warning.map(str::to_owned))
 }
 
 fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {

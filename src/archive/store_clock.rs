@@ -1,7 +1,7 @@
-//! Compares the clocks of the leaders with that of the object store, which dates each object.
+//! The dates of each writer's objects, by the clock of the object store.
 //!
-//! The store's clock may be wrong too, and a copy of an archive has new dates. So the dates never choose a state. They
-//! only confirm the times of the leaders, or put them in doubt.
+//! An upload may be late, and a copy of an archive has new dates. So a date only shows how far a writer's clock was behind
+//! at most, or how far it was ahead at least.
 
 use std::collections::BTreeMap;
 
@@ -9,48 +9,29 @@ use super::names::{Event, Name};
 use super::times::TOLERANCE_MS;
 
 /// S3 dates its objects in whole seconds.
-const AGREEMENT_MS: u64 = TOLERANCE_MS + 1_000;
+pub(crate) const DATE_STEP_MS: u64 = 1_000;
+/// The offsets at which a date agrees with a time. An object takes up to two seconds to get its proof and its upload.
+pub(crate) const AGREEING_MS: std::ops::RangeInclusive<i64> =
+    -((TOLERANCE_MS + DATE_STEP_MS) as i64)..=TOLERANCE_MS as i64 + 2_000;
 
 /// The times and dates of one writer's objects. An offset is a date minus a time.
 #[derive(Clone)]
-struct Uploads {
+pub(super) struct Uploads {
     /// The lowest and the highest value.
-    times: (u64, u64),
+    pub times: (u64, u64),
     dates: (u64, u64),
-    /// Any upload may be delayed, so the lowest offset counts.
-    offset_ms: i64,
-    /// The number of objects whose time is ahead of their date, and of those whose time agrees with it.
-    ahead: u64,
-    agreeing: u64,
-    /// Whether any object is of a kind that is uploaded without a delay.
-    has_prompt: bool,
-    /// The number of all objects.
-    count: u64,
+    pub lowest_offset_ms: i64,
     /// The last time that agrees with its date.
-    agreed_ms: u64,
+    pub agreed_ms: Option<u64>,
+    /// The first and the last time that is ahead of its date.
+    pub ahead_ms: Option<(u64, u64)>,
 }
 
 impl Uploads {
-    /// How far the writer's clock was behind that of the store at most. A negative value means ahead.
-    fn offset_ms(&self) -> i64 {
-        // The store's clock may have jumped for a moment, and so may that of a writer of release 0.3.0.
-        if self.ahead > 0 && self.agreeing > 2 * self.ahead { 0 } else { self.offset_ms }
-    }
-
-    fn agrees(&self) -> bool {
-        self.offset_ms().unsigned_abs() <= AGREEMENT_MS
-    }
-
-    /// Whether the offset may be the wait for the next upload, with a long upload interval.
-    fn may_have_waited(&self) -> bool {
-        let interval_ms = (self.dates.1 - self.dates.0).checked_div(self.count.saturating_sub(2));
-        !self.has_prompt && interval_ms.is_none_or(|ms| self.offset_ms().unsigned_abs() / 2 <= ms)
-    }
-
-    /// Whether the dates have advanced about as fast as the times. Those of a copy do not.
-    fn keeps_pace(&self) -> bool {
+    /// Whether the dates have advanced at least half as fast as the times. Those of a copy do not.
+    pub fn keeps_pace(&self) -> bool {
         let [times_ms, dates_ms] = [self.times, self.dates].map(|(first, last)| last - first);
-        times_ms > AGREEMENT_MS && (times_ms / 2..times_ms.saturating_mul(2)).contains(&dates_ms)
+        times_ms > TOLERANCE_MS + DATE_STEP_MS && dates_ms >= times_ms / 2
     }
 }
 
@@ -67,84 +48,66 @@ pub(super) struct StoreClock {
 impl StoreClock {
     /// Notes that the store has received the object `name` at its Unix time `stored_ms`.
     pub fn add(&mut self, name: &Name, stored_ms: u64) {
-        let (writer, ms) = match name {
-            // A last time before the first may be from before a jump of the clock.
-            Name::Segment(it) => (it.writer, it.last_ms.max(it.first_ms)),
-            Name::Snapshot(it) => (it.writer, it.ms),
-            Name::Annotation(it) => (it.writer, it.until_ms),
-        };
+        let (writer, ms) = name.reading();
         self.last_ms = self.last_ms.max(stored_ms);
         if matches!(name, Name::Snapshot(_)) {
             self.advances |= *self.snapshot_ms.get_or_insert(stored_ms) != stored_ms;
         }
-        let event = if let Name::Annotation(it) = name { Some(it.event) } else { None };
-        self.add_reading((writer, ms), stored_ms, event.is_some_and(|it| it != Event::Snapshot));
-        if let Some(Event::Jump(to_ms)) = event {
-            self.add_reading((writer.wrapping_add(1), to_ms), stored_ms, true);
+        self.add_reading(writer, ms, stored_ms);
+        if let Name::Annotation(it) = name
+            && let Event::Jump(to_ms) = it.event
+        {
+            self.add_reading(writer.wrapping_add(1), to_ms, stored_ms);
         }
     }
 
-    fn add_reading(&mut self, (writer, ms): (u32, u64), stored_ms: u64, is_prompt: bool) {
+    fn add_reading(&mut self, writer: u32, ms: u64, stored_ms: u64) {
         let offset_ms = stored_ms.wrapping_sub(ms) as i64;
-        let first = Uploads {
+        let it = self.writers.entry(writer).or_insert(Uploads {
             times: (ms, ms),
             dates: (stored_ms, stored_ms),
-            offset_ms,
-            ahead: 0,
-            agreeing: 0,
-            has_prompt: false,
-            count: 0,
-            agreed_ms: 0,
-        };
-        let it = self.writers.entry(writer).or_insert(first);
+            lowest_offset_ms: offset_ms,
+            agreed_ms: None,
+            ahead_ms: None,
+        });
         it.times = (it.times.0.min(ms), it.times.1.max(ms));
         it.dates = (it.dates.0.min(stored_ms), it.dates.1.max(stored_ms));
-        it.offset_ms = it.offset_ms.min(offset_ms);
-        it.count += 1;
-        it.has_prompt |= is_prompt;
-        it.ahead += u64::from(ms.saturating_sub(stored_ms) > AGREEMENT_MS);
-        if ms.abs_diff(stored_ms) <= AGREEMENT_MS {
-            (it.agreeing, it.agreed_ms) = (it.agreeing + 1, it.agreed_ms.max(ms));
+        it.lowest_offset_ms = it.lowest_offset_ms.min(offset_ms);
+        if AGREEING_MS.contains(&offset_ms) {
+            it.agreed_ms = it.agreed_ms.max(Some(ms));
+        } else if offset_ms < 0 {
+            let (first_ms, last_ms) = it.ahead_ms.unwrap_or((ms, ms));
+            it.ahead_ms = Some((first_ms.min(ms), last_ms.max(ms)));
         }
     }
 
-    /// The store's time when the clock of `writer` showed the Unix time `ms`.
+    pub fn of(&self, writer: u32) -> Option<&Uploads> {
+        self.writers.get(&writer)
+    }
+
+    /// The first date of any object.
+    pub fn first_ms(&self) -> Option<u64> {
+        self.writers.values().map(|it| it.dates.0).min()
+    }
+
+    /// Whether any date of `writer` agrees with its time.
+    pub fn agrees(&self, writer: u32) -> bool {
+        self.of(writer).is_some_and(|it| it.agreed_ms.is_some())
+    }
+
+    /// The store's time when the clock of `writer` showed the Unix time `ms`. It errs towards a later time.
     pub fn date_ms(&self, writer: u32, ms: u64) -> Option<u64> {
-        self.writers
-            .get(&writer)
-            .filter(|_| self.advances)
-            .map(|it| ms.saturating_add_signed(it.offset_ms()))
+        let it = self.of(writer).filter(|_| self.advances)?;
+        // The store's clock may have jumped back for a moment, and that of a writer of release 0.3.0 ahead.
+        let is_passing = it.agreed_ms.is_some() && it.ahead_ms.is_some();
+        Some(
+            ms.saturating_add_signed(if is_passing { 0 } else { it.lowest_offset_ms })
+                .min(it.dates.1),
+        )
     }
 
     /// How long before the last upload that was.
     pub fn age_ms(&self, writer: u32, ms: u64) -> Option<u64> {
         Some(self.last_ms.saturating_sub(self.date_ms(writer, ms)?))
-    }
-
-    /// Whether the store confirms that two writers have had the same clock.
-    pub fn agree(&self, [a, b]: [u32; 2]) -> bool {
-        let both = self.writers.get(&a).zip(self.writers.get(&b));
-        both.is_some_and(|(a, b)| a.offset_ms().abs_diff(b.offset_ms()) <= AGREEMENT_MS)
-    }
-
-    /// The offset of `writer`, if the store does not confirm its clock.
-    pub fn error_ms(&self, writer: u32) -> Option<i64> {
-        self.writers.get(&writer).filter(|it| !it.agrees()).map(Uploads::offset_ms)
-    }
-
-    /// Whether no date has confirmed the clock of `writer` since it showed the Unix time `ms`. The clocks of a
-    /// paused machine fall behind without a jump.
-    pub fn has_drifted_by(&self, writer: u32, ms: u64) -> bool {
-        self.writers.get(&writer).is_some_and(|it| it.agreed_ms < ms.min(it.times.1))
-    }
-
-    /// Whether the store and another writer contradict the clock of `writer`, and a copy of the archive cannot explain that.
-    pub fn refutes(&self, writer: u32) -> bool {
-        let Some(own) = self.writers.get(&writer).filter(|it| !it.agrees()) else { return false };
-        self.writers.values().filter(|it| it.agrees()).any(|witness| {
-            let is_no_copy =
-                own.keeps_pace() || own.dates.0.saturating_sub(witness.dates.0) > AGREEMENT_MS;
-            own.offset_ms() < 0 || (!own.may_have_waited() && is_no_copy)
-        })
     }
 }

@@ -8,7 +8,7 @@ use super::catalog::{Chain, annotations_at};
 use super::names::{Annotation, Event, SegmentName};
 
 /// If clocks disagree by at most this, a time that occurs twice means the earlier state.
-pub(super) const TOLERANCE_MS: u64 = 2_000;
+pub(crate) const TOLERANCE_MS: u64 = 2_000;
 
 /// A segment, or the pause between two segments.
 #[derive(Clone, Copy, Debug)]
@@ -24,8 +24,9 @@ pub(super) struct Period {
     pub is_after_jump: bool,
     /// The recorded times before and after this one, if no one clock has measured the time between them.
     pub unobserved: Option<(u64, u64)>,
-    /// The writers that have recorded the times before and after this one.
-    pub writers: [u32; 2],
+    /// The readings that this time depends on, each a writer and its Unix time: the time itself if one clock has measured
+    /// it, and otherwise the recorded times before and after it.
+    pub readings: [(u32, u64); 2],
     has_time: bool,
     lowest_ms: u64,
     highest_ms: u64,
@@ -122,7 +123,7 @@ fn periods(chain: &Chain, ms: u64) -> impl Iterator<Item = Period> {
             is_idle: false,
             is_after_jump: false,
             unobserved: None,
-            writers: [it.writer; 2],
+            readings: [(it.writer, ms); 2],
             has_time: (begin_ms(it)..it.last_ms).contains(&ms),
             lowest_ms: begin_ms(it).min(it.last_ms),
             highest_ms: begin_ms(it).max(it.last_ms),
@@ -195,7 +196,8 @@ fn pause(
             .any(|it| it.is_idle() && (it.since_ms..=it.until_ms).contains(&ms)),
         is_after_jump: ms < since_ms,
         unobserved: unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS),
-        writers: observer.map_or([before_ms, after_ms].map(writer_of), |it| [it[0].0; 2]),
+        readings: observer
+            .map_or([before_ms, after_ms].map(|ms| (writer_of(ms), ms)), |it| [(it[0].0, ms); 2]),
         has_time: is_observed || unobserved.is_some(),
         lowest_ms: times().fold(since_ms, u64::min),
         highest_ms: times().fold(next_ms, u64::max),

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 
 use super::Bucket;
-use super::dates::{Lister, Visitor};
+use super::dates::{Lister, Undated, Visitor, look_up};
 
 /// Maximum number of failed writes that wait for their check. After a failure, a member begins no new snapshot until a test
 /// write succeeds.
@@ -78,10 +78,7 @@ impl Writes {
 
 /// Returns whether the whole object is stored, and deletes a part of it.
 fn check(bucket: &mut dyn Bucket, (name, bytes): &Object) -> io::Result<bool> {
-    let ((folder, _), mut stored) = (name.rsplit_once('/').unwrap_or_default(), None);
-    bucket.list(folder, &name[..name.len() - 1], &mut |it, size| {
-        stored = stored.or((it == name).then_some(size))
-    })?;
+    let stored = look_up(&mut Undated(bucket), name)?.map(|(size, _)| size);
     if stored.is_some_and(|size| size < *bytes) {
         bucket.delete(std::slice::from_ref(name))?;
     }

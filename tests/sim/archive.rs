@@ -76,8 +76,6 @@ pub struct Archive {
     pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
     applied_ms: BTreeMap<u64, u64>,
-    /// Whether uploads may have been late, so that their dates do not confirm the clocks.
-    has_delayed: bool,
     is_write_once: bool,
     forbids_deletion: bool,
     clocks: clocks::Clocks,
@@ -104,7 +102,6 @@ impl Archive {
             held: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
-            has_delayed: false,
             is_write_once: seed % 5 >= 3,
             forbids_deletion: seed % 10 == 9,
             clocks: clocks::Clocks::new(seed % 6 == 4),
@@ -334,7 +331,6 @@ impl World {
             return;
         }
         let archive = &mut self.archive;
-        archive.has_delayed |= !self.is_healed || !archive.held.is_empty();
         if self.is_healed || archive.random.one_in(3) {
             archive.failures =
                 if self.is_healed { 0 } else { archive.random.pick(&[0, 0, 50, 300, 1_000]) };
@@ -365,7 +361,11 @@ impl World {
                 matches!(target, Target::Time(ms) if self.archive.clocks.skipped.contains(&ms));
             let check = match self.check_chosen_restore(target, chain) {
                 Err(why) if is_skipped && why.contains("jumped over") => Ok(()),
-                Err(why) if self.archive.has_delayed && why.contains("the store's dates") => Ok(()),
+                Err(why)
+                    if why.contains("the store's dates") && self.archive.is_unproven(target) =>
+                {
+                    Ok(())
+                }
                 result => result.map(drop),
             };
             self.require_of_archive(
@@ -422,7 +422,7 @@ impl World {
     /// Restores `target`, and compares it with the reference model. Returns the restored index.
     fn check_restore(&mut self, target: Target) -> Result<u64, String> {
         self.archive.now_ms = self.unix_ms();
-        let Selected { chain, plan, warning, .. } = self.archive.choose(target)?;
+        let Selected { chain, plan, .. } = self.archive.choose(target)?;
         let replay = self.archive.reliably(|archive| archive.restore(&plan))?;
         let applier = &replay.applier;
         self.count("moments restored from the archive");
@@ -460,26 +460,18 @@ impl World {
         let applied_ms = self.archive.applied_ms.range(since..).next().map_or(0, |(_, ms)| *ms);
         let is_right = match target {
             Target::Time(ms) => {
-                let is_state_at = |true_ms: u64| {
-                    let earlier = self
-                        .archive
-                        .applied_ms
-                        .iter()
-                        .rfind(|(_, at_ms)| **at_ms + LATE_MS < true_ms);
-                    let due = earlier.map_or(0, |(index, _)| history.at(*index).current);
-                    let is_complete =
-                        at.current >= due || ms == replay.ms() || replay.doubt(ms).is_some();
-                    applied_ms <= true_ms + SKEW_MS && is_complete
-                };
-                // The command refuses a time before the last write of a snapshot.
-                let is_refused = replay.doubt(ms).is_some()
-                    && (replay.ms() > ms || self.archive.clocks.are_wrong);
-                if replay.doubt(ms).is_none() && warning.is_none() && is_state_at(ms) {
+                let error_ms = self.archive.clocks.unnoticed_ms;
+                let mut earlier = self.archive.applied_ms.iter();
+                let due = earlier.rfind(|(_, at_ms)| **at_ms + LATE_MS + error_ms < ms);
+                let due = due.map_or(0, |(index, _)| history.at(*index).current);
+                let is_doubted = replay.doubt(ms).is_some();
+                let is_complete = at.current >= due || ms == replay.ms() || is_doubted;
+                let is_true = applied_ms <= ms + SKEW_MS + error_ms && is_complete;
+                if is_true && !is_doubted {
                     self.archive.clocks.restored.insert(ms);
                 }
-                let is_shifted =
-                    || warning.is_some() && self.archive.clocks.shown_at(ms).any(is_state_at);
-                is_refused || is_state_at(ms) || is_shifted()
+                // The command refuses a time before the last write of a snapshot.
+                is_true || (is_doubted && (replay.ms() > ms || self.archive.clocks.are_wrong))
             }
             Target::Revision(revision) => {
                 index == history.first_with(revision).max(chain.root().at.index)
@@ -508,6 +500,15 @@ impl World {
         Ok(())
     }
 
+    fn find_unproven_end(&self) -> Check {
+        let last_ms =
+            self.archive.objects.keys().filter_map(|it| clocks::times(it)).map(|it| it.2).max();
+        match self.archive.is_unproven(Target::Time(last_ms.unwrap_or(0))) {
+            true => Err("the last time of the archive stays unconfirmed".to_owned()),
+            false => Ok(()),
+        }
+    }
+
     /// After all faults and requests, the latest state of the archive must be that of the cluster.
     pub fn expect_backed_up(&mut self) {
         if !self.params.backs_up {
@@ -527,6 +528,10 @@ impl World {
             }
         });
         self.require_of_archive(check);
+        // The leader has had time to confirm its clock.
+        if !self.archive.clocks.are_wrong {
+            self.run_until_passed(RECOVERY_US, World::find_unproven_end);
+        }
         let missing = self.archive.missing();
         self.require_of_archive(if missing.is_empty() {
             Ok(())

@@ -101,3 +101,10 @@ groups:
         annotations:
           summary: Some moments of NAMESPACE/NAME cannot be restored.
           description: The command `ringd backup list` shows them.
+      - alert: RingdBackupClockWrong
+        expr: max by (namespace, job) (abs(ringd_backup_clock_error_seconds{MEMBERS})) > 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The clocks of the leader of NAMESPACE/NAME and of its backup's store differ by {{ $value | humanizeDuration }}.
+          description: Restores to these times are refused. Synchronise both clocks.

@@ -13,18 +13,29 @@ fn shifted(name: SegmentName, seconds: i64) -> SegmentName {
     SegmentName { first_ms, last_ms, ..name }
 }
 
-/// The last index that a restore reads, or its refusal.
+/// The last index that a restore reads, or its refusal. The store has the clock of the writers.
 pub(super) fn restore(names: &mut Names, target: Target) -> String {
-    restore_dated(names, target, &[])
+    restore_dated(&mut measured(names), target, &|_, ms| ms)
 }
 
-/// `behind` says by how many seconds the clock of each writer was behind that of the store.
-fn restore_dated(names: &mut Names, target: Target, behind: &[i64]) -> String {
+/// Adds the annotations of writers that have found their clocks right at first.
+fn measured(names: &Names) -> Names {
+    let mut names = names.clone();
+    (1..4).for_each(|writer| _ = names.add(annotation(10, writer, 0..0, Event::Sync)));
+    names
+}
+
+/// Dates for writers whose clocks were behind that of the store by these numbers of `seconds`.
+fn behind(seconds: [i64; 2]) -> impl Fn(u32, u64) -> u64 {
+    move |writer, ms| ms.saturating_add_signed(seconds[usize::from(writer > 1)] * 1_000)
+}
+
+/// `date` gets the writer and the time of an object, and returns its date.
+fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u64) -> String {
     let mut timeline = names.timeline();
-    for (writer, seconds) in (1..).zip(behind) {
-        let index = 10_000 * u64::from(writer);
-        let name = Name::Annotation(annotation(index, writer, index..index, Event::Start));
-        timeline.store_clock.add(&name, index.strict_add_signed(*seconds) * 1_000);
+    for name in names.0.iter().filter_map(|text| Name::parse(text, 1)) {
+        let (writer, ms) = name.reading();
+        timeline.store_clock.add(&name, date(writer, ms));
     }
     let now = jiff::Timestamp::from_second(100).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let mut source =
@@ -64,31 +75,81 @@ fn time_that_two_leaders_have_shown_is_refused_unless_they_nearly_agree() {
 #[test]
 fn time_between_two_leaders_is_downtime_unless_a_clock_was_wrong() {
     let with = |seconds| Names::run(10, 20, 99).add(shifted(segment(20, 30, 2), seconds)).clone();
-    let with_dates = |behind: &[i64]| restore_dated(&mut with(60), Target::Time(50_000), behind);
-    assert_eq!(with_dates(&[0, 1]), "index 20.");
-    for behind in [&[][..], &[0, -60], &[60, 0]] {
-        assert!(with_dates(behind).contains("do not confirm"), "{behind:?}");
+    let with_dates =
+        |seconds| restore_dated(&mut measured(&with(60)), Target::Time(50_000), &behind(seconds));
+    assert_eq!(with_dates([0, 1]), "index 20.");
+    for seconds in [[0, -60], [60, 0]] {
+        assert!(with_dates(seconds).contains("downtime or a jump"), "{seconds:?}");
     }
     expect(&mut with(3_600), &[(50, "a clock was wrong")]);
     expect(with(60).add(segment(30, 40, 3)), &[(50, "a clock was wrong")]);
 }
 
 #[test]
-fn time_of_a_leader_is_refused_if_the_store_and_another_leader_contradict_its_clock() {
-    for (seconds, behind, wanted) in [
-        (10, [0, -10], "10 s ahead when it showed this time; choose"),
-        (-10, [0, 10], "10 s behind when it showed this time; choose"),
-        (0, [-10, -10], "index 80.by the store's dates"),
-        (0, [9_060, 9_000], "index 80.by the store's dates"),
+fn time_is_refused_unless_the_dates_confirm_its_clock() {
+    for (seconds, wanted) in [
+        ([0, 2], "index 80."),
+        ([60, 0], "index 80."),
+        ([0, -10], "10 s ahead of the store's clock around this time; choose"),
+        ([-10, -10], "10 s ahead of the store's clock around this time; choose"),
+        ([0, 10], "do not confirm"),
+        ([9_000, 9_000], "do not confirm"),
     ] {
         let mut names = Names::run(10, 20, 99);
-        let found = restore_dated(
-            names.add(shifted(segment(20, 80, 2), seconds)),
-            Target::Time(50_000),
-            &behind,
-        );
-        assert!(found.contains(wanted), "{found}");
+        names.add(segment(20, 40, 2)).add(segment(40, 80, 2));
+        let found = restore_dated(&mut measured(&names), Target::Time(50_000), &behind(seconds));
+        assert!(found.contains(wanted), "{seconds:?}: {found}");
     }
+}
+
+#[test]
+fn late_uploads_are_confirmed_by_a_later_one() {
+    let (mut names, outage) =
+        (Names::run(10, 40, 99), |_, ms: u64| if ms > 10_000 { ms.max(70_000) } else { ms });
+    assert!(restore_dated(&mut names, Target::Time(25_000), &outage).contains("30.release 0.3.0"));
+    assert!(
+        restore_dated(&mut measured(&names), Target::Time(25_000), &outage).starts_with("NotYet")
+    );
+    names.add(annotation(40, 1, 40..70, Event::Idle));
+    assert!(restore_dated(&mut names, Target::Time(25_000), &outage).starts_with("NotYet"));
+    names.add(annotation(40, 1, 70..70, Event::Sync));
+    assert_eq!(restore_dated(&mut names, Target::Time(25_000), &outage), "index 30.");
+}
+
+#[test]
+fn copy_without_dates_is_judged_by_the_measurements_of_its_writers() {
+    let mut names = Names::run(10, 90, 99);
+    let restore = |names: &mut Names, second: u64| {
+        restore_dated(names, Target::Time(second * 1_000), &|_, _| HOUR_MS)
+    };
+    assert!(restore(&mut names, 25).starts_with("index 30.release 0.3.0"));
+    names.add(annotation(10, 1, 10..10, Event::Start));
+    assert!(restore(&mut names, 25).contains("do not confirm"));
+    names.add(annotation(10, 1, 11..11, Event::Sync)).add(annotation(
+        50,
+        1,
+        30..50,
+        Event::Skew(-9_000),
+    ));
+    assert!(restore(&mut names, 75).contains("9 s ahead"));
+    names.add(annotation(70, 1, 70..70, Event::Sync));
+    for (second, wanted) in
+        [(25, "index 30."), (35, "9 s ahead"), (65, "9 s ahead"), (75, "index 80.")]
+    {
+        assert!(restore(&mut names, second).contains(wanted), "second {second}");
+    }
+}
+
+#[test]
+fn measurements_stay_for_as_long_as_their_writer_has_objects() {
+    let mut names = Names::run(20, 100, 10);
+    let events =
+        [(1, Event::Sync), (2, Event::Skew(5_000)), (3, Event::Sync), (4, Event::Skew(-5_000))];
+    let own = events.map(|(index, event)| annotation(index, 1, index..index, event));
+    own.iter().for_each(|it| _ = names.add(it));
+    names.add(annotation(5, 2, 5..5, Event::Sync)).prune(point(100, 0), 100_000, 50_000);
+    let left = names.timeline().annotations.into_iter().filter(Annotation::is_about_writer);
+    assert_eq!(Vec::from_iter(left), own[2..]);
 }
 
 #[test]
@@ -179,7 +240,7 @@ fn clock_that_is_set_back_during_a_restart_makes_no_fork() {
     let mut names = Names::run(10, 20, 99);
     names.add(annotation(20, 1, 20..90, Event::Idle)).add(segment(20, 30, 2));
     // The store is a directory with the same clock.
-    assert_eq!(restore_dated(&mut names, Target::Latest, &[0, 0]), "index 30.");
+    assert_eq!(restore_dated(&mut names, Target::Latest, &behind([0, 0])), "index 30.");
 }
 
 #[test]
@@ -187,17 +248,4 @@ fn unconfirmed_segment_claims_no_time_that_the_clock_has_jumped_back_over() {
     let mut names = Names::run(10, 20, 99);
     names.add(SegmentName { last_ms: 1_000, is_late: true, ..segment(20, 22, 1) });
     expect(names.add(annotation(22, 1, 22..22, Event::Jump(2_000))), &[(5, "NotYet")]);
-}
-
-#[test]
-fn late_segments_alone_refute_no_clock() {
-    let mut clock = store_clock::StoreClock::default();
-    clock.add(&Name::Segment(segment(0, 10, 1)), 10_000);
-    [60, 120]
-        .iter()
-        .for_each(|to| clock.add(&Name::Segment(segment(to - 50, *to, 2)), (to + 7) * 1_000));
-    assert_eq!((clock.refutes(2), clock.error_ms(2)), (false, Some(7_000)));
-    clock.add(&Name::Annotation(annotation(10, 2, 11..11, Event::Start)), 11_000);
-    assert_eq!(clock.error_ms(2), None);
-    assert_eq!([11_000, 50_000].map(|ms| clock.has_drifted_by(2, ms)), [false, true]);
 }

@@ -1,5 +1,6 @@
 //! The leader records starts, idle periods, shutdowns, clock jumps and forks as annotations.
 
+use super::clock::Clock;
 use super::upload::Queued;
 use super::{Backup, Stage};
 
@@ -37,6 +38,7 @@ impl Backup {
         while let Some(jump) = self.marks.next_jump().filter(|jump| jump.index <= index) {
             self.seal(node);
             let Stage::Uploading(upload) = &mut self.stage else { return };
+            upload.clock = Clock::default();
             let before = std::mem::replace(&mut upload.pause, Pause::new(jump.to_ms, node.now_ms));
             self.annotate(
                 (before.since_ms.min(jump.from_ms), jump.from_ms),
@@ -84,6 +86,15 @@ impl Backup {
         }
     }
 
+    /// A deposed leader has no later object whose date would confirm its clock, so it records its time once more.
+    pub(super) fn annotate_last_upload(&mut self, node: &Node) {
+        if !node.raft.is_leader()
+            && matches!(&self.stage, Stage::Uploading(it) if it.queue.is_empty())
+        {
+            self.annotate_start(node);
+        }
+    }
+
     /// Records that this member has another history. Its first snapshot would otherwise look like one after a gap.
     pub(super) fn annotate_fork(&mut self, node: &Node) {
         if let (Stage::Uploading(upload), Some(at)) = (&mut self.stage, self.contradicted.take()) {
@@ -100,7 +111,7 @@ impl Backup {
             || matches!(&self.stage, Stage::Uploading(it) if it.pause.is_stopped && it.queue.is_empty())
     }
 
-    fn annotate(&mut self, (since_ms, until_ms): (u64, u64), event: Event) {
+    pub(super) fn annotate(&mut self, (since_ms, until_ms): (u64, u64), event: Event) {
         let Stage::Uploading(upload) = &mut self.stage else { return };
         upload.queue.push_back(Queued::Annotation(Annotation {
             at: upload.sealed_to,

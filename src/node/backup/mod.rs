@@ -8,6 +8,7 @@
 //! leaves a gap, and a new snapshot follows.
 
 mod annotations;
+mod clock;
 mod copies;
 mod leadership;
 mod marks;
@@ -49,6 +50,8 @@ pub struct BackupStatus {
     pub failures: u64,
     pub gaps: u64,
     pub(crate) clock_jumps: u64,
+    /// How far this member's clock is behind that of the store at least, if it uploads. A negative value means ahead.
+    pub(crate) clock_error_ms: Option<i64>,
     /// The age of the last snapshot, if this member uploads and knows it; 0 if nothing has changed since.
     pub(crate) snapshot_age_ms: Option<u64>,
 }
@@ -381,6 +384,7 @@ impl Node {
             Stage::Uploading(upload) => BackupStatus {
                 age_ms: backup.age_ms(self),
                 snapshot_age_ms: upload.snapshot_age_ms(self),
+                clock_error_ms: upload.clock.error_ms,
                 ..backup.status
             },
             Stage::Following { .. } => backup.status,

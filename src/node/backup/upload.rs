@@ -6,11 +6,12 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::annotations::{FIRST_IDLE_MS, Pause, TAKEOVER_MS};
+use super::clock::{Clock, Sample};
 use super::copies::Copies;
 use super::{Backup, KEPT_BEFORE_END, Stage, propose_nothing};
 use crate::apply::checksum::mix;
 use crate::archive::{
-    Annotation, Body, Inventory, Mark, Point, Present, Segment, SegmentName, SnapshotName,
+    Annotation, Body, Event, Inventory, Mark, Point, Present, Segment, SegmentName, SnapshotName,
     SnapshotWriter, Task, TaskResult,
 };
 use crate::mutants::{self, Mutant};
@@ -36,6 +37,8 @@ const IDLE_LISTING_FACTOR: u64 = 6;
 const ATTEMPTS_MAX: u64 = 100;
 /// A segment waits at most this long for the proof of the leadership, if none seems to come.
 const PROOF_WAIT_MS: u64 = 500;
+/// A segment that is sealed this long after its last write also covers the time since.
+const WAITED_MS: u64 = 1_000;
 
 pub(super) enum Queued {
     /// A segment with a monotonic time waits until the leadership is proven for it.
@@ -57,6 +60,7 @@ pub(super) struct Upload {
     /// The object of the first segment in the queue, once a job has made it.
     encoded: Arc<OnceLock<Bytes>>,
     pub pause: Pause,
+    pub clock: Clock,
     pub copies: Copies,
     next_seal_ms: u64,
     /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
@@ -97,6 +101,11 @@ pub(super) fn archived(entry: &Entry) -> Bytes {
     if entry.kind == EntryKind::Normal { entry.data.clone() } else { Bytes::new() }
 }
 
+/// Describes an upload that the store has just acknowledged.
+fn sample(node: &Node, name: &dyn ToString, writer: u32, named_ms: u64) -> Sample {
+    Sample { object: name.to_string(), writer, named_ms, acknowledged_ms: node.unix_ms() }
+}
+
 impl Upload {
     fn at(end: Point, base: Base, pause: Pause) -> Stage {
         Stage::Uploading(Box::new(Upload {
@@ -108,6 +117,7 @@ impl Upload {
             queue: VecDeque::new(),
             encoded: Arc::default(),
             pause,
+            clock: Clock::default(),
             copies: Copies::default(),
             next_seal_ms: 0,
             merging: None,
@@ -249,12 +259,15 @@ impl Backup {
         let (first, last) =
             (self.marks.of(from.index + 1), last_mark.or(self.marks.of(to.index)).or(marks.last()));
         upload.revision = marks.last().map_or(upload.revision, |mark| mark.revision);
+        let written_ms = last.map_or(now_ms, |mark| mark.ms);
+        // With a long interval, the last write may be too old for the store's date to confirm the clock.
+        let has_waited = last_mark.is_some() && now_ms.saturating_sub(written_ms) > WAITED_MS;
         let name = SegmentName {
             to,
             from,
             revision: upload.revision,
             first_ms: first.map_or(now_ms, |mark| mark.ms),
-            last_ms: last.map_or(now_ms, |mark| mark.ms),
+            last_ms: if has_waited { now_ms } else { written_ms },
             is_late: has_lost_times || first.map_or(upload.open.has_request(), |mark| mark.is_late),
             retention_s: self.settings.retention_s(),
             writer: self.writer,
@@ -329,7 +342,7 @@ impl Backup {
                 return Some(Task::Merge(segment));
             }
         }
-        if let Some(task) = self.look_for_copies(node) {
+        if let Some(task) = self.measure_clock(node).or_else(|| self.look_for_copies(node)) {
             return Some(task);
         }
         if self.snapshot.is_none() {
@@ -450,9 +463,15 @@ impl Backup {
 
     pub(super) fn handle_upload(&mut self, node: &mut Node, report: TaskResult) {
         match report {
-            TaskResult::Uploaded(segment, bytes) => self.uploaded(node, segment, bytes),
+            TaskResult::Uploaded(segment, bytes) => {
+                self.uploaded(node, segment, bytes);
+                self.annotate_last_upload(node);
+            }
             TaskResult::Annotated(done) => {
                 self.uploaded_ms = node.now_ms;
+                if done.event == Event::Idle || done.event == Event::Start {
+                    self.note_upload(sample(node, &done, done.writer, done.until_ms), false);
+                }
                 if let Stage::Uploading(upload) = &mut self.stage {
                     upload
                         .queue
@@ -471,10 +490,12 @@ impl Backup {
             TaskResult::SnapshotDone(name) => {
                 self.uploaded_ms = node.now_ms;
                 self.snapshot_done(name);
+                self.annotate_last_upload(node);
             }
             TaskResult::SnapshotUnreadable(corruption) => {
                 self.snapshot.take().inspect(|_| node.report_damage(corruption));
             }
+            TaskResult::Date(date_ms) => self.date_found(date_ms),
             TaskResult::Others(end, others) => self.others_found(node, end, others),
             TaskResult::Inventory(inventory) => self.inventory_taken(node, inventory),
             TaskResult::Probed | TaskResult::Tail(_) => {}
@@ -490,6 +511,8 @@ impl Backup {
     fn uploaded(&mut self, node: &mut Node, segment: Segment, bytes: u64) {
         self.uploaded_ms = node.now_ms;
         self.status.uploaded_bytes += bytes;
+        let SegmentName { writer, last_ms, .. } = segment.name;
+        self.note_upload(sample(node, &segment.name, writer, last_ms), true);
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The job may be from before a gap or a leader change.
         let is_done =

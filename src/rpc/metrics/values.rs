@@ -280,6 +280,12 @@ const OF_BACKUP: &[BackupValue] = &[
         "Age of the last snapshot; 0 if nothing has changed since. Only the leader has it.",
         |status| status.snapshot_age_ms.map(|ms| ms as f64 / 1e3),
     ),
+    (
+        Gauge,
+        "ringd_backup_clock_error_seconds",
+        "How far the leader's clock is behind that of the store at least; negative if it is ahead.",
+        |status| status.clock_error_ms.map(|ms| ms as f64 / 1e3),
+    ),
     (Counter, "ringd_backup_clock_jumps_total", "Jumps of this member's wall clock.", |status| {
         Some(status.clock_jumps as f64)
     }),

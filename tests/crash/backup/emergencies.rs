@@ -209,20 +209,28 @@ fn pruning_a_copy_that_has_started_first_keeps_the_past_of_the_original() {
 }
 
 #[test]
-fn downtime_in_an_archive_with_other_dates_needs_trust_in_the_clock() {
+fn copy_of_an_archive_keeps_its_times_but_dates_that_contradict_them_need_trust() {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "1"));
-    server.stop();
-    for path in ["snapshots", "entries", "annotations"].map(|kind| lab.objects(kind)).concat() {
-        let file = std::fs::File::open(path).expect("a file");
-        file.set_modified(SystemTime::now() + Duration::from_secs(3_600)).expect("a time");
-    }
+    eventually("the clock is measured", || {
+        lab.objects("annotations")
+            .iter()
+            .any(|it| it.to_string_lossy().ends_with("-sync"))
+            .then_some(())
+    });
+    assert!(metric(&server, "clock_error_seconds").abs() < 2.0);
     let flag = format!("--to-time {}", moment());
-    std::thread::sleep(Duration::from_secs(3));
-    let server = start(&lab, "data", &[]);
-    wait_for_line(&server, "continuing the backup");
     lab.wait_for(lab.put(&server, "a", "2"));
-    lab.refuses(&format!("backup restore URL {flag}"), "do not confirm that pause");
+    server.stop();
+    let date_all = |date: SystemTime| {
+        for path in ["snapshots", "entries", "annotations"].map(|kind| lab.objects(kind)).concat() {
+            std::fs::File::open(path).and_then(|it| it.set_modified(date)).expect("a file");
+        }
+    };
+    date_all(SystemTime::now() + Duration::from_secs(3_600));
+    assert_eq!(lab.dump(&lab.restore(&flag, &[])), "a 1");
+    date_all(SystemTime::now() - Duration::from_secs(3_600));
+    lab.refuses(&format!("backup restore URL {flag}"), "ahead of the store's clock");
     assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 1");
 }

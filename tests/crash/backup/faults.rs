@@ -224,7 +224,9 @@ tests:
   - {{ series: 'ringd_backup_age_seconds{{job="etcd",instance="a"}}', values: 1x10 60+60x20 }}
   - {{ series: 'ringd_backup_gaps_total{{job="etcd",instance="a"}}', values: 0x20 1x10 }}
   - {{ series: 'ringd_backup_snapshot_age_seconds{{job="etcd",instance="a"}}', values: 106000+60x100 }}
+  - {{ series: 'ringd_backup_clock_error_seconds{{job="etcd",instance="a"}}', values: 0x50 -9x50 }}
   promql_expr_test:
+  - {{ expr: 'count(ALERTS{{alertstate="firing",alertname=~".*ClockWrong"}})', eval_time: 60m, exp_samples: [{{ value: 1 }}] }}
   - {{ expr: 'count(ALERTS{{alertstate="firing",alertname=~".*SnapshotOld"}})', eval_time: 100m, exp_samples: [{{ value: 1 }}] }}
   - {{ expr: count(ALERTS), eval_time: 10m, exp_samples: [] }}
   - {{ expr: 'count(ALERTS{{alertstate="firing"}})', eval_time: 30m, exp_samples: [{{ value: 2 }}] }}

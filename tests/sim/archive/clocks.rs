@@ -1,26 +1,26 @@
-//! Wall clocks that jump, on one member or on all.
+//! Wall clocks that jump or drift, on one member or on all.
 //!
-//! A restore to a time must give the true state, or be refused. If the archive cannot show which clock is right, it may
-//! instead warn, and give the state from when a leader's clock showed that time. A time that has once given the true state
-//! must never give another.
+//! A restore to a time must give the true state, or be refused. A warning excuses nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use ringd::archive::{Chain, Target};
 
-use super::{EPOCH_MS, LATE_MS, RETENTION_MS, SKEW_MS};
+use super::{Archive, EPOCH_MS, LATE_MS, RETENTION_MS, SKEW_MS};
 use crate::committed::Check;
 use crate::params::Params;
 use crate::runs::{quiet_params, seeds};
 use crate::world::World;
 
 const OFFSETS_MS: [i64; 8] = [0, 0, 0, -8_000, -20_000, -3_600_000, 12_000, 30 * 86_400_000];
+/// An object that is stored this soon after its time must confirm its writer's clock.
+const PROMPT_MS: u64 = 3_000;
 
 #[derive(Default)]
 pub struct Clocks {
     pub are_wrong: bool,
-    /// The true time of each audit, with each offset that a clock had in the second after it.
-    offsets: BTreeSet<(u64, i64)>,
+    /// The error that a drifting clock may have before it counts as wrong.
+    pub unnoticed_ms: u64,
     /// The times that have given the true state.
     pub restored: BTreeSet<u64>,
     /// The times that all clocks have jumped over, in a scripted run.
@@ -33,14 +33,43 @@ impl Clocks {
     pub fn new(are_wrong: bool) -> Clocks {
         Clocks { are_wrong, ..Clocks::default() }
     }
+}
 
-    /// The true times at which a clock showed `ms`, unless that time has already given the true state.
-    pub fn shown_at(&self, ms: u64) -> impl Iterator<Item = u64> {
-        self.offsets.iter().filter(move |_| !self.restored.contains(&ms)).filter_map(
-            move |(at_ms, offset)| {
-                ms.checked_add_signed(-offset).filter(|true_ms| true_ms.abs_diff(*at_ms) <= LATE_MS)
-            },
-        )
+/// The writer of the object `name`, and its first and last time.
+pub(super) fn times(name: &str) -> Option<(&str, u64, u64)> {
+    let (folder, file) = name.rsplit_once('/')?;
+    let fields: Vec<&str> = file.split('-').collect();
+    let (writer, first, last) = match folder.rsplit('/').next()? {
+        "entries" => (9, 5, 6),
+        "snapshots" => (7, 3, 3),
+        "annotations" => (4, 3, 3),
+        _ => return None,
+    };
+    Some((fields[writer], fields[first].parse().ok()?, fields[last].parse().ok()?))
+}
+
+impl Archive {
+    /// Whether the time `target`, or an end of the pause around it, may be that of a writer whose last uploads were late, or
+    /// that has not measured its clock.
+    pub(super) fn is_unproven(&self, target: Target) -> bool {
+        let Target::Time(ms) = target else { return false };
+        // The first, the last prompt and the last time of each writer.
+        let mut writers = BTreeMap::<&str, (u64, u64, u64)>::new();
+        for (name, (_, stored_ms)) in &self.objects {
+            let Some((writer, first_ms, last_ms)) = times(name) else { continue };
+            let prompt_ms = if *stored_ms <= last_ms + PROMPT_MS { last_ms } else { 0 };
+            let it = writers.entry(writer).or_insert((first_ms, 0, 0));
+            *it = (it.0.min(first_ms), it.1.max(prompt_ms), it.2.max(last_ms));
+        }
+        for (writer, it) in &mut writers {
+            if !self.objects.keys().any(|name| name.ends_with(&format!("{writer}-sync"))) {
+                it.1 = 0;
+            }
+        }
+        let is_recorded = writers.values().any(|it| (it.0..=it.1).contains(&ms));
+        writers.values().any(|(first_ms, prompt_ms, last_ms)| {
+            *prompt_ms < ms.min(*last_ms) && (!is_recorded || (first_ms..=last_ms).contains(&&ms))
+        })
     }
 }
 
@@ -62,7 +91,6 @@ impl World {
             {
                 member.wall_jump_ms = offset;
             }
-            clocks.offsets.insert((now_ms, member.wall_jump_ms));
         }
         if !random.one_in(if self.is_healed { 4 } else { 1 }) {
             return Ok(());
@@ -135,6 +163,43 @@ fn downtime_is_restored_and_a_clock_that_changes_during_a_restart_is_refused() {
             Ok(_) => assert_eq!(before_ms, after_ms),
             Err(why) => {
                 assert!(before_ms != after_ms && why.contains("jump of the clock"), "{why}")
+            }
+        }
+    }
+}
+
+/// A paused machine falls behind without a jump, and NTP may correct that without a jump too.
+#[test]
+fn clock_that_drifts_and_recovers_shifts_no_restore_even_from_a_copy() {
+    for seed in seeds(4) {
+        let quiet =
+            Params { members: 1 + seed % 2 * 2, think_us: 100_000, ..quiet_params(100_000) };
+        let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..quiet });
+        let archive = &mut world.archive;
+        (world.is_healed, archive.has_other_history, archive.forbids_deletion) = (true, true, true);
+        archive.clocks.unnoticed_ms = 4_000;
+        let (away, back) = ([-80; 150], [400; 30]);
+        let drift =
+            if seed % 4 < 2 { [&away[..], &[0; 60], &back] } else { [&back[..], &[0; 60], &away] };
+        for step_ms in [&[0; 80], &drift.concat()[..], &[0; 120]].concat() {
+            world.members.values_mut().for_each(|member| member.wall_jump_ms += step_ms);
+            world.run_until(world.now_us + 100_000);
+        }
+        for is_copy in [false, true] {
+            let now_ms = world.unix_ms();
+            world
+                .archive
+                .objects
+                .values_mut()
+                .filter(|_| is_copy)
+                .for_each(|it| it.1 = now_ms + 60_000);
+            for ms in (EPOCH_MS + 4_000..now_ms - 2_000).step_by(500) {
+                let is_drifting = (EPOCH_MS + 5_000..now_ms - 6_000).contains(&ms);
+                let check = match world.check_restore(Target::Time(ms)) {
+                    Err(why) if is_drifting && why.starts_with("refused") => Ok(()),
+                    result => result.map(drop).map_err(|why| format!("the time {ms}: {why}")),
+                };
+                world.require_of_archive(check);
             }
         }
     }

@@ -17,6 +17,6 @@ pub fn restore(
     let opened = Archive::open(&backup.url, managed.identity_file.as_slice())?;
     restore::to_founder(opened, timeline.to_owned(), (config, extensions), (cluster, id)).map_err(|error| {
         format!("{error}\nMembers choose with --ringd-restore-backup=TIMELINE, --ringd-restore-range, \
-             --ringd-restore-to-time and --ringd-restore-to-revision.")
+             --ringd-restore-to-time and --ringd-restore-to-revision. They have no --trust-clock.")
     })
 }

@@ -1,0 +1,69 @@
+//! Decides whether a writer's clock was right when it showed a time.
+//!
+//! There are two kinds of evidence. The writer measures its clock against that of the store, and records the results as
+//! annotations. These survive a copy of the archive. The store's dates cover the time after the last measurement.
+
+use super::catalog::Timeline;
+use super::names::Event;
+use super::{IDLE_INTERVAL_MS, MERGE_INTERVAL_MS, idle_interval_ms};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Right,
+    /// The archive is a copy with new dates, and the writer's measurements have found no error.
+    Copied,
+    /// Release 0.3.0 has recorded the time, and the dates neither confirm nor contradict it.
+    Unmeasured,
+    /// The clock may have been wrong, or the last uploads were late.
+    Unconfirmed,
+    /// The clock was this far behind that of the store. A negative value means ahead.
+    Wrong(i64),
+}
+
+/// Judges the clock of `writer` at the Unix time `ms` that it has shown.
+pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
+    let own = || timeline.annotations.iter().filter(|it| it.writer == writer);
+    let syncs = || own().filter(|it| it.event == Event::Sync).map(|it| it.until_ms);
+    for skew in own().filter(|it| it.since_ms <= ms) {
+        if let Event::Skew(offset_ms) = skew.event
+            && !syncs().any(|sync_ms| (skew.until_ms..=ms).contains(&sync_ms))
+        {
+            return Verdict::Wrong(offset_ms);
+        }
+    }
+    let (clock, was_measured) = (&timeline.store_clock, syncs().next().is_some());
+    let Some(uploads) = clock.of(writer) else { return Verdict::Unconfirmed };
+    // A measurement would have shown an error that began much earlier, or ended much later.
+    let interval_ms = timeline.retention_ms().map_or(IDLE_INTERVAL_MS, idle_interval_ms);
+    let is_near = |(first_ms, last_ms): (u64, u64)| {
+        (first_ms.saturating_sub(interval_ms)..=last_ms.saturating_add(interval_ms)).contains(&ms)
+    };
+    if uploads.ahead_ms.is_some_and(|times| !was_measured || is_near(times)) {
+        return Verdict::Wrong(uploads.lowest_offset_ms);
+    }
+    // Dates alone can be deceived by a clock that is as far ahead as the uploads are late. Release 0.3.0 has left no more.
+    if !was_measured && measures(timeline, writer) {
+        return Verdict::Unconfirmed;
+    }
+    // A clock that has fallen behind stays behind, or needs long enough to catch up that a measurement shows it.
+    if uploads.agreed_ms >= Some(ms) {
+        return Verdict::Right;
+    }
+    let is_copy = clock.first_ms() > Some(ms) && !uploads.keeps_pace();
+    // The last objects of release 0.3.0 are often merged segments, which are minutes late.
+    let may_be_merged = uploads.lowest_offset_ms <= 2 * MERGE_INTERVAL_MS as i64;
+    match (was_measured, is_copy) {
+        (true, true) => Verdict::Copied,
+        (false, _) if is_copy || may_be_merged => Verdict::Unmeasured,
+        _ => Verdict::Unconfirmed,
+    }
+}
+
+fn measures(timeline: &Timeline, writer: u32) -> bool {
+    timeline.annotations.iter().any(|it| match it.event {
+        // Any leader annotates the snapshots of others.
+        Event::Snapshot => false,
+        Event::Jump(_) => it.writer == writer || it.writer.wrapping_add(1) == writer,
+        _ => it.writer == writer,
+    })
+}
