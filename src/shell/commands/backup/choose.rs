@@ -11,7 +11,7 @@ use super::archive::Archive;
 use super::list;
 use crate::archive::ranges::RangeId;
 use crate::archive::selection::{Refusal, Request, Selected, select};
-use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment, newest};
+use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment};
 
 /// A successor continues the archive within this time after the orderly stop of a leader.
 const HANDOVER_MS: u64 = 5_000;
@@ -164,11 +164,11 @@ impl Moment {
 
 /// The time within which a running cluster would extend `timeline` towards `target`.
 fn wait_ms(timeline: &Timeline, target: Target) -> u64 {
-    match (newest(&timeline.chains()), target) {
-        (Some(chain), Target::Time(ms)) if ms <= now_ms() => {
-            let limit_ms = HANDOVER_MS + if chain.has_stopped() { 0 } else { IDLE_INTERVAL_MS };
-            chain.last_ms().saturating_add(limit_ms).saturating_sub(now_ms())
-        }
-        _ => 0,
-    }
+    let Target::Time(ms) = target else { return 0 };
+    let limit_ms = |chain: &Chain| {
+        let pause_ms = HANDOVER_MS + if chain.has_stopped() { 0 } else { IDLE_INTERVAL_MS };
+        chain.last_ms().saturating_add(pause_ms)
+    };
+    let last_ms = timeline.chains().iter().map(limit_ms).max().filter(|_| ms <= now_ms());
+    last_ms.map_or(0, |ms| ms.saturating_sub(now_ms()))
 }
