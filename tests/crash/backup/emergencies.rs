@@ -116,6 +116,7 @@ fn prune_deletes_only_a_named_timeline_whose_cluster_has_ended() {
     let prune =
         format!("backup prune URL --timeline {}", lab.wait_for(lab.put(&first, "a", "1"))["id"]);
     lab.refuses(&format!("{prune} --yes"), "may still write");
+    lab.refuses(&format!("{prune} --yes --force"), "nothing could be restored");
     moment();
     first.stop();
     let staging = ["#1", "#2"].map(|it| format!("{}{it}", lab.objects("snapshots")[0].display()));

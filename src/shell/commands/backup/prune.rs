@@ -14,7 +14,7 @@ use crate::archive::{Bucket, activity, branches};
 use crate::shell::commands::out;
 
 const MIXED: &str = "are in one object, and the first of them are also the past of another range; to give up these \
-                     moments, add --force";
+                     moments, add --give-up-shared";
 const UNCOMPARED: &str =
     "This range may have the past of another one; if you are sure, add --without-comparing.";
 
@@ -38,9 +38,15 @@ pub struct Arguments {
     /// Delete, instead of only showing what would go
     #[arg(long)]
     yes: bool,
-    /// Also delete what a cluster may still write to, the last state of the archive, or the object in which two ranges part
+    /// Also delete what a cluster may still write to
     #[arg(long)]
     force: bool,
+    /// Also delete the object in which two ranges part, although it has the last minutes of their shared past
+    #[arg(long, requires = "range_ending")]
+    give_up_shared: bool,
+    /// Delete even if nothing can be restored afterwards
+    #[arg(long)]
+    leave_nothing: bool,
 }
 
 pub fn run(arguments: &Arguments) -> Result<String, String> {
@@ -69,7 +75,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             (_, [chain]) => {
                 let shared = archive.read(|source| branches::shared(source, timeline, chain));
                 let shared = shared.map_err(|why| format!("{why}\n{UNCOMPARED}"))?;
-                if let Some(mixed) = shared.mixed.filter(|_| !arguments.force) {
+                if let Some(mixed) = shared.mixed.filter(|_| !arguments.give_up_shared) {
                     let (first, last) = (choose::show(mixed.first_ms), choose::show(mixed.last_ms));
                     return Err(format!("the writes from {first} to {last} {MIXED}"));
                 }
@@ -88,8 +94,10 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             ));
         }
     }
-    if !keeps_some && !arguments.force {
-        return Err("nothing could be restored afterwards; if you are sure, add --force".to_owned());
+    if !keeps_some && !arguments.leave_nothing {
+        return Err(
+            "nothing could be restored afterwards; if you are sure, add --leave-nothing".to_owned()
+        );
     }
     let batches: Vec<_> = all
         .iter()
