@@ -50,9 +50,15 @@ pub fn earlier(
         match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
             Ok(response) => {
                 // The revision is probably from the log of that archive. The undo does not need a store that works.
-                if let Some(catalog) = arguments.url.as_deref().and_then(Archive::try_list) {
-                    timelines(arguments, &catalog, response.header.unwrap_or_default().cluster_id)
-                        .map_err(Failure::error)?;
+                match arguments.url.as_deref().map(Archive::try_list) {
+                    Some(Some(catalog)) => {
+                        let cluster = response.header.unwrap_or_default().cluster_id;
+                        timelines(arguments, &catalog, cluster).map_err(Failure::error)?;
+                    }
+                    Some(None) => eprintln!(
+                        "warning: cannot list a backup at that URL, so it may be that of another cluster"
+                    ),
+                    None => {}
                 }
                 eprintln!("using revision {revision} of the cluster's own history");
                 return Ok(Earlier::History(revision));
