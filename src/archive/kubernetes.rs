@@ -1,7 +1,8 @@
 //! Parses Kubernetes keys, and detects terminating objects.
 
 use bytes::Bytes;
-use prost::encoding::decode_varint;
+use prost::encoding::{self, decode_varint};
+use serde_json::Value;
 
 pub(crate) const ROOT: &str = "/registry/";
 /// The field numbers that lead to `metadata.deletionTimestamp` in a stored protobuf object.
@@ -9,6 +10,9 @@ const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 
 /// The same for `metadata.uid`.
 const UID: [u64; 3] = [2, 1, 5];
+/// The field of the metadata that has the references to the owners, and the ID in each.
+const OWNER_UID: [u64; 2] = [13, 4];
+const TERMINATING: &str = "Terminating";
 
 /// The key of a namespace, or of an object within one.
 pub(crate) struct Key<'a> {
@@ -68,7 +72,7 @@ impl State {
             None if value.starts_with(b"k8s:enc:") => return State::Encrypted,
             None => {
                 memchr::memmem::find(value, b"deletionTimestamp").is_some()
-                    && serde_json::from_slice::<serde_json::Value>(value)
+                    && serde_json::from_slice::<Value>(value)
                         .is_ok_and(|it| it["metadata"]["deletionTimestamp"].is_string())
             }
         };
@@ -86,23 +90,60 @@ pub(super) fn uid(value: &[u8]) -> Option<Vec<u8>> {
     match value.strip_prefix(b"k8s\0") {
         Some(object) => UID.into_iter().try_fold(object, field).map(Vec::from),
         None if is_object(value) => {
-            serde_json::from_slice::<serde_json::Value>(value).ok()?["metadata"]["uid"]
-                .as_str()
-                .map(Vec::from)
+            serde_json::from_slice::<Value>(value).ok()?["metadata"]["uid"].as_str().map(Vec::from)
         }
         None => None,
     }
 }
 
-/// Finds a nested message. Kubernetes has no fields of fixed size.
-fn field(mut message: &[u8], number: u64) -> Option<&[u8]> {
-    loop {
-        let (key, value) = (decode_varint(&mut message).ok()?, decode_varint(&mut message).ok()?);
-        let content = message.split_off(..if key & 7 == 2 { value.try_into().ok()? } else { 0 })?;
-        if key >> 3 == number {
-            return Some(content);
-        }
+/// The IDs of the objects without which Kubernetes deletes this one.
+pub(super) fn owners(value: &[u8]) -> Vec<Vec<u8>> {
+    if let Some(object) = value.strip_prefix(b"k8s\0") {
+        let metadata = UID[..2].iter().copied().try_fold(object, field).unwrap_or_default();
+        return fields(metadata, OWNER_UID[0])
+            .filter_map(|it| field(it, OWNER_UID[1]))
+            .map(Vec::from)
+            .collect();
     }
+    let object: Value = serde_json::from_slice(value).unwrap_or_default();
+    let references = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
+    references.filter_map(|it| it["uid"].as_str()).map(Vec::from).collect()
+}
+
+/// Returns the namespace `value` with the phase Terminating, but without the mark for deletion. The API server then creates
+/// no objects in it, and the namespace controller deletes none. `None` if the value is encrypted, or no object.
+pub(crate) fn frozen(value: &[u8]) -> Option<Bytes> {
+    if let Some(object) = value.strip_prefix(b"k8s\0") {
+        // In protobuf, a repeated message is merged into the first, and repeated bytes replace the first.
+        let (mut status, mut raw, mut frozen) =
+            (Vec::new(), field(object, 2)?.to_vec(), value.to_vec());
+        encoding::string::encode(1, &TERMINATING.to_owned(), &mut status);
+        encoding::bytes::encode(3, &status, &mut raw);
+        encoding::bytes::encode(2, &raw, &mut frozen);
+        return Some(frozen.into());
+    }
+    let mut object: Value = serde_json::from_slice(value).ok()?;
+    object
+        .as_object_mut()?
+        .insert("status".to_owned(), serde_json::json!({ "phase": TERMINATING }));
+    Some(object.to_string().into())
+}
+
+/// Finds a nested message.
+fn field(message: &[u8], number: u64) -> Option<&[u8]> {
+    fields(message, number).next()
+}
+
+/// Kubernetes has no fields of fixed size.
+fn fields(mut message: &[u8], number: u64) -> impl Iterator<Item = &[u8]> {
+    let all = std::iter::from_fn(move || {
+        let (key, value) = (decode_varint(&mut message).ok()?, decode_varint(&mut message).ok()?);
+        Some((
+            key >> 3,
+            message.split_off(..if key & 7 == 2 { value.try_into().ok()? } else { 0 })?,
+        ))
+    });
+    all.filter(move |(found, _)| *found == number).map(|(_, content)| content)
 }
 
 #[cfg(test)]
@@ -129,6 +170,22 @@ mod tests {
         ] {
             assert!(!is_within(key), "{key}");
         }
+    }
+
+    #[test]
+    fn owners_are_found_in_both_encodings() {
+        let protobuf = b"k8s\0\x12\x0c\x0a\x0a\x6a\x03\x22\x01a\x6a\x03\x22\x01b";
+        let json = br#"{"metadata":{"ownerReferences":[{"uid":"a"},{"uid":"b"}]}}"#;
+        assert_eq!([owners(protobuf), owners(json)], [[b"a", b"b"]; 2]);
+        assert!((0..protobuf.len()).all(|len| owners(&protobuf[..len]).is_empty()));
+    }
+
+    #[test]
+    fn frozen_namespace_has_the_phase_but_not_the_mark() {
+        let found = frozen(b"k8s\0\x12\x02\x0a\x00").unwrap();
+        assert_eq!(found, b"k8s\0\x12\x02\x0a\x00\x12\x11\x0a\x00\x1a\x0d\x0a\x0bTerminating"[..]);
+        assert_eq!(State::of(&found), State::Live);
+        assert_eq!([&b"k8s:enc:1"[..], b"1"].map(frozen), [None, None]);
     }
 
     #[test]

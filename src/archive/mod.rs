@@ -73,7 +73,6 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub(crate) use catalog::newest;
 pub use catalog::{Catalog, Chain, Stranded, Timeline};
 pub use choice::{Choice, choose};
 pub use codec::{Identities, Recipients};

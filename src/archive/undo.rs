@@ -14,6 +14,8 @@ use crate::proto::mvccpb::KeyValue;
 /// Limits of one transaction: half of what etcd allows by default.
 const TXN_OPS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 768 << 10;
+/// The longest chain of owners that is written in stages. Owners may form a circle.
+const STAGES_MAX: usize = 6;
 /// Each transaction also requires that a key has not this impossible revision. So a later undo can find it in the archive.
 const SIGNATURE: i64 = -0x756e_646f;
 /// A key with a lease and one of these words counts as a lock.
@@ -38,6 +40,8 @@ pub(crate) struct Change {
     has_other_uid: bool,
     /// The length of the API server's prefix in the key, if that is known.
     pub root: Option<usize>,
+    /// Changes of a higher stage are written after a pause.
+    pub stage: usize,
 }
 
 fn is_lock(kv: &KeyValue) -> bool {
@@ -139,6 +143,7 @@ impl Difference {
                         state,
                         has_other_uid,
                         root: None,
+                        stage: 0,
                     },
                 );
             }
@@ -160,6 +165,7 @@ impl Difference {
                     state: State::Live,
                     has_other_uid: false,
                     root: None,
+                    stage: 0,
                 },
             );
         }
@@ -173,12 +179,41 @@ pub(crate) fn sort_for_writing(changes: &mut [Change]) {
     changes.sort_by_key(|change| (change.namespace().is_some(), change.created));
 }
 
+/// Puts each object of the `closed` namespaces into a later stage than its owners, and the namespaces last.
+///
+/// The garbage collector remembers which owners were missing, and deletes a dependent that it sees before its owner. In a
+/// namespace that takes new objects, a pause would instead let the owner's controller replace the dependent.
+pub(crate) fn stage_by_owners(changes: &mut [Change], closed: &[String]) {
+    let is_closed = |it: &Change| {
+        it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
+    };
+    let value = |it: &Change| it.earlier.clone().unwrap_or_default().0;
+    let objects = || changes.iter().enumerate().filter(|(_, it)| is_closed(it));
+    let positions: BTreeMap<_, _> =
+        objects().filter_map(|(at, it)| Some((kubernetes::uid(&value(it))?, at))).collect();
+    let owners = |it: &Change| {
+        Vec::from_iter(
+            kubernetes::owners(&value(it)).iter().filter_map(|uid| positions.get(uid).copied()),
+        )
+    };
+    let edges = Vec::from_iter(objects().map(|(at, it)| (at, owners(it))));
+    for _ in 0..STAGES_MAX {
+        for (at, owners) in &edges {
+            let stage = owners.iter().map(|owner| changes[*owner].stage + 1).max();
+            changes[*at].stage = stage.unwrap_or(0).min(STAGES_MAX);
+        }
+    }
+    let last = changes.iter().map(|it| it.stage).max().filter(|it| *it > 0).map_or(0, |it| it + 1);
+    changes.iter_mut().filter(|it| it.namespace().is_some()).for_each(|it| it.stage = last);
+    changes.sort_by_key(|it| it.stage);
+}
+
 /// Takes as many of the first `changes` as fit into one transaction, but at least one.
 pub(crate) fn batch(changes: &[Change]) -> &[Change] {
     let mut bytes = 0;
     let fitting = changes.iter().take(TXN_OPS_MAX).take_while(|change| {
         bytes += change.bytes();
-        bytes <= TXN_BYTES_MAX
+        bytes <= TXN_BYTES_MAX && change.stage == changes[0].stage
     });
     &changes[..fitting.count().max(1).min(changes.len())]
 }

@@ -208,6 +208,47 @@ fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
 }
 
 #[test]
+fn namespace_stays_frozen_until_owners_and_then_their_dependents_are_back() {
+    let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let put = |key: &str, metadata: &str| {
+        lab.put(
+            &server,
+            &format!("/registry/{key}"),
+            &format!(r#"'{{"kind":"K","metadata":{{{metadata}}}}}'"#),
+        )
+    };
+    put("namespaces/n", "");
+    // The owner has adopted an older object.
+    put("pods/n/dependent", r#""uid":"2","ownerReferences":[{"uid":"1"}]"#);
+    let (revision, before) = (put("replicasets/n/owner", r#""uid":"1""#), lab.dump(&server));
+    put("namespaces/n", r#""deletionTimestamp":"x""#);
+    lab.ctl(&server, "del /registry/p /registry/s");
+    let undo = format!(
+        "backup undo --endpoints {} --namespace n --to-revision {revision} --wait 1s",
+        server.endpoint()
+    );
+    let shown = lab.run(&undo);
+    let undo = format!("{undo} {}", shown.split_once("run it with: ").expect("a hint").1);
+    let mut interrupted = std::process::Command::new(Kind::Ringd.binary().expect("the binary"));
+    let mut interrupted = interrupted.args(undo.split_whitespace()).spawn().expect("a process");
+    crate::eventually("the objects are back", || {
+        lab.dump(&server).contains("dependent").then_some(())
+    });
+    interrupted.kill().and_then(|()| interrupted.wait()).expect("it runs");
+    let frozen = lab.ctl(&server, "get /registry/namespaces/n");
+    assert!(
+        frozen.contains(r#""phase":"Terminating""#) && !frozen.contains("deletion"),
+        "{frozen}"
+    );
+    lab.run(&undo);
+    assert_eq!(lab.dump(&server), before);
+    let created = ["replicasets/n/owner", "pods/n/dependent", "namespaces/n"].map(|key| {
+        super::json(&lab.ctl(&server, &format!("get /registry/{key} -w json")))["kvs"][0]["mod_revision"].as_i64()
+    });
+    assert!(created.is_sorted_by(|a, b| a < b), "{created:?}");
+}
+
+#[test]
 fn namespace_is_restored_below_exactly_the_given_prefix() {
     let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
     let revision = ["/k/a/namespaces/n", "/k/a/pods/n/p", "/k/ab/pods/n/p"]

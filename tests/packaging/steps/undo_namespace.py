@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -9,6 +10,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +19,9 @@ Json = Any
 RINGD, PROGRAMS = sys.argv[1:]
 CORE = ["configmaps", "secrets", "services", "serviceaccounts", "pods"]
 APPS = ["deployments", "replicasets"]
+# The object that is gone when the undo begins; "" is the namespace.
+STAGES = {"marked": None, "half-empty": "configmaps/m000", "stuck": "configmaps/m299", "gone": ""}
+ROUNDS = int(os.environ.get("ROUNDS", "2"))
 
 
 def free_port() -> int:
@@ -122,7 +127,7 @@ def delete_and_undo(plane: ControlPlane, namespace: str, gone: str | None) -> No
     changes = json.loads(plane.backup("log", flags))["changes"]
     revision = next(it["revision"] for it in changes if it["action"] == "terminate") - 1
     wait("the controller", lambda: gone is None or not plane.call("GET", path(namespace, gone)))
-    time.sleep(10 if namespace == "stuck" else 0)
+    time.sleep(10 if namespace.startswith("stuck") else 0)
     flags = f"--endpoints {plane.store} --namespace {namespace} --to-revision {revision} --yes"
     report = plane.backup("undo", flags)
     time.sleep(15)
@@ -135,7 +140,13 @@ def delete_and_undo(plane: ControlPlane, namespace: str, gone: str | None) -> No
 if __name__ == "__main__":
     with ExitStack() as processes:
         control_plane = ControlPlane(processes)
-        delete_and_undo(control_plane, "marked", None)
-        delete_and_undo(control_plane, "half-empty", "configmaps/m000")
-        delete_and_undo(control_plane, "stuck", "configmaps/m299")
-        delete_and_undo(control_plane, "gone", "")
+        # Several namespaces at once also keep the controllers busy.
+        with ThreadPoolExecutor(len(STAGES) * 2) as pool:
+            runs = [
+                pool.submit(delete_and_undo, control_plane, f"{stage}-{number:03}", gone)
+                for number in range(ROUNDS)
+                for stage, gone in STAGES.items()
+            ]
+        errors = [error for run in runs if (error := run.exception())]
+        if errors:
+            raise BaseExceptionGroup(f"{len(errors)} of {len(runs)} runs failed", errors)

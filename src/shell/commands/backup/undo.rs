@@ -3,13 +3,13 @@
 //! It compares the earlier keys, from the cluster's history or from the archive, with the keys at one current revision.
 //! Each write then requires that its key is still as it was at that revision.
 
+mod apply;
 mod compare;
 mod review;
 mod write;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
-use std::time::{Duration, Instant};
 
 use clap::builder::ArgPredicate;
 use clap::parser::ValueSource;
@@ -17,24 +17,17 @@ use clap::{ArgAction, ArgGroup, Args, CommandFactory};
 
 use super::Backup;
 use super::choose::{Access, Moment, show};
-use crate::archive::kubernetes::{self, State};
-use crate::archive::undo::Change;
+use crate::archive::kubernetes;
 use crate::archive::{Target, moment};
 use crate::ctl::args::Global;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
-use crate::ctl::quote::quote;
-use crate::shell::commands::ctl::{self, Context};
+use crate::shell::commands::ctl;
 use crate::shell::commands::out;
-use compare::{Earlier, compare};
+use apply::{apply, compare_settled};
 use review::review;
 
 pub const AFTER_HELP: &str = "The cluster is reached with the options of `ringd ctl`, such as --endpoints, --cacert, --cert, \
     --key and --user, or their ETCDCTL_* variables. The exit code is 1 if a key could not be written.";
-/// The time between two comparisons of a namespace. Its controller waits 5 s before it begins.
-const ROUND: Duration = Duration::from_secs(6);
-/// How often the objects of a namespace are written again, and how many comparisons may find a loss.
-const REWRITES_MAX: usize = 3;
-const ROUNDS_MAX: usize = 50;
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("to").required(true))]
@@ -128,7 +121,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         if !reviewed.changes.is_empty() {
             eprintln!("If this run is interrupted, continue it with: {flags}");
         }
-        let is_done = apply(arguments, context, earlier, &reviewed.changes).map_err(|failure| {
+        let is_done = apply(arguments, context, earlier, reviewed.changes).map_err(|failure| {
             failure.with_hint(format!(
                 "some changes may be applied; for the rest, run it with: {flags}"
             ))
@@ -139,116 +132,6 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
             ExitCode::from(EXIT_ERROR)
         })
     })
-}
-
-/// Like [`compare`], but waits while the namespace controller is deleting. If the namespace came back during its pass, other
-/// controllers would replace the objects that it deletes next.
-fn compare_settled(
-    arguments: &Arguments,
-    context: &mut Context,
-    earlier: &Earlier,
-) -> Result<(Vec<Change>, i64), Failure> {
-    let mut found = compare(arguments, context, earlier, arguments.shown_at)?;
-    let waits = arguments.namespace.is_some() && arguments.shown_at.is_none();
-    // Before the first pass, only the namespace itself has changed.
-    let mut known = 1;
-    for _ in 0..ROUNDS_MAX {
-        let is_terminating =
-            found.0.iter().any(|it| it.namespace().is_some() && it.state != State::Live);
-        if !waits
-            || !is_terminating
-            || std::mem::replace(&mut known, found.0.len()) >= found.0.len()
-        {
-            break;
-        }
-        std::thread::sleep(ROUND / 2);
-        found = compare(arguments, context, earlier, None)?;
-    }
-    Ok(found)
-}
-
-/// Returns whether all `changes` were made, and have lasted.
-fn apply(
-    arguments: &Arguments,
-    context: &mut Context,
-    mut earlier: Earlier,
-    changes: &[Change],
-) -> Result<bool, Failure> {
-    let failure = |error| ctl::failure(EXIT_ERROR, &error);
-    let mut refused =
-        write::write(context, changes, arguments.put_large_values).map_err(failure)?;
-    let revived = changes
-        .iter()
-        .filter(|it| it.state != State::Live && it.earlier.is_some())
-        .filter_map(Change::namespace);
-    // A namespace that exists may have been terminating until an interrupted run.
-    let was_gone = changes.iter().any(|it| it.namespace().is_some() && it.seen == 0);
-    let was_terminating =
-        revived.clone().next().is_some() || (arguments.namespace.is_some() && !was_gone);
-    let namespaces: Vec<&str> = revived.chain(arguments.namespace.as_deref()).collect();
-    if namespaces.is_empty() || !arguments.yes {
-        return Ok(refused.is_empty());
-    }
-    // The namespace controller finishes a pass that it has begun, even if the namespace is no longer terminating.
-    eprintln!("waiting to see whether Kubernetes deletes objects again");
-    let is_watched = |change: &Change| namespaces.iter().any(|name| change.is_lost_with(name));
-    let (mut rewrites, mut known) = (0, 0);
-    let quiet = Duration::from_millis(if was_terminating { arguments.wait } else { 0 });
-    let (mut quiet_since, mut rounds) = (Instant::now(), 0);
-    while rounds < ROUNDS_MAX {
-        std::thread::sleep(ROUND);
-        let (lost, _) = match (compare(arguments, context, &earlier, None), &earlier) {
-            // The API server compacts every five minutes. The archive still has that revision.
-            (Err(_), &Earlier::History(revision)) => {
-                earlier = compare::earlier(arguments, context, Target::Revision(revision))?;
-                rounds += 1;
-                continue;
-            }
-            (compared, _) => compared?,
-        };
-        let is_new = |change: &&Change| namespaces.iter().any(|name| change.is_created_again(name));
-        let mut doubts = Vec::from_iter(
-            lost.iter().filter(is_new).map(|it| (quote(&it.key), "it was created again")),
-        );
-        let is_refused = |change: &Change| refused.iter().any(|it| it.key == change.key);
-        // The controller also changes the namespace and replaces its account. Any other write is that of a user.
-        let (lost, kept): (Vec<_>, Vec<_>) = lost.into_iter().filter(is_watched).partition(|it| {
-            it.seen == 0
-                || it.state == State::Terminating
-                || (was_terminating
-                    && !is_refused(it)
-                    && (it.state == State::Live || it.namespace().is_some()))
-        });
-        let again = review(arguments, context, &earlier, lost)?;
-        if again.changes.is_empty() {
-            if quiet_since.elapsed() < quiet {
-                continue;
-            }
-            let unknown = kept.iter().filter(|it| was_terminating && it.state == State::Encrypted);
-            doubts.extend(unknown.map(|it| {
-                (quote(&it.key), "it is encrypted and has changed, so it may be terminating")
-            }));
-            doubts.iter().for_each(|(key, why)| out::print(format!("left alone {key}: {why}\n")));
-            return Ok(doubts.is_empty()
-                && !kept.iter().any(is_refused)
-                && refused.iter().all(|it| is_watched(it)));
-        }
-        rounds += 1;
-        if std::mem::replace(&mut known, again.changes.len()) < again.changes.len() {
-            continue;
-        }
-        out::print(&again.text);
-        if rewrites == REWRITES_MAX {
-            break;
-        }
-        write::write(context, &again.changes, arguments.put_large_values).map_err(failure)?;
-        refused.retain(|it| again.changes.iter().all(|written| written.key != it.key));
-        (rewrites, known, quiet_since) = (rewrites + 1, 0, Instant::now());
-    }
-    out::error(
-        "Error: some objects do not stay; find the controller that deletes them, or their missing owner",
-    );
-    Ok(false)
 }
 
 /// Picks the options of `ringd ctl` from the arguments, so that its parser can add those of the environment.

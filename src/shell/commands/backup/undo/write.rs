@@ -1,5 +1,7 @@
 //! Writes the changes. A key that cannot be written holds up no other.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use crate::archive::undo::{self, Change};
@@ -15,6 +17,9 @@ const CHANGED: &str = "it has changed since it was shown";
 const TOO_LARGE: &str =
     "it is too large for a transaction; --put-large-values writes it without one";
 
+/// The time in which the controllers of Kubernetes should have seen the objects of one stage.
+const STAGE_PAUSE: Duration = Duration::from_secs(2);
+
 /// Why a write was refused; `None` if it was made.
 type Refusal = Option<&'static str>;
 
@@ -24,11 +29,11 @@ pub fn get(context: &mut Context, key: &Bytes) -> Result<Option<KeyValue>, Error
 }
 
 /// Returns the changes that were refused.
-pub fn write<'a>(
+pub fn write(
     context: &mut Context,
-    changes: &'a [Change],
+    changes: &[Change],
     puts_large: bool,
-) -> Result<Vec<&'a Change>, Error> {
+) -> Result<Vec<Change>, Error> {
     let (mut rest, mut refused) = (changes, Vec::new());
     while !rest.is_empty() {
         let batch = undo::batch(rest);
@@ -37,17 +42,24 @@ pub fn write<'a>(
             for change in batch {
                 if let Some(why) = write_one(context, change, puts_large)? {
                     out::print(format!("left alone {}: {why}\n", quote(&change.key)));
-                    refused.push(change);
+                    refused.push(change.clone());
                 }
             }
         }
         rest = &rest[batch.len()..];
+        if rest.first().is_some_and(|next| next.stage > batch[0].stage) {
+            std::thread::sleep(STAGE_PAUSE);
+        }
     }
     out::print(format!("applied {} of {} changes\n", changes.len() - refused.len(), changes.len()));
     Ok(refused)
 }
 
-fn write_one(context: &mut Context, change: &Change, puts_large: bool) -> Result<Refusal, Error> {
+pub fn write_one(
+    context: &mut Context,
+    change: &Change,
+    puts_large: bool,
+) -> Result<Refusal, Error> {
     let txn = undo::transaction(std::slice::from_ref(change));
     let refusal = match commit(context, undo::signed(txn.clone()))? {
         Some(TOO_LARGE) => {
