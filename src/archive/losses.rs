@@ -134,7 +134,20 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
         if earlier().map(Chain::last_index).max().map_or(has_recorded, |last| last <= before)
             && !timeline.has_segment_to(root.at)
         {
-            add(names::leading_to(timeline.id(), root.at), root.ms, is_pruned(before), false);
+            // A snapshot can overtake the upload of that segment. Any later object shows that the upload has ended.
+            // Release 0.3.0 writes no such object after its last snapshot.
+            let is_pending = timeline
+                .annotations
+                .iter()
+                .any(|it| it.writer == root.writer && it.is_about_writer())
+                && annotations_at(&timeline.annotations, root.at).is_empty()
+                && timeline.segments.iter().all(|it| it.from < root.at);
+            add(
+                names::leading_to(timeline.id(), root.at),
+                root.ms,
+                is_pending || is_pruned(before),
+                false,
+            );
         }
     }
     found

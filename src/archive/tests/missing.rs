@@ -44,6 +44,16 @@ fn missing_first_snapshot_is_found_without_annotations() {
 }
 
 #[test]
+fn snapshot_that_has_overtaken_its_segment_is_no_loss() {
+    let mut names = archive();
+    names.add(SnapshotName { retention_s: 40, ..snapshot(70) });
+    assert_eq!(failures(&names).len(), 1, "of release 0.3.0");
+    assert_eq!(failures(names.add(annotation(10, 1, 10..10, Event::Start))), [""; 0]);
+    assert_eq!(failures(names.clone().add(segment(70, 80, 1))).len(), 1);
+    assert_eq!(failures(names.add(annotation(70, 1, 70..71, Event::Stop))).len(), 1);
+}
+
+#[test]
 fn deletion_by_age_within_the_retention_is_found() {
     let mut names = archive();
     names.prune(point(60, 0), 60_000, 40_000);
