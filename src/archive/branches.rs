@@ -9,6 +9,7 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 
+use super::IDLE_INTERVAL_MS;
 use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::names::{self, Event, Point, SegmentName, SnapshotName};
@@ -166,14 +167,17 @@ fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
     let last_ms = |objects: &Timeline| {
         objects.states().max_by_key(|it| (it.at, it.until_ms)).map(|it| (it.writer, it.until_ms))
     };
-    let is_old =
-        last_ms(&earlier.objects).zip(last_ms(later)).is_some_and(|((writer, ms), (_, end_ms))| {
-            end_ms.saturating_sub(ms).max(later.store_clock.age_ms(writer, ms).unwrap_or(0))
-                >= retention_ms
+    let clock = &later.store_clock;
+    let age_ms =
+        last_ms(&earlier.objects).zip(last_ms(later)).and_then(|((writer, ms), (_, end_ms))| {
+            // The two may be copies of a member with different clocks.
+            if clock.has_first_dates() { clock.age_ms(writer, ms) } else { end_ms.checked_sub(ms) }
         });
-    is_old
+    // Pruning also counts time that no object records.
+    let recorded_ms = retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS);
+    age_ms >= Some(retention_ms)
         && earlier.objects.revision() <= later.revision()
-        && running_ms(later, earlier.tip.index..=u64::MAX) >= retention_ms
+        && running_ms(later, earlier.tip.index..=u64::MAX) >= recorded_ms
 }
 
 struct Reader<'a, 'b> {

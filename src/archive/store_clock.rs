@@ -90,6 +90,11 @@ impl StoreClock {
         self.writers.values().map(|it| it.dates.0).min()
     }
 
+    /// Whether some dates seem to be those of the first upload, and not those of a copy.
+    pub fn has_first_dates(&self) -> bool {
+        self.advances && self.writers.values().any(Uploads::keeps_pace)
+    }
+
     /// Whether any date of `writer` agrees with its time.
     pub fn agrees(&self, writer: u32) -> bool {
         self.of(writer).is_some_and(|it| it.agreed_ms.is_some())
