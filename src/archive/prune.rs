@@ -218,11 +218,13 @@ fn unneeded_annotations(
         _ if it.at.index < first.min(base) => true,
         Event::Snapshot => pruned.iter().any(|name| name.at == it.at),
 
-        // A later annotation, or the segments around this one, say the same.
+        // A later annotation, or the segments around this one, say the same. No restore reads those before the first snapshot.
         Event::Idle | Event::Stop => {
             let is_between = |(from, to): &(u64, u64)| (from + 1..*to).contains(&it.at.index);
             !seen.insert((it.at, it.writer, it.event))
-                || (indexes.get(&it.writer).is_some_and(is_between) && !late.contains(&it.at))
+                || (indexes.get(&it.writer).is_some_and(is_between)
+                    && !late.contains(&it.at)
+                    && it.at.index > first)
         }
     });
     let mut unneeded: Vec<Annotation> = unneeded.copied().collect();
