@@ -82,6 +82,8 @@ impl Fork {
             (copy.member(id).random, copy.member(id).wall_jump_ms) =
                 (Random::new(!seed - id), jump_ms);
         }
+        // A young cluster derives its proposal IDs from the millisecond of a start, so the sides must not run in step.
+        copy.run_until(copy.now_us + 7_000);
         fork
     }
 
