@@ -31,5 +31,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: The clocks of the leader of {{ $labels.job }} and of its backup's store differ by {{ $value | humanizeDuration }}.
-          description: Restores to these times are refused. Synchronise both clocks.
+          summary: The clocks of the leader of {{ $labels.job }} and of its backup's store may differ by {{ $value | humanizeDuration }}.
+          description: Restores to these times are refused. Synchronise both clocks, or find out why uploads take seconds.

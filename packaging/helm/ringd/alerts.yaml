@@ -106,5 +106,5 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: The clocks of the leader of NAMESPACE/NAME and of its backup's store differ by {{ $value | humanizeDuration }}.
-          description: Restores to these times are refused. Synchronise both clocks.
+          summary: The clocks of the leader of NAMESPACE/NAME and of its backup's store may differ by {{ $value | humanizeDuration }}.
+          description: Restores to these times are refused. Synchronise both clocks, or find out why uploads take seconds.

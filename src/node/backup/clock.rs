@@ -9,6 +9,9 @@ use crate::archive::times::TOLERANCE_MS;
 use crate::archive::{Event, Task};
 use crate::node::Node;
 
+/// After this many slow measurements in a row, the leader reports that it cannot confirm its clock.
+const SLOW_MAX: u32 = 5;
+
 /// An upload, with Unix times by the clock of its writer.
 pub(super) struct Sample {
     pub object: String,
@@ -37,6 +40,8 @@ pub(super) struct Clock {
     due_ms: u64,
     /// How far the clock was behind at least, at the last measurement. A negative value means ahead.
     pub error_ms: Option<i64>,
+    /// The number of measurements in a row that were too slow to prove anything.
+    slow: u32,
 }
 
 impl Clock {
@@ -53,6 +58,16 @@ impl Clock {
         }
         // A slow upload proves nothing. A clock near the limit must not cause an annotation for each measurement.
         let is_exact = AGREEING_MS.contains(&lowest_ms) && AGREEING_MS.contains(&highest_ms);
+        self.slow = if is_exact { 0 } else { self.slow.saturating_add(1) };
+        if self.slow >= SLOW_MAX {
+            self.error_ms = Some(if highest_ms > -lowest_ms { highest_ms } else { lowest_ms });
+        }
+        if self.slow == SLOW_MAX {
+            tracing::warn!(
+                upload_ms = now_ms.saturating_sub(sample.named_ms),
+                "the backup's uploads are too slow to confirm the clock; restores to these times may need --trust-clock"
+            );
+        }
         if !is_exact || (before == State::Wrong && error_ms.unsigned_abs() > TOLERANCE_MS / 2) {
             return None;
         }
@@ -71,7 +86,9 @@ impl Backup {
     pub(super) fn note_upload(&mut self, sample: Sample, is_written: bool) {
         if self.is_current(sample.writer)
             && let Stage::Uploading(upload) = &mut self.stage
-            && (is_written || !matches!(upload.clock.state, State::Right(_)))
+            && (is_written
+                || upload.clock.slow > 0
+                || !matches!(upload.clock.state, State::Right(_)))
         {
             upload.clock.next = Some(sample);
         }
@@ -109,6 +126,16 @@ impl Backup {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn store_that_stays_too_slow_shows_the_possible_error() {
+        let (mut clock, object) = (Clock::default(), String::new());
+        let sample = Sample { object, writer: 1, named_ms: 10_000, acknowledged_ms: 15_000 };
+        for count in 1..=SLOW_MAX {
+            assert_eq!(clock.measure(&sample, 15_000), None);
+            assert_eq!(clock.error_ms, (count == SLOW_MAX).then_some(6_000));
+        }
+    }
 
     #[test]
     fn only_a_change_that_a_measurement_proves_is_recorded() {
