@@ -45,7 +45,7 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
     if !was_measured && measures(timeline, writer) {
         return Verdict::Unconfirmed;
     }
-    // A clock that has fallen behind stays behind, or needs long enough to catch up that a measurement shows it.
+    // A clock that has fallen behind stays behind: if it catches up, a new writer begins.
     if uploads.agreed_ms >= Some(ms) {
         return Verdict::Right;
     }

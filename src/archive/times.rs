@@ -67,7 +67,8 @@ pub(super) fn highest_ms(chain: &Chain) -> u64 {
 pub(crate) fn jumps(chain: &Chain) -> Vec<(u64, u64)> {
     let seen =
         chain.annotations.iter().filter_map(|it| Some((it.at, it.until_ms, it.jumped_to()?)));
-    let mut jumps: Vec<_> = seen.collect();
+    // A drift ends a writer without a jump.
+    let mut jumps: Vec<_> = seen.filter(|(_, from_ms, to_ms)| from_ms != to_ms).collect();
     let mut before_ms = chain.root().ms;
     for next in &chain.segments {
         let annotations = annotations_at(&chain.annotations, next.from);

@@ -280,6 +280,11 @@ impl Server {
         self.core.node.set_wall_clock(self.core.unix_ms_at_zero);
     }
 
+    /// Sets how far the monotonic clock is ahead of the hardware's, because its speed was adjusted.
+    pub(crate) fn set_slew(&mut self, slewed_ms: i64) {
+        self.core.node.set_slew(slewed_ms);
+    }
+
     /// Runs the first, latency-critical part of an event-loop iteration. It prepares Raft log writes and messages to
     /// other members, so that applying entries does not delay them. Returns the number of log entries that wait to be
     /// applied.

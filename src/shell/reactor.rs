@@ -228,10 +228,12 @@ impl Reactor {
     async fn turn(self: &Rc<Self>) {
         let started = Instant::now();
         let now_ms = self.clock.now_ms();
-        let unix_ms = unix_ms();
-        // A pause between the two readings would look like a jump of the clock.
+        let (unix_ms, slewed_ms) = (unix_ms(), self.clock.slewed_ms(now_ms));
+        // A pause between the readings would look like a jump of the clock.
         if started.elapsed().as_millis() < 100 {
-            self.server.borrow_mut().set_wall_clock(unix_ms, now_ms);
+            let mut server = self.server.borrow_mut();
+            server.set_slew(slewed_ms);
+            server.set_wall_clock(unix_ms, now_ms);
         }
         // Collect the input from other threads first, so that it becomes part of this turn's batch.
         self.poll_log_thread();

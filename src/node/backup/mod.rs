@@ -10,6 +10,7 @@
 mod annotations;
 mod clock;
 mod copies;
+mod drift;
 mod leadership;
 mod marks;
 mod retry;
@@ -23,6 +24,7 @@ use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult
 use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
+use drift::Drift;
 use leadership::Leadership;
 use marks::{JUMP_MS, Jump, Marks};
 use retry::Retry;
@@ -76,7 +78,8 @@ enum Stage {
 pub(super) struct Backup {
     settings: Arc<Settings>,
     writes: Writes,
-    /// A number for the names of objects. It begins at random, and rises with each run of uploads and each jump of the clock.
+    /// A number for the names of objects. It begins at random, and rises with each run of uploads, and with each jump or
+    /// large drift of the clock.
     writer: u32,
     /// The history ID of the cluster; 0 until it is known.
     timeline: u64,
@@ -84,6 +87,7 @@ pub(super) struct Backup {
     /// Holds back the log, and reads it while this member leads.
     consumer: Option<(ConsumerId, u64)>,
     marks: Marks,
+    drift: Drift,
     /// Bytes of the entries that were applied since this member last listed the archive as a follower.
     unlisted_bytes: u64,
     /// The Unix time since which nothing new can be restored until a snapshot is complete.
@@ -350,6 +354,7 @@ impl Node {
             stage: Stage::Following { listed_ms: None },
             consumer: None,
             marks: Marks::default(),
+            drift: Drift::default(),
             unlisted_bytes: 0,
             broken_since_ms: None,
             snapshot: None,
@@ -395,19 +400,28 @@ impl Node {
     /// Sets the Unix time in milliseconds at which the monotonic clock was 0.
     pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64) {
         let before = std::mem::replace(&mut self.unix_ms_at_zero, unix_ms_at_zero);
-        if let Some(backup) =
-            self.backup.as_mut().filter(|_| before.abs_diff(unix_ms_at_zero) > JUMP_MS)
-        {
-            let [from_ms, to_ms] =
-                [before, unix_ms_at_zero].map(|ms| ms.saturating_add(self.now_ms));
+        let Some(backup) = &mut self.backup else { return };
+        let [from_ms, to_ms] = [before, unix_ms_at_zero].map(|ms| ms.saturating_add(self.now_ms));
+        let index = self.applier.applied_index();
+        if from_ms.abs_diff(to_ms) > JUMP_MS {
             let by_ms = to_ms.wrapping_sub(from_ms) as i64;
             tracing::warn!(
                 by_ms,
                 "the clock has jumped; the backup refuses times that it skips or repeats"
             );
-            backup.marks.jumped(Jump { index: self.applier.applied_index(), from_ms, to_ms });
+            backup.marks.jumped(Jump { index, from_ms, to_ms });
+            backup.drift.reset();
             backup.status.clock_jumps += 1;
             backup.steady_since_ms = self.now_ms;
+        } else if backup.drift.exceeds_limit(unix_ms_at_zero, self.now_ms) {
+            backup.marks.jumped(Jump { index, from_ms, to_ms: from_ms });
+        }
+    }
+
+    /// Sets how far the monotonic clock is ahead of the hardware's, because its speed was adjusted.
+    pub(crate) fn set_slew(&mut self, slewed_ms: i64) {
+        if let Some(backup) = &mut self.backup {
+            backup.drift.slewed_ms = slewed_ms;
         }
     }
 

@@ -6,11 +6,12 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     started: Instant,
+    raw_started_ms: i64,
 }
 
 impl Clock {
     pub fn start() -> Clock {
-        Clock { started: Instant::now() }
+        Clock { started: Instant::now(), raw_started_ms: raw_ms() }
     }
 
     pub fn now_ms(&self) -> u64 {
@@ -22,10 +23,23 @@ impl Clock {
         u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
+    /// How far this clock, which has just shown `now_ms`, is ahead of the hardware's. NTP adjusts its speed.
+    pub(crate) fn slewed_ms(&self, now_ms: u64) -> i64 {
+        now_ms as i64 - (raw_ms() - self.raw_started_ms)
+    }
+
     /// Time left until `at_ms`, or zero if it has passed. After sleeping this long, `now_ms()` is at least `at_ms`.
     pub fn until(&self, at_ms: u64) -> Duration {
         Duration::from_millis(at_ms).saturating_sub(self.started.elapsed())
     }
+}
+
+/// Milliseconds of the monotonic clock that nothing adjusts.
+fn raw_ms() -> i64 {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the pointer is valid for the call. It cannot fail, because Linux has had this clock since 2.6.28.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_RAW, &mut time) };
+    time.tv_sec * 1_000 + time.tv_nsec / 1_000_000
 }
 
 /// Wall-clock milliseconds since the Unix epoch. Used for ids that must differ across restarts and for external

@@ -171,7 +171,7 @@ fn downtime_is_restored_and_a_clock_that_changes_during_a_restart_is_refused() {
 /// A paused machine falls behind without a jump, and NTP may correct that without a jump too.
 #[test]
 fn clock_that_drifts_and_recovers_shifts_no_restore_even_from_a_copy() {
-    for seed in seeds(4) {
+    for seed in seeds(8) {
         let quiet =
             Params { members: 1 + seed % 2 * 2, think_us: 100_000, ..quiet_params(100_000) };
         let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..quiet });
@@ -181,7 +181,12 @@ fn clock_that_drifts_and_recovers_shifts_no_restore_even_from_a_copy() {
         let (away, back) = ([-80; 150], [400; 30]);
         let drift =
             if seed % 4 < 2 { [&away[..], &[0; 60], &back] } else { [&back[..], &[0; 60], &away] };
-        for step_ms in [&[0; 80], &drift.concat()[..], &[0; 120]].concat() {
+        for (step, step_ms) in
+            [&[0; 80], &drift.concat()[..], &[0; 120]].concat().into_iter().enumerate()
+        {
+            // In half of the runs, no measurement can show the drift.
+            let is_unreachable = seed % 8 >= 4 && (70..330).contains(&step);
+            world.archive.held = if is_unreachable { world.member_ids() } else { Vec::new() };
             world.members.values_mut().for_each(|member| member.wall_jump_ms += step_ms);
             world.run_until(world.now_us + 100_000);
         }
@@ -194,7 +199,7 @@ fn clock_that_drifts_and_recovers_shifts_no_restore_even_from_a_copy() {
                 .filter(|_| is_copy)
                 .for_each(|it| it.1 = now_ms + 60_000);
             for ms in (EPOCH_MS + 4_000..now_ms - 2_000).step_by(500) {
-                let is_drifting = (EPOCH_MS + 5_000..now_ms - 6_000).contains(&ms);
+                let is_drifting = (EPOCH_MS + 4_500..now_ms - 6_000).contains(&ms);
                 let check = match world.check_restore(Target::Time(ms)) {
                     Err(why) if is_drifting && why.starts_with("refused") => Ok(()),
                     result => result.map(drop).map_err(|why| format!("the time {ms}: {why}")),
