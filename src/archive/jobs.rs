@@ -40,10 +40,7 @@ pub struct Job {
 
 pub(crate) enum Task {
     /// Tests that this member may write.
-    Probe {
-        member: u64,
-        number: u64,
-    },
+    Probe { member: u64, number: u64 },
     /// Finds where a timeline ends, as far as that is at or after the index `from`.
     Tail {
         timeline: u64,
@@ -54,24 +51,16 @@ pub(crate) enum Task {
     },
     /// All attempts share the object, because each encryption gives another size.
     Upload(Segment, Arc<OnceLock<Bytes>>),
-    Annotate(Annotation),
+    /// With the flag, it then looks for segments after the point of the annotation.
+    Annotate(Annotation, bool),
     /// Uploads a segment that replaces several small ones.
     Merge(Segment),
     /// Takes the next step of a snapshot.
     Snapshot(Box<SnapshotWriter>, Box<GuardedReader>),
-    /// Looks for segments after the point `end` of an idle leader.
-    FindOthers {
-        timeline: u64,
-        end: Point,
-    },
     /// Finds the date of an object.
     Date(String),
     /// Prunes a timeline, and checks that the point `end` can be restored.
-    Inventory {
-        timeline: u64,
-        end: Point,
-        present: Present,
-    },
+    Inventory { timeline: u64, end: Point, present: Present },
 }
 
 /// The result of a [`Job`].
@@ -88,12 +77,11 @@ pub(crate) enum TaskResult {
     /// The segment, and the size of its object.
     Uploaded(Segment, u64),
     Merged(u64),
-    Annotated(Annotation),
+    Annotated(Annotation, Others),
     SnapshotContinues(Box<SnapshotWriter>),
     SnapshotDone(SnapshotName),
     /// The member's own store is damaged.
     SnapshotUnreadable(Corruption),
-    Others(Point, Others),
     Date(Option<u64>),
     Inventory(Inventory),
 }
@@ -125,7 +113,7 @@ pub(crate) struct Inventory {
 impl Job {
     pub fn lane(&self) -> Lane {
         match self.task {
-            Task::Tail { .. } | Task::Upload(..) | Task::Annotate(_) => Lane::Entries,
+            Task::Tail { .. } | Task::Upload(..) | Task::Annotate(..) => Lane::Entries,
             _ => Lane::Upkeep,
         }
     }
@@ -151,10 +139,14 @@ impl Job {
                 "find its end",
                 tail(bucket, (timeline, parent), from, leads && settings.lacks_recipients()),
             ),
-            Task::Annotate(it) => (
-                "upload entries",
-                writes.put(bucket, it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
-            ),
+            Task::Annotate(it, looks) => {
+                let done = writes.put(bucket, it.to_string(), PLACEHOLDER).map(|()| {
+                    // A failed listing must not hold up the uploads. The next annotation repeats it.
+                    let others = looks.then(|| others::find(bucket, it.timeline, it.at.index).ok());
+                    TaskResult::Annotated(it, others.flatten().unwrap_or_default())
+                });
+                ("upload entries", done)
+            }
             Task::Upload(segment, encoded) => {
                 let bytes = upload(bucket, (settings, writes), &segment, &encoded);
                 ("upload entries", bytes.map(|bytes| TaskResult::Uploaded(segment, bytes)))
@@ -171,10 +163,6 @@ impl Job {
                     end => ("upload a snapshot", end),
                 }
             }
-            Task::FindOthers { timeline, end } => (
-                "list new entries",
-                others::find(bucket, timeline, end.index).map(|it| TaskResult::Others(end, it)),
-            ),
             Task::Date(name) => {
                 let found = dates::look_up(bucket, &name);
                 (

@@ -23,7 +23,7 @@ pub(super) struct Pause {
     annotated_ms: u64,
     /// The monotonic time of the next annotation.
     due_ms: u64,
-    is_stopped: bool,
+    pub is_stopped: bool,
 }
 
 impl Pause {

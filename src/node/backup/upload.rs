@@ -62,7 +62,7 @@ pub(super) struct Upload {
     pub pause: Pause,
     pub clock: Clock,
     pub copies: Copies,
-    next_seal_ms: u64,
+    pub next_seal_ms: u64,
     /// The small segments that were uploaded last, joined, and the time at which they are uploaded as one.
     merging: Option<(Segment, u64)>,
     merged: Option<Segment>,
@@ -128,12 +128,16 @@ impl Upload {
         }))
     }
 
-    pub fn next_task(&self) -> Option<Task> {
+    pub fn next_task(&self, now_ms: u64) -> Option<Task> {
         match self.queue.front()? {
             Queued::Segment(segment, waits) => {
                 waits.is_none().then(|| Task::Upload(segment.clone(), self.encoded.clone()))
             }
-            Queued::Annotation(annotation) => Some(Task::Annotate(*annotation)),
+            Queued::Annotation(it) => {
+                let looks = it.event == Event::Stop
+                    || (it.event == Event::Idle && now_ms >= self.copies.due_ms);
+                Some(Task::Annotate(*it, looks))
+            }
         }
     }
 
@@ -147,6 +151,7 @@ impl Upload {
         self.queue.is_empty()
             && !self.open.has_request()
             && self.collected() == node.applier.applied_index()
+            && self.copies.proposed <= node.applier.applied_index()
             && !matches!(self.base, Base::Missing)
     }
 
@@ -342,7 +347,7 @@ impl Backup {
                 return Some(Task::Merge(segment));
             }
         }
-        if let Some(task) = self.measure_clock(node).or_else(|| self.look_for_copies(node)) {
+        if let Some(task) = self.measure_clock(node) {
             return Some(task);
         }
         if self.snapshot.is_none() {
@@ -467,7 +472,7 @@ impl Backup {
                 self.uploaded(node, segment, bytes);
                 self.annotate_last_upload(node);
             }
-            TaskResult::Annotated(done) => {
+            TaskResult::Annotated(done, others) => {
                 self.uploaded_ms = node.now_ms;
                 if done.event == Event::Idle || done.event == Event::Start {
                     self.note_upload(sample(node, &done, done.writer, done.until_ms), false);
@@ -476,6 +481,10 @@ impl Backup {
                     upload
                         .queue
                         .pop_front_if(|it| matches!(it, Queued::Annotation(it) if *it == done));
+                }
+                // The job may be from an earlier run of uploads.
+                if done.writer == self.writer {
+                    self.others_found(node, others);
                 }
             }
             TaskResult::Merged(bytes) => self.status.uploaded_bytes += bytes,
@@ -496,7 +505,6 @@ impl Backup {
                 self.snapshot.take().inspect(|_| node.report_damage(corruption));
             }
             TaskResult::Date(date_ms) => self.date_found(date_ms),
-            TaskResult::Others(end, others) => self.others_found(node, end, others),
             TaskResult::Inventory(inventory) => self.inventory_taken(node, inventory),
             TaskResult::Probed | TaskResult::Tail(_) => {}
         }

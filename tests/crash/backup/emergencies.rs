@@ -167,6 +167,39 @@ fn copy_with_as_many_writes_and_restarts_as_the_original_is_told_apart() {
 }
 
 #[test]
+fn idle_original_tells_itself_from_a_copy_while_it_runs_and_when_it_stops() {
+    for stops in [false, true] {
+        let lab = Lab::new();
+        let retention =
+            if stops { "--ringd-backup-retention=7d" } else { "--ringd-backup-retention=35s" };
+        let mut original = start(&lab, "original", &[]);
+        lab.wait_for(lab.put(&original, "a", "original"));
+        original.stop();
+        let mut original = start(&lab, "original", &["--ringd-backup-interval=5m", retention]);
+        let starts = || {
+            lab.objects("annotations")
+                .iter()
+                .filter(|it| it.to_string_lossy().ends_with("-start"))
+                .count()
+        };
+        eventually("it is idle", || {
+            (starts() == 2 && metric(&original, "age_seconds") == 0.0).then_some(())
+        });
+        copy_original(&lab);
+        let mut copy = start(&lab, "copy", &[]);
+        lab.wait_for(lab.put(&copy, "a", "copy"));
+        copy.stop();
+        if stops {
+            original.stop();
+        }
+        eventually("there are two ranges", || {
+            (lab.timelines()[0]["ranges"].as_array()?.len() == 2).then_some(())
+        });
+        lab.refuses("backup restore URL", "choose one with --range");
+    }
+}
+
+#[test]
 fn writes_within_one_upload_interval_share_a_segment() {
     let lab = Lab::new();
     let mut server = lab.server(&["--ringd-backup-interval=5m"]);
