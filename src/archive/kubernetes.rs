@@ -12,6 +12,10 @@ const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 const UID: [u64; 3] = [2, 1, 5];
 /// The field of the metadata that has the references to the owners, and the ID in each.
 const OWNER_UID: [u64; 2] = [13, 4];
+/// The same for the kind, and for the phase of a namespace.
+const KIND: [u64; 2] = [1, 2];
+const PHASE: [u64; 3] = [2, 3, 1];
+const NAMESPACE: &str = "Namespace";
 const TERMINATING: &str = "Terminating";
 
 /// The key of a namespace, or of an object within one.
@@ -59,6 +63,8 @@ pub(crate) enum State {
     Live,
     /// The object is marked for deletion.
     Terminating,
+    /// A namespace that an undo has [`frozen`].
+    Frozen,
     Encrypted,
 }
 
@@ -76,8 +82,31 @@ impl State {
                         .is_ok_and(|it| it["metadata"]["deletionTimestamp"].is_string())
             }
         };
-        if is_terminating { State::Terminating } else { State::Live }
+        match is_terminating {
+            true => State::Terminating,
+            false if phase_of_namespace(value).is_some_and(|it| it == TERMINATING.as_bytes()) => {
+                State::Frozen
+            }
+            false => State::Live,
+        }
     }
+
+    /// Whether a namespace in this state takes no new objects.
+    pub fn is_closed(self) -> bool {
+        matches!(self, State::Terminating | State::Frozen)
+    }
+}
+
+/// `None` if `value` is no namespace that can be read.
+fn phase_of_namespace(value: &[u8]) -> Option<Vec<u8>> {
+    if let Some(object) = value.strip_prefix(b"k8s\0") {
+        KIND.into_iter().try_fold(object, field).filter(|it| *it == NAMESPACE.as_bytes())?;
+        return Some(PHASE.into_iter().try_fold(object, field).unwrap_or_default().to_vec());
+    }
+    memchr::memmem::find(value, NAMESPACE.as_bytes())?;
+    let object =
+        serde_json::from_slice::<Value>(value).ok().filter(|it| it["kind"] == NAMESPACE)?;
+    Some(object["status"]["phase"].as_str().unwrap_or_default().into())
 }
 
 /// Whether `value` is an object of Kubernetes, in any encoding.
@@ -111,8 +140,9 @@ pub(super) fn owners(value: &[u8]) -> Vec<Vec<u8>> {
 }
 
 /// Returns the namespace `value` with the phase Terminating, but without the mark for deletion. The API server then creates
-/// no objects in it, and the namespace controller deletes none. `None` if the value is encrypted, or no object.
+/// no objects in it, and the namespace controller deletes none. `None` if the value is encrypted, or no namespace.
 pub(crate) fn frozen(value: &[u8]) -> Option<Bytes> {
+    phase_of_namespace(value)?;
     if let Some(object) = value.strip_prefix(b"k8s\0") {
         // In protobuf, a repeated message is merged into the first, and repeated bytes replace the first.
         let (mut status, mut raw, mut frozen) =
@@ -129,9 +159,9 @@ pub(crate) fn frozen(value: &[u8]) -> Option<Bytes> {
     Some(object.to_string().into())
 }
 
-/// Finds a nested message.
+/// Finds the last occurrence of a field, which is the one that counts.
 fn field(message: &[u8], number: u64) -> Option<&[u8]> {
-    fields(message, number).next()
+    fields(message, number).last()
 }
 
 /// Kubernetes has no fields of fixed size.
@@ -182,9 +212,17 @@ mod tests {
 
     #[test]
     fn frozen_namespace_has_the_phase_but_not_the_mark() {
-        let found = frozen(b"k8s\0\x12\x02\x0a\x00").unwrap();
-        assert_eq!(found, b"k8s\0\x12\x02\x0a\x00\x12\x11\x0a\x00\x1a\x0d\x0a\x0bTerminating"[..]);
-        assert_eq!(State::of(&found), State::Live);
+        let protobuf = b"k8s\0\x0a\x0b\x12\x09Namespace\x12\x0a\x1a\x08\x0a\x06Active";
+        for value in [&protobuf[..], br#"{"kind":"Namespace","status":{"phase":"Active"}}"#] {
+            assert_eq!(
+                [value, &frozen(value).unwrap()].map(State::of),
+                [State::Live, State::Frozen]
+            );
+        }
+        assert_eq!(
+            State::of(br#"{"kind":"NamespaceSet","status":{"phase":"Terminating"}}"#),
+            State::Live
+        );
         assert_eq!([&b"k8s:enc:1"[..], b"1"].map(frozen), [None, None]);
     }
 

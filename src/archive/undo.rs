@@ -36,8 +36,8 @@ pub(crate) struct Change {
     pub is_lock: bool,
     /// The Kubernetes state of the current value.
     pub state: State,
-    /// Whether the current value is another Kubernetes object than the earlier one.
-    has_other_uid: bool,
+    /// The ID of the current value, if that is an object of Kubernetes.
+    current_uid: Option<Vec<u8>>,
     /// The length of the API server's prefix in the key, if that is known.
     pub root: Option<usize>,
     /// Changes of a higher stage are written after a pause.
@@ -69,6 +69,13 @@ impl Change {
         self.earlier.as_ref().map(|(value, _)| State::of(value))
     }
 
+    /// Whether `value` is the earlier object of Kubernetes, or the one that this change replaces.
+    pub fn is_same_object(&self, value: &[u8]) -> bool {
+        let uid = kubernetes::uid(value);
+        uid == self.current_uid
+            || self.earlier.as_ref().is_some_and(|it| kubernetes::uid(&it.0) == uid)
+    }
+
     /// The name of the namespace that this key describes.
     pub fn namespace(&self) -> Option<&str> {
         self.kubernetes_key().filter(Key::is_namespace).map(|it| it.namespace)
@@ -81,8 +88,7 @@ impl Change {
         };
         // A controller replaces this account with an empty one.
         let is_replaced = (key.resource, key.name) == ("serviceaccounts", "default");
-        let is_deleted =
-            earlier != State::Terminating && (self.seen == 0 || self.state != State::Live);
+        let is_deleted = !earlier.is_closed() && (self.seen == 0 || self.state != State::Live);
         key.namespace == namespace && (key.is_namespace() || is_replaced || is_deleted)
     }
 
@@ -94,7 +100,8 @@ impl Change {
             .is_some_and(|it| it.namespace == namespace && it.name != "kube-root-ca.crt");
         let is_derived = memchr::memmem::find(&self.key, b"/services/endpoints/").is_some();
         is_within
-            && self.has_other_uid
+            && self.seen != 0
+            && self.earlier.as_ref().is_some_and(|it| kubernetes::uid(&it.0) != self.current_uid)
             && !is_derived
             && !self.is_lock
             && !self.is_lost_with(namespace)
@@ -126,9 +133,6 @@ impl Difference {
             if earlier.as_ref().is_none_or(|kv| (&kv.value, kv.lease) != (&now.value, now.lease)) {
                 let (is_lock, state) =
                     (earlier.iter().chain([&now]).any(is_lock), State::of(&now.value));
-                let has_other_uid = earlier
-                    .as_ref()
-                    .is_some_and(|kv| kubernetes::uid(&kv.value) != kubernetes::uid(&now.value));
                 // Copies let go of the page that the key and the value are part of.
                 let key = Bytes::copy_from_slice(&now.key);
                 let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));
@@ -141,7 +145,7 @@ impl Difference {
                         created,
                         is_lock,
                         state,
-                        has_other_uid,
+                        current_uid: kubernetes::uid(&now.value),
                         root: None,
                         stage: 0,
                     },
@@ -163,7 +167,7 @@ impl Difference {
                     created: kv.create_revision,
                     is_lock,
                     state: State::Live,
-                    has_other_uid: false,
+                    current_uid: None,
                     root: None,
                     stage: 0,
                 },
@@ -179,7 +183,7 @@ pub(crate) fn sort_for_writing(changes: &mut [Change]) {
     changes.sort_by_key(|change| (change.namespace().is_some(), change.created));
 }
 
-/// Puts each object of the `closed` namespaces into a later stage than its owners, and the namespaces last.
+/// Puts each object of the `closed` namespaces into a later stage than its owners.
 ///
 /// The garbage collector remembers which owners were missing, and deletes a dependent that it sees before its owner. In a
 /// namespace that takes new objects, a pause would instead let the owner's controller replace the dependent.
@@ -203,8 +207,6 @@ pub(crate) fn stage_by_owners(changes: &mut [Change], closed: &[String]) {
             changes[*at].stage = stage.unwrap_or(0).min(STAGES_MAX);
         }
     }
-    let last = changes.iter().map(|it| it.stage).max().filter(|it| *it > 0).map_or(0, |it| it + 1);
-    changes.iter_mut().filter(|it| it.namespace().is_some()).for_each(|it| it.stage = last);
     changes.sort_by_key(|it| it.stage);
 }
 

@@ -211,41 +211,75 @@ fn objects_of_a_terminating_namespace_come_back_only_together_with_it() {
 fn namespace_stays_frozen_until_owners_and_then_their_dependents_are_back() {
     let (lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
     let put = |key: &str, metadata: &str| {
+        let kind = if key.starts_with("namespaces") { "Namespace" } else { "K" };
         lab.put(
             &server,
             &format!("/registry/{key}"),
-            &format!(r#"'{{"kind":"K","metadata":{{{metadata}}}}}'"#),
+            &format!(r#"'{{"kind":"{kind}","metadata":{{{metadata}}}}}'"#),
         )
     };
+    let get = |key: &str| {
+        super::json(&lab.ctl(&server, &format!("get /registry/{key} -w json")))["kvs"][0].clone()
+    };
+    let revision_of = |key: &str| get(key)["mod_revision"].as_i64().expect("a key");
     put("namespaces/n", "");
     // The owner has adopted an older object.
     put("pods/n/dependent", r#""uid":"2","ownerReferences":[{"uid":"1"}]"#);
     let (revision, before) = (put("replicasets/n/owner", r#""uid":"1""#), lab.dump(&server));
-    put("namespaces/n", r#""deletionTimestamp":"x""#);
-    lab.ctl(&server, "del /registry/p /registry/s");
-    let undo = format!(
-        "backup undo --endpoints {} --namespace n --to-revision {revision} --wait 1s",
+    let command = format!(
+        "backup undo --endpoints {} --namespace n --wait 1s --to-revision",
         server.endpoint()
     );
-    let shown = lab.run(&undo);
-    let undo = format!("{undo} {}", shown.split_once("run it with: ").expect("a hint").1);
-    let mut interrupted = std::process::Command::new(Kind::Ringd.binary().expect("the binary"));
-    let mut interrupted = interrupted.args(undo.split_whitespace()).spawn().expect("a process");
-    crate::eventually("the objects are back", || {
-        lab.dump(&server).contains("dependent").then_some(())
+    let objects_are_back = || {
+        crate::eventually("the objects are back", || {
+            lab.dump(&server).contains("dependent").then_some(())
+        })
+    };
+    for is_gone in [false, true] {
+        put("namespaces/n", r#""deletionTimestamp":"x""#);
+        lab.ctl(&server, &format!("del /registry/{} /registry/s", if is_gone { "n" } else { "p" }));
+        let shown = lab.run(&format!("{command} {revision}"));
+        let undo = format!(
+            "{command} {revision} {}",
+            shown.split_once("run it with: ").expect("a hint").1
+        );
+        let mut interrupted = std::process::Command::new(Kind::Ringd.binary().expect("the binary"));
+        let mut interrupted = interrupted.args(undo.split_whitespace()).spawn().expect("a process");
+        objects_are_back();
+        interrupted.kill().and_then(|()| interrupted.wait()).expect("it runs");
+        let frozen = lab.ctl(&server, "get /registry/namespaces/n");
+        assert!(
+            frozen.contains(r#""phase":"Terminating""#) && !frozen.contains("deletion"),
+            "{frozen}"
+        );
+        assert!(
+            ["namespaces/n", "replicasets/n/owner", "pods/n/dependent"]
+                .map(revision_of)
+                .is_sorted_by(|a, b| a < b)
+        );
+        lab.refuses(
+            &format!("{command} {} --yes", revision_of("pods/n/dependent")),
+            "was frozen by an earlier undo",
+        );
+        // Somebody labels it meanwhile.
+        lab.put(
+            &server,
+            "/registry/namespaces/n",
+            r#"'{"kind":"Namespace","a":1,"status":{"phase":"Terminating"}}'"#,
+        );
+        lab.run(&undo);
+        assert_eq!(lab.dump(&server), before);
+    }
+    let deleted = put("namespaces/n", r#""deletionTimestamp":"x""#);
+    lab.ctl(&server, "del /registry/p /registry/s");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            lab.refuses(&format!("{command} {revision} --yes"), "has compacted revision")
+        });
+        objects_are_back();
+        lab.ctl(&server, &format!("compaction {deleted}"));
     });
-    interrupted.kill().and_then(|()| interrupted.wait()).expect("it runs");
-    let frozen = lab.ctl(&server, "get /registry/namespaces/n");
-    assert!(
-        frozen.contains(r#""phase":"Terminating""#) && !frozen.contains("deletion"),
-        "{frozen}"
-    );
-    lab.run(&undo);
     assert_eq!(lab.dump(&server), before);
-    let created = ["replicasets/n/owner", "pods/n/dependent", "namespaces/n"].map(|key| {
-        super::json(&lab.ctl(&server, &format!("get /registry/{key} -w json")))["kvs"][0]["mod_revision"].as_i64()
-    });
-    assert!(created.is_sorted_by(|a, b| a < b), "{created:?}");
 }
 
 #[test]

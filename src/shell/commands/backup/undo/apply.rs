@@ -1,10 +1,12 @@
 //! Makes the changes, and sees to it that they last if they bring back a namespace of Kubernetes.
 //!
 //! The namespace controller deletes in passes, and finishes one that it has begun. Meanwhile other controllers would replace
-//! what it deletes. So a terminating namespace is first frozen: no new pass begins, and no object can be created. It is
+//! what it deletes. So the namespace is first frozen: no new pass begins, and no object can be created. It is
 //! opened once its objects have stayed.
 
 use std::time::{Duration, Instant};
+
+use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::{self, Earlier, compare};
@@ -24,6 +26,7 @@ const ROUND: Duration = Duration::from_secs(6);
 /// How often the objects of a namespace are written again, and how many comparisons may find a loss.
 const REWRITES_MAX: usize = 3;
 const ROUNDS_MAX: usize = 50;
+const OPEN: &str = r#"--subresource=status --type=merge -p '{"status":{"phase":"Active"}}'"#;
 
 fn failure(error: Error) -> Failure {
     ctl::failure(EXIT_ERROR, &error)
@@ -54,34 +57,43 @@ pub fn compare_settled(
     Ok(found)
 }
 
-/// Freezes the namespace that `change` brings back, if it is terminating. Returns whether it is frozen now.
-fn freeze(context: &mut Context, change: &Change) -> Result<bool, Error> {
-    let earlier = change
-        .earlier
-        .as_ref()
-        .filter(|(value, _)| change.namespace().is_some() && State::of(value) == State::Live);
-    let Some((frozen, lease)) =
-        earlier.and_then(|(value, lease)| Some((kubernetes::frozen(value)?, *lease)))
-    else {
-        return Ok(false);
-    };
+/// Gives the namespace of `change` the `value`, if it is closed. It may also be gone. Returns whether it has that value now.
+fn replace_closed(context: &mut Context, change: &Change, value: &Bytes) -> Result<bool, Error> {
     // The controller updates the status after each pass.
     for _ in 0..REWRITES_MAX {
-        let Some(current) = get(context, &change.key)? else { break };
-        // An earlier run may have been interrupted.
-        if current.value == frozen {
-            return Ok(true);
-        }
-        if change.state != State::Terminating || State::of(&current.value) != State::Terminating {
-            break;
-        }
-        let mut freezing = change.clone();
-        (freezing.seen, freezing.earlier) = (current.mod_revision, Some((frozen.clone(), lease)));
-        if write_one(context, &freezing, false)?.is_none() {
-            return Ok(true);
+        let current = get(context, &change.key)?;
+        let is_replaced = match &current {
+            Some(kv) if kv.value == value => return Ok(true),
+            Some(kv) => State::of(&kv.value).is_closed() && change.is_same_object(&kv.value),
+            None => true,
+        };
+        let mut next = change.clone();
+        next.seen = current.map_or(0, |kv| kv.mod_revision);
+        next.earlier.iter_mut().for_each(|earlier| earlier.0 = value.clone());
+        if !is_replaced || write_one(context, &next, false)?.is_none() {
+            return Ok(is_replaced);
         }
     }
     Ok(false)
+}
+
+/// Freezes the namespace that `change` brings back, if it is gone or closed. Returns whether it is frozen now.
+fn freeze(context: &mut Context, change: &Change) -> Result<bool, Error> {
+    let is_revived = (change.seen == 0 || change.state.is_closed())
+        && change.earlier_state() == Some(State::Live);
+    let frozen = change
+        .earlier
+        .as_ref()
+        .filter(|_| is_revived)
+        .and_then(|(value, _)| kubernetes::frozen(value));
+    let (Some(name), Some(frozen)) = (change.namespace(), frozen) else { return Ok(false) };
+    let is_frozen = replace_closed(context, change, &frozen)?;
+    if is_frozen {
+        eprintln!(
+            "The namespace {name} takes no new objects until this undo ends. To open it by hand, run: kubectl patch namespace {name} {OPEN}"
+        );
+    }
+    Ok(is_frozen)
 }
 
 /// Returns whether all `changes` were made, and have lasted.
@@ -89,35 +101,39 @@ pub fn apply(
     arguments: &Arguments,
     context: &mut Context,
     earlier: Earlier,
-    mut changes: Vec<Change>,
+    changes: Vec<Change>,
 ) -> Result<bool, Failure> {
-    let (mut revived, mut frozen, mut gone) = (Vec::new(), Vec::new(), Vec::new());
-    for change in changes.iter().filter(|it| it.earlier.is_some()) {
-        let Some(name) = change.namespace().map(str::to_owned) else { continue };
-        let is_frozen = freeze(context, change).map_err(failure)?;
-        revived.extend((is_frozen || change.state != State::Live).then(|| name.clone()));
-        frozen.extend(is_frozen.then(|| name.clone()));
-        gone.extend((change.seen == 0).then_some(name));
-    }
-    changes.retain(|it| !is_among(it, &frozen));
-    undo::stage_by_owners(&mut changes, &[&frozen[..], &gone].concat());
-    let refused = match changes.is_empty() && !frozen.is_empty() {
-        true => Vec::new(),
-        false => write(context, &changes, arguments.put_large_values).map_err(failure)?,
-    };
+    let revived = || changes.iter().filter(|it| it.namespace().is_some() && it.earlier.is_some());
+    let namespaces = names(revived().filter(|it| it.state != State::Live));
     // A namespace that exists may have been terminating until an interrupted run.
-    let was_terminating = !revived.is_empty() || (arguments.namespace.is_some() && gone.is_empty());
-    let namespaces = Vec::from_iter(revived.into_iter().chain(arguments.namespace.clone()));
+    let was_terminating = !namespaces.is_empty()
+        || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
+    let (mut frozen, mut rest) = (Vec::new(), Vec::new());
+    for change in changes {
+        if freeze(context, &change).map_err(failure)? { &mut frozen } else { &mut rest }
+            .push(change);
+    }
+    undo::stage_by_owners(&mut rest, &names(&frozen));
+    let refused = match rest.is_empty() && !frozen.is_empty() {
+        true => Vec::new(),
+        false => write(context, &rest, arguments.put_large_values).map_err(failure)?,
+    };
+    let namespaces =
+        [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();
     if namespaces.is_empty() || !arguments.yes {
         return Ok(refused.is_empty());
     }
     eprintln!("waiting to see whether Kubernetes deletes objects again");
-    Watch { arguments, earlier, namespaces, frozen, was_terminating, refused }.run(context)
+    let mut watch = Watch { arguments, earlier, namespaces, frozen, was_terminating, refused };
+    let has_lasted = watch.run(context);
+    // All objects have been written, so a failure must not leave their namespace closed.
+    let opened = watch.open(context);
+    has_lasted.and_then(|has_lasted| opened.map(|()| has_lasted))
 }
 
-/// Whether `change` is that of one of the `namespaces` themselves.
-fn is_among(change: &Change, namespaces: &[String]) -> bool {
-    change.namespace().is_some_and(|name| namespaces.iter().any(|it| it == name))
+/// The names of the namespaces among `changes`.
+fn names<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Vec<String> {
+    changes.into_iter().filter_map(Change::namespace).map(str::to_owned).collect()
 }
 
 /// Compares the namespaces again and again, and writes what has disappeared.
@@ -126,13 +142,13 @@ struct Watch<'a> {
     earlier: Earlier,
     namespaces: Vec<String>,
     /// Those that are still to be opened.
-    frozen: Vec<String>,
+    frozen: Vec<Change>,
     was_terminating: bool,
     refused: Vec<Change>,
 }
 
 impl Watch<'_> {
-    fn run(mut self, context: &mut Context) -> Result<bool, Failure> {
+    fn run(&mut self, context: &mut Context) -> Result<bool, Failure> {
         let quiet =
             Duration::from_millis(if self.was_terminating { self.arguments.wait } else { 0 });
         let (mut rewrites, mut known, mut rounds, mut quiet_since) = (0, 0, 0, Instant::now());
@@ -140,13 +156,13 @@ impl Watch<'_> {
             std::thread::sleep(ROUND);
             let (lost, others): (Vec<_>, Vec<_>) =
                 self.compare(context)?.into_iter().partition(|it| self.is_lost(it));
-            let (frozen, lost): (Vec<_>, Vec<_>) =
-                lost.into_iter().partition(|it| is_among(it, &self.frozen));
-            let again = review(self.arguments, context, &self.earlier, lost)?;
+            let mut again = review(self.arguments, context, &self.earlier, lost)?;
+            again.changes.retain(|it| self.frozen.iter().all(|frozen| frozen.key != it.key));
             if again.changes.is_empty() {
-                if !self.open(context, &frozen)? && quiet_since.elapsed() >= quiet {
+                if self.frozen.is_empty() && quiet_since.elapsed() >= quiet {
                     return Ok(self.report(&others));
                 }
+                self.open(context)?;
                 continue;
             }
             rounds += 1;
@@ -157,14 +173,13 @@ impl Watch<'_> {
             }
             out::print(&again.text);
             if rewrites == REWRITES_MAX || rounds >= ROUNDS_MAX {
-                self.open(context, &frozen)?;
                 out::error(
                     "Error: some objects do not stay; find the controller that deletes them, or their missing owner",
                 );
                 return Ok(false);
             }
             let mut changes = again.changes;
-            undo::stage_by_owners(&mut changes, &self.frozen);
+            undo::stage_by_owners(&mut changes, &names(&self.frozen));
             write(context, &changes, self.arguments.put_large_values).map_err(failure)?;
             self.refused.retain(|it| changes.iter().all(|written| written.key != it.key));
             (rewrites, known, quiet_since) = (rewrites + 1, 0, Instant::now());
@@ -184,14 +199,15 @@ impl Watch<'_> {
         compared.map(|(changes, _)| changes)
     }
 
-    /// Writes the `frozen` namespaces. Returns whether there were any.
-    fn open(&mut self, context: &mut Context, frozen: &[Change]) -> Result<bool, Failure> {
-        self.frozen.clear();
-        if !frozen.is_empty() {
-            // If the controller changes one at this instant, the next comparison shows that.
-            write(context, frozen, false).map_err(failure)?;
+    /// Opens the frozen namespaces. If that is refused for one, the next comparison shows it.
+    fn open(&mut self, context: &mut Context) -> Result<(), Failure> {
+        while let Some(change) = self.frozen.pop() {
+            let (value, _) = change.earlier.clone().unwrap_or_default();
+            if replace_closed(context, &change, &value).map_err(failure)? {
+                out::print(format!("opened {}\n", quote(&change.key)));
+            }
         }
-        Ok(!frozen.is_empty())
+        Ok(())
     }
 
     fn is_watched(&self, change: &Change) -> bool {
@@ -207,7 +223,7 @@ impl Watch<'_> {
         let may_be_reset = it.state == State::Live || it.namespace().is_some();
         self.is_watched(it)
             && (it.seen == 0
-                || it.state == State::Terminating
+                || it.state.is_closed()
                 || (self.was_terminating && !self.is_refused(it) && may_be_reset))
     }
 

@@ -170,6 +170,7 @@ impl Earlier {
         let why = match self.value(context, key.clone().into())? {
             None => "did not exist",
             Some(value) if State::of(&value) == State::Terminating => "was already terminating",
+            Some(value) if State::of(&value) == State::Frozen => "was frozen by an earlier undo",
             Some(_) => return Ok(()),
         };
         let hint = format!("`ringd backup log URL --prefix {key}` shows when its deletion began");
@@ -278,7 +279,7 @@ pub fn compare(
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
                 Some(name) => it.is_lost_with(name) || it.is_created_again(name),
-                None => it.seen == 0 || !arguments.deleted_only,
+                None => it.seen == 0 || it.state == State::Frozen || !arguments.deleted_only,
             }
     });
     Ok((changes, revision))

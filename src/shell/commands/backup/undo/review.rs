@@ -138,7 +138,7 @@ fn terminating(
                 Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
             },
         };
-        found.extend((state == Some(State::Terminating)).then_some(key));
+        found.extend(state.is_some_and(State::is_closed).then_some(key));
     }
     Ok(found)
 }
