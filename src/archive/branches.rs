@@ -70,6 +70,18 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     branches
 }
 
+/// Whether the log of `branch` is proven to lead through the `point` of `other`.
+pub(super) fn passes_through(
+    source: &mut Source<'_>,
+    branch: &Branch,
+    other: &Branch,
+    point: Point,
+) -> bool {
+    let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
+    branch.points.contains(&point)
+        || matches!(reader.continues(&branch.objects, &other.objects, point), Ok(true))
+}
+
 /// The part of a chain that is also the past of another branch.
 #[derive(Default)]
 pub(crate) struct Shared {

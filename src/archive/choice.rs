@@ -31,7 +31,7 @@ pub(super) enum Found {
 pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Result<Choice, String> {
     let branches = branches::split(source, &Timeline::of_chains(chains));
     let position = |at: Point| chains.iter().rposition(|it| it.has(at)).unwrap_or(0);
-    Ok(match find(&branches, chains, target) {
+    Ok(match find(source, &branches, chains, target) {
         Found::Nothing => Choice::None,
         Found::One(at, plan) => Choice::One(at, plan),
         Found::WrongClock(at, other) => Choice::Rivals(position(other), at),
@@ -42,7 +42,52 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
     })
 }
 
-pub(super) fn find(branches: &[Branch], chains: &[Chain], target: Target) -> Found {
+pub(super) fn find(
+    source: &mut Source<'_>,
+    branches: &[Branch],
+    chains: &[Chain],
+    target: Target,
+) -> Found {
+    match find_in_all(branches, chains, target) {
+        fork @ Found::Fork(..) => {
+            find_in_shared_past(source, branches, chains, target).unwrap_or(fork)
+        }
+        found => found,
+    }
+}
+
+/// Finds `target` in a part of one branch that the logs of all others are proven to have. They may lack its objects.
+fn find_in_shared_past(
+    source: &mut Source<'_>,
+    branches: &[Branch],
+    chains: &[Chain],
+    target: Target,
+) -> Option<Found> {
+    branches.iter().find_map(|own| {
+        let Found::One(at, plan) = find_in(own, chains, target) else { return None };
+        let last = plan.segments.last();
+        let needed = match target {
+            Target::Latest => None,
+            Target::Index(_) => Some(last.map_or(plan.snapshot.at, |it| it.to)),
+            // Without a segment, the snapshot may have later leases and users.
+            Target::Revision(_) => last.map(|it| it.to),
+            // A branch has had the state up to its next write.
+            Target::Time(ms) => last
+                .filter(|it| (it.first_ms..it.last_ms).contains(&ms))
+                .or(plan.next.as_ref())
+                .map(|it| it.to),
+        }?;
+        let mut others = branches.iter().filter(|it| it.tip != own.tip);
+        let is_shared = others.all(|other| {
+            (!matches!(target, Target::Time(_))
+                || matches!(find_in(other, chains, target), Found::Nothing))
+                && branches::passes_through(source, other, own, needed)
+        });
+        is_shared.then_some(Found::One(at, plan))
+    })
+}
+
+fn find_in_all(branches: &[Branch], chains: &[Chain], target: Target) -> Found {
     let mut results = branches.iter().map(|it| find_in(it, chains, target)).enumerate();
     let Some((first, mut found)) = results.next() else { return Found::Nothing };
     for (at, other) in results {

@@ -68,7 +68,7 @@ pub fn select(
             let plan = chains.first().and_then(|chain| Plan::new(chain, target));
             plan.map_or(Found::Nothing, |plan| Found::One(0, plan.into()))
         }
-        None => choice::find(&branches, &chains, target),
+        None => choice::find(source, &branches, &chains, target),
     };
     let (at, chain, plan) = match found {
         Found::One(at, plan) => (at, chains[at].clone(), *plan),
