@@ -78,6 +78,8 @@ pub struct Archive {
     applied_ms: BTreeMap<u64, u64>,
     is_write_once: bool,
     forbids_deletion: bool,
+    /// The objects that a failed deletion has left.
+    undeleted: Vec<String>,
     clocks: clocks::Clocks,
     /// The indexes that were restorable at the last audit.
     ranges: Vec<(u64, u64)>,
@@ -104,6 +106,7 @@ impl Archive {
             applied_ms: BTreeMap::new(),
             is_write_once: seed % 5 >= 3,
             forbids_deletion: seed % 10 == 9,
+            undeleted: Vec::new(),
             clocks: clocks::Clocks::new(seed % 6 == 4),
             ranges: Vec::new(),
             range: None,
@@ -274,8 +277,11 @@ impl Bucket for Archive {
         for name in names {
             if result.is_ok() || self.random.one_in(2) {
                 self.deleted += u64::from(self.objects.remove(name).is_some());
+            } else if name.contains("/entries/") {
+                self.undeleted.push(name.clone());
             }
         }
+        self.undeleted.retain(|name| self.objects.contains_key(name));
         result
     }
 }
@@ -399,10 +405,15 @@ impl World {
         }
     }
 
-    /// Like [`World::check_restore`]. If a wrong clock makes the restore ask for a range, the answer is `chain`.
+    /// Like [`World::check_restore`]. If a wrong clock or the remains of a failed pruning make the restore ask for a
+    /// range, the answer is `chain`.
     fn check_chosen_restore(&mut self, target: Target, chain: &Chain) -> Result<u64, String> {
         match self.check_restore(target) {
-            Err(why) if self.archive.clocks.are_wrong && why.contains("with a wrong clock") => {
+            Err(why)
+                if (self.archive.clocks.are_wrong && why.contains("with a wrong clock"))
+                    || (!self.archive.undeleted.is_empty()
+                        && why.contains("cannot be compared")) =>
+            {
                 self.archive.range = self
                     .archive
                     .chains()

@@ -98,7 +98,15 @@ impl World {
         let ms = random.between(EPOCH_MS.max(now_ms + LATE_MS - RETENTION_MS), now_ms);
         let known = clocks.restored.range(ms..).next().copied().filter(|_| random.one_in(2));
         let ms = known.unwrap_or(ms);
-        match self.check_restore(Target::Time(ms)) {
+        let Some(last) = self.archive.chains().into_iter().max_by_key(Chain::last_index) else {
+            return Ok(());
+        };
+        match self.check_restore(Target::Time(ms)).or_else(|why| {
+            match why.contains("cannot be compared") {
+                true => self.check_chosen_restore(Target::Time(ms), &last),
+                false => Err(why),
+            }
+        }) {
             Err(why)
                 if why.starts_with("refused") && (known.is_none() || why.contains("clock")) =>
             {
