@@ -40,7 +40,10 @@ pub struct Job {
 
 pub(crate) enum Task {
     /// Tests that this member may write.
-    Probe { member: u64, number: u64 },
+    Probe {
+        member: u64,
+        number: u64,
+    },
     /// Finds where a timeline ends, as far as that is at or after the index `from`.
     Tail {
         timeline: u64,
@@ -51,16 +54,24 @@ pub(crate) enum Task {
     },
     /// All attempts share the object, because each encryption gives another size.
     Upload(Segment, Arc<OnceLock<Bytes>>),
-    /// With the flag, it then looks for segments after the point of the annotation.
-    Annotate(Annotation, bool),
+    Annotate(Annotation),
     /// Uploads a segment that replaces several small ones.
     Merge(Segment),
     /// Takes the next step of a snapshot.
     Snapshot(Box<SnapshotWriter>, Box<GuardedReader>),
+    /// Looks for segments after the point `end` of an idle leader.
+    FindOthers {
+        timeline: u64,
+        end: Point,
+    },
     /// Finds the date of an object.
     Date(String),
     /// Prunes a timeline, and checks that the point `end` can be restored.
-    Inventory { timeline: u64, end: Point, present: Present },
+    Inventory {
+        timeline: u64,
+        end: Point,
+        present: Present,
+    },
 }
 
 /// The result of a [`Job`].
@@ -77,11 +88,12 @@ pub(crate) enum TaskResult {
     /// The segment, and the size of its object.
     Uploaded(Segment, u64),
     Merged(u64),
-    Annotated(Annotation, Others),
+    Annotated(Annotation),
     SnapshotContinues(Box<SnapshotWriter>),
     SnapshotDone(SnapshotName),
     /// The member's own store is damaged.
     SnapshotUnreadable(Corruption),
+    Others(Point, Others),
     Date(Option<u64>),
     Inventory(Inventory),
 }
@@ -100,6 +112,8 @@ pub(crate) struct Inventory {
     /// The snapshot from which that point is restored, and the size of the segments in between.
     pub base: Option<(SnapshotName, u64)>,
     pub oldest_ms: Option<u64>,
+    /// The last time at which any leader was idle.
+    pub idle_ms: u64,
     pub objects: usize,
     /// Whether the listing was too long to keep all names.
     pub is_partial: bool,
@@ -113,7 +127,7 @@ pub(crate) struct Inventory {
 impl Job {
     pub fn lane(&self) -> Lane {
         match self.task {
-            Task::Tail { .. } | Task::Upload(..) | Task::Annotate(..) => Lane::Entries,
+            Task::Tail { .. } | Task::Upload(..) | Task::Annotate(_) => Lane::Entries,
             _ => Lane::Upkeep,
         }
     }
@@ -139,14 +153,10 @@ impl Job {
                 "find its end",
                 tail(bucket, (timeline, parent), from, leads && settings.lacks_recipients()),
             ),
-            Task::Annotate(it, looks) => {
-                let done = writes.put(bucket, it.to_string(), PLACEHOLDER).map(|()| {
-                    // A failed listing must not hold up the uploads. The next annotation repeats it.
-                    let others = looks.then(|| others::find(bucket, it.timeline, it.at.index).ok());
-                    TaskResult::Annotated(it, others.flatten().unwrap_or_default())
-                });
-                ("upload entries", done)
-            }
+            Task::Annotate(it) => (
+                "upload entries",
+                writes.put(bucket, it.to_string(), PLACEHOLDER).map(|()| TaskResult::Annotated(it)),
+            ),
             Task::Upload(segment, encoded) => {
                 let bytes = upload(bucket, (settings, writes), &segment, &encoded);
                 ("upload entries", bytes.map(|bytes| TaskResult::Uploaded(segment, bytes)))
@@ -163,6 +173,10 @@ impl Job {
                     end => ("upload a snapshot", end),
                 }
             }
+            Task::FindOthers { timeline, end } => (
+                "list new entries",
+                others::find(bucket, timeline, end.index).map(|it| TaskResult::Others(end, it)),
+            ),
             Task::Date(name) => {
                 let found = dates::look_up(bucket, &name);
                 (
@@ -294,6 +308,13 @@ fn inventory(
         end,
         base,
         oldest_ms: own.and_then(|chain| Some(chain.snapshots().iter().find(stays)?.ms)),
+        idle_ms: timeline
+            .annotations
+            .iter()
+            .filter(|it| it.is_idle())
+            .map(|it| it.until_ms)
+            .max()
+            .unwrap_or(0),
         objects: listing.objects,
         is_partial: !listing.oldest.is_empty(),
         has_more: pruned.is_ok() && unneeded.segments.len() == BATCH_MAX,

@@ -23,6 +23,7 @@
 //! times.rs      where a chain has a time
 //! store_clock.rs the store's dates of each writer
 //! clock_check.rs whether a writer's clock was right
+//! outlasting.rs whether an idle leader has outlasted its successor
 //! ranges.rs     the numbers and IDs of chains
 //! choice.rs     which chain has a moment
 //! selection.rs  whether a moment is restored or refused
@@ -53,6 +54,7 @@ pub(crate) mod losses;
 pub(crate) mod moment;
 mod names;
 mod others;
+pub(crate) mod outlasting;
 mod plan;
 pub(crate) mod prune;
 pub(crate) mod ranges;

@@ -9,6 +9,8 @@ use super::choice::{self, Found};
 use super::clock_check::{self, Verdict};
 use super::losses;
 use super::moment::{show, unix_ms};
+use super::names::Annotation;
+use super::outlasting;
 use super::plan::{Plan, Target};
 use super::ranges::{self, RangeId};
 use super::replay::Source;
@@ -87,6 +89,21 @@ pub fn select(
             )));
         }
     };
+    if range.is_none() {
+        let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
+        let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
+        if let Some(idle) = own
+            .filter_map(|it| outlasting::find(timeline, &it.objects))
+            .find(|it| it.at.index < end.index)
+        {
+            return Err(Refusal::Ranges(format!(
+                "{}; add --to-index {} for the state of that leader, or --range-id {} for the later writes",
+                describe_outlasting(&idle, zone),
+                idle.at.index,
+                RangeId::of(&chain)
+            )));
+        }
+    }
     if target == Target::Latest {
         let mut own = branches.iter().filter(|it| it.points.contains(&chain.end()));
         own.try_for_each(|branch| expect_complete(&branch.objects, &chain, zone))?;
@@ -131,6 +148,13 @@ pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String 
             "{shorter} and {longer} have different writes, as after a start from a copy of a data directory"
         ),
     }
+}
+
+pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String {
+    format!(
+        "a leader was still idle at {}, after another one had continued its log, as with a copy of a data directory, or with a wrong clock",
+        show(idle.until_ms, zone)
+    )
 }
 
 /// Fails if `branch` has writes after `chain` that lack an object.

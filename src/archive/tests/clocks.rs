@@ -236,11 +236,19 @@ fn last_moments_of_a_stopped_leader_yield_to_its_successor() {
 }
 
 #[test]
-fn clock_that_is_set_back_during_a_restart_makes_no_fork() {
+fn leader_that_outlasts_its_successor_needs_a_choice_unless_a_clock_explains_it() {
     let mut names = Names::run(10, 20, 99);
     names.add(annotation(20, 1, 20..90, Event::Idle)).add(segment(20, 30, 2));
-    // The store is a directory with the same clock.
-    assert_eq!(restore_dated(&mut names, Target::Latest, &behind([0, 0])), "index 30.");
+    names.add(annotation(20, 2, 21..21, Event::Start));
+    let restore = |names: &Names, target, seconds| {
+        restore_dated(&mut measured(names), target, &behind(seconds))
+    };
+    assert!(restore(&names, Target::Latest, [0, 0]).contains("add --to-index 20"));
+    assert_eq!(restore(&names, Target::Index(20), [0, 0]), "index 20.");
+    assert_eq!(restore(&names, Target::Latest, [-70, 0]), "index 30.");
+    // The clock was set back during a restart, together with that of the directory.
+    names.add(Annotation { since_ms: 90_000, ..annotation(20, 2, 22..22, Event::Start) });
+    assert_eq!(restore(&names, Target::Latest, [0, 0]), "index 30.");
 }
 
 #[test]

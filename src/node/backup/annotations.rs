@@ -4,6 +4,7 @@ use super::clock::Clock;
 use super::upload::Queued;
 use super::{Backup, Stage};
 
+use crate::archive::times::TOLERANCE_MS;
 use crate::archive::{Annotation, Event};
 use crate::node::Node;
 
@@ -23,7 +24,7 @@ pub(super) struct Pause {
     annotated_ms: u64,
     /// The monotonic time of the next annotation.
     due_ms: u64,
-    pub is_stopped: bool,
+    is_stopped: bool,
 }
 
 impl Pause {
@@ -83,6 +84,19 @@ impl Backup {
         // Otherwise the present belongs to a later writer.
         if self.marks.next_jump().is_none() {
             self.annotate((node.unix_ms(), node.unix_ms()), Event::Start);
+        }
+    }
+
+    /// Records that the archive already had the idle time `idle_ms`, if that is after this leader's start. Otherwise its
+    /// predecessor would seem to have outlasted it, as the original of a copy does.
+    pub(super) fn annotate_future(&mut self, node: &Node, idle_ms: u64) {
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        let Some(started_ms) = upload.copies.started_ms.take() else { return };
+        // After a slow inventory, only a small overlap is more likely that of two clocks than that of a copy.
+        let is_earlier = idle_ms > node.unix_ms()
+            || (started_ms..started_ms + 2 * TOLERANCE_MS).contains(&idle_ms);
+        if is_earlier && self.marks.next_jump().is_none() {
+            self.annotate((idle_ms, started_ms), Event::Start);
         }
     }
 

@@ -1,42 +1,50 @@
 //! An idle leader makes sure that a copy of its data directory does not pass for its successor.
 //!
-//! The copy has all of its entries, so their logs differ only once this leader appends another one. Whenever it has recorded
-//! idle time or its stop, it looks for later entries in the archive, and appends one if there are any. A restore then sees
-//! a fork in the entries, and needs no clock for that.
+//! The copy has all of its entries, so their logs differ only once this leader appends another one. It does that when it
+//! finds later entries in the archive. A restore then sees a fork in the entries, and needs no clock for that.
 
 use std::collections::BTreeSet;
 
 use super::upload::LISTING_MS_PER_OBJECT;
 use super::{Backup, Stage, propose_nothing};
-use crate::archive::Others;
+use crate::archive::{Others, Point, Task};
 use crate::node::Node;
 
 #[derive(Default)]
 pub(super) struct Copies {
-    /// The monotonic time from which on the next listing is allowed.
-    pub due_ms: u64,
-    /// The writers that were ahead when this leader last proposed an entry because of them, and the index of that entry.
+    /// The end of the uploads, and the monotonic time of the next listing if it stays the same.
+    due: Option<(Point, u64)>,
+    /// The writers that were ahead when this leader last proposed an entry because of them.
     known: BTreeSet<u32>,
-    pub proposed: u64,
+    /// The Unix time at which this leader has begun to upload, until its first inventory has ended.
+    pub started_ms: Option<u64>,
 }
 
 impl Backup {
-    pub(super) fn others_found(&mut self, node: &mut Node, others: Others) {
+    pub(super) fn look_for_copies(&mut self, node: &Node) -> Option<Task> {
+        let Stage::Uploading(upload) = &mut self.stage else { return None };
+        let (end, next_ms) = (upload.uploaded, node.now_ms + self.settings.idle_interval_ms());
+        let due = upload.copies.due.filter(|(at, _)| *at == end).unwrap_or((end, next_ms));
+        let is_due = node.now_ms >= due.1 && node.raft.is_leader() && upload.is_idle(node);
+        upload.copies.due = Some(if is_due { (end, next_ms) } else { due });
+        is_due.then_some(Task::FindOthers { timeline: self.timeline, end })
+    }
+
+    pub(super) fn others_found(&mut self, node: &mut Node, end: Point, others: Others) {
         let Stage::Uploading(upload) = &mut self.stage else { return };
-        upload.copies.due_ms =
-            upload.copies.due_ms.max(node.now_ms + others.segments * LISTING_MS_PER_OBJECT);
-        if !others.writers.is_subset(&upload.copies.known)
-            && node.raft.is_leader()
-            && propose_nothing(node)
-        {
+        // Otherwise the segments may be this leader's.
+        if upload.uploaded != end || !upload.is_idle(node) {
+            return;
+        }
+        if let Some((_, due_ms)) = &mut upload.copies.due {
+            *due_ms = (*due_ms).max(node.now_ms + others.segments * LISTING_MS_PER_OBJECT);
+        }
+        if !others.writers.is_subset(&upload.copies.known) && propose_nothing(node) {
             tracing::warn!(
                 "the backup has later entries than this leader; give a copy of the data another URL"
             );
-            (upload.copies.known, upload.copies.proposed) =
-                (others.writers, node.raft.last_index().0);
-            // The entry must wait for neither the upload interval nor the next start.
-            upload.next_seal_ms = 0;
-            upload.pause.is_stopped = false;
+            // The entry must not wait for a long upload interval.
+            (upload.copies.known, upload.next_seal_ms) = (others.writers, 0);
         }
     }
 }

@@ -279,7 +279,7 @@ impl Backup {
                 Some(tail)
             }
             Stage::Listing => Some(tail),
-            Stage::Uploading(upload) => upload.next_task(node.now_ms),
+            Stage::Uploading(upload) => upload.next_task(),
             Stage::Matching(_) | Stage::NeedsSnapshot { .. } => None,
         }
     }

@@ -128,16 +128,12 @@ impl Upload {
         }))
     }
 
-    pub fn next_task(&self, now_ms: u64) -> Option<Task> {
+    pub fn next_task(&self) -> Option<Task> {
         match self.queue.front()? {
             Queued::Segment(segment, waits) => {
                 waits.is_none().then(|| Task::Upload(segment.clone(), self.encoded.clone()))
             }
-            Queued::Annotation(it) => {
-                let looks = it.event == Event::Stop
-                    || (it.event == Event::Idle && now_ms >= self.copies.due_ms);
-                Some(Task::Annotate(*it, looks))
-            }
+            Queued::Annotation(annotation) => Some(Task::Annotate(*annotation)),
         }
     }
 
@@ -151,7 +147,6 @@ impl Upload {
         self.queue.is_empty()
             && !self.open.has_request()
             && self.collected() == node.applier.applied_index()
-            && self.copies.proposed <= node.applier.applied_index()
             && !matches!(self.base, Base::Missing)
     }
 
@@ -189,6 +184,9 @@ impl Backup {
             node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
         );
         self.stage = Upload::at(end, base, pause);
+        if let Stage::Uploading(upload) = &mut self.stage {
+            upload.copies.started_ms = Some(node.unix_ms());
+        }
         self.annotate_start(node);
         self.annotate_fork(node);
         propose_nothing(node);
@@ -347,7 +345,7 @@ impl Backup {
                 return Some(Task::Merge(segment));
             }
         }
-        if let Some(task) = self.measure_clock(node) {
+        if let Some(task) = self.measure_clock(node).or_else(|| self.look_for_copies(node)) {
             return Some(task);
         }
         if self.snapshot.is_none() {
@@ -472,7 +470,7 @@ impl Backup {
                 self.uploaded(node, segment, bytes);
                 self.annotate_last_upload(node);
             }
-            TaskResult::Annotated(done, others) => {
+            TaskResult::Annotated(done) => {
                 self.uploaded_ms = node.now_ms;
                 if done.event == Event::Idle || done.event == Event::Start {
                     self.note_upload(sample(node, &done, done.writer, done.until_ms), false);
@@ -481,10 +479,6 @@ impl Backup {
                     upload
                         .queue
                         .pop_front_if(|it| matches!(it, Queued::Annotation(it) if *it == done));
-                }
-                // The job may be from an earlier run of uploads.
-                if done.writer == self.writer {
-                    self.others_found(node, others);
                 }
             }
             TaskResult::Merged(bytes) => self.status.uploaded_bytes += bytes,
@@ -505,6 +499,7 @@ impl Backup {
                 self.snapshot.take().inspect(|_| node.report_damage(corruption));
             }
             TaskResult::Date(date_ms) => self.date_found(date_ms),
+            TaskResult::Others(end, others) => self.others_found(node, end, others),
             TaskResult::Inventory(inventory) => self.inventory_taken(node, inventory),
             TaskResult::Probed | TaskResult::Tail(_) => {}
         }
@@ -579,6 +574,7 @@ impl Backup {
                 tracing::warn!(%error, "the backup cannot delete old objects; the archive keeps growing");
             }
         }
+        self.annotate_future(node, inventory.idle_ms);
         let timeline = self.timeline_name();
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The inventory may be from before a gap or a leader change.

@@ -4,12 +4,13 @@
 use std::collections::BTreeSet;
 
 use clap::Args;
+use jiff::tz::TimeZone;
 
 use super::archive::{Archive, Place};
 use super::choose::{Access, now_ms, show};
 use crate::archive::losses::{Loss, losses_of};
-use crate::archive::selection::describe_fork;
-use crate::archive::{Chain, Plan, activity, branches, moment};
+use crate::archive::selection::{describe_fork, describe_outlasting};
+use crate::archive::{Chain, Plan, activity, branches, moment, outlasting};
 use crate::shell::commands::out;
 
 #[derive(Debug, Args)]
@@ -56,6 +57,10 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         for other in branches.iter().skip(1) {
             let fork = describe_fork([&branches[0], other], &chains);
             report(Ok(format!("note: a restore needs --range-id, because {fork}")));
+        }
+        for idle in branches.iter().filter_map(|it| outlasting::find(timeline, &it.objects)) {
+            let why = describe_outlasting(&idle, &TimeZone::system());
+            report(Ok(format!("note: a restore needs --range-id, because {why}")));
         }
         for Loss { object, ms, is_latest, .. } in
             losses_of(&branches).into_iter().filter(|it| !it.is_expected)
