@@ -183,31 +183,60 @@ pub(crate) fn sort_for_writing(changes: &mut [Change]) {
     changes.sort_by_key(|change| (change.namespace().is_some(), change.created));
 }
 
-/// Puts each object of the `closed` namespaces into a later stage than its owners.
-///
-/// The garbage collector remembers which owners were missing, and deletes a dependent that it sees before its owner. In a
-/// namespace that takes new objects, a pause would instead let the owner's controller replace the dependent.
-pub(crate) fn stage_by_owners(changes: &mut [Change], closed: &[String]) {
-    let is_closed = |it: &Change| {
-        it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
-    };
-    let value = |it: &Change| it.earlier.clone().unwrap_or_default().0;
-    let objects = || changes.iter().enumerate().filter(|(_, it)| is_closed(it));
+/// For each of the `changes`, the positions of the owners that its earlier object names. `None` is one that is not among them.
+fn owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
+    let values =
+        || changes.iter().map(|it| it.earlier.as_ref().map_or(&[][..], |(value, _)| value));
     let positions: BTreeMap<_, _> =
-        objects().filter_map(|(at, it)| Some((kubernetes::uid(&value(it))?, at))).collect();
-    let owners = |it: &Change| {
-        Vec::from_iter(
-            kubernetes::owners(&value(it)).iter().filter_map(|uid| positions.get(uid).copied()),
-        )
+        values().enumerate().filter_map(|(at, it)| Some((kubernetes::uid(it)?, at))).collect();
+    values()
+        .map(|it| kubernetes::owners(it).iter().map(|uid| positions.get(uid).copied()).collect())
+        .collect()
+}
+
+/// Takes the owners of the namespaces out of `changes`, with their own owners. A namespace would be deleted without them.
+pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change> {
+    let mut open =
+        Vec::from_iter((0..changes.len()).filter(|at| changes[*at].namespace().is_some()));
+    let (owners, mut keys) =
+        (if open.is_empty() { Vec::new() } else { owners(changes) }, BTreeSet::new());
+    while let Some(at) = open.pop() {
+        let objects = owners[at].iter().flatten().filter(|it| changes[**it].namespace().is_none());
+        open.extend(objects.filter(|it| keys.insert(changes[**it].key.clone())));
+    }
+    changes.extract_if(.., |it| keys.contains(&it.key)).collect()
+}
+
+/// Sorts the objects of the `closed` namespaces into stages, so that the controllers see them in a harmless order.
+///
+/// - Objects that still exist come first. A controller that has tried to replace them would wait for the new ones.
+/// - An object follows its owner at once. A controller that misses its dependents may forget them.
+/// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
+///   missing, and deletes the middle one if it sees the last one first.
+pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
+    let is_staged = |it: &Change| {
+        it.seen == 0
+            && it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
     };
-    let edges = Vec::from_iter(objects().map(|(at, it)| (at, owners(it))));
+    if !changes.iter().any(is_staged) {
+        return;
+    }
+    let (owners, mut depths, mut roots) =
+        (owners(changes), vec![0; changes.len()], Vec::from_iter(0..changes.len()));
     for _ in 0..STAGES_MAX {
-        for (at, owners) in &edges {
-            let stage = owners.iter().map(|owner| changes[*owner].stage + 1).max();
-            changes[*at].stage = stage.unwrap_or(0).min(STAGES_MAX);
+        for (at, owners) in owners.iter().enumerate() {
+            let depth = owners.iter().map(|it| it.map_or(0, |owner| depths[owner]) + 1).max();
+            depths[at] = depth.unwrap_or(0).min(STAGES_MAX);
+            roots[at] = owners.iter().flatten().next().map_or(at, |owner| roots[*owner]);
         }
     }
-    changes.sort_by_key(|it| it.stage);
+    let mut ordered =
+        Vec::from_iter(changes.drain(..).enumerate().map(|(at, it)| match is_staged(&it) {
+            true => ((depths[at].max(1), roots[at], depths[at]), it),
+            false => ((0, at, 0), it),
+        }));
+    ordered.sort_by_key(|(order, _)| *order);
+    changes.extend(ordered.into_iter().map(|((stage, ..), it)| Change { stage, ..it }));
 }
 
 /// Takes as many of the first `changes` as fit into one transaction, but at least one.
@@ -285,4 +314,66 @@ pub(crate) fn find_earlier_undo(
         }
     }
     Ok(None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The change that brings back `key`. The IDs of objects are their keys.
+    fn change(key: &str, owner: Option<&str>, seen: i64) -> Change {
+        let owners = Vec::from_iter(owner.map(|uid| serde_json::json!({ "uid": uid })));
+        let value = serde_json::json!({ "kind": "K", "metadata": { "uid": key, "ownerReferences": owners } });
+        let mut difference = Difference::default();
+        let key = format!("{}{key}", kubernetes::ROOT).into();
+        difference.add_earlier(vec![KeyValue {
+            key,
+            value: value.to_string().into(),
+            ..Default::default()
+        }]);
+        Change { seen, ..difference.finish().remove(0) }
+    }
+
+    fn stages(changes: &[Change]) -> Vec<String> {
+        let name =
+            |it: &Change| String::from_utf8_lossy(&it.key[kubernetes::ROOT.len()..]).into_owned();
+        changes.iter().map(|it| format!("{} {}", it.stage, name(it))).collect()
+    }
+
+    #[test]
+    fn only_the_dependent_of_a_dependent_waits_and_existing_objects_come_first() {
+        let mut changes = vec![
+            change("cronjobs/n/a", None, 0),
+            change("secrets/n/a", None, 0),
+            change("pods/n/gone", Some("jobs/n/a"), 0),
+            change("jobs/n/a", Some("cronjobs/n/a"), 0),
+            change("pods/n/slow", Some("jobs/n/a"), 7),
+            change("pods/other/a", Some("jobs/n/a"), 0),
+        ];
+        stage_by_owners(&mut changes, &["n".to_owned()]);
+        let wanted = [
+            "0 pods/n/slow",
+            "0 pods/other/a",
+            "1 cronjobs/n/a",
+            "1 jobs/n/a",
+            "1 secrets/n/a",
+            "2 pods/n/gone",
+        ];
+        assert_eq!(stages(&changes), wanted);
+    }
+
+    #[test]
+    fn owners_of_a_namespace_are_found_also_in_a_circle() {
+        let mut changes = vec![
+            change("a.io/teams/a", Some("a.io/tenants/a"), 0),
+            change("a.io/tenants/a", Some("a.io/teams/a"), 0),
+            change("clusterroles/a", Some("namespaces/n"), 0),
+            change("namespaces/n", Some("a.io/tenants/a"), 0),
+        ];
+        assert_eq!(
+            stages(&take_owners_of_namespaces(&mut changes)),
+            ["0 a.io/teams/a", "0 a.io/tenants/a"]
+        );
+        assert_eq!(changes.len(), 2);
+    }
 }

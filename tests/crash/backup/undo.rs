@@ -225,7 +225,8 @@ fn namespace_stays_frozen_until_owners_and_then_their_dependents_are_back() {
     put("namespaces/n", "");
     // The owner has adopted an older object.
     put("pods/n/dependent", r#""uid":"2","ownerReferences":[{"uid":"1"}]"#);
-    let (revision, before) = (put("replicasets/n/owner", r#""uid":"1""#), lab.dump(&server));
+    let owner = r#""uid":"1","ownerReferences":[{"uid":"0"}]"#;
+    let (revision, before) = (put("replicasets/n/owner", owner), lab.dump(&server));
     let command = format!(
         "backup undo --endpoints {} --namespace n --wait 1s --to-revision",
         server.endpoint()
@@ -261,6 +262,11 @@ fn namespace_stays_frozen_until_owners_and_then_their_dependents_are_back() {
             &format!("{command} {} --yes", revision_of("pods/n/dependent")),
             "was frozen by an earlier undo",
         );
+        lab.run(&format!(
+            "backup undo --endpoints {} --prefix / --to-revision 1 --deleted-only --yes",
+            server.endpoint()
+        ));
+        assert_eq!(lab.ctl(&server, "get /registry/namespaces/n"), frozen);
         // Somebody labels it meanwhile.
         lab.put(
             &server,

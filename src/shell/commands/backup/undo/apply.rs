@@ -11,7 +11,7 @@ use bytes::Bytes;
 use super::Arguments;
 use super::compare::{self, Earlier, compare};
 use super::review::review;
-use super::write::{get, write, write_one};
+use super::write::{STAGE_PAUSE, get, write, write_one};
 use crate::archive::Target;
 use crate::archive::kubernetes::{self, State};
 use crate::archive::undo::{self, Change};
@@ -101,23 +101,27 @@ pub fn apply(
     arguments: &Arguments,
     context: &mut Context,
     earlier: Earlier,
-    changes: Vec<Change>,
+    mut changes: Vec<Change>,
 ) -> Result<bool, Failure> {
     let revived = || changes.iter().filter(|it| it.namespace().is_some() && it.earlier.is_some());
     let namespaces = names(revived().filter(|it| it.state != State::Live));
     // A namespace that exists may have been terminating until an interrupted run.
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
-    let (mut frozen, mut rest) = (Vec::new(), Vec::new());
+    let (mut frozen, mut rest, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    let owners = undo::take_owners_of_namespaces(&mut changes);
+    if !owners.is_empty() {
+        refused = write(context, &owners, arguments.put_large_values).map_err(failure)?;
+        std::thread::sleep(STAGE_PAUSE);
+    }
     for change in changes {
         if freeze(context, &change).map_err(failure)? { &mut frozen } else { &mut rest }
             .push(change);
     }
     undo::stage_by_owners(&mut rest, &names(&frozen));
-    let refused = match rest.is_empty() && !frozen.is_empty() {
-        true => Vec::new(),
-        false => write(context, &rest, arguments.put_large_values).map_err(failure)?,
-    };
+    if !rest.is_empty() || frozen.is_empty() {
+        refused.extend(write(context, &rest, arguments.put_large_values).map_err(failure)?);
+    }
     let namespaces =
         [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();
     if namespaces.is_empty() || !arguments.yes {

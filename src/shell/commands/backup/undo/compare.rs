@@ -279,7 +279,12 @@ pub fn compare(
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
                 Some(name) => it.is_lost_with(name) || it.is_created_again(name),
-                None => it.seen == 0 || it.state == State::Frozen || !arguments.deleted_only,
+                // An interrupted run has created a frozen namespace.
+                None => {
+                    it.seen == 0
+                        || (it.state == State::Frozen && it.earlier.is_some())
+                        || !arguments.deleted_only
+                }
             }
     });
     Ok((changes, revision))

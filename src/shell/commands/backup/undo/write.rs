@@ -18,7 +18,7 @@ const TOO_LARGE: &str =
     "it is too large for a transaction; --put-large-values writes it without one";
 
 /// The time in which the controllers of Kubernetes should have seen the objects of one stage.
-const STAGE_PAUSE: Duration = Duration::from_secs(2);
+pub const STAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Why a write was refused; `None` if it was made.
 type Refusal = Option<&'static str>;
