@@ -107,6 +107,19 @@ impl Change {
             && !self.is_lost_with(namespace)
     }
 
+    /// Whether this key was an object outside of all namespaces that had an owner, such as a namespace.
+    pub fn is_owned_cluster_object(&self) -> bool {
+        self.kubernetes_key().is_none()
+            && self.earlier.as_ref().is_some_and(|it| !kubernetes::owners(&it.0).is_empty())
+    }
+
+    /// Whether this is a terminating pod that a controller has made.
+    pub fn is_terminating_replica(&self) -> bool {
+        self.state == State::Terminating
+            && self.kubernetes_key().is_some_and(|key| key.resource == "pods")
+            && self.earlier.as_ref().is_some_and(|it| !kubernetes::owners(&it.0).is_empty())
+    }
+
     fn bytes(&self) -> usize {
         3 * self.key.len() + self.earlier.as_ref().map_or(0, |(value, _)| value.len())
     }
@@ -209,7 +222,7 @@ pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change
 
 /// Sorts the objects of the `closed` namespaces into stages, so that the controllers see them in a harmless order.
 ///
-/// - Objects that still exist come first. A controller that has tried to replace them would wait for the new ones.
+/// - Objects that still exist come first, so that no controller tries to replace them.
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.

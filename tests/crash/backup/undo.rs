@@ -277,12 +277,18 @@ fn namespace_stays_frozen_until_owners_and_then_their_dependents_are_back() {
         assert_eq!(lab.dump(&server), before);
     }
     let deleted = put("namespaces/n", r#""deletionTimestamp":"x""#);
-    lab.ctl(&server, "del /registry/p /registry/s");
+    put("pods/n/dependent", r#""uid":"2","deletionTimestamp":"x""#);
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            lab.refuses(&format!("{command} {revision} --yes"), "has compacted revision")
+            let error = lab.attempt(&format!("{command} {revision} --yes")).expect_err("a failure");
+            assert!(
+                error.contains("has compacted revision") && error.contains("Restart kube-"),
+                "{error}"
+            );
         });
-        objects_are_back();
+        crate::eventually("the pod is live", || {
+            (get("pods/n/dependent")["version"] == 3).then_some(())
+        });
         lab.ctl(&server, &format!("compaction {deleted}"));
     });
     assert_eq!(lab.dump(&server), before);

@@ -4,6 +4,7 @@
 //! what it deletes. So the namespace is first frozen: no new pass begins, and no object can be created. It is
 //! opened once its objects have stayed.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -26,6 +27,9 @@ const ROUND: Duration = Duration::from_secs(6);
 /// How often the objects of a namespace are written again, and how many comparisons may find a loss.
 const REWRITES_MAX: usize = 3;
 const ROUNDS_MAX: usize = 50;
+/// Deleting and creating these pods would end that wait, but would also release their volumes.
+const REPLICAS: &str = "Controllers that have tried to replace terminating pods still wait for the new ones, and replace no \
+                        other pod meanwhile. Restart kube-controller-manager after this undo.";
 const OPEN: &str = r#"--subresource=status --type=merge -p '{"status":{"phase":"Active"}}'"#;
 
 fn failure(error: Error) -> Failure {
@@ -84,16 +88,10 @@ fn freeze(context: &mut Context, change: &Change) -> Result<bool, Error> {
     let frozen = change
         .earlier
         .as_ref()
-        .filter(|_| is_revived)
+        .filter(|_| is_revived && change.namespace().is_some())
         .and_then(|(value, _)| kubernetes::frozen(value));
-    let (Some(name), Some(frozen)) = (change.namespace(), frozen) else { return Ok(false) };
-    let is_frozen = replace_closed(context, change, &frozen)?;
-    if is_frozen {
-        eprintln!(
-            "The namespace {name} takes no new objects until this undo ends. To open it by hand, run: kubectl patch namespace {name} {OPEN}"
-        );
-    }
-    Ok(is_frozen)
+    let Some(frozen) = frozen else { return Ok(false) };
+    replace_closed(context, change, &frozen)
 }
 
 /// Returns whether all `changes` were made, and have lasted.
@@ -118,6 +116,19 @@ pub fn apply(
         if freeze(context, &change).map_err(failure)? { &mut frozen } else { &mut rest }
             .push(change);
     }
+    for name in names(&frozen) {
+        eprintln!(
+            "The namespace {name} takes no new objects until this undo ends. To open it by hand, run: kubectl patch namespace {name} {OPEN}"
+        );
+    }
+    let created = rest
+        .iter()
+        .filter(|it| it.seen == 0 && it.is_owned_cluster_object())
+        .map(|it| it.key.clone())
+        .collect();
+    if rest.iter().any(Change::is_terminating_replica) {
+        eprintln!("{REPLICAS}");
+    }
     undo::stage_by_owners(&mut rest, &names(&frozen));
     if !rest.is_empty() || frozen.is_empty() {
         refused.extend(write(context, &rest, arguments.put_large_values).map_err(failure)?);
@@ -128,7 +139,8 @@ pub fn apply(
         return Ok(refused.is_empty());
     }
     eprintln!("waiting to see whether Kubernetes deletes objects again");
-    let mut watch = Watch { arguments, earlier, namespaces, frozen, was_terminating, refused };
+    let mut watch =
+        Watch { arguments, earlier, namespaces, frozen, created, was_terminating, refused };
     let has_lasted = watch.run(context);
     // All objects have been written, so a failure must not leave their namespace closed.
     let opened = watch.open(context);
@@ -147,6 +159,8 @@ struct Watch<'a> {
     namespaces: Vec<String>,
     /// Those that are still to be opened.
     frozen: Vec<Change>,
+    /// The objects outside of all namespaces that the undo has created, and that a namespace may own.
+    created: BTreeSet<Bytes>,
     was_terminating: bool,
     refused: Vec<Change>,
 }
@@ -158,6 +172,8 @@ impl Watch<'_> {
         let (mut rewrites, mut known, mut rounds, mut quiet_since) = (0, 0, 0, Instant::now());
         loop {
             std::thread::sleep(ROUND);
+            // The garbage collector may have deleted one again.
+            self.frozen.iter().try_for_each(|it| freeze(context, it).map(drop)).map_err(failure)?;
             let (lost, others): (Vec<_>, Vec<_>) =
                 self.compare(context)?.into_iter().partition(|it| self.is_lost(it));
             let mut again = review(self.arguments, context, &self.earlier, lost)?;
@@ -216,6 +232,7 @@ impl Watch<'_> {
 
     fn is_watched(&self, change: &Change) -> bool {
         self.namespaces.iter().any(|name| change.is_lost_with(name))
+            || (change.seen == 0 && self.created.contains(&change.key))
     }
 
     fn is_refused(&self, change: &Change) -> bool {
