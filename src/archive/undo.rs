@@ -207,6 +207,28 @@ fn owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
         .collect()
 }
 
+/// The IDs of an object's owners that no current key has shown yet. Kubernetes deletes an object without its owners.
+pub(crate) struct MissingOwners(Vec<Vec<u8>>);
+
+impl MissingOwners {
+    pub fn of_namespace(value: &[u8]) -> MissingOwners {
+        MissingOwners(kubernetes::owners(value))
+    }
+
+    pub fn add_current(&mut self, page: &[KeyValue]) {
+        for kv in page {
+            self.0.retain(|owner| {
+                kubernetes::uid(&kv.value).as_ref() != Some(owner)
+                    || State::of(&kv.value).is_closed()
+            });
+        }
+    }
+
+    pub fn first(&self) -> Option<&[u8]> {
+        self.0.first().map(Vec::as_slice)
+    }
+}
+
 /// Takes the owners of the namespaces out of `changes`, with their own owners. A namespace would be deleted without them.
 pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change> {
     let mut open =
@@ -383,6 +405,12 @@ mod tests {
             change("clusterroles/a", Some("namespaces/n"), 0),
             change("namespaces/n", Some("a.io/tenants/a"), 0),
         ];
+        let value = |at: usize| changes[at].earlier.clone().unwrap().0;
+        let mut missing = MissingOwners::of_namespace(&value(3));
+        for (at, wanted) in [(0, Some(&b"a.io/tenants/a"[..])), (1, None)] {
+            missing.add_current(&[KeyValue { value: value(at), ..Default::default() }]);
+            assert_eq!(missing.first(), wanted);
+        }
         assert_eq!(
             stages(&take_owners_of_namespaces(&mut changes)),
             ["0 a.io/teams/a", "0 a.io/tenants/a"]

@@ -59,7 +59,7 @@ pub struct Arguments {
     /// Also change the keys of locks and elections. Two clients may then hold the same lock
     #[arg(long)]
     include_locks: bool,
-    /// Also write objects of a Kubernetes namespace that seems to be terminating
+    /// Also write objects of a Kubernetes namespace that seems to be terminating, or to have lost its owner
     #[arg(long)]
     ignore_terminating: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s

@@ -13,7 +13,7 @@ use super::write::get;
 use crate::apply::Applier;
 use crate::archive::kubernetes::State;
 use crate::archive::selection::RENUMBERED;
-use crate::archive::undo::{self, Change, Difference};
+use crate::archive::undo::{self, Change, Difference, MissingOwners};
 use crate::archive::{Catalog, Target, Timeline, ranges};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -28,6 +28,8 @@ use crate::shell::commands::ctl::{self, Context};
 const PAGE_KEYS: i64 = 200;
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const MISSING_OWNER: &str = "find that deletion with `ringd backup log`, and undo it first with --prefix KEY; if the \
+                             owner is encrypted or stored elsewhere, add --ignore-terminating";
 
 /// Where the earlier keys come from.
 pub enum Earlier {
@@ -121,6 +123,10 @@ fn restore(
     Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), id))
 }
 
+fn namespace_key(root: &OsString, name: &str) -> String {
+    format!("{}/namespaces/{name}", root.to_string_lossy().trim_end_matches('/'))
+}
+
 fn range_of(prefix: &OsString) -> (Bytes, Bytes) {
     match prefix.as_bytes() {
         [] => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
@@ -166,7 +172,7 @@ impl Earlier {
         root: &OsString,
         name: &str,
     ) -> Result<(), Failure> {
-        let key = format!("{}/namespaces/{name}", root.to_string_lossy().trim_end_matches('/'));
+        let key = namespace_key(root, name);
         let why = match self.value(context, key.clone().into())? {
             None => "did not exist",
             Some(value) if State::of(&value) == State::Terminating => "was already terminating",
@@ -244,6 +250,11 @@ pub fn compare(
     revision: Option<i64>,
 ) -> Result<(Vec<Change>, i64), Failure> {
     let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
+    let namespace = match &arguments.namespace {
+        Some(name) => earlier.value(context, namespace_key(&arguments.prefix[0], name).into())?,
+        None => None,
+    };
+    let mut owners = MissingOwners::of_namespace(&namespace.unwrap_or_default());
     for (first, end) in arguments.prefix.iter().map(range_of) {
         let mut next = Some(first);
         while let Some(start) = next {
@@ -259,6 +270,7 @@ pub fn compare(
                     revision = page.header.unwrap_or_default().revision;
                 }
                 next_current = next_key(&page);
+                owners.add_current(&page.kvs);
                 difference.add_current(page.kvs);
             }
         }
@@ -274,6 +286,13 @@ pub fn compare(
             .iter_mut()
             .filter(|it| it.key.starts_with(prefix.as_bytes()))
             .for_each(|it| it.root = root);
+    }
+    if let Some(uid) = owners.first().filter(|_| !arguments.ignore_terminating) {
+        let why = format!(
+            "Kubernetes would delete the namespace again, because its owner with the UID {} is gone",
+            quote(uid)
+        );
+        return Err(Failure::error(why).with_hint(MISSING_OWNER));
     }
     changes.retain(|it| {
         memchr::memmem::find(&it.key, text).is_some()
