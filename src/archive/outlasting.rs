@@ -10,33 +10,44 @@ use super::names::{Annotation, Event};
 
 /// A smaller overlap may be the difference of two clocks.
 const OVERLAP_MIN_MS: u64 = 1_000;
+/// The largest difference of two clocks that no measurement shows.
+pub(crate) const UNNOTICED_MS: u64 = 5_000;
 
 /// Returns the last annotation of the first such leader in `branch`, which is a part of `timeline`.
 pub(crate) fn find(timeline: &Timeline, branch: &Timeline) -> Option<Annotation> {
-    // For each writer, its first start, and the last idle time that it has found in its future.
-    let mut starts = BTreeMap::<u32, (Annotation, u64)>::new();
+    let mut starts = BTreeMap::<u32, Vec<Annotation>>::new();
     for it in timeline.annotations.iter().filter(|it| it.event == Event::Start) {
-        let (_, seen_ms) = starts.entry(it.writer).or_insert((*it, 0));
-        *seen_ms = it.since_ms.max(*seen_ms);
+        starts.entry(it.writer).or_default().push(*it);
     }
-    let last = BTreeMap::from_iter(
-        branch.annotations.iter().filter(|it| it.is_idle()).map(|it| ((it.at, it.writer), *it)),
-    );
+    let mut states = Vec::from_iter(branch.states().map(|it| (it.at.index, it.from, it.writer)));
+    states.sort_unstable();
+    let idle = branch.annotations.iter().filter(|it| it.is_idle());
+    let last = BTreeMap::from_iter(idle.map(|it| ((it.at, it.writer), *it)));
     last.into_values().find(|idle| {
-        let mut overlapping = starts.values().filter(|(start, seen_ms)| {
+        let next = states.get(states.partition_point(|(index, ..)| *index <= idle.at.index));
+        let starts =
+            next.and_then(|(.., writer)| starts.get(writer)).map_or(&[][..], Vec::as_slice);
+        // A start can say that an idle time came before it, although its value is higher.
+        let explains = |start: &Annotation| {
+            start.since_ms.checked_sub(idle.until_ms).is_some_and(|ms| ms <= UNNOTICED_MS)
+        };
+        starts.first().is_some_and(|start| {
             start.writer != idle.writer
                 && start.at.index >= idle.at.index
-                && idle.until_ms > start.until_ms.saturating_add(OVERLAP_MIN_MS).max(*seen_ms)
-        });
-        overlapping.any(|(start, _)| {
-            let next = branch
-                .states()
-                .filter(|it| it.at.index > idle.at.index)
-                .min_by_key(|it| (it.from, it.at));
-            let is_wrong = |it: &Annotation| {
-                matches!(judge(timeline, it.writer, it.until_ms), Verdict::Wrong(_))
-            };
-            next.is_some_and(|it| it.writer == start.writer) && !is_wrong(idle) && !is_wrong(start)
+                && overlaps(timeline, idle, start)
+                && !starts.iter().any(|it| it.since_ms > it.until_ms && explains(it))
         })
     })
+}
+
+/// Whether `idle` ends clearly after `start`, once the known errors of both clocks are corrected.
+fn overlaps(timeline: &Timeline, idle: &Annotation, start: &Annotation) -> bool {
+    let [idle_error, start_error] =
+        [idle, start].map(|it| match judge(timeline, it.writer, it.until_ms) {
+            Verdict::Wrong(offset_ms) => offset_ms,
+            _ => 0,
+        });
+    let margin_ms = if idle_error == 0 && start_error == 0 { OVERLAP_MIN_MS } else { UNNOTICED_MS };
+    idle.until_ms.saturating_add_signed(idle_error)
+        > start.until_ms.saturating_add_signed(start_error).saturating_add(margin_ms)
 }

@@ -246,6 +246,15 @@ fn leader_that_outlasts_its_successor_needs_a_choice_unless_a_clock_explains_it(
     assert!(restore(&names, Target::Latest, [0, 0]).contains("add --to-index 20"));
     assert_eq!(restore(&names, Target::Index(20), [0, 0]), "index 20.");
     assert_eq!(restore(&names, Target::Latest, [-70, 0]), "index 30.");
+    assert!(
+        restore(&names, Target::Latest, [-30, -30]).contains("still idle"),
+        "with the same error"
+    );
+    names.add(Annotation { since_ms: HOUR_MS, ..annotation(20, 2, 22..22, Event::Start) });
+    assert!(
+        restore(&names, Target::Latest, [0, 0]).contains("still idle"),
+        "beside an earlier jump"
+    );
     // The clock was set back during a restart, together with that of the directory.
     names.add(Annotation { since_ms: 90_000, ..annotation(20, 2, 22..22, Event::Start) });
     assert_eq!(restore(&names, Target::Latest, [0, 0]), "index 30.");

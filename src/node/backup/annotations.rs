@@ -4,7 +4,7 @@ use super::clock::Clock;
 use super::upload::Queued;
 use super::{Backup, Stage};
 
-use crate::archive::times::TOLERANCE_MS;
+use crate::archive::outlasting::UNNOTICED_MS;
 use crate::archive::{Annotation, Event};
 use crate::node::Node;
 
@@ -83,21 +83,27 @@ impl Backup {
     pub(super) fn annotate_start(&mut self, node: &Node) {
         // Otherwise the present belongs to a later writer.
         if self.marks.next_jump().is_none() {
-            self.annotate((node.unix_ms(), node.unix_ms()), Event::Start);
+            // A leader that this process has followed is no copy, although its clock may be a little ahead.
+            let lead_ms = if self.marks.has_followed() { UNNOTICED_MS } else { 0 };
+            self.annotate((node.unix_ms() + lead_ms, node.unix_ms()), Event::Start);
         }
     }
 
-    /// Records that the archive already had the idle time `idle_ms`, if that is after this leader's start. Otherwise its
-    /// predecessor would seem to have outlasted it, as the original of a copy does.
-    pub(super) fn annotate_future(&mut self, node: &Node, idle_ms: u64) {
+    /// Records those of the `idle_ms` in the archive that are after this leader's start. Otherwise its predecessor would
+    /// seem to have outlasted it, as the original of a copy does.
+    pub(super) fn annotate_future(&mut self, node: &Node, idle_ms: &[u64]) {
         let Stage::Uploading(upload) = &mut self.stage else { return };
-        let Some(started_ms) = upload.copies.started_ms.take() else { return };
+        let started_ms =
+            upload.copies.started_ms.take().filter(|_| self.marks.next_jump().is_none());
+        let Some(started_ms) = started_ms else { return };
         // After a slow inventory, only a small overlap is more likely that of two clocks than that of a copy.
-        let is_earlier = idle_ms > node.unix_ms()
-            || (started_ms..started_ms + 2 * TOLERANCE_MS).contains(&idle_ms);
-        if is_earlier && self.marks.next_jump().is_none() {
-            self.annotate((idle_ms, started_ms), Event::Start);
-        }
+        let is_earlier = |ms: &&u64| {
+            **ms > node.unix_ms() || (started_ms..started_ms + UNNOTICED_MS).contains(ms)
+        };
+        idle_ms
+            .iter()
+            .filter(is_earlier)
+            .for_each(|ms| self.annotate((*ms, started_ms), Event::Start));
     }
 
     /// A deposed leader has no later object whose date would confirm its clock, so it records its time once more.

@@ -574,7 +574,7 @@ impl Backup {
                 tracing::warn!(%error, "the backup cannot delete old objects; the archive keeps growing");
             }
         }
-        self.annotate_future(node, inventory.idle_ms);
+        self.annotate_future(node, &inventory.idle_ms);
         let timeline = self.timeline_name();
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The inventory may be from before a gap or a leader change.
