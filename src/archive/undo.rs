@@ -207,7 +207,7 @@ fn owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
         .collect()
 }
 
-/// The IDs of an object's owners that no current key has shown yet. Kubernetes deletes an object without its owners.
+/// The IDs of an object's owners, until a current key shows one of them. Kubernetes deletes an object that has none left.
 pub(crate) struct MissingOwners(Vec<Vec<u8>>);
 
 impl MissingOwners {
@@ -216,11 +216,12 @@ impl MissingOwners {
     }
 
     pub fn add_current(&mut self, page: &[KeyValue]) {
-        for kv in page {
-            self.0.retain(|owner| {
-                kubernetes::uid(&kv.value).as_ref() != Some(owner)
-                    || State::of(&kv.value).is_closed()
-            });
+        let is_owner = |kv: &KeyValue| {
+            kubernetes::uid(&kv.value).is_some_and(|uid| self.0.contains(&uid))
+                && !State::of(&kv.value).is_closed()
+        };
+        if !self.0.is_empty() && page.iter().any(is_owner) {
+            self.0.clear();
         }
     }
 
@@ -407,6 +408,7 @@ mod tests {
         ];
         let value = |at: usize| changes[at].earlier.clone().unwrap().0;
         let mut missing = MissingOwners::of_namespace(&value(3));
+        missing.0.push(b"a second owner that stays gone".to_vec());
         for (at, wanted) in [(0, Some(&b"a.io/tenants/a"[..])), (1, None)] {
             missing.add_current(&[KeyValue { value: value(at), ..Default::default() }]);
             assert_eq!(missing.first(), wanted);
