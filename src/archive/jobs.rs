@@ -1,6 +1,5 @@
 //! The work that a member does with the object store. It blocks, so the driver runs it on other threads.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -113,8 +112,6 @@ pub(crate) struct Inventory {
     /// The snapshot from which that point is restored, and the size of the segments in between.
     pub base: Option<(SnapshotName, u64)>,
     pub oldest_ms: Option<u64>,
-    /// The last idle time of each of the last few writers, up to that point.
-    pub idle_ms: Vec<u64>,
     pub objects: usize,
     /// Whether the listing was too long to keep all names.
     pub is_partial: bool,
@@ -305,16 +302,10 @@ fn inventory(
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
     });
-    let mut writers = BTreeSet::new();
-    let idle =
-        timeline.annotations.iter().rev().filter(|it| it.is_idle() && it.at.index <= end.index);
-    let idle_ms =
-        idle.filter(|it| writers.insert(it.writer)).map(|it| it.until_ms).take(ENDS_MAX).collect();
     TaskResult::Inventory(Inventory {
         end,
         base,
         oldest_ms: own.and_then(|chain| Some(chain.snapshots().iter().find(stays)?.ms)),
-        idle_ms,
         objects: listing.objects,
         is_partial: !listing.oldest.is_empty(),
         has_more: pruned.is_ok() && unneeded.segments.len() == BATCH_MAX,

@@ -48,8 +48,8 @@ pub struct Selected {
     pub plan: Plan,
     /// Says that a clock may have been wrong.
     pub warning: Option<String>,
-    /// Says that the result is from one of several branches.
-    pub note: Option<String>,
+    /// Say that the result is from one of several branches, or may be that of a copy.
+    pub notes: Vec<String>,
 }
 
 /// Chooses the chain and the objects for `target`. Messages show times in the zone of `now`.
@@ -89,21 +89,6 @@ pub fn select(
             )));
         }
     };
-    if range.is_none() {
-        let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
-        let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
-        if let Some(idle) = own
-            .filter_map(|it| outlasting::find(timeline, &it.objects))
-            .find(|it| it.at.index < end.index)
-        {
-            return Err(Refusal::Ranges(format!(
-                "{}; add --to-index {} for the state of that leader, or --range-id {} for the later writes",
-                describe_outlasting(&idle, zone),
-                idle.at.index,
-                RangeId::of(&chain)
-            )));
-        }
-    }
     if target == Target::Latest {
         let mut own = branches.iter().filter(|it| it.points.contains(&chain.end()));
         own.try_for_each(|branch| expect_complete(&branch.objects, &chain, zone))?;
@@ -125,7 +110,12 @@ pub fn select(
         }
         _ => None,
     };
-    Ok(Selected { chain, plan, warning, note })
+    let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
+    let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
+    let idle =
+        own.filter_map(|it| outlasting::find(&it.objects)).find(|it| it.at.index < end.index);
+    let notes = note.into_iter().chain(idle.map(|it| describe_outlasting(&it, zone))).collect();
+    Ok(Selected { chain, plan, warning, notes })
 }
 
 /// Says how two branches differ, the longer first. `chains` are those of the whole timeline.
@@ -152,8 +142,10 @@ pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String 
 
 pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String {
     format!(
-        "a leader was still idle at {}, after another one had continued its log, as with a copy of a data directory, or with a wrong clock",
-        show(idle.until_ms, zone)
+        "a leader was still idle at {}, after another one had continued its log; either a clock was wrong, or the later \
+         writes are those of a copy of a data directory, and --to-index {} gives the state before them",
+        show(idle.until_ms, zone),
+        idle.at.index
     )
 }
 

@@ -46,11 +46,12 @@ fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u
         selection::Request { target, range: None, range_id: None, trusts_clock: false },
         &now,
     ) {
-        Ok(selection::Selected { plan, warning, .. }) => {
+        Ok(selection::Selected { plan, warning, notes, .. }) => {
+            let is_idle = |it: &String| it.contains("still idle");
             format!(
                 "index {}.{}",
                 plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index,
-                warning.unwrap_or_default()
+                notes.into_iter().find(is_idle).or(warning).unwrap_or_default()
             )
         }
         Err(refusal) => format!("{refusal:?}"),
@@ -236,28 +237,17 @@ fn last_moments_of_a_stopped_leader_yield_to_its_successor() {
 }
 
 #[test]
-fn leader_that_outlasts_its_successor_needs_a_choice_unless_a_clock_explains_it() {
+fn leader_that_seems_to_outlast_its_successor_causes_a_warning() {
     let mut names = Names::run(10, 20, 99);
-    names.add(annotation(20, 1, 20..90, Event::Idle)).add(segment(20, 30, 2));
-    names.add(annotation(20, 2, 21..21, Event::Start));
-    let restore = |names: &Names, target, seconds| {
-        restore_dated(&mut measured(names), target, &behind(seconds))
-    };
-    assert!(restore(&names, Target::Latest, [0, 0]).contains("add --to-index 20"));
-    assert_eq!(restore(&names, Target::Index(20), [0, 0]), "index 20.");
-    assert_eq!(restore(&names, Target::Latest, [-70, 0]), "index 30.");
-    assert!(
-        restore(&names, Target::Latest, [-30, -30]).contains("still idle"),
-        "with the same error"
-    );
-    names.add(Annotation { since_ms: HOUR_MS, ..annotation(20, 2, 22..22, Event::Start) });
-    assert!(
-        restore(&names, Target::Latest, [0, 0]).contains("still idle"),
-        "beside an earlier jump"
-    );
-    // The clock was set back during a restart, together with that of the directory.
-    names.add(Annotation { since_ms: 90_000, ..annotation(20, 2, 22..22, Event::Start) });
-    assert_eq!(restore(&names, Target::Latest, [0, 0]), "index 30.");
+    names.add(annotation(20, 1, 20..22, Event::Idle)).add(segment(20, 30, 2));
+    assert_eq!(restore(&mut names, Target::Latest), "index 30.");
+    names.add(annotation(20, 1, 20..90, Event::Idle));
+    let latest = restore(&mut names, Target::Latest);
+    assert!(latest.starts_with("index 30.") && latest.contains("--to-index 20"), "{latest}");
+    assert_eq!(restore(&mut names, Target::Index(20)), "index 20.");
+    // The leader itself has seen its clock jump back.
+    names.add(annotation(20, 1, 20..91, Event::Jump(20_000)));
+    assert_eq!(restore(&mut names, Target::Latest), "index 30.");
 }
 
 #[test]

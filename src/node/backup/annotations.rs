@@ -3,8 +3,6 @@
 use super::clock::Clock;
 use super::upload::Queued;
 use super::{Backup, Stage};
-
-use crate::archive::outlasting::UNNOTICED_MS;
 use crate::archive::{Annotation, Event};
 use crate::node::Node;
 
@@ -83,27 +81,8 @@ impl Backup {
     pub(super) fn annotate_start(&mut self, node: &Node) {
         // Otherwise the present belongs to a later writer.
         if self.marks.next_jump().is_none() {
-            // A leader that this process has followed is no copy, although its clock may be a little ahead.
-            let lead_ms = if self.marks.has_followed() { UNNOTICED_MS } else { 0 };
-            self.annotate((node.unix_ms() + lead_ms, node.unix_ms()), Event::Start);
+            self.annotate((node.unix_ms(), node.unix_ms()), Event::Start);
         }
-    }
-
-    /// Records those of the `idle_ms` in the archive that are after this leader's start. Otherwise its predecessor would
-    /// seem to have outlasted it, as the original of a copy does.
-    pub(super) fn annotate_future(&mut self, node: &Node, idle_ms: &[u64]) {
-        let Stage::Uploading(upload) = &mut self.stage else { return };
-        let started_ms =
-            upload.copies.started_ms.take().filter(|_| self.marks.next_jump().is_none());
-        let Some(started_ms) = started_ms else { return };
-        // After a slow inventory, only a small overlap is more likely that of two clocks than that of a copy.
-        let is_earlier = |ms: &&u64| {
-            **ms > node.unix_ms() || (started_ms..started_ms + UNNOTICED_MS).contains(ms)
-        };
-        idle_ms
-            .iter()
-            .filter(is_earlier)
-            .for_each(|ms| self.annotate((*ms, started_ms), Event::Start));
     }
 
     /// A deposed leader has no later object whose date would confirm its clock, so it records its time once more.
@@ -125,10 +104,11 @@ impl Backup {
         }
     }
 
-    /// Whether a stopping member need not wait for its last annotation.
+    /// Whether a stopping member need not wait for its last annotation, nor for its last look for a copy.
     pub(super) fn is_stop_annotated(&self, node: &Node) -> bool {
         self.stopping_ms.is_none_or(|ms| node.now_ms >= ms + STOP_UPLOAD_MS)
-            || matches!(&self.stage, Stage::Uploading(it) if it.pause.is_stopped && it.queue.is_empty())
+            || matches!(&self.stage, Stage::Uploading(it)
+                if it.pause.is_stopped && it.queue.is_empty() && it.copies.may_stop(it.uploaded, node))
     }
 
     pub(super) fn annotate(&mut self, (since_ms, until_ms): (u64, u64), event: Event) {

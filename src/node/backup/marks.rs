@@ -116,10 +116,6 @@ impl Marks {
         self.dropped > index
     }
 
-    pub fn has_followed(&self) -> bool {
-        self.heard_ms.is_some()
-    }
-
     fn is_silent(&self, now_ms: u64) -> bool {
         self.heard_ms.is_none_or(|heard_ms| now_ms > heard_ms + SILENCE_MS)
     }

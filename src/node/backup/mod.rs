@@ -522,7 +522,8 @@ impl Node {
     /// Uploads the remaining entries without delay, because the member stops.
     pub(super) fn flush_backup(&mut self) {
         self.with_backup(|backup, node| {
-            backup.stopping_ms = backup.stopping_ms.or(Some(node.now_ms))
+            backup.stopping_ms = backup.stopping_ms.or(Some(node.now_ms));
+            backup.maintenance.hurry();
         });
     }
 

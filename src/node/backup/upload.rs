@@ -184,9 +184,6 @@ impl Backup {
             node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
         );
         self.stage = Upload::at(end, base, pause);
-        if let Stage::Uploading(upload) = &mut self.stage {
-            upload.copies.started_ms = Some(node.unix_ms());
-        }
         self.annotate_start(node);
         self.annotate_fork(node);
         propose_nothing(node);
@@ -345,7 +342,7 @@ impl Backup {
                 return Some(Task::Merge(segment));
             }
         }
-        if let Some(task) = self.measure_clock(node).or_else(|| self.look_for_copies(node)) {
+        if let Some(task) = self.look_for_copies(node).or_else(|| self.measure_clock(node)) {
             return Some(task);
         }
         if self.snapshot.is_none() {
@@ -574,7 +571,6 @@ impl Backup {
                 tracing::warn!(%error, "the backup cannot delete old objects; the archive keeps growing");
             }
         }
-        self.annotate_future(node, &inventory.idle_ms);
         let timeline = self.timeline_name();
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The inventory may be from before a gap or a leader change.

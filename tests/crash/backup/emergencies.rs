@@ -190,19 +190,13 @@ fn idle_original_tells_itself_from_a_copy_while_it_runs_and_when_it_stops() {
         lab.wait_for(lab.put(&copy, "a", "copy"));
         copy.stop();
         if stops {
-            std::thread::sleep(Duration::from_secs(5));
             original.stop();
-            let error = lab.attempt("backup restore URL --output never.db").expect_err("a refusal");
-            let flag = &error[error.find("--to-index").expect(&error)
-                ..error.find(" for the state").expect(&error)];
-            assert_eq!(lab.dump(&lab.restore(flag, &[])), "a original");
-            assert!(lab.run("backup verify URL").contains("a restore needs --range-id"));
-        } else {
-            eventually("there are two ranges", || {
-                (lab.timelines()[0]["ranges"].as_array()?.len() == 2).then_some(())
-            });
-            lab.refuses("backup restore URL", "choose one with --range");
         }
+        eventually("there are two ranges", || {
+            (lab.timelines()[0]["ranges"].as_array()?.len() == 2).then_some(())
+        });
+        lab.refuses("backup restore URL", "choose one with --range");
+        assert!(lab.run("backup verify URL").contains("a restore needs --range-id"));
     }
 }
 

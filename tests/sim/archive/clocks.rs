@@ -177,21 +177,32 @@ fn downtime_is_restored_and_a_clock_that_changes_during_a_restart_is_refused() {
 }
 
 #[test]
-fn clock_that_is_set_back_with_that_of_the_store_during_a_restart_makes_no_copy() {
-    let quiet = Params { members: 1, think_us: 100_000, ..quiet_params(100_000) };
-    let mut world = World::new(0, Params { backs_up: true, reads_log: true, ..quiet });
-    (world.is_healed, world.archive.has_other_history) = (true, true);
-    (world.member(1).wall_jump_ms, world.archive.clocks.store_ahead_ms) = (20_000, 20_000);
-    world.run_until(4_000_000);
-    world.clients_stop = true;
-    world.run_until(10_000_000);
-    world.stop(1);
-    (world.member(1).wall_jump_ms, world.archive.clocks.store_ahead_ms, world.clients_stop) =
-        (0, 0, false);
-    world.start(1);
-    world.run_until(13_000_000);
-    let last = world.archive.chains().iter().map(Chain::last_index).max();
-    assert_eq!(world.check_restore(Target::Latest), Ok(last.expect("a range")));
+fn no_change_of_the_clocks_makes_a_restart_look_like_a_copy() {
+    // How far the clocks of the member and of the store are ahead: at first, when idle, at the restart, and right after it.
+    for (seed, offsets_ms) in (0..).zip([
+        [(20_000, 20_000), (20_000, 20_000), (0, 0), (0, 0)],
+        [(20_000, 20_000), (20_000, 20_000), (0, 0), (1_000, 1_000)],
+        [(0, 4_000), (0, 30_000), (0, 30_000), (0, 30_000)],
+        [(0, 30_000), (0, 4_000), (0, 4_000), (0, 4_000)],
+        [(0, 0), (0, 0), (-3_600_000, 0), (0, 0)],
+    ]) {
+        let quiet = Params { members: 1, think_us: 100_000, ..quiet_params(100_000) };
+        let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..quiet });
+        (world.is_healed, world.archive.has_other_history) = (true, true);
+        let ends_us = [4_000_000, 10_000_000, 10_500_000, 15_000_000];
+        for (step, (own_ms, store_ms)) in offsets_ms.into_iter().enumerate() {
+            (world.member(1).wall_jump_ms, world.archive.clocks.store_ahead_ms) =
+                (own_ms, store_ms);
+            world.clients_stop = step == 1;
+            if step == 2 {
+                world.stop(1);
+                world.start(1);
+            }
+            world.run_until(ends_us[step]);
+        }
+        let last = world.archive.chains().iter().map(Chain::last_index).max();
+        assert_eq!(world.check_restore(Target::Latest), Ok(last.expect("a range")), "seed {seed}");
+    }
 }
 
 /// A paused machine falls behind without a jump, and NTP may correct that without a jump too.

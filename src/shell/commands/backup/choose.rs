@@ -142,8 +142,8 @@ impl Moment {
                         })
             };
             match archive.read(|source| select(source, timeline, request, &ZonedDateTime::now())) {
-                Ok(Selected { chain, plan, warning, note }) => {
-                    warning.iter().chain(&note).for_each(|it| eprintln!("warning: {it}"));
+                Ok(Selected { chain, plan, warning, notes }) => {
+                    warning.iter().chain(&notes).for_each(|it| eprintln!("warning: {it}"));
                     return Ok((chain, plan));
                 }
                 // The numbers of the ranges can change with a new listing.

@@ -58,9 +58,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             let fork = describe_fork([&branches[0], other], &chains);
             report(Ok(format!("note: a restore needs --range-id, because {fork}")));
         }
-        for idle in branches.iter().filter_map(|it| outlasting::find(timeline, &it.objects)) {
-            let why = describe_outlasting(&idle, &TimeZone::system());
-            report(Ok(format!("note: a restore needs --range-id, because {why}")));
+        for idle in branches.iter().filter_map(|it| outlasting::find(&it.objects)) {
+            report(Ok(format!("note: {}", describe_outlasting(&idle, &TimeZone::system()))));
         }
         for Loss { object, ms, is_latest, .. } in
             losses_of(&branches).into_iter().filter(|it| !it.is_expected)
