@@ -244,6 +244,38 @@ fn pruning_a_copy_that_has_started_first_keeps_the_past_of_the_original() {
 }
 
 #[test]
+fn range_is_not_pruned_without_a_comparison_unless_a_flag_says_so() {
+    let lab = Lab::new();
+    let run = |dir: &str| {
+        let mut server = start(&lab, dir, &[&format!("--ringd-backup-recipients={RECIPIENT}")]);
+        lab.put(&server, "a", dir);
+        eventually("it is uploaded", || (metric(&server, "age_seconds") == 0.0).then_some(()));
+        server.stop();
+    };
+    run("original");
+    copy_original(&lab);
+    run("original");
+    // The copy has lost its part of the archive, and begins with a snapshot of its own.
+    let hidden = lab.path("hidden");
+    std::fs::rename(lab.path("archive"), &hidden).expect("a folder");
+    let mut copy = Server::start_at(Kind::Ringd, &[], &lab.path("copy"));
+    (0..20).for_each(|_| _ = lab.put(&copy, "a", "copy"));
+    copy.stop();
+    run("copy");
+    let merged =
+        Command::new("cp").arg("-a").arg(hidden.join(".")).arg(lab.path("archive")).status();
+    assert!(merged.is_ok_and(|it| it.success()));
+    let timeline = &lab.timelines()[0];
+    let (id, end) = (&timeline["id"], &timeline["ranges"][0]["last_time"]);
+    let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force --yes");
+    let before = lab.objects("entries");
+    lab.refuses(&prune, "add --without-comparing");
+    assert_eq!(lab.objects("entries"), before);
+    lab.run(&format!("{prune} --without-comparing"));
+    assert_eq!(lab.dump(&lab.restore("-i key", &[])), "a copy");
+}
+
+#[test]
 fn copy_of_an_archive_keeps_its_times_but_dates_that_contradict_them_need_trust() {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
