@@ -10,9 +10,10 @@ const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 
 /// The same for `metadata.uid`.
 const UID: [u64; 3] = [2, 1, 5];
-/// The field of the metadata that has the references to the owners, and the ID in each.
-const OWNER_UID: [u64; 2] = [13, 4];
-/// The same for the kind, and for the phase of a namespace.
+/// The field of the metadata that has the references to the owners, and the fields of a reference.
+const OWNERS: u64 = 13;
+const OWNER_FIELDS: [(u64, &str); 3] = [(4, "uid"), (1, "kind"), (3, "name")];
+/// The field numbers that lead to the kind, and to the phase of a namespace.
 const KIND: [u64; 2] = [1, 2];
 const PHASE: [u64; 3] = [2, 3, 1];
 const NAMESPACE: &str = "Namespace";
@@ -125,18 +126,33 @@ pub(super) fn uid(value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// The IDs of the objects without which Kubernetes deletes this one.
-pub(super) fn owners(value: &[u8]) -> Vec<Vec<u8>> {
+/// A reference to an owner. Kubernetes deletes an object once all of its owners are gone.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Owner {
+    pub uid: Vec<u8>,
+    pub kind: Vec<u8>,
+    pub name: Vec<u8>,
+}
+
+pub(super) fn owners(value: &[u8]) -> Vec<Owner> {
+    let owner = |[uid, kind, name]: [Option<&[u8]>; 3]| {
+        let [kind, name] = [kind, name].map(|it| it.unwrap_or_default().to_vec());
+        Some(Owner { uid: uid?.to_vec(), kind, name })
+    };
     if let Some(object) = value.strip_prefix(b"k8s\0") {
         let metadata = UID[..2].iter().copied().try_fold(object, field).unwrap_or_default();
-        return fields(metadata, OWNER_UID[0])
-            .filter_map(|it| field(it, OWNER_UID[1]))
-            .map(Vec::from)
+        return fields(metadata, OWNERS)
+            .filter_map(|it| owner(OWNER_FIELDS.map(|(number, _)| field(it, number))))
             .collect();
+    }
+    if !is_object(value) {
+        return Vec::new();
     }
     let object: Value = serde_json::from_slice(value).unwrap_or_default();
     let references = object["metadata"]["ownerReferences"].as_array().into_iter().flatten();
-    references.filter_map(|it| it["uid"].as_str()).map(Vec::from).collect()
+    references
+        .filter_map(|it| owner(OWNER_FIELDS.map(|(_, name)| it[name].as_str().map(str::as_bytes))))
+        .collect()
 }
 
 /// Returns the namespace `value` with the phase Terminating, but without the mark for deletion. The API server then creates
@@ -204,9 +220,12 @@ mod tests {
 
     #[test]
     fn owners_are_found_in_both_encodings() {
-        let protobuf = b"k8s\0\x12\x0c\x0a\x0a\x6a\x03\x22\x01a\x6a\x03\x22\x01b";
-        let json = br#"{"metadata":{"ownerReferences":[{"uid":"a"},{"uid":"b"}]}}"#;
-        assert_eq!([owners(protobuf), owners(json)], [[b"a", b"b"]; 2]);
+        let protobuf = b"k8s\0\x12\x12\x0a\x10\x6a\x09\x0a\x01K\x1a\x01n\x22\x01a\x6a\x03\x22\x01b";
+        let json = br#"{"kind":"","metadata":{"ownerReferences":[{"kind":"K","name":"n","uid":"a"},{"uid":"b"}]}}"#;
+        let wanted = [["a", "K", "n"], ["b", "", ""]]
+            .map(|it| it.map(Vec::from))
+            .map(|[uid, kind, name]| Owner { uid, kind, name });
+        assert_eq!([owners(protobuf), owners(json)], [wanted.clone(), wanted]);
         assert!((0..protobuf.len()).all(|len| owners(&protobuf[..len]).is_empty()));
     }
 

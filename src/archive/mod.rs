@@ -32,6 +32,8 @@
 //! changes.rs    when keys were changed, for `ringd backup log`
 //! moment.rs     times as people type and read them
 //! undo.rs       the writes that return keys to an earlier state
+//! owners.rs     the order of owners and their dependents in an undo
+//! orphans.rs    which objects would have no owner after an undo
 //! kubernetes.rs the namespaces and the deletion marks of Kubernetes
 //! ```
 //!
@@ -53,8 +55,10 @@ mod listing;
 pub(crate) mod losses;
 pub(crate) mod moment;
 mod names;
+pub(crate) mod orphans;
 mod others;
 pub(crate) mod outlasting;
+pub(crate) mod owners;
 mod plan;
 pub(crate) mod prune;
 pub(crate) mod ranges;

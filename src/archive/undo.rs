@@ -14,8 +14,6 @@ use crate::proto::mvccpb::KeyValue;
 /// Limits of one transaction: half of what etcd allows by default.
 const TXN_OPS_MAX: usize = 64;
 const TXN_BYTES_MAX: usize = 768 << 10;
-/// The longest chain of owners that is written in stages. Owners may form a circle.
-const STAGES_MAX: usize = 6;
 /// Each transaction also requires that a key has not this impossible revision. So a later undo can find it in the archive.
 const SIGNATURE: i64 = -0x756e_646f;
 /// A key with a lease and one of these words counts as a lock.
@@ -65,6 +63,17 @@ impl Change {
         Key::parse(&self.key, self.root)
     }
 
+    /// Empty if the key did not exist.
+    pub fn earlier_value(&self) -> &[u8] {
+        self.earlier.as_ref().map_or(&[], |(value, _)| value)
+    }
+
+    /// Whether the key was there and not terminating, and now is gone or may be terminating.
+    pub fn is_deleted(&self) -> bool {
+        self.earlier_state().is_some_and(|it| !it.is_closed())
+            && (self.seen == 0 || self.state != State::Live)
+    }
+
     pub fn earlier_state(&self) -> Option<State> {
         self.earlier.as_ref().map(|(value, _)| State::of(value))
     }
@@ -83,13 +92,10 @@ impl Change {
 
     /// Whether the deletion of `namespace` may have caused this difference.
     pub fn is_lost_with(&self, namespace: &str) -> bool {
-        let (Some(key), Some(earlier)) = (self.kubernetes_key(), self.earlier_state()) else {
-            return false;
-        };
+        let (Some(key), Some(_)) = (self.kubernetes_key(), &self.earlier) else { return false };
         // A controller replaces this account with an empty one.
         let is_replaced = (key.resource, key.name) == ("serviceaccounts", "default");
-        let is_deleted = !earlier.is_closed() && (self.seen == 0 || self.state != State::Live);
-        key.namespace == namespace && (key.is_namespace() || is_replaced || is_deleted)
+        key.namespace == namespace && (key.is_namespace() || is_replaced || self.is_deleted())
     }
 
     /// Whether somebody has created this object of `namespace` anew. Kubernetes itself does that with its CA, and with
@@ -109,15 +115,14 @@ impl Change {
 
     /// Whether this key was an object outside of all namespaces that had an owner, such as a namespace.
     pub fn is_owned_cluster_object(&self) -> bool {
-        self.kubernetes_key().is_none()
-            && self.earlier.as_ref().is_some_and(|it| !kubernetes::owners(&it.0).is_empty())
+        self.kubernetes_key().is_none() && !kubernetes::owners(self.earlier_value()).is_empty()
     }
 
     /// Whether this is a terminating pod that a controller has made.
     pub fn is_terminating_replica(&self) -> bool {
         self.state == State::Terminating
             && self.kubernetes_key().is_some_and(|key| key.resource == "pods")
-            && self.earlier.as_ref().is_some_and(|it| !kubernetes::owners(&it.0).is_empty())
+            && !kubernetes::owners(self.earlier_value()).is_empty()
     }
 
     fn bytes(&self) -> usize {
@@ -196,85 +201,6 @@ pub(crate) fn sort_for_writing(changes: &mut [Change]) {
     changes.sort_by_key(|change| (change.namespace().is_some(), change.created));
 }
 
-/// For each of the `changes`, the positions of the owners that its earlier object names. `None` is one that is not among them.
-fn owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
-    let values =
-        || changes.iter().map(|it| it.earlier.as_ref().map_or(&[][..], |(value, _)| value));
-    let positions: BTreeMap<_, _> =
-        values().enumerate().filter_map(|(at, it)| Some((kubernetes::uid(it)?, at))).collect();
-    values()
-        .map(|it| kubernetes::owners(it).iter().map(|uid| positions.get(uid).copied()).collect())
-        .collect()
-}
-
-/// The IDs of an object's owners, until a current key shows one of them. Kubernetes deletes an object that has none left.
-pub(crate) struct MissingOwners(Vec<Vec<u8>>);
-
-impl MissingOwners {
-    pub fn of_namespace(value: &[u8]) -> MissingOwners {
-        MissingOwners(kubernetes::owners(value))
-    }
-
-    pub fn add_current(&mut self, page: &[KeyValue]) {
-        let is_owner = |kv: &KeyValue| {
-            kubernetes::uid(&kv.value).is_some_and(|uid| self.0.contains(&uid))
-                && !State::of(&kv.value).is_closed()
-        };
-        if !self.0.is_empty() && page.iter().any(is_owner) {
-            self.0.clear();
-        }
-    }
-
-    pub fn first(&self) -> Option<&[u8]> {
-        self.0.first().map(Vec::as_slice)
-    }
-}
-
-/// Takes the owners of the namespaces out of `changes`, with their own owners. A namespace would be deleted without them.
-pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change> {
-    let mut open =
-        Vec::from_iter((0..changes.len()).filter(|at| changes[*at].namespace().is_some()));
-    let (owners, mut keys) =
-        (if open.is_empty() { Vec::new() } else { owners(changes) }, BTreeSet::new());
-    while let Some(at) = open.pop() {
-        let objects = owners[at].iter().flatten().filter(|it| changes[**it].namespace().is_none());
-        open.extend(objects.filter(|it| keys.insert(changes[**it].key.clone())));
-    }
-    changes.extract_if(.., |it| keys.contains(&it.key)).collect()
-}
-
-/// Sorts the objects of the `closed` namespaces into stages, so that the controllers see them in a harmless order.
-///
-/// - Objects that still exist come first, so that no controller tries to replace them.
-/// - An object follows its owner at once. A controller that misses its dependents may forget them.
-/// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
-///   missing, and deletes the middle one if it sees the last one first.
-pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
-    let is_staged = |it: &Change| {
-        it.seen == 0
-            && it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
-    };
-    if !changes.iter().any(is_staged) {
-        return;
-    }
-    let (owners, mut depths, mut roots) =
-        (owners(changes), vec![0; changes.len()], Vec::from_iter(0..changes.len()));
-    for _ in 0..STAGES_MAX {
-        for (at, owners) in owners.iter().enumerate() {
-            let depth = owners.iter().map(|it| it.map_or(0, |owner| depths[owner]) + 1).max();
-            depths[at] = depth.unwrap_or(0).min(STAGES_MAX);
-            roots[at] = owners.iter().flatten().next().map_or(at, |owner| roots[*owner]);
-        }
-    }
-    let mut ordered =
-        Vec::from_iter(changes.drain(..).enumerate().map(|(at, it)| match is_staged(&it) {
-            true => ((depths[at].max(1), roots[at], depths[at]), it),
-            false => ((0, at, 0), it),
-        }));
-    ordered.sort_by_key(|(order, _)| *order);
-    changes.extend(ordered.into_iter().map(|((stage, ..), it)| Change { stage, ..it }));
-}
-
 /// Takes as many of the first `changes` as fit into one transaction, but at least one.
 pub(crate) fn batch(changes: &[Change]) -> &[Change] {
     let mut bytes = 0;
@@ -350,73 +276,4 @@ pub(crate) fn find_earlier_undo(
         }
     }
     Ok(None)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The change that brings back `key`. The IDs of objects are their keys.
-    fn change(key: &str, owner: Option<&str>, seen: i64) -> Change {
-        let owners = Vec::from_iter(owner.map(|uid| serde_json::json!({ "uid": uid })));
-        let value = serde_json::json!({ "kind": "K", "metadata": { "uid": key, "ownerReferences": owners } });
-        let mut difference = Difference::default();
-        let key = format!("{}{key}", kubernetes::ROOT).into();
-        difference.add_earlier(vec![KeyValue {
-            key,
-            value: value.to_string().into(),
-            ..Default::default()
-        }]);
-        Change { seen, ..difference.finish().remove(0) }
-    }
-
-    fn stages(changes: &[Change]) -> Vec<String> {
-        let name =
-            |it: &Change| String::from_utf8_lossy(&it.key[kubernetes::ROOT.len()..]).into_owned();
-        changes.iter().map(|it| format!("{} {}", it.stage, name(it))).collect()
-    }
-
-    #[test]
-    fn only_the_dependent_of_a_dependent_waits_and_existing_objects_come_first() {
-        let mut changes = vec![
-            change("cronjobs/n/a", None, 0),
-            change("secrets/n/a", None, 0),
-            change("pods/n/gone", Some("jobs/n/a"), 0),
-            change("jobs/n/a", Some("cronjobs/n/a"), 0),
-            change("pods/n/slow", Some("jobs/n/a"), 7),
-            change("pods/other/a", Some("jobs/n/a"), 0),
-        ];
-        stage_by_owners(&mut changes, &["n".to_owned()]);
-        let wanted = [
-            "0 pods/n/slow",
-            "0 pods/other/a",
-            "1 cronjobs/n/a",
-            "1 jobs/n/a",
-            "1 secrets/n/a",
-            "2 pods/n/gone",
-        ];
-        assert_eq!(stages(&changes), wanted);
-    }
-
-    #[test]
-    fn owners_of_a_namespace_are_found_also_in_a_circle() {
-        let mut changes = vec![
-            change("a.io/teams/a", Some("a.io/tenants/a"), 0),
-            change("a.io/tenants/a", Some("a.io/teams/a"), 0),
-            change("clusterroles/a", Some("namespaces/n"), 0),
-            change("namespaces/n", Some("a.io/tenants/a"), 0),
-        ];
-        let value = |at: usize| changes[at].earlier.clone().unwrap().0;
-        let mut missing = MissingOwners::of_namespace(&value(3));
-        missing.0.push(b"a second owner that stays gone".to_vec());
-        for (at, wanted) in [(0, Some(&b"a.io/tenants/a"[..])), (1, None)] {
-            missing.add_current(&[KeyValue { value: value(at), ..Default::default() }]);
-            assert_eq!(missing.first(), wanted);
-        }
-        assert_eq!(
-            stages(&take_owners_of_namespaces(&mut changes)),
-            ["0 a.io/teams/a", "0 a.io/tenants/a"]
-        );
-        assert_eq!(changes.len(), 2);
-    }
 }

@@ -7,6 +7,7 @@ mod emergencies;
 mod faults;
 mod formats;
 mod log;
+mod owners;
 mod reads;
 mod restores;
 mod stores;

@@ -223,9 +223,10 @@ fn namespace_stays_frozen_until_owners_and_then_their_dependents_are_back() {
     };
     let revision_of = |key: &str| get(key)["mod_revision"].as_i64().expect("a key");
     put("namespaces/n", "");
+    put("a.io/roots/root", r#""uid":"0""#);
     // The owner has adopted an older object.
-    put("pods/n/dependent", r#""uid":"2","ownerReferences":[{"uid":"1"}]"#);
-    let owner = r#""uid":"1","ownerReferences":[{"uid":"0"}]"#;
+    put("pods/n/dependent", r#""uid":"2","ownerReferences":[{"name":"owner","uid":"1"}]"#);
+    let owner = r#""uid":"1","ownerReferences":[{"name":"root","uid":"0"}]"#;
     let (revision, before) = (put("replicasets/n/owner", owner), lab.dump(&server));
     let command = format!(
         "backup undo --endpoints {} --namespace n --wait 1s --to-revision",

@@ -5,6 +5,7 @@
 
 mod apply;
 mod compare;
+mod orphans;
 mod review;
 mod write;
 
@@ -59,9 +60,12 @@ pub struct Arguments {
     /// Also change the keys of locks and elections. Two clients may then hold the same lock
     #[arg(long)]
     include_locks: bool,
-    /// Also write objects of a Kubernetes namespace that seems to be terminating, or to have lost its owner
+    /// Also write objects of a Kubernetes namespace that seems to be terminating
     #[arg(long)]
     ignore_terminating: bool,
+    /// Also write objects of Kubernetes whose owners seem to be gone
+    #[arg(long)]
+    ignore_owners: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s
     #[arg(long, value_name = "DURATION", default_value = "35s", value_parser = moment::parse_length_ms)]
     wait: u64,

@@ -13,9 +13,9 @@ use super::Arguments;
 use super::compare::{self, Earlier, compare};
 use super::review::review;
 use super::write::{STAGE_PAUSE, get, write, write_one};
-use crate::archive::Target;
 use crate::archive::kubernetes::{self, State};
-use crate::archive::undo::{self, Change};
+use crate::archive::undo::Change;
+use crate::archive::{Target, owners};
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
 use crate::shell::client::error::Error;
@@ -107,7 +107,7 @@ pub fn apply(
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
     let (mut frozen, mut rest, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-    let owners = undo::take_owners_of_namespaces(&mut changes);
+    let owners = owners::take_owners_of_namespaces(&mut changes);
     if !owners.is_empty() {
         refused = write(context, &owners, arguments.put_large_values).map_err(failure)?;
         std::thread::sleep(STAGE_PAUSE);
@@ -129,7 +129,7 @@ pub fn apply(
     if rest.iter().any(Change::is_terminating_replica) {
         eprintln!("{REPLICAS}");
     }
-    undo::stage_by_owners(&mut rest, &names(&frozen));
+    owners::stage_by_owners(&mut rest, &names(&frozen));
     if !rest.is_empty() || frozen.is_empty() {
         refused.extend(write(context, &rest, arguments.put_large_values).map_err(failure)?);
     }
@@ -180,7 +180,10 @@ impl Watch<'_> {
             again.changes.retain(|it| self.frozen.iter().all(|frozen| frozen.key != it.key));
             if again.changes.is_empty() {
                 if self.frozen.is_empty() && quiet_since.elapsed() >= quiet {
-                    return Ok(self.report(&others));
+                    if again.is_incomplete {
+                        out::print(&again.text);
+                    }
+                    return Ok(self.report(&others) && !again.is_incomplete);
                 }
                 self.open(context)?;
                 continue;
@@ -199,7 +202,7 @@ impl Watch<'_> {
                 return Ok(false);
             }
             let mut changes = again.changes;
-            undo::stage_by_owners(&mut changes, &names(&self.frozen));
+            owners::stage_by_owners(&mut changes, &names(&self.frozen));
             write(context, &changes, self.arguments.put_large_values).map_err(failure)?;
             self.refused.retain(|it| changes.iter().all(|written| written.key != it.key));
             (rewrites, known, quiet_since) = (rewrites + 1, 0, Instant::now());

@@ -13,8 +13,8 @@ use super::write::get;
 use crate::apply::Applier;
 use crate::archive::kubernetes::State;
 use crate::archive::selection::RENUMBERED;
-use crate::archive::undo::{self, Change, Difference, MissingOwners};
-use crate::archive::{Catalog, Target, Timeline, ranges};
+use crate::archive::undo::{self, Change, Difference};
+use crate::archive::{Catalog, Target, Timeline, owners, ranges};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
@@ -28,8 +28,6 @@ use crate::shell::commands::ctl::{self, Context};
 const PAGE_KEYS: i64 = 200;
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-const MISSING_OWNER: &str = "find that deletion with `ringd backup log`, and undo it first with --prefix KEY; if the \
-                             owner is encrypted or stored elsewhere, add --ignore-terminating";
 
 /// Where the earlier keys come from.
 pub enum Earlier {
@@ -43,7 +41,7 @@ pub fn earlier(
     context: &mut Context,
     target: Target,
 ) -> Result<Earlier, Failure> {
-    let key = range_of(&arguments.prefix[0]).0;
+    let key = range_of(arguments.prefix[0].as_bytes()).0;
     let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
     // The cluster's own revisions may be those of another timeline or range.
     let names_archive = arguments.access.timeline.is_some() || arguments.moment.names_range();
@@ -127,15 +125,15 @@ fn namespace_key(root: &OsString, name: &str) -> String {
     format!("{}/namespaces/{name}", root.to_string_lossy().trim_end_matches('/'))
 }
 
-fn range_of(prefix: &OsString) -> (Bytes, Bytes) {
-    match prefix.as_bytes() {
+pub fn range_of(prefix: &[u8]) -> (Bytes, Bytes) {
+    match prefix {
         [] => (Bytes::from_static(b"\0"), Bytes::from_static(b"\0")),
         prefix => (Bytes::copy_from_slice(prefix), prefix_end(prefix)),
     }
 }
 
 /// The key after the last one of a page, if there are more.
-fn next_key(page: &pb::RangeResponse) -> Option<Bytes> {
+pub fn next_key(page: &pb::RangeResponse) -> Option<Bytes> {
     page.kvs.last().filter(|_| page.more).map(|last| [&last.key[..], b"\0"].concat().into())
 }
 
@@ -250,12 +248,7 @@ pub fn compare(
     revision: Option<i64>,
 ) -> Result<(Vec<Change>, i64), Failure> {
     let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
-    let namespace = match &arguments.namespace {
-        Some(name) => earlier.value(context, namespace_key(&arguments.prefix[0], name).into())?,
-        None => None,
-    };
-    let mut owners = MissingOwners::of_namespace(&namespace.unwrap_or_default());
-    for (first, end) in arguments.prefix.iter().map(range_of) {
+    for (first, end) in arguments.prefix.iter().map(|it| range_of(it.as_bytes())) {
         let mut next = Some(first);
         while let Some(start) = next {
             let page = earlier.page(context, start.clone(), &end)?;
@@ -270,7 +263,6 @@ pub fn compare(
                     revision = page.header.unwrap_or_default().revision;
                 }
                 next_current = next_key(&page);
-                owners.add_current(&page.kvs);
                 difference.add_current(page.kvs);
             }
         }
@@ -287,17 +279,17 @@ pub fn compare(
             .filter(|it| it.key.starts_with(prefix.as_bytes()))
             .for_each(|it| it.root = root);
     }
-    if let Some(uid) = owners.first().filter(|_| !arguments.ignore_terminating) {
-        let why = format!(
-            "Kubernetes would delete the namespace again, because its owner with the UID {} is gone",
-            quote(uid)
-        );
-        return Err(Failure::error(why).with_hint(MISSING_OWNER));
-    }
+    let namespace = match &arguments.namespace {
+        Some(name) => earlier.value(context, namespace_key(&arguments.prefix[0], name).into())?,
+        None => None,
+    };
+    let owned = namespace.map(|it| owners::lost_with(&changes, &it)).unwrap_or_default();
     changes.retain(|it| {
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
-                Some(name) => it.is_lost_with(name) || it.is_created_again(name),
+                Some(name) => {
+                    it.is_lost_with(name) || it.is_created_again(name) || owned.contains(&it.key)
+                }
                 // An interrupted run has created a frozen namespace.
                 None => {
                     it.seen == 0

@@ -6,8 +6,9 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::Earlier;
+use super::orphans;
 use super::write::get;
-use crate::archive::kubernetes::{State, is_object};
+use crate::archive::kubernetes::{Owner, State, is_object};
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -24,6 +25,110 @@ pub struct Reviewed {
     pub is_incomplete: bool,
 }
 
+/// The reason why a change is not made.
+struct Skip {
+    /// What follows the key in its line.
+    why: String,
+    /// The reason and its remedy, for all such keys.
+    summary: String,
+    /// Whether the exit code tells of it.
+    is_failure: bool,
+}
+
+impl Skip {
+    fn failure(why: &str, summary: impl Into<String>) -> Skip {
+        Skip { why: format!(": {why}"), summary: summary.into(), is_failure: true }
+    }
+
+    fn of_orphan(owner: &Owner) -> Skip {
+        let (kind, name) = (owner.kind.escape_ascii(), quote(&owner.name));
+        Skip::failure(
+            &format!("it depends on the {kind} {name}"),
+            format!(
+                "the {kind} {name} is gone, and Kubernetes would delete them again; find its key with `ringd backup log URL \
+                 --containing {name}` and undo it too, or add --ignore-owners if it is stored elsewhere"
+            ),
+        )
+    }
+}
+
+fn reason_to_skip(
+    arguments: &Arguments,
+    change: &Change,
+    terminating: &BTreeSet<Bytes>,
+    lost: &BTreeSet<i64>,
+) -> Option<Skip> {
+    let lease = change.earlier.as_ref().map_or(0, |(_, lease)| *lease);
+    if change.is_lock && !arguments.include_locks {
+        let summary = "they belong to locks or elections; --include-locks changes them too";
+        return Some(Skip { why: String::new(), summary: summary.to_owned(), is_failure: false });
+    }
+    if lost.contains(&lease) && !arguments.drop_lost_leases {
+        let summary = "their leases are gone; --drop-lost-leases writes them too".to_owned();
+        return Some(Skip {
+            why: format!(": its lease {lease:x} is gone"),
+            summary,
+            is_failure: false,
+        });
+    }
+    if let Some(key) = change.kubernetes_key()
+        && change.earlier.is_some()
+        && terminating.contains(&key.of_namespace())
+        && !arguments.ignore_terminating
+    {
+        let summary = format!(
+            "{} seems to be terminating, and Kubernetes would delete them again; use --namespace {} with a moment \
+             before its deletion, or --ignore-terminating",
+            quote(&key.of_namespace()),
+            key.namespace
+        );
+        return Some(Skip::failure("its namespace is terminating", summary));
+    }
+    let name = arguments.namespace.as_ref()?;
+    let (why, summary) = match change.namespace() {
+        Some(other) if other != name => (
+            "the namespace has owned it",
+            "they are namespaces; undo each with --namespace afterwards",
+        ),
+        _ if change.is_created_again(name) => (
+            "it was created again",
+            "new objects have their names; to replace one, undo it with --prefix KEY",
+        ),
+        None if change.state == State::Encrypted => (
+            "it has changed",
+            "they are encrypted; if one is terminating, undo it with --prefix KEY",
+        ),
+        _ => return None,
+    };
+    Some(Skip::failure(why, summary))
+}
+
+/// Also skips what would have no owner after the other changes, and the objects of such a namespace.
+fn skip_orphans(
+    arguments: &Arguments,
+    context: &mut Context,
+    changes: &mut [(Change, Option<Skip>)],
+) -> Result<(), Failure> {
+    let made = Vec::from_iter(changes.iter().filter(|(_, skip)| skip.is_none()).map(|(it, _)| it));
+    let orphans = orphans::find(context, &made)?;
+    let lost = made.iter().filter(|it| it.namespace().is_some() && it.is_deleted());
+    let namespaces: BTreeMap<Bytes, &Owner> =
+        lost.filter_map(|it| Some((it.key.clone(), orphans.get(&it.key)?))).collect();
+    if let Some(owner) = namespaces.values().next().filter(|_| arguments.namespace.is_some()) {
+        let why = Skip::of_orphan(owner).summary;
+        return Err(Failure::error(format!(
+            "the namespace and its objects are skipped, because {why}"
+        )));
+    }
+    for (change, skip) in
+        changes.iter_mut().filter(|(it, skip)| it.earlier.is_some() && skip.is_none())
+    {
+        let of_namespace = || namespaces.get(&change.kubernetes_key()?.of_namespace()).copied();
+        *skip = of_namespace().or(orphans.get(&change.key)).map(Skip::of_orphan);
+    }
+    Ok(())
+}
+
 pub fn review(
     arguments: &Arguments,
     context: &mut Context,
@@ -36,60 +141,29 @@ pub fn review(
     let (mut counts, mut skipped) = ([0; 3], BTreeMap::<String, usize>::new());
     changes.sort_by_key(|it| it.is_lock);
     let first_lock = changes.iter().position(|it| it.is_lock);
-    for mut change in changes {
-        let (key, lease) =
-            (quote(&change.key), change.earlier.as_ref().map_or(0, |(_, lease)| *lease));
-        let namespace = change
-            .kubernetes_key()
-            .filter(|it| change.earlier.is_some() && terminating.contains(&it.of_namespace()));
-        let is_unknown = arguments.namespace.is_some()
-            && change.state == State::Encrypted
-            && change.namespace().is_none();
-        let (why, summary) = if change.is_lock && !arguments.include_locks {
-            (
-                String::new(),
-                "they belong to locks or elections; --include-locks changes them too".to_owned(),
-            )
-        } else if lost.contains(&lease) && !arguments.drop_lost_leases {
-            (
-                format!(": its lease {lease:x} is gone"),
-                "their leases are gone; --drop-lost-leases writes them too".to_owned(),
-            )
-        } else if let Some(it) = namespace.filter(|_| !arguments.ignore_terminating) {
-            reviewed.is_incomplete = true;
-            let summary = format!(
-                "{} seems to be terminating, and Kubernetes would delete them again; use --namespace {} with a moment \
-                 before its deletion, or --ignore-terminating",
-                quote(&it.of_namespace()),
-                it.namespace
-            );
-            (": its namespace is terminating".to_owned(), summary)
-        } else if arguments.namespace.as_ref().is_some_and(|name| change.is_created_again(name)) {
-            reviewed.is_incomplete = true;
-            (
-                ": it was created again".to_owned(),
-                "new objects have their names; to replace one, undo it with --prefix KEY"
-                    .to_owned(),
-            )
-        } else if is_unknown {
-            reviewed.is_incomplete = true;
-            (
-                ": it has changed".to_owned(),
-                "they are encrypted; if one is terminating, undo it with --prefix KEY".to_owned(),
-            )
-        } else {
-            let kind = if change.earlier.is_none() { 2 } else { usize::from(change.seen != 0) };
-            let mut line = format!("{} {key}", ["create", "update", "delete"][kind]);
-            if let Some((_, lease)) = change.earlier.as_mut().filter(|_| lost.contains(&lease)) {
-                line += &format!(" without its lease {:x}, which is gone", std::mem::take(lease));
-            }
-            counts[kind] += 1;
-            lines.push(line);
-            reviewed.changes.push(change);
+    let mut changes = Vec::from_iter(changes.into_iter().map(|change| {
+        let skip = reason_to_skip(arguments, &change, &terminating, &lost);
+        (change, skip)
+    }));
+    if !arguments.ignore_owners {
+        skip_orphans(arguments, context, &mut changes)?;
+    }
+    for (mut change, skip) in changes {
+        let key = quote(&change.key);
+        if let Some(Skip { why, summary, is_failure }) = skip {
+            lines.push(format!("skip   {key}{why}"));
+            *skipped.entry(summary).or_default() += 1;
+            reviewed.is_incomplete |= is_failure;
             continue;
-        };
-        lines.push(format!("skip   {key}{why}"));
-        *skipped.entry(summary).or_default() += 1;
+        }
+        let kind = if change.earlier.is_none() { 2 } else { usize::from(change.seen != 0) };
+        let mut line = format!("{} {key}", ["create", "update", "delete"][kind]);
+        if let Some((_, lease)) = change.earlier.as_mut().filter(|(_, it)| lost.contains(it)) {
+            line += &format!(" without its lease {:x}, which is gone", std::mem::take(lease));
+        }
+        counts[kind] += 1;
+        lines.push(line);
+        reviewed.changes.push(change);
     }
     if let Some(at) = first_lock {
         lines.insert(at, "Keys of locks and elections:".to_owned());

@@ -1,0 +1,109 @@
+//! Finds the objects that Kubernetes would delete after an undo, because all of their owners are gone or will go too.
+//!
+//! A reference has no key, only a kind, a name and an ID. So the caller lists the keys, and shows those with a wanted name.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::kubernetes::{self, Owner, State};
+use super::undo::Change;
+
+type Uid = Vec<u8>;
+
+/// The objects that exist after an undo, as far as its changes depend on them.
+#[derive(Default)]
+pub(crate) struct Orphans {
+    /// The keys that the undo writes or deletes.
+    written: BTreeMap<Bytes, Option<Uid>>,
+    /// The owners of each object that is not terminating.
+    objects: BTreeMap<Uid, Vec<Owner>>,
+    /// The owners that the current search is for, by name.
+    wanted: BTreeMap<Vec<u8>, Vec<Owner>>,
+    searched: BTreeSet<Uid>,
+    /// The keys that the undo gives an encrypted value.
+    encrypted: Vec<Bytes>,
+}
+
+impl Orphans {
+    pub fn after<'a>(changes: impl Iterator<Item = &'a Change>) -> Orphans {
+        let mut orphans = Orphans::default();
+        for change in changes {
+            let (value, state) = (change.earlier_value(), change.earlier_state());
+            let uid = kubernetes::uid(value).filter(|_| state == Some(State::Live));
+            orphans.objects.extend(uid.clone().map(|uid| (uid, kubernetes::owners(value))));
+            orphans.encrypted.extend((state == Some(State::Encrypted)).then(|| change.key.clone()));
+            orphans.written.insert(change.key.clone(), uid);
+        }
+        orphans
+    }
+
+    /// Begins a search for the owners that are still unknown. Returns false if there are none.
+    pub fn begin_search(&mut self) -> bool {
+        self.wanted.clear();
+        for owner in self.objects.values().flatten() {
+            if !self.objects.contains_key(&owner.uid) && self.searched.insert(owner.uid.clone()) {
+                self.wanted.entry(owner.name.clone()).or_default().push(owner.clone());
+            }
+        }
+        self.encrypted.clone().iter().for_each(|key| self.add_encrypted(key));
+        !self.wanted.is_empty()
+    }
+
+    /// Whether the search needs the current value of `key`.
+    pub fn wants(&self, key: &[u8]) -> bool {
+        self.wanted.contains_key(name_of(key)) && !self.written.contains_key(key)
+    }
+
+    pub fn add_current(&mut self, key: &[u8], value: &[u8]) {
+        match State::of(value) {
+            State::Terminating => {}
+            State::Encrypted => self.add_encrypted(key),
+            State::Live | State::Frozen => {
+                let wanted = self.wanted.get(name_of(key)).map_or(&[][..], Vec::as_slice);
+                let uid =
+                    kubernetes::uid(value).filter(|uid| wanted.iter().any(|it| it.uid == *uid));
+                self.objects.extend(uid.map(|uid| (uid, kubernetes::owners(value))));
+            }
+        }
+    }
+
+    /// An encrypted value hides its ID, so it counts as any owner of its kind and name.
+    fn add_encrypted(&mut self, key: &[u8]) {
+        for owner in self.wanted.get(name_of(key)).into_iter().flatten() {
+            // The key has the plural, which may change the last letter.
+            let stem = owner.kind[..owner.kind.len().saturating_sub(1)].to_ascii_lowercase();
+            if key.split(|it| *it == b'/').any(|it| it.starts_with(&stem)) {
+                self.objects.entry(owner.uid.clone()).or_default();
+            }
+        }
+    }
+
+    /// For each written key that Kubernetes would delete, returns the missing owner at the end of its chain.
+    pub fn finish(self) -> BTreeMap<Bytes, Owner> {
+        let mut dependents = BTreeMap::<&Uid, Vec<&Uid>>::new();
+        let mut gone = BTreeMap::<&Uid, &Owner>::new();
+        for (uid, owner) in
+            self.objects.iter().flat_map(|(uid, all)| all.iter().map(move |it| (uid, it)))
+        {
+            dependents.entry(&owner.uid).or_default().push(uid);
+            gone.extend((!self.objects.contains_key(&owner.uid)).then_some((&owner.uid, owner)));
+        }
+        let mut open = Vec::from_iter(gone.clone());
+        while let Some((owner, cause)) = open.pop() {
+            for uid in dependents.remove(owner).unwrap_or_default() {
+                if self.objects[uid].iter().all(|it| gone.contains_key(&it.uid))
+                    && gone.insert(uid, cause).is_none()
+                {
+                    open.push((uid, cause));
+                }
+            }
+        }
+        let cause = |uid: &Option<Uid>| Some((*gone.get(uid.as_ref()?)?).clone());
+        self.written.iter().filter_map(|(key, uid)| Some((key.clone(), cause(uid)?))).collect()
+    }
+}
+
+fn name_of(key: &[u8]) -> &[u8] {
+    key.rsplit(|it| *it == b'/').next().unwrap_or_default()
+}

@@ -1,0 +1,157 @@
+//! Follows the references between objects of Kubernetes and their owners, for an undo.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::kubernetes;
+use super::undo::Change;
+
+/// The longest chain of owners that is written in stages. Owners may form a circle.
+const STAGES_MAX: usize = 6;
+
+/// For each of the `changes`, the positions of the owners that its earlier object names. `None` is one that is not among them.
+fn positions_of_owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
+    let values = || changes.iter().map(Change::earlier_value);
+    let positions: BTreeMap<_, _> =
+        values().enumerate().filter_map(|(at, it)| Some((kubernetes::uid(it)?, at))).collect();
+    values()
+        .map(|it| kubernetes::owners(it).iter().map(|it| positions.get(&it.uid).copied()).collect())
+        .collect()
+}
+
+/// Takes the owners of the namespaces out of `changes`, with their own owners. A namespace would be deleted without them.
+pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change> {
+    let mut open =
+        Vec::from_iter((0..changes.len()).filter(|at| changes[*at].namespace().is_some()));
+    let (owners, mut keys) =
+        (if open.is_empty() { Vec::new() } else { positions_of_owners(changes) }, BTreeSet::new());
+    while let Some(at) = open.pop() {
+        let objects = owners[at].iter().flatten().filter(|it| changes[**it].namespace().is_none());
+        open.extend(objects.filter(|it| keys.insert(changes[**it].key.clone())));
+    }
+    changes.extract_if(.., |it| keys.contains(&it.key)).collect()
+}
+
+/// Sorts the objects of the `closed` namespaces into stages, so that the controllers see them in a harmless order.
+///
+/// - Objects that still exist come first, so that no controller tries to replace them.
+/// - An object follows its owner at once. A controller that misses its dependents may forget them.
+/// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
+///   missing, and deletes the middle one if it sees the last one first.
+pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
+    let is_staged = |it: &Change| {
+        it.seen == 0
+            && it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
+    };
+    if !changes.iter().any(is_staged) {
+        return;
+    }
+    let (owners, mut depths, mut roots) =
+        (positions_of_owners(changes), vec![0; changes.len()], Vec::from_iter(0..changes.len()));
+    for _ in 0..STAGES_MAX {
+        for (at, owners) in owners.iter().enumerate() {
+            let depth = owners.iter().map(|it| it.map_or(0, |owner| depths[owner]) + 1).max();
+            depths[at] = depth.unwrap_or(0).min(STAGES_MAX);
+            roots[at] = owners.iter().flatten().next().map_or(at, |owner| roots[*owner]);
+        }
+    }
+    let mut ordered =
+        Vec::from_iter(changes.drain(..).enumerate().map(|(at, it)| match is_staged(&it) {
+            true => ((depths[at].max(1), roots[at], depths[at]), it),
+            false => ((0, at, 0), it),
+        }));
+    ordered.sort_by_key(|(order, _)| *order);
+    for ((stage, ..), mut change) in ordered {
+        change.stage = stage;
+        changes.push(change);
+    }
+}
+
+/// The keys of those `changes` that bring back what the namespace with the value `namespace` has owned outside of all
+/// namespaces, directly or through another such object.
+pub(crate) fn lost_with(changes: &[Change], namespace: &[u8]) -> BTreeSet<Bytes> {
+    let mut dependents = BTreeMap::<Vec<u8>, Vec<&Change>>::new();
+    for it in changes.iter().filter(|it| it.is_deleted()) {
+        if it.kubernetes_key().is_none_or(|key| key.is_namespace()) {
+            for owner in kubernetes::owners(it.earlier_value()) {
+                dependents.entry(owner.uid).or_default().push(it);
+            }
+        }
+    }
+    let (mut open, mut keys) = (Vec::from_iter(kubernetes::uid(namespace)), BTreeSet::new());
+    while let Some(uid) = open.pop() {
+        for it in dependents.remove(&uid).unwrap_or_default() {
+            keys.insert(it.key.clone());
+            // Another namespace needs an undo of its own.
+            open.extend(kubernetes::uid(it.earlier_value()).filter(|_| it.namespace().is_none()));
+        }
+    }
+    keys
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::undo::Difference;
+    use crate::proto::mvccpb::KeyValue;
+
+    /// The change that brings back `key`. The IDs of objects are their keys.
+    fn change(key: &str, owner: Option<&str>, seen: i64) -> Change {
+        let owners = Vec::from_iter(owner.map(|uid| serde_json::json!({ "uid": uid })));
+        let value = serde_json::json!({ "kind": "K", "metadata": { "uid": key, "ownerReferences": owners } });
+        let mut difference = Difference::default();
+        let key = format!("{}{key}", kubernetes::ROOT).into();
+        difference.add_earlier(vec![KeyValue {
+            key,
+            value: value.to_string().into(),
+            ..Default::default()
+        }]);
+        let mut change = difference.finish().remove(0);
+        change.seen = seen;
+        change
+    }
+
+    fn stages(changes: &[Change]) -> Vec<String> {
+        let name =
+            |it: &Change| String::from_utf8_lossy(&it.key[kubernetes::ROOT.len()..]).into_owned();
+        changes.iter().map(|it| format!("{} {}", it.stage, name(it))).collect()
+    }
+
+    #[test]
+    fn only_the_dependent_of_a_dependent_waits_and_existing_objects_come_first() {
+        let mut changes = vec![
+            change("cronjobs/n/a", None, 0),
+            change("secrets/n/a", None, 0),
+            change("pods/n/gone", Some("jobs/n/a"), 0),
+            change("jobs/n/a", Some("cronjobs/n/a"), 0),
+            change("pods/n/slow", Some("jobs/n/a"), 7),
+            change("pods/other/a", Some("jobs/n/a"), 0),
+        ];
+        stage_by_owners(&mut changes, &["n".to_owned()]);
+        let wanted = [
+            "0 pods/n/slow",
+            "0 pods/other/a",
+            "1 cronjobs/n/a",
+            "1 jobs/n/a",
+            "1 secrets/n/a",
+            "2 pods/n/gone",
+        ];
+        assert_eq!(stages(&changes), wanted);
+    }
+
+    #[test]
+    fn owners_of_a_namespace_are_found_also_in_a_circle() {
+        let mut changes = vec![
+            change("a.io/teams/a", Some("a.io/tenants/a"), 0),
+            change("a.io/tenants/a", Some("a.io/teams/a"), 0),
+            change("clusterroles/a", Some("namespaces/n"), 0),
+            change("namespaces/n", Some("a.io/tenants/a"), 0),
+        ];
+        assert_eq!(
+            stages(&take_owners_of_namespaces(&mut changes)),
+            ["0 a.io/teams/a", "0 a.io/tenants/a"]
+        );
+        assert_eq!(changes.len(), 2);
+    }
+}

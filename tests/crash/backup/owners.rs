@@ -1,0 +1,128 @@
+//! `ringd backup undo` writes no object that Kubernetes would delete again for lack of an owner.
+
+use serde_json::json;
+
+use super::Lab;
+use crate::server::{Kind, Server};
+
+/// A store with objects whose names and IDs are the last segments of their keys.
+struct Cluster {
+    lab: Lab,
+    server: Server,
+}
+
+impl Cluster {
+    /// Writes the `objects`, each with the names of its owners. Returns the revision after that.
+    fn with(objects: &[(&str, &[&str])]) -> (Cluster, i64) {
+        let cluster = Cluster { lab: Lab::new(), server: Server::start(Kind::Ringd, &[]) };
+        let revision = objects.iter().fold(0, |_, (key, owners)| cluster.put(key, owners));
+        (cluster, revision)
+    }
+
+    fn put(&self, key: &str, owners: &[&str]) -> i64 {
+        let owners =
+            Vec::from_iter(owners.iter().map(|it| json!({"kind": "Team", "name": it, "uid": it})));
+        let kind = if key.starts_with("namespaces/") { "Namespace" } else { "K" };
+        let uid = key.rsplit('/').next();
+        let value = json!({"kind": kind, "metadata": {"uid": uid, "ownerReferences": owners}});
+        self.lab.put(&self.server, &format!("/registry/{key}"), &format!("'{value}'"))
+    }
+
+    fn delete(&self, prefix: &str) {
+        self.lab.ctl(&self.server, &format!("del --prefix /registry/{prefix}"));
+    }
+
+    fn keys(&self) -> String {
+        let keys = self.lab.ctl(&self.server, "get --prefix / --keys-only");
+        Vec::from_iter(keys.split_whitespace().filter_map(|it| it.rsplit('/').next())).join(" ")
+    }
+
+    fn undo(&self, revision: i64, flags: &str) -> Result<String, String> {
+        let endpoint = self.server.endpoint();
+        self.lab.attempt(&format!(
+            "backup undo --endpoints {endpoint} --to-revision {revision} --wait 1s --yes {flags}"
+        ))
+    }
+
+    #[track_caller]
+    fn refuses(&self, revision: i64, flags: &str, cause: &str) {
+        let error = self.undo(revision, flags).expect_err(flags);
+        assert!(error.contains(cause), "{flags}: {error}");
+    }
+}
+
+#[test]
+fn namespace_comes_back_only_with_its_whole_chain_of_owners() {
+    let (cluster, revision) = Cluster::with(&[
+        ("a.io/teams/org", &[]),
+        ("b.io/teams/team", &["org"]),
+        ("namespaces/shop", &["team"]),
+        ("secrets/shop/secret", &[]),
+        ("clusterroles/role", &["shop"]),
+    ]);
+    cluster.delete("");
+    let but_owners = "--prefix /registry/namespaces/ --prefix /registry/secrets/";
+    for flags in ["--namespace shop", but_owners] {
+        cluster.refuses(revision, flags, "the Team \"team\" is gone");
+    }
+    cluster.refuses(revision, "--prefix /registry/b.io/", "the Team \"org\" is gone");
+    assert_eq!(cluster.keys(), "");
+    cluster.undo(revision, "--prefix /registry/b.io/ --ignore-owners").expect("it is forced");
+    cluster.refuses(revision, "--namespace shop", "the Team \"org\" is gone");
+    cluster.undo(revision, "--prefix /registry/a.io/").expect("it has no owner");
+    cluster.undo(revision, "--namespace shop").expect("all owners are back");
+    assert_eq!(cluster.keys(), "org team role shop secret");
+}
+
+#[test]
+fn owner_counts_if_it_exists_after_the_undo() {
+    let (cluster, revision) = Cluster::with(&[
+        ("pods/n/circle-a", &["circle-b"]),
+        ("pods/n/circle-b", &["circle-a"]),
+        ("pods/n/of-encrypted", &["encrypted"]),
+        ("pods/n/of-new", &["new"]),
+        ("pods/n/of-terminating", &["terminating"]),
+        ("pods/n/of-two", &["gone", "live"]),
+        ("pods/n/released", &["gone"]),
+        ("teams/n/live", &[]),
+    ]);
+    cluster.delete("pods/");
+    // A deletion with --cascade=orphan has removed the reference.
+    let released = cluster.put("pods/n/released", &[]);
+    for (name, value) in [
+        ("encrypted", "k8s:enc:1"),
+        ("new", r#"'{"kind":"K","metadata":{"uid":"another"}}'"#),
+        (
+            "terminating",
+            r#"'{"kind":"K","metadata":{"uid":"terminating","deletionTimestamp":"x"}}'"#,
+        ),
+    ] {
+        cluster.lab.put(&cluster.server, &format!("/registry/teams/n/{name}"), value);
+    }
+    cluster.refuses(revision, "--prefix /registry/pods/", "4 to create, 0 to update");
+    let wanted = "circle-a circle-b of-encrypted of-two released encrypted live new terminating";
+    assert_eq!(cluster.keys(), wanted);
+    let kept = cluster.lab.ctl(&cluster.server, "get /registry/pods/n/released -w json");
+    assert_eq!(super::json(&kept)["kvs"][0]["mod_revision"], released);
+}
+
+#[test]
+fn undo_fails_if_an_owner_disappears_meanwhile_and_names_an_owned_namespace() {
+    let (cluster, revision) = Cluster::with(&[
+        ("teams/team", &[]),
+        ("namespaces/shop", &[]),
+        ("secrets/shop/secret", &["team"]),
+        ("namespaces/child", &["shop"]),
+    ]);
+    ["namespaces/", "secrets/"].iter().for_each(|prefix| cluster.delete(prefix));
+    cluster.refuses(revision, "--namespace shop", "child\": the namespace has owned it");
+    cluster.undo(revision, "--namespace child").expect("its owner is back");
+    ["namespaces/shop", "secrets/"].iter().for_each(|prefix| cluster.delete(prefix));
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.refuses(revision, "--namespace shop", "the Team \"team\" is gone"));
+        crate::eventually("it is back", || cluster.keys().contains("secret").then_some(()));
+        // One request deletes the secret and its owner.
+        cluster.lab.ctl(&cluster.server, "del /registry/s /registry/u");
+    });
+    assert_eq!(cluster.keys(), "child shop");
+}
