@@ -21,6 +21,7 @@ CORE = ["configmaps", "secrets", "services", "serviceaccounts", "pods"]
 APPS = ["deployments", "replicasets"]
 # The object that is gone when the undo begins; "" is the namespace.
 STAGES = {"marked": None, "half-empty": "configmaps/m000", "stuck": "configmaps/m299", "gone": ""}
+ROLES = "/apis/rbac.authorization.k8s.io/v1/clusterroles"
 ROUNDS = int(os.environ.get("ROUNDS", "2"))
 
 
@@ -63,12 +64,16 @@ class ControlPlane:
             --service-account-key-file=key --service-account-signing-key-file=key
             --service-cluster-ip-range=10.0.0.0/24""")
         wait("the API server", lambda: self.call("GET", "/api/v1/namespaces/default"))
-        self.start(f"""{PROGRAMS}/kube-controller-manager --kubeconfig=config --secure-port=0
+        self.controllers = self.start_controllers()
+
+    def start_controllers(self) -> subprocess.Popen[bytes]:
+        return self.start(f"""{PROGRAMS}/kube-controller-manager --kubeconfig=config --secure-port=0
             --leader-elect=false --flex-volume-plugin-dir=plugins""")
 
-    def start(self, line: str) -> None:
+    def start(self, line: str) -> subprocess.Popen[bytes]:
         process = subprocess.Popen(line.split(), cwd=self.root, env={}, stderr=subprocess.DEVNULL)
         self.stack.callback(self.stack.enter_context(process).kill)
+        return process
 
     def call(self, method: str, path: str, body: Json = None) -> Json:
         context = ssl._create_unverified_context()
@@ -78,19 +83,28 @@ class ControlPlane:
         with link.getresponse() as response:
             return json.load(response) if response.status < 300 else None
 
-    def backup(self, command: str, flags: str) -> str:
+    def backup(self, command: str, flags: str, exit_code: int = 0) -> str:
         words = [RINGD, "backup", command, self.url, *flags.split()]
-        done = subprocess.run(words, stdout=subprocess.PIPE, text=True, timeout=400)
-        assert done.returncode == 0, done.stdout
-        return done.stdout
+        done = subprocess.run(words, capture_output=True, text=True, timeout=400)
+        assert done.returncode == exit_code, done.stdout + done.stderr
+        return done.stderr if exit_code else done.stdout
 
 
 def path(namespace: str, resource: str) -> str:
     return f"/{'apis/apps' if resource in APPS else 'api'}/v1/namespaces/{namespace}/{resource}"
 
 
-def fill(plane: ControlPlane, namespace: str, has_finalizer: bool) -> None:
-    assert plane.call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+def create(plane: ControlPlane, url: str, name: str, owner: Json = None) -> Json:
+    """Creates a cluster-wide object. Returns a reference to it."""
+    metadata = {"name": name, "ownerReferences": [owner] if owner else []}
+    made = plane.call("POST", url, {"metadata": metadata})
+    uid = made["metadata"]["uid"]
+    return {"apiVersion": made["apiVersion"], "kind": made["kind"], "name": name, "uid": uid}
+
+
+def fill(plane: ControlPlane, namespace: str, has_finalizer: bool, owner: Json = None) -> None:
+    own = create(plane, "/api/v1/namespaces", namespace, owner)
+    create(plane, ROLES, f"of-{namespace}", own)
     labels, containers = {"app": "a"}, [{"name": "a", "image": "a"}]
     template = {"metadata": {"labels": labels}, "spec": {"containers": containers}}
     deployment = {"replicas": 3, "selector": {"matchLabels": labels}, "template": template}
@@ -110,6 +124,7 @@ def contents(plane: ControlPlane, namespace: str) -> set[str]:
     """The objects with their IDs, which would show one that a controller has made anew."""
     own = plane.call("GET", path(namespace, ""))
     found = {f"{own['metadata']['uid']} {own['spec']} {own['status']}"}
+    found.add(plane.call("GET", f"{ROLES}/of-{namespace}")["metadata"]["uid"])
     for resource in CORE + APPS:
         for item in plane.call("GET", path(namespace, resource))["items"]:
             name, uid, deleted = map(item["metadata"].get, ["name", "uid", "deletionTimestamp"])
@@ -137,6 +152,27 @@ def delete_and_undo(plane: ControlPlane, namespace: str, gone: str | None) -> No
     print(f"ok: {namespace}:", [it for it in report.splitlines() if it.startswith("applied")])
 
 
+def delete_owner_and_undo(plane: ControlPlane) -> None:
+    """The garbage collector deletes the namespace, and checks all owners again when it starts."""
+    fill(plane, "owned", False, create(plane, ROLES, "x-team", create(plane, ROLES, "x-org")))
+    before = contents(plane, "owned")
+    assert plane.call("DELETE", f"{ROLES}/x-org")
+    wait("the controllers", lambda: not plane.call("GET", f"{ROLES}/of-owned"))
+    changes = json.loads(plane.backup("log", "--containing x-org --deleted-only -w json"))[
+        "changes"
+    ]
+    flags = f"--endpoints {plane.store} --to-revision {changes[0]['revision'] - 1} --yes"
+    assert '"x-team" is gone' in plane.backup("undo", f"{flags} --namespace owned", exit_code=1)
+    plane.backup("undo", f"{flags} --prefix /registry/clusterroles/x-team", exit_code=1)
+    plane.backup("undo", f"{flags} --prefix /registry/clusterroles/x-")
+    plane.backup("undo", f"{flags} --namespace owned")
+    plane.controllers.kill()
+    plane.start_controllers()
+    time.sleep(30)
+    assert contents(plane, "owned") == before
+    print("ok: owned")
+
+
 if __name__ == "__main__":
     with ExitStack() as processes:
         control_plane = ControlPlane(processes)
@@ -150,3 +186,4 @@ if __name__ == "__main__":
         errors = [error for run in runs if (error := run.exception())]
         if errors:
             raise BaseExceptionGroup(f"{len(errors)} of {len(runs)} runs failed", errors)
+        delete_owner_and_undo(control_plane)
