@@ -112,7 +112,10 @@ fn phase_of_namespace(value: &[u8]) -> Option<Vec<u8>> {
 
 /// Whether `value` is an object of Kubernetes, in any encoding.
 pub(crate) fn is_object(value: &[u8]) -> bool {
+    let has = |field: &str| memchr::memmem::find(value, field.as_bytes()).is_some();
     ["k8s", "{\"apiVersion\"", "{\"kind\""].iter().any(|it| value.starts_with(it.as_bytes()))
+        // The fields of a custom resource are sorted by name.
+        || (value.starts_with(b"{") && has("\"apiVersion\":") && has("\"metadata\":"))
 }
 
 /// The ID that tells an object from an earlier one with the same name.
@@ -221,7 +224,7 @@ mod tests {
     #[test]
     fn owners_are_found_in_both_encodings() {
         let protobuf = b"k8s\0\x12\x12\x0a\x10\x6a\x09\x0a\x01K\x1a\x01n\x22\x01a\x6a\x03\x22\x01b";
-        let json = br#"{"kind":"","metadata":{"ownerReferences":[{"kind":"K","name":"n","uid":"a"},{"uid":"b"}]}}"#;
+        let json = br#"{"a":1,"apiVersion":"","metadata":{"ownerReferences":[{"kind":"K","name":"n","uid":"a"},{"uid":"b"}]}}"#;
         let wanted = [["a", "K", "n"], ["b", "", ""]]
             .map(|it| it.map(Vec::from))
             .map(|[uid, kind, name]| Owner { uid, kind, name });

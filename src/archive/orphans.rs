@@ -46,7 +46,7 @@ impl Orphans {
                 self.wanted.entry(owner.name.clone()).or_default().push(owner.clone());
             }
         }
-        self.encrypted.clone().iter().for_each(|key| self.add_encrypted(key));
+        self.encrypted.clone().iter().for_each(|key| self.add_unreadable(key));
         !self.wanted.is_empty()
     }
 
@@ -56,20 +56,16 @@ impl Orphans {
     }
 
     pub fn add_current(&mut self, key: &[u8], value: &[u8]) {
-        match State::of(value) {
-            State::Terminating => {}
-            State::Encrypted => self.add_encrypted(key),
-            State::Live | State::Frozen => {
-                let wanted = self.wanted.get(name_of(key)).map_or(&[][..], Vec::as_slice);
-                let uid =
-                    kubernetes::uid(value).filter(|uid| wanted.iter().any(|it| it.uid == *uid));
-                self.objects.extend(uid.map(|uid| (uid, kubernetes::owners(value))));
-            }
+        let Some(uid) = kubernetes::uid(value) else { return self.add_unreadable(key) };
+        let is_wanted =
+            self.wanted.get(name_of(key)).is_some_and(|all| all.iter().any(|it| it.uid == uid));
+        if is_wanted && State::of(value) != State::Terminating {
+            self.objects.insert(uid, kubernetes::owners(value));
         }
     }
 
-    /// An encrypted value hides its ID, so it counts as any owner of its kind and name.
-    fn add_encrypted(&mut self, key: &[u8]) {
+    /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind and name.
+    fn add_unreadable(&mut self, key: &[u8]) {
         for owner in self.wanted.get(name_of(key)).into_iter().flatten() {
             // The key has the plural, which may change the last letter.
             let stem = owner.kind[..owner.kind.len().saturating_sub(1)].to_ascii_lowercase();

@@ -45,8 +45,8 @@ impl Skip {
         Skip::failure(
             &format!("it depends on the {kind} {name}"),
             format!(
-                "the {kind} {name} is gone, and Kubernetes would delete them again; find its key with `ringd backup log URL \
-                 --containing {name}` and undo it too, or add --ignore-owners if it is stored elsewhere"
+                "the {kind} {name} is gone or terminating, and Kubernetes would delete them again; find its key with \
+                 `ringd backup log URL --containing {name}` and undo it too, or add --ignore-owners if it is stored elsewhere"
             ),
         )
     }
