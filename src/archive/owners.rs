@@ -33,20 +33,16 @@ pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change
     changes.extract_if(.., |it| keys.contains(&it.key)).collect()
 }
 
-/// Sorts the objects of the `closed` namespaces into stages, so that the controllers see them in a harmless order.
+/// Sorts the objects into stages, so that the controllers see them in a harmless order.
 ///
-/// - Objects that still exist come first, so that no controller tries to replace them.
+/// - In the `closed` namespaces, objects that still exist come first, so that no controller tries to replace them.
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.
 pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
-    let is_staged = |it: &Change| {
-        it.seen == 0
-            && it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
+    let is_closed = |it: &Change| {
+        it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
     };
-    if !changes.iter().any(is_staged) {
-        return;
-    }
     let (owners, mut depths, mut roots) =
         (positions_of_owners(changes), vec![0; changes.len()], Vec::from_iter(0..changes.len()));
     for _ in 0..STAGES_MAX {
@@ -56,11 +52,11 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
             roots[at] = owners.iter().flatten().next().map_or(at, |owner| roots[*owner]);
         }
     }
-    let mut ordered =
-        Vec::from_iter(changes.drain(..).enumerate().map(|(at, it)| match is_staged(&it) {
-            true => ((depths[at].max(1), roots[at], depths[at]), it),
-            false => ((0, at, 0), it),
-        }));
+    let mut ordered = Vec::from_iter(changes.drain(..).enumerate().map(|(at, it)| {
+        let stage = depths[at].saturating_sub(1) + usize::from(is_closed(&it));
+        let is_first = it.seen != 0 && is_closed(&it);
+        (if is_first { (0, at, 0) } else { (stage, roots[at], depths[at]) }, it)
+    }));
     ordered.sort_by_key(|(order, _)| *order);
     for ((stage, ..), mut change) in ordered {
         change.stage = stage;
@@ -126,15 +122,19 @@ mod tests {
             change("pods/n/gone", Some("jobs/n/a"), 0),
             change("jobs/n/a", Some("cronjobs/n/a"), 0),
             change("pods/n/slow", Some("jobs/n/a"), 7),
-            change("pods/other/a", Some("jobs/n/a"), 0),
+            change("pods/open/a", Some("jobs/open/a"), 0),
+            change("jobs/open/a", Some("cronjobs/open/a"), 0),
+            change("cronjobs/open/a", None, 0),
         ];
         stage_by_owners(&mut changes, &["n".to_owned()]);
         let wanted = [
             "0 pods/n/slow",
-            "0 pods/other/a",
+            "0 cronjobs/open/a",
+            "0 jobs/open/a",
             "1 cronjobs/n/a",
             "1 jobs/n/a",
             "1 secrets/n/a",
+            "1 pods/open/a",
             "2 pods/n/gone",
         ];
         assert_eq!(stages(&changes), wanted);

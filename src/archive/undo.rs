@@ -113,16 +113,20 @@ impl Change {
             && !self.is_lost_with(namespace)
     }
 
+    pub fn has_owners(&self) -> bool {
+        !kubernetes::owners(self.earlier_value()).is_empty()
+    }
+
     /// Whether this key was an object outside of all namespaces that had an owner, such as a namespace.
     pub fn is_owned_cluster_object(&self) -> bool {
-        self.kubernetes_key().is_none() && !kubernetes::owners(self.earlier_value()).is_empty()
+        self.kubernetes_key().is_none() && self.has_owners()
     }
 
     /// Whether this is a terminating pod that a controller has made.
     pub fn is_terminating_replica(&self) -> bool {
         self.state == State::Terminating
             && self.kubernetes_key().is_some_and(|key| key.resource == "pods")
-            && !kubernetes::owners(self.earlier_value()).is_empty()
+            && self.has_owners()
     }
 
     fn bytes(&self) -> usize {

@@ -126,3 +126,22 @@ fn undo_fails_if_an_owner_disappears_meanwhile_and_names_an_owned_namespace() {
     });
     assert_eq!(cluster.keys(), "child shop");
 }
+
+#[test]
+fn chain_of_owners_is_written_in_stages_and_watched() {
+    let (cluster, revision) = Cluster::with(&[
+        ("pods/n/last", &["middle"]),
+        ("replicasets/n/middle", &["first"]),
+        ("deployments/n/first", &[]),
+    ]);
+    cluster.delete("");
+    std::thread::scope(|scope| {
+        scope
+            .spawn(|| cluster.refuses(revision, "--prefix /", "last\": Kubernetes has deleted it"));
+        crate::eventually("all are back", || cluster.keys().contains("last").then_some(()));
+        let all = super::json(&cluster.lab.ctl(&cluster.server, "get --prefix / -w json"));
+        cluster.delete("pods/");
+        let revisions = [0, 1, 2].map(|at| all["kvs"][at]["mod_revision"].as_i64());
+        assert_eq!(revisions, [2, 3, 2].map(|it| Some(revision + it)));
+    });
+}

@@ -95,7 +95,7 @@ def path(namespace: str, resource: str) -> str:
 
 
 def create(plane: ControlPlane, url: str, name: str, owner: Json = None) -> Json:
-    """Creates a cluster-wide object. Returns a reference to it."""
+    """Creates an empty object. Returns a reference to it."""
     metadata = {"name": name, "ownerReferences": [owner] if owner else []}
     made = plane.call("POST", url, {"metadata": metadata})
     uid = made["metadata"]["uid"]
@@ -152,6 +152,25 @@ def delete_and_undo(plane: ControlPlane, namespace: str, gone: str | None) -> No
     print(f"ok: {namespace}:", [it for it in report.splitlines() if it.startswith("applied")])
 
 
+def delete_chain_and_undo(plane: ControlPlane, namespace: str) -> None:
+    """Deletes the first of three objects that own each other, in a namespace that stays."""
+    create(plane, "/api/v1/namespaces", namespace)
+    urls = [path(namespace, it) for it in ["configmaps", "secrets", "serviceaccounts"]]
+    owner = None
+    for url in urls:
+        owner = create(plane, url, "link", owner)
+    time.sleep(3)
+    assert plane.call("DELETE", f"{urls[0]}/link")
+    flags = f"--containing /{namespace}/link --deleted-only"
+    wait("the upload", lambda: "serviceaccounts" in plane.backup("log", flags))
+    revision = json.loads(plane.backup("log", f"{flags} -w json"))["changes"][0]["revision"] - 1
+    flags += f" --endpoints {plane.store} --prefix /registry/ --to-revision {revision} --yes"
+    plane.backup("undo", flags)
+    time.sleep(10)
+    assert all(plane.call("GET", f"{url}/link") for url in urls), namespace
+    print(f"ok: {namespace}")
+
+
 def delete_owner_and_undo(plane: ControlPlane) -> None:
     """The garbage collector deletes the namespace, and checks all owners again when it starts."""
     fill(plane, "owned", False, create(plane, ROLES, "x-team", create(plane, ROLES, "x-org")))
@@ -183,6 +202,8 @@ if __name__ == "__main__":
                 for number in range(ROUNDS)
                 for stage, gone in STAGES.items()
             ]
+            chains = [f"chain-{number:03}" for number in range(ROUNDS * 4)]
+            runs += [pool.submit(delete_chain_and_undo, control_plane, it) for it in chains]
         errors = [error for run in runs if (error := run.exception())]
         if errors:
             raise BaseExceptionGroup(f"{len(errors)} of {len(runs)} runs failed", errors)

@@ -1,4 +1,4 @@
-//! Makes the changes, and sees to it that they last if they bring back a namespace of Kubernetes.
+//! Makes the changes, and sees to it that they last if they bring back a namespace of Kubernetes, or objects with owners.
 //!
 //! The namespace controller deletes in passes, and finishes one that it has begun. Meanwhile other controllers would replace
 //! what it deletes. So the namespace is first frozen: no new pass begins, and no object can be created. It is
@@ -42,7 +42,7 @@ pub fn compare_settled(
     context: &mut Context,
     earlier: &Earlier,
 ) -> Result<(Vec<Change>, i64), Failure> {
-    let mut found = compare(arguments, context, earlier, arguments.shown_at)?;
+    let mut found = compare(arguments, context, earlier, arguments.shown_at, &BTreeSet::new())?;
     let waits = arguments.namespace.is_some() && arguments.shown_at.is_none();
     // Before the first pass, only the namespace itself has changed.
     let mut known = 1;
@@ -56,7 +56,7 @@ pub fn compare_settled(
             break;
         }
         std::thread::sleep(ROUND / 2);
-        found = compare(arguments, context, earlier, None)?;
+        found = compare(arguments, context, earlier, None, &BTreeSet::new())?;
     }
     Ok(found)
 }
@@ -107,8 +107,14 @@ pub fn apply(
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
     let (mut frozen, mut rest, mut refused) = (Vec::new(), Vec::new(), Vec::new());
-    let owners = owners::take_owners_of_namespaces(&mut changes);
+    let owned: BTreeSet<Bytes> = changes
+        .iter()
+        .filter(|it| it.has_owners() && it.earlier_state() == Some(State::Live))
+        .map(|it| it.key.clone())
+        .collect();
+    let mut owners = owners::take_owners_of_namespaces(&mut changes);
     if !owners.is_empty() {
+        owners::stage_by_owners(&mut owners, &[]);
         refused = write(context, &owners, arguments.put_large_values).map_err(failure)?;
         std::thread::sleep(STAGE_PAUSE);
     }
@@ -120,6 +126,10 @@ pub fn apply(
         eprintln!(
             "The namespace {name} takes no new objects until this undo ends. To open it by hand, run: kubectl patch namespace {name} {OPEN}"
         );
+    }
+    // The garbage collector must see a namespace with an owner before what that namespace owns.
+    if frozen.iter().any(Change::has_owners) {
+        std::thread::sleep(STAGE_PAUSE);
     }
     let created = rest
         .iter()
@@ -135,12 +145,12 @@ pub fn apply(
     }
     let namespaces =
         [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();
-    if namespaces.is_empty() || !arguments.yes {
+    if (namespaces.is_empty() && owned.is_empty()) || !arguments.yes {
         return Ok(refused.is_empty());
     }
     eprintln!("waiting to see whether Kubernetes deletes objects again");
     let mut watch =
-        Watch { arguments, earlier, namespaces, frozen, created, was_terminating, refused };
+        Watch { arguments, earlier, namespaces, frozen, created, owned, was_terminating, refused };
     let has_lasted = watch.run(context);
     // All objects have been written, so a failure must not leave their namespace closed.
     let opened = watch.open(context);
@@ -161,6 +171,8 @@ struct Watch<'a> {
     frozen: Vec<Change>,
     /// The objects outside of all namespaces that the undo has created, and that a namespace may own.
     created: BTreeSet<Bytes>,
+    /// All written objects that have owners. Their own controllers may delete them, so they are only named if they go.
+    owned: BTreeSet<Bytes>,
     was_terminating: bool,
     refused: Vec<Change>,
 }
@@ -210,14 +222,14 @@ impl Watch<'_> {
     }
 
     fn compare(&mut self, context: &mut Context) -> Result<Vec<Change>, Failure> {
-        let mut compared = compare(self.arguments, context, &self.earlier, None);
+        let mut compared = compare(self.arguments, context, &self.earlier, None, &self.owned);
         // The API server compacts every five minutes. The archive still has the earlier revision.
         if compared.is_err() {
             if let Earlier::History(revision) = self.earlier {
                 self.earlier =
                     compare::earlier(self.arguments, context, Target::Revision(revision))?;
             }
-            compared = compare(self.arguments, context, &self.earlier, None);
+            compared = compare(self.arguments, context, &self.earlier, None, &self.owned);
         }
         compared.map(|(changes, _)| changes)
     }
@@ -259,6 +271,8 @@ impl Watch<'_> {
                 "it was created again"
             } else if self.is_watched(it) && self.was_terminating && it.state == State::Encrypted {
                 "it is encrypted and has changed, so it may be terminating"
+            } else if self.owned.contains(&it.key) && it.is_deleted() && !self.is_refused(it) {
+                "Kubernetes has deleted it again"
             } else {
                 is_complete &= !(self.is_watched(it) && self.is_refused(it));
                 continue;

@@ -240,12 +240,13 @@ impl Earlier {
     }
 }
 
-/// Returns the changes, and the revision of the current keys that they are based on.
+/// Returns the changes, and the revision of the current keys that they are based on. No flag leaves out a `watched` key.
 pub fn compare(
     arguments: &Arguments,
     context: &mut Context,
     earlier: &Earlier,
     revision: Option<i64>,
+    watched: &BTreeSet<Bytes>,
 ) -> Result<(Vec<Change>, i64), Failure> {
     let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
     for (first, end) in arguments.prefix.iter().map(|it| range_of(it.as_bytes())) {
@@ -284,7 +285,7 @@ pub fn compare(
         None => None,
     };
     let owned = namespace.map(|it| owners::lost_with(&changes, &it)).unwrap_or_default();
-    changes.retain(|it| {
+    let is_wanted = |it: &Change| {
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
                 Some(name) => {
@@ -297,7 +298,8 @@ pub fn compare(
                         || !arguments.deleted_only
                 }
             }
-    });
+    };
+    changes.retain(|it| is_wanted(it) || watched.contains(&it.key));
     Ok((changes, revision))
 }
 
