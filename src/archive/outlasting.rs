@@ -9,13 +9,13 @@ use super::catalog::{Timeline, annotations_at};
 use super::names::Annotation;
 use super::times::TOLERANCE_MS;
 
-/// Returns the last annotation of the first such leader in the objects of one `branch`.
-pub(crate) fn find(branch: &Timeline) -> Option<Annotation> {
+/// Returns the last annotation of each such leader in the objects of one `branch`.
+pub(crate) fn find(branch: &Timeline) -> Vec<Annotation> {
     let mut states = Vec::from_iter(branch.states());
     states.sort_unstable_by_key(|it| (it.at.index, it.since_ms));
     let idle = branch.annotations.iter().filter(|it| it.is_idle());
     let last = BTreeMap::from_iter(idle.map(|it| ((it.at, it.writer), *it)));
-    last.into_values().find(|idle| {
+    let overlapping = last.into_values().filter(|idle| {
         let is_own_jump = |it: &Annotation| it.writer == idle.writer && it.jumped_to().is_some();
         let next = states.get(states.partition_point(|it| it.at.index <= idle.at.index));
         next.is_some_and(|next| {
@@ -23,5 +23,6 @@ pub(crate) fn find(branch: &Timeline) -> Option<Annotation> {
                 && idle.until_ms.saturating_sub(next.since_ms) > TOLERANCE_MS
                 && !annotations_at(&branch.annotations, idle.at).iter().any(is_own_jump)
         })
-    })
+    });
+    overlapping.collect()
 }

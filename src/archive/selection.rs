@@ -1,5 +1,7 @@
 //! Decides whether a moment of a timeline is restored, and explains a refusal.
 
+use std::collections::BTreeSet;
+
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
@@ -112,9 +114,9 @@ pub fn select(
     };
     let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
     let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
-    let idle =
-        own.filter_map(|it| outlasting::find(&it.objects)).find(|it| it.at.index < end.index);
-    let notes = note.into_iter().chain(idle.map(|it| describe_outlasting(&it, zone))).collect();
+    let idle = BTreeSet::from_iter(own.flat_map(|it| outlasting::find(&it.objects)));
+    let earlier = idle.iter().filter(|it| it.at.index < end.index);
+    let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone))).collect();
     Ok(Selected { chain, plan, warning, notes })
 }
 

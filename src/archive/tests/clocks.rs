@@ -51,7 +51,7 @@ fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u
             format!(
                 "index {}.{}",
                 plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index,
-                notes.into_iter().find(is_idle).or(warning).unwrap_or_default()
+                notes.into_iter().rfind(is_idle).or(warning).unwrap_or_default()
             )
         }
         Err(refusal) => format!("{refusal:?}"),
@@ -245,6 +245,9 @@ fn leader_that_seems_to_outlast_its_successor_causes_a_warning() {
     let latest = restore(&mut names, Target::Latest);
     assert!(latest.starts_with("index 30.") && latest.contains("--to-index 20"), "{latest}");
     assert_eq!(restore(&mut names, Target::Index(20)), "index 20.");
+    let mut twice = names.clone();
+    twice.add(annotation(30, 2, 30..95, Event::Idle)).add(segment(30, 40, 3));
+    assert!(restore(&mut twice, Target::Latest).contains("--to-index 30"));
     // The leader itself has seen its clock jump back.
     names.add(annotation(20, 1, 20..91, Event::Jump(20_000)));
     assert_eq!(restore(&mut names, Target::Latest), "index 30.");

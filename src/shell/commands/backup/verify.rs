@@ -58,7 +58,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             let fork = describe_fork([&branches[0], other], &chains);
             report(Ok(format!("note: a restore needs --range-id, because {fork}")));
         }
-        for idle in branches.iter().filter_map(|it| outlasting::find(&it.objects)) {
+        for idle in branches.iter().flat_map(|it| outlasting::find(&it.objects)) {
             report(Ok(format!("note: {}", describe_outlasting(&idle, &TimeZone::system()))));
         }
         for Loss { object, ms, is_latest, .. } in
