@@ -199,6 +199,11 @@ impl Difference {
     }
 }
 
+/// The names of the namespaces among `changes`.
+pub(crate) fn names<'a>(changes: impl IntoIterator<Item = &'a Change>) -> Vec<String> {
+    changes.into_iter().filter_map(Change::namespace).map(str::to_owned).collect()
+}
+
 /// Sorts the changes into the order in which their keys were first created, with deletions last. Kubernetes deletes an
 /// object whose owner is missing, and owners are older. Namespaces come after all that, so that controllers create nothing too early.
 pub(crate) fn sort_for_writing(changes: &mut [Change]) {

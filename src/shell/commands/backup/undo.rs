@@ -5,8 +5,10 @@
 
 mod apply;
 mod compare;
+mod freeze;
 mod orphans;
 mod review;
+mod watch;
 mod write;
 
 use std::ffi::OsString;

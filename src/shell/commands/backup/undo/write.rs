@@ -6,11 +6,12 @@ use bytes::Bytes;
 
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
+use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::shell::client::error::Error;
-use crate::shell::commands::ctl::Context;
+use crate::shell::commands::ctl::{self, Context};
 use crate::shell::commands::out;
 
 const CHANGED: &str = "it has changed since it was shown";
@@ -22,6 +23,10 @@ pub const STAGE_PAUSE: Duration = Duration::from_secs(2);
 
 /// Why a write was refused; `None` if it was made.
 type Refusal = Option<&'static str>;
+
+pub fn failure(error: Error) -> Failure {
+    ctl::failure(EXIT_ERROR, &error)
+}
 
 pub fn get(context: &mut Context, key: &Bytes) -> Result<Option<KeyValue>, Error> {
     let request = pb::RangeRequest { key: key.clone(), ..Default::default() };
