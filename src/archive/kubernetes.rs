@@ -148,7 +148,7 @@ pub(super) fn owners(value: &[u8]) -> Vec<Owner> {
             .filter_map(|it| owner(OWNER_FIELDS.map(|(number, _)| field(it, number))))
             .collect();
     }
-    if !is_object(value) {
+    if !is_object(value) || memchr::memmem::find(value, b"ownerReferences").is_none() {
         return Vec::new();
     }
     let object: Value = serde_json::from_slice(value).unwrap_or_default();

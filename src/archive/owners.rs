@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::kubernetes;
-use super::undo::Change;
+use super::kubernetes::{self, State};
+use super::undo::{self, Change};
+use crate::proto::mvccpb::KeyValue;
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
 const STAGES_MAX: usize = 6;
@@ -64,33 +65,57 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     }
 }
 
-/// The keys of those `changes` that bring back what the namespace with the value `namespace` has owned outside of all
-/// namespaces, directly or through another such object.
-pub(crate) fn lost_with(changes: &[Change], namespace: &[u8]) -> BTreeSet<Bytes> {
-    let mut dependents = BTreeMap::<Vec<u8>, Vec<&Change>>::new();
-    for it in changes.iter().filter(|it| it.is_deleted()) {
-        if it.kubernetes_key().is_none_or(|key| key.is_namespace()) {
-            for owner in kubernetes::owners(it.earlier_value()) {
-                dependents.entry(owner.uid).or_default().push(it);
+/// The objects of one state of the cluster, by the IDs of their owners.
+#[derive(Default)]
+pub(crate) struct Dependents(BTreeMap<Vec<u8>, Vec<Dependent>>);
+
+#[derive(Clone)]
+pub(crate) struct Dependent {
+    pub key: Bytes,
+    pub created: i64,
+    uid: Vec<u8>,
+}
+
+impl Dependents {
+    /// Leaves out locks and terminating objects, whose loss does no harm.
+    pub fn add(&mut self, kv: &KeyValue) {
+        let owners = kubernetes::owners(&kv.value);
+        if owners.is_empty() || undo::is_lock(kv) || State::of(&kv.value) == State::Terminating {
+            return;
+        }
+        // A copy lets go of the page that the key is part of.
+        let (key, uid) =
+            (Bytes::copy_from_slice(&kv.key), kubernetes::uid(&kv.value).unwrap_or_default());
+        let dependent = Dependent { key, created: kv.create_revision, uid };
+        owners.into_iter().for_each(|it| self.0.entry(it.uid).or_default().push(dependent.clone()));
+    }
+
+    /// The dependents of the object with the ID `uid`, and theirs, as far as `follows` accepts the keys on the way.
+    pub fn of(&self, uid: &[u8], follows: &dyn Fn(&Bytes) -> bool) -> Vec<&Dependent> {
+        let (mut open, mut seen, mut found) = (vec![uid], BTreeSet::new(), Vec::new());
+        while let Some(uid) = open.pop() {
+            for it in self.0.get(uid).into_iter().flatten() {
+                if follows(&it.key) && seen.insert(&it.key) {
+                    open.push(&it.uid);
+                    found.push(it);
+                }
             }
         }
+        found
     }
-    let (mut open, mut keys) = (Vec::from_iter(kubernetes::uid(namespace)), BTreeSet::new());
-    while let Some(uid) = open.pop() {
-        for it in dependents.remove(&uid).unwrap_or_default() {
-            keys.insert(it.key.clone());
-            // Another namespace needs an undo of its own.
-            open.extend(kubernetes::uid(it.earlier_value()).filter(|_| it.namespace().is_none()));
-        }
+
+    /// Marks those `changes` whose keys the namespace with the value `namespace` has owned.
+    pub fn mark_owned(&self, changes: &mut [Change], namespace: &[u8]) {
+        let Some(uid) = kubernetes::uid(namespace) else { return };
+        let keys = BTreeSet::from_iter(self.of(&uid, &|_| true).into_iter().map(|it| &it.key));
+        changes.iter_mut().for_each(|it| it.is_owned_by_namespace = keys.contains(&it.key));
     }
-    keys
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::archive::undo::Difference;
-    use crate::proto::mvccpb::KeyValue;
 
     /// The change that brings back `key`. The IDs of objects are their keys.
     fn change(key: &str, owner: Option<&str>, seen: i64) -> Change {

@@ -38,11 +38,13 @@ pub(crate) struct Change {
     current_uid: Option<Vec<u8>>,
     /// The length of the API server's prefix in the key, if that is known.
     pub root: Option<usize>,
+    /// Whether the namespace that the undo is about has owned the earlier object, directly or not.
+    pub is_owned_by_namespace: bool,
     /// Changes of a higher stage are written after a pause.
     pub stage: usize,
 }
 
-fn is_lock(kv: &KeyValue) -> bool {
+pub(super) fn is_lock(kv: &KeyValue) -> bool {
     let is_word =
         |segment: &[u8]| LOCK_WORDS.iter().any(|it| it.as_bytes().eq_ignore_ascii_case(segment));
     match kv.lease {
@@ -92,20 +94,23 @@ impl Change {
 
     /// Whether the deletion of `namespace` may have caused this difference.
     pub fn is_lost_with(&self, namespace: &str) -> bool {
+        if self.is_owned_by_namespace && self.is_deleted() {
+            return true;
+        }
         let (Some(key), Some(_)) = (self.kubernetes_key(), &self.earlier) else { return false };
         // A controller replaces this account with an empty one.
         let is_replaced = (key.resource, key.name) == ("serviceaccounts", "default");
         key.namespace == namespace && (key.is_namespace() || is_replaced || self.is_deleted())
     }
 
-    /// Whether somebody has created this object of `namespace` anew. Kubernetes itself does that with its CA, and with
-    /// the endpoints of services.
+    /// Whether somebody has created this object of `namespace`, or one that it has owned, anew. Kubernetes itself does that
+    /// with its CA, and with the endpoints of services.
     pub fn is_created_again(&self, namespace: &str) -> bool {
         let is_within = self
             .kubernetes_key()
             .is_some_and(|it| it.namespace == namespace && it.name != "kube-root-ca.crt");
         let is_derived = memchr::memmem::find(&self.key, b"/services/endpoints/").is_some();
-        is_within
+        (is_within || self.is_owned_by_namespace)
             && self.seen != 0
             && self.earlier.as_ref().is_some_and(|it| kubernetes::uid(&it.0) != self.current_uid)
             && !is_derived
@@ -169,6 +174,7 @@ impl Difference {
                         state,
                         current_uid: kubernetes::uid(&now.value),
                         root: None,
+                        is_owned_by_namespace: false,
                         stage: 0,
                     },
                 );
@@ -191,6 +197,7 @@ impl Difference {
                     state: State::Live,
                     current_uid: None,
                     root: None,
+                    is_owned_by_namespace: false,
                     stage: 0,
                 },
             );

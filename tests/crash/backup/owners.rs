@@ -28,6 +28,13 @@ impl Cluster {
         self.lab.put(&self.server, &format!("/registry/{key}"), &format!("'{value}'"))
     }
 
+    /// Creates the object `key` anew, with the ID `another`.
+    fn replace(&self, key: &str) {
+        self.delete(key);
+        let value = r#"'{"kind":"K","metadata":{"uid":"another"}}'"#;
+        self.lab.put(&self.server, &format!("/registry/{key}"), value);
+    }
+
     fn delete(&self, prefix: &str) {
         self.lab.ctl(&self.server, &format!("del --prefix /registry/{prefix}"));
     }
@@ -144,4 +151,22 @@ fn chain_of_owners_is_written_in_stages_and_watched() {
         let revisions = [0, 1, 2].map(|at| all["kvs"][at]["mod_revision"].as_i64());
         assert_eq!(revisions, [2, 3, 2].map(|it| Some(revision + it)));
     });
+}
+
+#[test]
+fn all_that_a_namespace_has_owned_comes_back_or_is_named() {
+    let (cluster, revision) = Cluster::with(&[
+        ("namespaces/shop", &[]),
+        ("clusterroles/kept", &["shop"]),
+        ("clusterroles/late", &["kept"]),
+        ("clusterroles/new", &["shop"]),
+        ("configmaps/other/elsewhere", &["shop"]),
+    ]);
+    ["namespaces/", "configmaps/"].iter().for_each(|prefix| cluster.delete(prefix));
+    let shown = cluster.put("teams/unrelated", &[]);
+    cluster.delete("clusterroles/late");
+    cluster.replace("clusterroles/new");
+    let flags = format!("--namespace shop --shown-at {shown}");
+    cluster.refuses(revision, &flags, "new\": it was created again");
+    assert_eq!(cluster.keys(), "kept late new elsewhere shop unrelated");
 }

@@ -12,9 +12,10 @@ use super::Arguments;
 use super::write::get;
 use crate::apply::Applier;
 use crate::archive::kubernetes::State;
+use crate::archive::owners::Dependents;
 use crate::archive::selection::RENUMBERED;
 use crate::archive::undo::{self, Change, Difference};
-use crate::archive::{Catalog, Target, Timeline, owners, ranges};
+use crate::archive::{Catalog, Target, Timeline, ranges};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
@@ -249,11 +250,15 @@ pub fn compare(
     watched: &BTreeSet<Bytes>,
 ) -> Result<(Vec<Change>, i64), Failure> {
     let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
+    let mut dependents = Dependents::default();
     for (first, end) in arguments.prefix.iter().map(|it| range_of(it.as_bytes())) {
         let mut next = Some(first);
         while let Some(start) = next {
             let page = earlier.page(context, start.clone(), &end)?;
             next = next_key(&page);
+            if arguments.namespace.is_some() {
+                page.kvs.iter().for_each(|kv| dependents.add(kv));
+            }
             difference.add_earlier(page.kvs);
             // The current keys in the same range may take several pages.
             let mut next_current = Some(start);
@@ -280,17 +285,14 @@ pub fn compare(
             .filter(|it| it.key.starts_with(prefix.as_bytes()))
             .for_each(|it| it.root = root);
     }
-    let namespace = match &arguments.namespace {
-        Some(name) => earlier.value(context, namespace_key(&arguments.prefix[0], name).into())?,
-        None => None,
-    };
-    let owned = namespace.map(|it| owners::lost_with(&changes, &it)).unwrap_or_default();
+    if let Some(name) = &arguments.namespace {
+        let value = earlier.value(context, namespace_key(&arguments.prefix[0], name).into())?;
+        dependents.mark_owned(&mut changes, &value.unwrap_or_default());
+    }
     let is_wanted = |it: &Change| {
         memchr::memmem::find(&it.key, text).is_some()
             && match &arguments.namespace {
-                Some(name) => {
-                    it.is_lost_with(name) || it.is_created_again(name) || owned.contains(&it.key)
-                }
+                Some(name) => it.is_lost_with(name) || it.is_created_again(name),
                 // An interrupted run has created a frozen namespace.
                 None => {
                     it.seen == 0
