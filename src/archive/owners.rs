@@ -21,17 +21,65 @@ fn positions_of_owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
         .collect()
 }
 
-/// Takes the owners of the namespaces out of `changes`, with their own owners. A namespace would be deleted without them.
-pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change> {
-    let mut open =
-        Vec::from_iter((0..changes.len()).filter(|at| changes[*at].namespace().is_some()));
-    let (owners, mut keys) =
-        (if open.is_empty() { Vec::new() } else { positions_of_owners(changes) }, BTreeSet::new());
-    while let Some(at) = open.pop() {
-        let objects = owners[at].iter().flatten().filter(|it| changes[**it].namespace().is_none());
-        open.extend(objects.filter(|it| keys.insert(changes[**it].key.clone())));
+/// Takes the namespaces that come back out of `changes`, with their chains of owners. Each layer has only owners in the
+/// layers before it, unless they form a circle.
+pub(crate) fn take_namespaces(changes: &mut Vec<Change>) -> Vec<Vec<Change>> {
+    let mut open = Vec::from_iter((0..changes.len()).filter(|at| changes[*at].revives_namespace()));
+    if open.is_empty() {
+        return Vec::new();
     }
-    changes.extract_if(.., |it| keys.contains(&it.key)).collect()
+    let (owners, mut depths) = (positions_of_owners(changes), BTreeMap::<usize, usize>::new());
+    while let Some(at) = open.pop() {
+        if depths.insert(at, 0).is_none() {
+            open.extend(owners[at].iter().flatten());
+        }
+    }
+    for _ in 0..STAGES_MAX {
+        let depth =
+            |at: usize| owners[at].iter().flatten().map(|it| depths[it] + 1).max().unwrap_or(0);
+        depths = depths.keys().map(|at| (*at, depth(*at))).collect();
+    }
+    let mut layers = BTreeMap::<usize, Vec<Change>>::new();
+    for (at, change) in std::mem::take(changes).into_iter().enumerate() {
+        depths
+            .get(&at)
+            .map_or(&mut *changes, |depth| layers.entry(*depth).or_default())
+            .push(change);
+    }
+    layers.into_values().collect()
+}
+
+/// What follows from the writes that were refused.
+#[derive(Default)]
+pub(crate) struct Refusals {
+    /// The IDs of the objects that have not come back, and of those that still own an object that should have changed.
+    missing: BTreeSet<Vec<u8>>,
+    needed: BTreeSet<Vec<u8>>,
+}
+
+impl Refusals {
+    /// Notes that the key of `change` keeps the value `current`, which is empty if it does not exist.
+    pub fn add(&mut self, change: &Change, current: &[u8]) {
+        let Some(uid) = kubernetes::uid(change.earlier_value()) else { return };
+        self.needed.extend(kubernetes::owners(current).into_iter().map(|it| it.uid));
+        if kubernetes::uid(current).as_ref() != Some(&uid)
+            || State::of(current) == State::Terminating
+        {
+            self.missing.insert(uid);
+        }
+    }
+
+    /// Why `change` would now make Kubernetes delete an object.
+    pub fn objection(&self, change: &Change) -> Option<&'static str> {
+        if change.removed_uid().is_some_and(|uid| self.needed.contains(uid)) {
+            return Some("it still owns an object that was left alone");
+        }
+        let lacks_owner = !self.missing.is_empty()
+            && kubernetes::owners(change.earlier_value())
+                .iter()
+                .any(|it| self.missing.contains(&it.uid));
+        lacks_owner.then_some("its owner has not come back")
+    }
 }
 
 /// Sorts the objects into stages, so that the controllers see them in a harmless order.
@@ -40,6 +88,7 @@ pub(crate) fn take_owners_of_namespaces(changes: &mut Vec<Change>) -> Vec<Change
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.
+/// - Deletions come last, once no earlier object depends on them.
 pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     let is_closed = |it: &Change| {
         it.kubernetes_key().is_some_and(|key| closed.iter().any(|it| it == key.namespace))
@@ -58,6 +107,10 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
         let is_first = it.seen != 0 && is_closed(&it);
         (if is_first { (0, at, 0) } else { (stage, roots[at], depths[at]) }, it)
     }));
+    let last = ordered.iter().map(|((stage, ..), _)| *stage).max().unwrap_or(0);
+    for (order, _) in ordered.iter_mut().filter(|(_, it)| it.earlier.is_none()) {
+        *order = (last, usize::MAX, 0);
+    }
     ordered.sort_by_key(|(order, _)| *order);
     for ((stage, ..), mut change) in ordered {
         change.stage = stage;
@@ -166,17 +219,26 @@ mod tests {
     }
 
     #[test]
-    fn owners_of_a_namespace_are_found_also_in_a_circle() {
+    fn namespaces_follow_their_owners_also_through_another_namespace() {
         let mut changes = vec![
-            change("a.io/teams/a", Some("a.io/tenants/a"), 0),
-            change("a.io/tenants/a", Some("a.io/teams/a"), 0),
-            change("clusterroles/a", Some("namespaces/n"), 0),
-            change("namespaces/n", Some("a.io/tenants/a"), 0),
+            change("clusterroles/of-b", Some("namespaces/b"), 0),
+            change("namespaces/b", Some("clusterroles/of-a"), 0),
+            change("clusterroles/of-a", Some("namespaces/a"), 0),
+            change("namespaces/a", None, 0),
+            change("a.io/teams/c", Some("namespaces/c"), 0),
+            change("namespaces/c", Some("a.io/teams/c"), 0),
         ];
+        let layers =
+            Vec::from_iter(take_namespaces(&mut changes).iter().map(|it| stages(it).join(", ")));
         assert_eq!(
-            stages(&take_owners_of_namespaces(&mut changes)),
-            ["0 a.io/teams/a", "0 a.io/tenants/a"]
+            layers,
+            [
+                "0 namespaces/a",
+                "0 clusterroles/of-a",
+                "0 namespaces/b",
+                "0 a.io/teams/c, 0 namespaces/c"
+            ]
         );
-        assert_eq!(changes.len(), 2);
+        assert_eq!(stages(&changes), ["0 clusterroles/of-b"]);
     }
 }

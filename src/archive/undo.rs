@@ -92,6 +92,20 @@ impl Change {
         self.kubernetes_key().filter(Key::is_namespace).map(|it| it.namespace)
     }
 
+    /// Whether this change brings back a namespace that is gone or closed.
+    pub fn revives_namespace(&self) -> bool {
+        self.namespace().is_some()
+            && (self.seen == 0 || self.state.is_closed())
+            && self.earlier_state() == Some(State::Live)
+    }
+
+    /// The ID of the live object that this change deletes, or replaces by another one with the same name.
+    pub fn removed_uid(&self) -> Option<&Vec<u8>> {
+        let uid = self.current_uid.as_ref().filter(|_| self.state == State::Live)?;
+        let is_other = kubernetes::uid(self.earlier_value()).is_some_and(|it| it != *uid);
+        (is_other || self.earlier.is_none()).then_some(uid)
+    }
+
     /// Whether the deletion of `namespace` may have caused this difference.
     pub fn is_lost_with(&self, namespace: &str) -> bool {
         if self.is_owned_by_namespace && self.is_deleted() {

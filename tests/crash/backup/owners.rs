@@ -170,3 +170,21 @@ fn all_that_a_namespace_has_owned_comes_back_or_is_named() {
     cluster.refuses(revision, &flags, "new\": it was created again");
     assert_eq!(cluster.keys(), "kept late new elsewhere shop unrelated");
 }
+
+#[test]
+fn refused_write_of_an_owner_or_a_dependent_destroys_no_live_object() {
+    let (cluster, revision) = Cluster::with(&[
+        ("teams/n/owner", &[]),
+        ("pods/n/released", &["owner"]),
+        ("pods/n/adopted", &[]),
+    ]);
+    cluster.delete("teams/");
+    cluster.put("teams/n/new", &[]);
+    cluster.put("pods/n/adopted", &["new"]);
+    let shown = cluster.put("pods/n/released", &[]);
+    cluster.replace("teams/n/owner");
+    cluster.put("pods/n/adopted", &["new"]);
+    let before = cluster.lab.dump(&cluster.server);
+    cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "applied 0 of 4 changes");
+    assert_eq!(cluster.lab.dump(&cluster.server), before);
+}

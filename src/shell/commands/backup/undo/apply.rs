@@ -10,7 +10,7 @@ use super::freeze::freeze;
 use super::watch::{ROUND, ROUNDS_MAX, Watch};
 use super::write::{STAGE_PAUSE, failure, write};
 use crate::archive::kubernetes::State;
-use crate::archive::owners;
+use crate::archive::owners::{self, Refusals};
 use crate::archive::undo::{Change, names};
 use crate::ctl::failure::Failure;
 use crate::shell::commands::ctl::Context;
@@ -57,26 +57,38 @@ pub fn apply(
     // A namespace that exists may have been terminating until an interrupted run.
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
-    let (mut frozen, mut rest, mut refused) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut frozen, mut refused, mut refusals) = (Vec::new(), Vec::new(), Refusals::default());
     let owned: BTreeSet<Bytes> = changes
         .iter()
         .filter(|it| it.has_owners() && it.earlier_state() == Some(State::Live))
         .map(|it| it.key.clone())
         .collect();
-    let mut owners = owners::take_owners_of_namespaces(&mut changes);
-    if !owners.is_empty() {
-        owners::stage_by_owners(&mut owners, &[]);
-        refused = write(context, &owners, arguments.put_large_values).map_err(failure)?;
-        std::thread::sleep(STAGE_PAUSE);
-    }
-    for change in changes {
-        if freeze(context, &change).map_err(failure)? { &mut frozen } else { &mut rest }
-            .push(change);
-    }
-    for name in names(&frozen) {
-        eprintln!(
-            "The namespace {name} takes no new objects until this undo ends. To open it by hand, run: kubectl patch namespace {name} {OPEN}"
-        );
+    let layers = owners::take_namespaces(&mut changes);
+    let mut rest = changes;
+    for (number, layer) in layers.into_iter().enumerate() {
+        if number > 0 {
+            std::thread::sleep(STAGE_PAUSE);
+        }
+        let (namespaces, objects): (Vec<_>, Vec<_>) =
+            layer.into_iter().partition(Change::revives_namespace);
+        if !objects.is_empty() {
+            let written = write(context, &objects, arguments.put_large_values, &mut refusals);
+            refused.extend(written.map_err(failure)?);
+        }
+        for change in namespaces {
+            let name = change.namespace().unwrap_or_default();
+            if let Some(why) = refusals.objection(&change) {
+                return Err(Failure::error(format!("the namespace {name} is left alone: {why}")));
+            }
+            if !freeze(context, &change).map_err(failure)? {
+                rest.push(change);
+                continue;
+            }
+            eprintln!(
+                "The namespace {name} takes no new objects until this undo ends. To open it by hand, run: kubectl patch namespace {name} {OPEN}"
+            );
+            frozen.push(change);
+        }
     }
     // The garbage collector must see a namespace with an owner before what that namespace owns.
     if frozen.iter().any(Change::has_owners) {
@@ -92,7 +104,9 @@ pub fn apply(
     }
     owners::stage_by_owners(&mut rest, &names(&frozen));
     if !rest.is_empty() || frozen.is_empty() {
-        refused.extend(write(context, &rest, arguments.put_large_values).map_err(failure)?);
+        refused.extend(
+            write(context, &rest, arguments.put_large_values, &mut refusals).map_err(failure)?,
+        );
     }
     let namespaces =
         [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();

@@ -40,13 +40,8 @@ pub fn replace_closed(
 
 /// Freezes the namespace that `change` brings back, if it is gone or closed. Returns whether it is frozen now.
 pub fn freeze(context: &mut Context, change: &Change) -> Result<bool, Error> {
-    let is_revived = (change.seen == 0 || change.state.is_closed())
-        && change.earlier_state() == Some(State::Live);
-    let frozen = change
-        .earlier
-        .as_ref()
-        .filter(|_| is_revived && change.namespace().is_some())
-        .and_then(|(value, _)| kubernetes::frozen(value));
+    let frozen =
+        change.revives_namespace().then(|| kubernetes::frozen(change.earlier_value())).flatten();
     let Some(frozen) = frozen else { return Ok(false) };
     replace_closed(context, change, &frozen)
 }

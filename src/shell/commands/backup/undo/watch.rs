@@ -11,6 +11,7 @@ use super::freeze::{freeze, replace_closed};
 use super::review::review;
 use super::write::{failure, write};
 use crate::archive::kubernetes::State;
+use crate::archive::owners::Refusals;
 use crate::archive::undo::{Change, names};
 use crate::archive::{Target, owners};
 use crate::ctl::failure::Failure;
@@ -77,7 +78,8 @@ impl Watch<'_> {
             }
             let mut changes = again.changes;
             owners::stage_by_owners(&mut changes, &names(&self.frozen));
-            write(context, &changes, self.arguments.put_large_values).map_err(failure)?;
+            write(context, &changes, self.arguments.put_large_values, &mut Refusals::default())
+                .map_err(failure)?;
             self.refused.retain(|it| changes.iter().all(|written| written.key != it.key));
             (rewrites, known, quiet_since) = (rewrites + 1, 0, Instant::now());
         }

@@ -4,6 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use crate::archive::kubernetes;
+use crate::archive::owners::Refusals;
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -33,21 +35,31 @@ pub fn get(context: &mut Context, key: &Bytes) -> Result<Option<KeyValue>, Error
     context.try_call(Method::Range, &request).map(|mut it: pb::RangeResponse| it.kvs.pop())
 }
 
-/// Returns the changes that were refused.
+/// Returns the changes that were refused. It makes none that would do harm after those, or after the earlier `refusals`.
 pub fn write(
     context: &mut Context,
     changes: &[Change],
     puts_large: bool,
+    refusals: &mut Refusals,
 ) -> Result<Vec<Change>, Error> {
     let (mut rest, mut refused) = (changes, Vec::new());
     while !rest.is_empty() {
         let batch = undo::batch(rest);
         // A refusal means that nothing of the batch was written.
-        if batch.len() == 1 || commit(context, undo::signed(undo::transaction(batch)))?.is_some() {
+        if batch.len() == 1
+            || batch.iter().any(|it| refusals.objection(it).is_some())
+            || commit(context, undo::signed(undo::transaction(batch)))?.is_some()
+        {
             for change in batch {
-                if let Some(why) = write_one(context, change, puts_large)? {
-                    out::print(format!("left alone {}: {why}\n", quote(&change.key)));
-                    refused.push(change.clone());
+                let refusal = match refusals.objection(change) {
+                    None => write_one(context, change, puts_large)?,
+                    objection => objection,
+                };
+                let Some(why) = refusal else { continue };
+                out::print(format!("left alone {}: {why}\n", quote(&change.key)));
+                refused.push(change.clone());
+                if kubernetes::is_object(change.earlier_value()) {
+                    refusals.add(change, &get(context, &change.key)?.unwrap_or_default().value);
                 }
             }
         }
