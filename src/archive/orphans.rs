@@ -75,8 +75,9 @@ impl Orphans {
         }
     }
 
-    /// For each written key that Kubernetes would delete, returns the missing owner at the end of its chain.
-    pub fn finish(self) -> BTreeMap<Bytes, Owner> {
+    /// For each of the `changes` whose object Kubernetes would delete, returns the missing owner at the end of its chain, or
+    /// of the chain of its namespace.
+    pub fn finish(self, changes: &[&Change]) -> BTreeMap<Bytes, Owner> {
         let mut dependents = BTreeMap::<&Uid, Vec<&Uid>>::new();
         let mut gone = BTreeMap::<&Uid, &Owner>::new();
         for (uid, owner) in
@@ -95,8 +96,18 @@ impl Orphans {
                 }
             }
         }
-        let cause = |uid: &Option<Uid>| Some((*gone.get(uid.as_ref()?)?).clone());
-        self.written.iter().filter_map(|(key, uid)| Some((key.clone(), cause(uid)?))).collect()
+        let cause = |key: &Bytes| gone.get(self.written.get(key)?.as_ref()?).copied();
+        let namespaces = BTreeSet::from_iter(
+            changes.iter().filter(|it| it.revives_namespace()).map(|it| &it.key),
+        );
+        let of_change = |it: &&Change| {
+            let namespace =
+                it.kubernetes_key().filter(|_| it.earlier.is_some()).map(|key| key.of_namespace());
+            let owner =
+                namespace.filter(|key| namespaces.contains(key)).and_then(|key| cause(&key));
+            Some((it.key.clone(), owner.or(cause(&it.key))?.clone()))
+        };
+        changes.iter().filter_map(of_change).collect()
     }
 }
 

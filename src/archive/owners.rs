@@ -123,9 +123,9 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
 pub(crate) struct Dependents(BTreeMap<Vec<u8>, Vec<Dependent>>);
 
 #[derive(Clone)]
-pub(crate) struct Dependent {
-    pub key: Bytes,
-    pub created: i64,
+struct Dependent {
+    key: Bytes,
+    created: i64,
     uid: Vec<u8>,
 }
 
@@ -144,7 +144,7 @@ impl Dependents {
     }
 
     /// The dependents of the object with the ID `uid`, and theirs, as far as `follows` accepts the keys on the way.
-    pub fn of(&self, uid: &[u8], follows: &dyn Fn(&Bytes) -> bool) -> Vec<&Dependent> {
+    fn of(&self, uid: &[u8], follows: &dyn Fn(&Bytes) -> bool) -> Vec<&Dependent> {
         let (mut open, mut seen, mut found) = (vec![uid], BTreeSet::new(), Vec::new());
         while let Some(uid) = open.pop() {
             for it in self.0.get(uid).into_iter().flatten() {
@@ -155,6 +155,22 @@ impl Dependents {
             }
         }
         found
+    }
+
+    /// The current objects that Kubernetes would delete after `change`, apart from the `written` ones. The error is one
+    /// that must stay: any, if the change only seems to update its owner, and otherwise one that is older than its owner.
+    pub fn deleted_by(
+        &self,
+        change: &Change,
+        written: &BTreeSet<&Bytes>,
+    ) -> Result<Vec<&Bytes>, &Bytes> {
+        let Some(uid) = change.removed_uid() else { return Ok(Vec::new()) };
+        let all = self.of(uid, &|key| !written.contains(key)).into_iter();
+        all.map(|it| {
+            let must_stay = change.earlier.is_some() || it.created < change.current_created;
+            if must_stay { Err(&it.key) } else { Ok(&it.key) }
+        })
+        .collect()
     }
 
     /// Marks those `changes` whose keys the namespace with the value `namespace` has owned.

@@ -36,6 +36,8 @@ pub(crate) struct Change {
     pub state: State,
     /// The ID of the current value, if that is an object of Kubernetes.
     current_uid: Option<Vec<u8>>,
+    /// The current `create_revision`; 0 if the key does not exist.
+    pub current_created: i64,
     /// The length of the API server's prefix in the key, if that is known.
     pub root: Option<usize>,
     /// Whether the namespace that the undo is about has owned the earlier object, directly or not.
@@ -187,6 +189,7 @@ impl Difference {
                         is_lock,
                         state,
                         current_uid: kubernetes::uid(&now.value),
+                        current_created: now.create_revision,
                         root: None,
                         is_owned_by_namespace: false,
                         stage: 0,
@@ -210,6 +213,7 @@ impl Difference {
                     is_lock,
                     state: State::Live,
                     current_uid: None,
+                    current_created: 0,
                     root: None,
                     is_owned_by_namespace: false,
                     stage: 0,

@@ -188,3 +188,30 @@ fn refused_write_of_an_owner_or_a_dependent_destroys_no_live_object() {
     cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "applied 0 of 4 changes");
     assert_eq!(cluster.lab.dump(&cluster.server), before);
 }
+
+#[test]
+fn owner_is_neither_replaced_nor_deleted_while_it_owns_what_must_stay() {
+    let (cluster, revision) =
+        Cluster::with(&[("teams/n/owner", &[]), ("claims/n/a", &["owner"]), ("claims/n/b", &[])]);
+    cluster.replace("teams/n/owner");
+    for (key, owners) in [
+        ("claims/n/a", &["another"][..]),
+        ("teams/n/adopter", &[]),
+        ("sets/n/set", &["adopter"]),
+        ("claims/n/b", &["set"]),
+        ("teams/n/mistake", &[]),
+        ("pods/n/pod", &["mistake"]),
+    ] {
+        cluster.put(key, owners);
+    }
+    let error = cluster.undo(revision, "--prefix /registry/teams/").expect_err("two skips");
+    for line in [
+        r#"owner": its current object owns "/registry/claims/n/a""#,
+        r#"adopter": its current object owns "/registry/claims/n/b""#,
+        "0 to update, 1 to delete\nKubernetes then deletes 1 objects",
+    ] {
+        assert!(error.contains(line), "{error}");
+    }
+    cluster.undo(revision, "--prefix /registry/").expect("the claims change too");
+    assert_eq!(cluster.keys(), "a b owner");
+}

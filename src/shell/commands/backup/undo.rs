@@ -6,7 +6,7 @@
 mod apply;
 mod compare;
 mod freeze;
-mod orphans;
+mod ownership;
 mod review;
 mod watch;
 mod write;
@@ -65,7 +65,7 @@ pub struct Arguments {
     /// Also write objects of a Kubernetes namespace that seems to be terminating
     #[arg(long)]
     ignore_terminating: bool,
-    /// Also write objects of Kubernetes whose owners seem to be gone
+    /// Also make changes after which objects of Kubernetes seem to have no owner
     #[arg(long)]
     ignore_owners: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s

@@ -26,7 +26,7 @@ use crate::shell::commands::backup::list;
 use crate::shell::commands::ctl::{self, Context};
 
 /// Keys in one response. With the largest values, that is 300 MB.
-const PAGE_KEYS: i64 = 200;
+pub const PAGE_KEYS: i64 = 200;
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::Earlier;
-use super::orphans;
+use super::ownership::{self, Checked, Objection};
 use super::write::get;
-use crate::archive::kubernetes::{Owner, State, is_object};
+use crate::archive::kubernetes::{State, is_object};
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -40,7 +40,16 @@ impl Skip {
         Skip { why: format!(": {why}"), summary: summary.into(), is_failure: true }
     }
 
-    fn of_orphan(owner: &Owner) -> Skip {
+    fn of(objection: &Objection) -> Skip {
+        let owner = match objection {
+            Objection::Lacks(owner) => owner,
+            Objection::Owns(key) => {
+                return Skip::failure(
+                    &format!("its current object owns {}", quote(key)),
+                    "Kubernetes would delete what their current objects own; undo that too, or add --ignore-owners",
+                );
+            }
+        };
         let (kind, name) = (owner.kind.escape_ascii(), quote(&owner.name));
         Skip::failure(
             &format!("it depends on the {kind} {name}"),
@@ -103,30 +112,31 @@ fn reason_to_skip(
     Some(Skip::failure(why, summary))
 }
 
-/// Also skips what would have no owner after the other changes, and the objects of such a namespace.
-fn skip_orphans(
+/// Also skips the changes after which Kubernetes would delete an object. Returns a line about those that it will delete.
+fn check_owners(
     arguments: &Arguments,
     context: &mut Context,
     changes: &mut [(Change, Option<Skip>)],
-) -> Result<(), Failure> {
-    let made = Vec::from_iter(changes.iter().filter(|(_, skip)| skip.is_none()).map(|(it, _)| it));
-    let orphans = orphans::find(context, &made)?;
-    let lost = made.iter().filter(|it| it.namespace().is_some() && it.is_deleted());
-    let namespaces: BTreeMap<Bytes, &Owner> =
-        lost.filter_map(|it| Some((it.key.clone(), orphans.get(&it.key)?))).collect();
-    if let Some(owner) = namespaces.values().next().filter(|_| arguments.namespace.is_some()) {
-        let why = Skip::of_orphan(owner).summary;
-        return Err(Failure::error(format!(
-            "the namespace and its objects are skipped, because {why}"
-        )));
+) -> Result<Option<String>, Failure> {
+    let made = changes.iter().filter(|(_, skip)| skip.is_none()).map(|(it, _)| it);
+    let Checked { objections, cascade } = ownership::check(context, made.collect())?;
+    for (change, skip) in changes {
+        let Some(objection) = objections.get(&change.key).map(Skip::of) else { continue };
+        if arguments.namespace.is_some() && change.revives_namespace() {
+            let why = objection.summary;
+            return Err(Failure::error(format!(
+                "the namespace and its objects are skipped, because {why}"
+            )));
+        }
+        *skip = Some(objection);
     }
-    for (change, skip) in
-        changes.iter_mut().filter(|(it, skip)| it.earlier.is_some() && skip.is_none())
-    {
-        let of_namespace = || namespaces.get(&change.kubernetes_key()?.of_namespace()).copied();
-        *skip = of_namespace().or(orphans.get(&change.key)).map(Skip::of_orphan);
-    }
-    Ok(())
+    Ok(cascade.first().map(|key| {
+        format!(
+            "Kubernetes then deletes {} objects that the deleted ones own, such as {}",
+            cascade.len(),
+            quote(key)
+        )
+    }))
 }
 
 pub fn review(
@@ -145,9 +155,11 @@ pub fn review(
         let skip = reason_to_skip(arguments, &change, &terminating, &lost);
         (change, skip)
     }));
-    if !arguments.ignore_owners {
-        skip_orphans(arguments, context, &mut changes)?;
-    }
+    let cascade = if arguments.ignore_owners {
+        None
+    } else {
+        check_owners(arguments, context, &mut changes)?
+    };
     for (mut change, skip) in changes {
         let key = quote(&change.key);
         if let Some(Skip { why, summary, is_failure }) = skip {
@@ -170,6 +182,7 @@ pub fn review(
     }
     let [created, updated, deleted] = counts;
     lines.push(format!("{created} to create, {updated} to update, {deleted} to delete"));
+    lines.extend(cascade);
     lines.extend(skipped.iter().map(|(why, count)| format!("{count} skipped, because {why}")));
     undo::sort_for_writing(&mut reviewed.changes);
     Ok(Reviewed { text: lines.join("\n") + "\n", ..reviewed })

@@ -1,0 +1,149 @@
+//! Looks up the owners and the dependents of the objects that an undo would change.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::compare::{PAGE_KEYS, next_key, range_of};
+use super::write::{failure, get};
+use crate::archive::kubernetes::Owner;
+use crate::archive::orphans::Orphans;
+use crate::archive::owners::Dependents;
+use crate::archive::undo::Change;
+use crate::client::Method;
+use crate::ctl::failure::Failure;
+use crate::proto::etcdserverpb as pb;
+use crate::proto::mvccpb::KeyValue;
+use crate::shell::client::error::Error;
+use crate::shell::commands::ctl::Context;
+
+/// Keys without values in one response.
+const LISTED_KEYS: i64 = 10_000;
+/// The longest chain of existing owners that is followed.
+const SEARCHES_MAX: usize = 32;
+
+/// The reason why Kubernetes would delete an object after a change.
+#[derive(Clone)]
+pub enum Objection {
+    /// The earlier object depends on this missing owner.
+    Lacks(Owner),
+    /// The current object owns the one with this key, which must stay.
+    Owns(Bytes),
+}
+
+#[derive(Default)]
+pub struct Checked {
+    /// The changes that must not be made.
+    pub objections: BTreeMap<Bytes, Objection>,
+    /// The objects that Kubernetes deletes together with those that the undo deletes.
+    pub cascade: BTreeSet<Bytes>,
+}
+
+pub fn check(context: &mut Context, mut changes: Vec<&Change>) -> Result<Checked, Failure> {
+    // An owner may belong to another API server, but the user may be limited to the prefix of this one.
+    let root = changes.iter().find_map(|it| it.key.get(..it.root?));
+    let mut scan = Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() };
+    let (mut checked, mut dependents) = (Checked::default(), Dependents::default());
+    if changes.iter().any(|it| it.removed_uid().is_some()) {
+        scan.run(context, false, &mut |_, kv| {
+            dependents.add(&kv);
+            Ok(())
+        })?;
+    }
+    // A change that is not made can be the cause of further objections.
+    loop {
+        let written = BTreeSet::from_iter(changes.iter().map(|it| &it.key));
+        let mut found = orphans(context, &mut scan, &changes)?;
+        checked.cascade.clear();
+        for change in &changes {
+            match dependents.deleted_by(change, &written) {
+                Ok(keys) => checked.cascade.extend(keys.into_iter().cloned()),
+                Err(key) => _ = found.insert(change.key.clone(), Objection::Owns(key.clone())),
+            }
+        }
+        changes.retain(|it| !found.contains_key(&it.key));
+        if found.is_empty() {
+            return Ok(checked);
+        }
+        checked.objections.append(&mut found);
+    }
+}
+
+/// Those of the `changes` whose objects would have no owner, with all objects of such a namespace.
+fn orphans(
+    context: &mut Context,
+    scan: &mut Scan<'_>,
+    changes: &[&Change],
+) -> Result<BTreeMap<Bytes, Objection>, Failure> {
+    let mut orphans = Orphans::after(changes.iter().copied());
+    for _ in 0..SEARCHES_MAX {
+        if !orphans.begin_search() {
+            return Ok(orphans
+                .finish(changes)
+                .into_iter()
+                .map(|(key, it)| (key, Objection::Lacks(it)))
+                .collect());
+        }
+        let is_allowed = scan.run(context, true, &mut |context, listed| {
+            if orphans.wants(&listed.key) {
+                get(context, &listed.key)?.inspect(|kv| orphans.add_current(&kv.key, &kv.value));
+            }
+            Ok(())
+        })?;
+        if !is_allowed {
+            return Ok(BTreeMap::new());
+        }
+    }
+    Err(Failure::error("a chain of owners is too long")
+        .with_hint("--ignore-owners goes on without this check"))
+}
+
+type Visitor<'a> = &'a mut dyn FnMut(&mut Context, KeyValue) -> Result<(), Error>;
+
+/// Reads all current keys below the widest prefix that the user may read.
+struct Scan<'a> {
+    /// The widest is last.
+    prefixes: Vec<&'a [u8]>,
+}
+
+impl Scan<'_> {
+    /// Returns false if the user may read none of the prefixes.
+    fn run(
+        &mut self,
+        context: &mut Context,
+        keys_only: bool,
+        visit: Visitor<'_>,
+    ) -> Result<bool, Failure> {
+        while let Some(prefix) = self.prefixes.last() {
+            match read(context, prefix, keys_only, visit) {
+                Err(error) if error.is_permission_denied() => self.prefixes.pop(),
+                result => return result.map(|()| true).map_err(failure),
+            };
+            if self.prefixes.is_empty() {
+                eprintln!(
+                    "warning: this user may not look up owners and dependents; Kubernetes deletes an object whose owners are gone"
+                );
+            }
+        }
+        Ok(false)
+    }
+}
+
+fn read(
+    context: &mut Context,
+    prefix: &[u8],
+    keys_only: bool,
+    visit: Visitor<'_>,
+) -> Result<(), Error> {
+    let ((first, range_end), limit) =
+        (range_of(prefix), if keys_only { LISTED_KEYS } else { PAGE_KEYS });
+    let mut request = pb::RangeRequest { range_end, limit, keys_only, ..Default::default() };
+    let mut next = Some(first);
+    while let Some(key) = next {
+        request.key = key;
+        let page: pb::RangeResponse = context.try_call(Method::Range, &request)?;
+        next = next_key(&page);
+        page.kvs.into_iter().try_for_each(|kv| visit(context, kv))?;
+    }
+    Ok(())
+}
