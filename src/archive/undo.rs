@@ -36,6 +36,8 @@ pub(crate) struct Change {
     pub state: State,
     /// The ID of the current value, if that is an object of Kubernetes.
     current_uid: Option<Vec<u8>>,
+    /// The current value and lease, if that value is encrypted.
+    encrypted: Option<(Bytes, i64)>,
     /// The current `create_revision`; 0 if the key does not exist.
     pub current_created: i64,
     /// The length of the API server's prefix in the key, if that is known.
@@ -138,6 +140,19 @@ impl Change {
         !kubernetes::owners(self.earlier_value()).is_empty()
     }
 
+    /// Whether Kubernetes may delete the earlier object for lack of an owner. Encryption hides the owners.
+    pub fn may_have_owners(&self) -> bool {
+        match self.earlier_state() {
+            Some(State::Live) => self.has_owners(),
+            state => state == Some(State::Encrypted),
+        }
+    }
+
+    /// The change that creates the key again with the encrypted value that this one has overwritten.
+    pub fn taken_back(&self) -> Option<Change> {
+        Some(Change { seen: 0, earlier: Some(self.encrypted.clone()?), ..self.clone() })
+    }
+
     /// Whether this key was an object outside of all namespaces that had an owner, such as a namespace.
     pub fn is_owned_cluster_object(&self) -> bool {
         self.kubernetes_key().is_none() && self.has_owners()
@@ -190,6 +205,8 @@ impl Difference {
                         state,
                         current_uid: kubernetes::uid(&now.value),
                         current_created: now.create_revision,
+                        encrypted: (state == State::Encrypted)
+                            .then(|| (Bytes::copy_from_slice(&now.value), now.lease)),
                         root: None,
                         is_owned_by_namespace: false,
                         stage: 0,
@@ -214,6 +231,7 @@ impl Difference {
                     state: State::Live,
                     current_uid: None,
                     current_created: 0,
+                    encrypted: None,
                     root: None,
                     is_owned_by_namespace: false,
                     stage: 0,

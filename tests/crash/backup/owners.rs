@@ -215,3 +215,22 @@ fn owner_is_neither_replaced_nor_deleted_while_it_owns_what_must_stay() {
     cluster.undo(revision, "--prefix /registry/").expect("the claims change too");
     assert_eq!(cluster.keys(), "a b owner");
 }
+
+#[test]
+fn encrypted_objects_are_watched_and_a_live_one_gets_its_value_back() {
+    let (cluster, _) = Cluster::with(&[]);
+    let put = |name: &str, value: &str| {
+        cluster.lab.put(&cluster.server, &format!("/registry/secrets/n/{name}"), value)
+    };
+    let revision = ["deleted", "live"].map(|name| put(name, "k8s:enc:old"))[1];
+    cluster.delete("secrets/n/deleted");
+    put("live", "k8s:enc:new");
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            cluster.refuses(revision, "--prefix /", "deleted\": Kubernetes has deleted it")
+        });
+        crate::eventually("it is back", || cluster.keys().contains("deleted").then_some(()));
+        cluster.delete("secrets/");
+    });
+    assert_eq!(cluster.lab.dump(&cluster.server), "/registry/secrets/n/live k8s:enc:new");
+}

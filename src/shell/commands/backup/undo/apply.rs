@@ -58,11 +58,10 @@ pub fn apply(
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
     let (mut frozen, mut refused, mut refusals) = (Vec::new(), Vec::new(), Refusals::default());
-    let owned: BTreeSet<Bytes> = changes
-        .iter()
-        .filter(|it| it.has_owners() && it.earlier_state() == Some(State::Live))
-        .map(|it| it.key.clone())
-        .collect();
+    let owned: BTreeSet<Bytes> =
+        changes.iter().filter(|it| it.may_have_owners()).map(|it| it.key.clone()).collect();
+    let overwritten =
+        changes.iter().filter(|it| it.may_have_owners()).filter_map(Change::taken_back).collect();
     let layers = owners::take_namespaces(&mut changes);
     let mut rest = changes;
     for (number, layer) in layers.into_iter().enumerate() {
@@ -114,8 +113,17 @@ pub fn apply(
         return Ok(refused.is_empty());
     }
     eprintln!("waiting to see whether Kubernetes deletes objects again");
-    let mut watch =
-        Watch { arguments, earlier, namespaces, frozen, created, owned, was_terminating, refused };
+    let mut watch = Watch {
+        arguments,
+        earlier,
+        namespaces,
+        frozen,
+        created,
+        owned,
+        overwritten,
+        was_terminating,
+        refused,
+    };
     let has_lasted = watch.run(context);
     // All objects have been written, so a failure must not leave their namespace closed.
     let opened = watch.open(context);

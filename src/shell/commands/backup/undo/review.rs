@@ -183,6 +183,16 @@ pub fn review(
     let [created, updated, deleted] = counts;
     lines.push(format!("{created} to create, {updated} to update, {deleted} to delete"));
     lines.extend(cascade);
+    let encrypted = reviewed
+        .changes
+        .iter()
+        .filter(|it| it.state == State::Encrypted || it.earlier_state() == Some(State::Encrypted))
+        .count();
+    lines.extend((encrypted > 0).then(|| {
+        format!(
+            "{encrypted} of them are encrypted, so their owners and dependents cannot be checked"
+        )
+    }));
     lines.extend(skipped.iter().map(|(why, count)| format!("{count} skipped, because {why}")));
     undo::sort_for_writing(&mut reviewed.changes);
     Ok(Reviewed { text: lines.join("\n") + "\n", ..reviewed })
