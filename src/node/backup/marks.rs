@@ -160,6 +160,16 @@ impl Marks {
         self.marks.front().map(|mark| mark.ms)
     }
 
+    /// The index of the last write that is not known to be in the archive; 0 if there is none.
+    pub fn last_index(&self) -> u64 {
+        self.marks.back().map_or(0, |mark| mark.index)
+    }
+
+    /// Whether the archive may lack a write up to `index`. A mark that is still open moves on with later writes.
+    pub fn has_any_up_to(&self, index: u64) -> bool {
+        self.dropped < index && !self.marks.is_empty()
+    }
+
     /// The mark that gives the entry at `index` its time: its own, or the next one before a jump.
     pub fn of(&self, index: u64) -> Option<&Mark> {
         let mark = self.marks.get(self.marks.partition_point(|mark| mark.index < index));

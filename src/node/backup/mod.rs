@@ -113,6 +113,8 @@ pub(super) struct Backup {
     stopping_ms: Option<u64>,
     steady_since_ms: u64,
     uploaded_ms: u64,
+    /// The index of the last write that a stopping member had to upload when it learnt of its successor.
+    handed_over_at: Option<u64>,
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
     leadership: Leadership,
@@ -161,9 +163,19 @@ impl Backup {
         if !matches!(self.stage, Stage::Following { .. }) {
             self.marks.doubt_after(self.leadership.successor_ms(node));
         }
-        self.stage = Stage::Following { listed_ms: None };
+        (self.stage, self.handed_over_at) = (Stage::Following { listed_ms: None }, None);
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
         self.hold_log(node, end);
+    }
+
+    /// Whether this member stops, and has not uploaded all from before its handover. Its successor may be stopping too.
+    fn must_finish(&mut self) -> bool {
+        if self.stopping_ms.is_none() || matches!(self.stage, Stage::NeedsSnapshot { .. }) {
+            return false;
+        }
+        let index = *self.handed_over_at.get_or_insert(self.marks.last_index());
+        self.marks.has_any_up_to(index)
+            || matches!(&self.stage, Stage::Uploading(it) if it.has_annotation())
     }
 
     /// Returns whether it has requested a read, which Raft must send.
@@ -182,7 +194,7 @@ impl Backup {
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
         let is_replaced = !node.raft.is_leader() && node.raft.leader().is_some();
-        if timeline != self.timeline || (is_replaced && !is_following) {
+        if timeline != self.timeline || (is_replaced && !is_following && !self.must_finish()) {
             self.timeline = timeline;
             self.follow(node);
         }
@@ -368,6 +380,7 @@ impl Node {
             maintenance: Retry::of_maintenance(),
             needs_probe: true,
             stopping_ms: None,
+            handed_over_at: None,
             steady_since_ms: 0,
             uploaded_ms: 0,
             waiting: None,

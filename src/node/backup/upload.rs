@@ -137,6 +137,11 @@ impl Upload {
         }
     }
 
+    /// Whether an annotation waits for its upload.
+    pub fn has_annotation(&self) -> bool {
+        self.queue.iter().any(|it| matches!(it, Queued::Annotation(_)))
+    }
+
     /// The index of the last entry that was read from the log.
     fn collected(&self) -> u64 {
         self.open.last_index().unwrap_or(self.sealed_to.index)

@@ -192,3 +192,34 @@ fn first_snapshot_of_a_deposed_leader_has_the_time_of_its_last_majority() {
     let chains = world.archive.chains();
     assert!(chains[0].root().ms <= wall_clock(old, 5_500_000), "{chains:#?}");
 }
+
+#[test]
+fn leader_that_stops_uploads_its_last_writes_and_its_stop_although_it_has_a_successor() {
+    for (seed, is_busy) in [(1, true), (2, true), (3, false)] {
+        let quiet = Params { members: 3, think_us: 100_000, ..quiet_params(100_000) };
+        let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..quiet });
+        (world.is_healed, world.archive.has_other_history) = (true, true);
+        world.run_until(4_000_000);
+        world.clients_stop = !is_busy;
+        world.run_until(7_000_000);
+        world.archive.held = if is_busy { world.member_ids() } else { Vec::new() };
+        world.run_until(8_000_000);
+        let leader = world.last_leader().expect("a leader");
+        let applied = world.process(leader).server.node().applier.mvcc.current_revision();
+        let stop_ms = world.unix_ms();
+        // The others never upload, as if they were stopping too.
+        world.archive.held = world.member_ids();
+        world.process(leader).server.stop(0);
+        world.run_until(8_800_000);
+        assert!(world.last_leader() != Some(leader), "seed {seed}");
+        assert!(!world.process(leader).server.is_stopped(), "seed {seed}");
+        world.archive.held.retain(|id| *id != leader);
+        world.run_until(9_800_000);
+        assert!(world.process(leader).server.is_stopped(), "seed {seed}");
+        let last = world.archive.chains().pop().expect("a range");
+        assert!(
+            last.last_revision() >= applied && (is_busy || last.last_ms() >= stop_ms),
+            "seed {seed}"
+        );
+    }
+}
