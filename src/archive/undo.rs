@@ -148,6 +148,20 @@ impl Change {
         }
     }
 
+    /// Why the object that this change has written has not stayed, if its key now has the value `current`.
+    pub fn why_lost(&self, current: Option<&[u8]>) -> Option<&'static str> {
+        let Some(value) = current else {
+            return Some("Kubernetes has deleted it; its owner may be gone");
+        };
+        match State::of(value) {
+            _ if value == self.earlier_value() => None,
+            State::Encrypted => Some("it is encrypted and has changed, so it may be terminating"),
+            State::Terminating => Some("Kubernetes is deleting it; its owner may be gone"),
+            _ => (kubernetes::uid(value) != kubernetes::uid(self.earlier_value()))
+                .then_some("another object has its name"),
+        }
+    }
+
     /// The change that creates the key again with the encrypted value that this one has overwritten.
     pub fn taken_back(&self) -> Option<Change> {
         Some(Change { seen: 0, earlier: Some(self.encrypted.clone()?), ..self.clone() })

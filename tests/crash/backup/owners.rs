@@ -29,10 +29,10 @@ impl Cluster {
     }
 
     /// Creates the object `key` anew, with the ID `another`.
-    fn replace(&self, key: &str) {
+    fn replace(&self, key: &str) -> i64 {
         self.delete(key);
         let value = r#"'{"kind":"K","metadata":{"uid":"another"}}'"#;
-        self.lab.put(&self.server, &format!("/registry/{key}"), value);
+        self.lab.put(&self.server, &format!("/registry/{key}"), value)
     }
 
     fn delete(&self, prefix: &str) {
@@ -143,11 +143,13 @@ fn chain_of_owners_is_written_in_stages_and_watched() {
     ]);
     cluster.delete("");
     std::thread::scope(|scope| {
-        scope
-            .spawn(|| cluster.refuses(revision, "--prefix /", "last\": Kubernetes has deleted it"));
+        scope.spawn(|| {
+            cluster.refuses(revision, "--prefix /", "last\" has not stayed: another object")
+        });
         crate::eventually("all are back", || cluster.keys().contains("last").then_some(()));
         let all = super::json(&cluster.lab.ctl(&cluster.server, "get --prefix / -w json"));
-        cluster.delete("pods/");
+        let compacted = cluster.replace("pods/n/last");
+        cluster.lab.ctl(&cluster.server, &format!("compaction {compacted}"));
         let revisions = [0, 1, 2].map(|at| all["kvs"][at]["mod_revision"].as_i64());
         assert_eq!(revisions, [2, 3, 2].map(|it| Some(revision + it)));
     });
@@ -227,10 +229,13 @@ fn encrypted_objects_are_watched_and_a_live_one_gets_its_value_back() {
     put("live", "k8s:enc:new");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            cluster.refuses(revision, "--prefix /", "deleted\": Kubernetes has deleted it")
+            cluster.refuses(revision, "--prefix /", "deleted\" has not stayed: Kubernetes")
         });
         crate::eventually("it is back", || cluster.keys().contains("deleted").then_some(()));
-        cluster.delete("secrets/");
+        cluster.delete("secrets/n/deleted");
+        // The garbage collector is slow, and reaches this one after the first look.
+        std::thread::sleep(std::time::Duration::from_secs(8));
+        cluster.delete("secrets/n/live");
     });
     assert_eq!(cluster.lab.dump(&cluster.server), "/registry/secrets/n/live k8s:enc:new");
 }

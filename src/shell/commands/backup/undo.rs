@@ -8,6 +8,7 @@ mod compare;
 mod freeze;
 mod ownership;
 mod review;
+mod second_look;
 mod watch;
 mod write;
 

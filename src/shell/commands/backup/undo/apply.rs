@@ -2,11 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
-
 use super::Arguments;
 use super::compare::{Earlier, compare};
 use super::freeze::freeze;
+use super::second_look::have_stayed;
 use super::watch::{ROUND, ROUNDS_MAX, Watch};
 use super::write::{STAGE_PAUSE, failure, write};
 use crate::archive::kubernetes::State;
@@ -26,7 +25,7 @@ pub fn compare_settled(
     context: &mut Context,
     earlier: &Earlier,
 ) -> Result<(Vec<Change>, i64), Failure> {
-    let mut found = compare(arguments, context, earlier, arguments.shown_at, &BTreeSet::new())?;
+    let mut found = compare(arguments, context, earlier, arguments.shown_at)?;
     let waits = arguments.namespace.is_some() && arguments.shown_at.is_none();
     // Before the first pass, only the namespace itself has changed.
     let mut known = 1;
@@ -40,7 +39,7 @@ pub fn compare_settled(
             break;
         }
         std::thread::sleep(ROUND / 2);
-        found = compare(arguments, context, earlier, None, &BTreeSet::new())?;
+        found = compare(arguments, context, earlier, None)?;
     }
     Ok(found)
 }
@@ -58,10 +57,7 @@ pub fn apply(
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
     let (mut frozen, mut refused, mut refusals) = (Vec::new(), Vec::new(), Refusals::default());
-    let owned: BTreeSet<Bytes> =
-        changes.iter().filter(|it| it.may_have_owners()).map(|it| it.key.clone()).collect();
-    let overwritten =
-        changes.iter().filter(|it| it.may_have_owners()).filter_map(Change::taken_back).collect();
+    let mut owned = Vec::from_iter(changes.iter().filter(|it| it.may_have_owners()).cloned());
     let layers = owners::take_namespaces(&mut changes);
     let mut rest = changes;
     for (number, layer) in layers.into_iter().enumerate() {
@@ -109,23 +105,23 @@ pub fn apply(
     }
     let namespaces =
         [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();
+    let refused_keys = BTreeSet::from_iter(refused.iter().map(|it| it.key.clone()));
+    owned.retain(|it| !refused_keys.contains(&it.key));
     if (namespaces.is_empty() && owned.is_empty()) || !arguments.yes {
         return Ok(refused.is_empty());
     }
     eprintln!("waiting to see whether Kubernetes deletes objects again");
-    let mut watch = Watch {
-        arguments,
-        earlier,
-        namespaces,
-        frozen,
-        created,
-        owned,
-        overwritten,
-        was_terminating,
-        refused,
+    let has_lasted = if namespaces.is_empty() {
+        std::thread::sleep(ROUND);
+        Ok(refused.is_empty())
+    } else {
+        let mut watch =
+            Watch { arguments, earlier, namespaces, frozen, created, was_terminating, refused };
+        let has_lasted = watch.run(context);
+        // All objects have been written, so a failure must not leave their namespace closed.
+        let opened = watch.open(context);
+        has_lasted.and_then(|has_lasted| opened.map(|()| has_lasted))
     };
-    let has_lasted = watch.run(context);
-    // All objects have been written, so a failure must not leave their namespace closed.
-    let opened = watch.open(context);
-    has_lasted.and_then(|has_lasted| opened.map(|()| has_lasted))
+    let have_stayed = have_stayed(context, owned, arguments.put_large_values).map_err(failure);
+    Ok(has_lasted? & have_stayed?)
 }

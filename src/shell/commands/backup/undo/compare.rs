@@ -241,13 +241,12 @@ impl Earlier {
     }
 }
 
-/// Returns the changes, and the revision of the current keys that they are based on. No flag leaves out a `watched` key.
+/// Returns the changes, and the revision of the current keys that they are based on.
 pub fn compare(
     arguments: &Arguments,
     context: &mut Context,
     earlier: &Earlier,
     revision: Option<i64>,
-    watched: &BTreeSet<Bytes>,
 ) -> Result<(Vec<Change>, i64), Failure> {
     let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
     let mut dependents = Dependents::default();
@@ -301,7 +300,7 @@ pub fn compare(
                 }
             }
     };
-    changes.retain(|it| is_wanted(it) || watched.contains(&it.key));
+    changes.retain(is_wanted);
     Ok((changes, revision))
 }
 

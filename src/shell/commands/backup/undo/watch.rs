@@ -1,4 +1,4 @@
-//! Looks whether the changes have lasted, and writes again what Kubernetes has deleted with a namespace.
+//! Looks whether a namespace has lasted, and writes again what Kubernetes has deleted with it.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -9,7 +9,7 @@ use super::Arguments;
 use super::compare::{self, Earlier, compare};
 use super::freeze::{freeze, replace_closed};
 use super::review::review;
-use super::write::{failure, write, write_one};
+use super::write::{failure, write};
 use crate::archive::kubernetes::State;
 use crate::archive::owners::Refusals;
 use crate::archive::undo::{Change, names};
@@ -34,10 +34,6 @@ pub struct Watch<'a> {
     pub frozen: Vec<Change>,
     /// The objects outside of all namespaces that the undo has created, and that a namespace may own.
     pub created: BTreeSet<Bytes>,
-    /// All written objects that may have owners. Their own controllers may delete them, so they are only named if they go.
-    pub owned: BTreeSet<Bytes>,
-    /// The encrypted values that were overwritten. No check could see whether the earlier ones name a missing owner.
-    pub overwritten: Vec<Change>,
     pub was_terminating: bool,
     pub refused: Vec<Change>,
 }
@@ -60,7 +56,6 @@ impl Watch<'_> {
                     if again.is_incomplete {
                         out::print(&again.text);
                     }
-                    self.put_back(context, &others)?;
                     return Ok(self.report(&others) && !again.is_incomplete);
                 }
                 self.open(context)?;
@@ -89,14 +84,14 @@ impl Watch<'_> {
     }
 
     fn compare(&mut self, context: &mut Context) -> Result<Vec<Change>, Failure> {
-        let mut compared = compare(self.arguments, context, &self.earlier, None, &self.owned);
+        let mut compared = compare(self.arguments, context, &self.earlier, None);
         // The API server compacts every five minutes. The archive still has the earlier revision.
         if compared.is_err() {
             if let Earlier::History(revision) = self.earlier {
                 self.earlier =
                     compare::earlier(self.arguments, context, Target::Revision(revision))?;
             }
-            compared = compare(self.arguments, context, &self.earlier, None, &self.owned);
+            compared = compare(self.arguments, context, &self.earlier, None);
         }
         compared.map(|(changes, _)| changes)
     }
@@ -107,24 +102,6 @@ impl Watch<'_> {
             let (value, _) = change.earlier.clone().unwrap_or_default();
             if replace_closed(context, &change, &value).map_err(failure)? {
                 out::print(format!("opened {}\n", quote(&change.key)));
-            }
-        }
-        Ok(())
-    }
-
-    /// Creates the encrypted objects again that existed before the undo, and that Kubernetes has deleted since.
-    fn put_back(&self, context: &mut Context, differences: &[Change]) -> Result<(), Failure> {
-        let gone = differences.iter().filter(|it| it.seen == 0 && !self.is_refused(it));
-        let gone = BTreeSet::from_iter(gone.map(|it| &it.key));
-        for change in self.overwritten.iter().filter(|it| gone.contains(&it.key)) {
-            if write_one(context, change, self.arguments.put_large_values)
-                .map_err(failure)?
-                .is_none()
-            {
-                out::print(format!(
-                    "{} has its value from before this undo again\n",
-                    quote(&change.key)
-                ));
             }
         }
         Ok(())
@@ -152,15 +129,10 @@ impl Watch<'_> {
     fn report(&self, differences: &[Change]) -> bool {
         let mut is_complete = self.refused.iter().all(|it| self.is_watched(it));
         for it in differences {
-            let is_owned = self.owned.contains(&it.key) && !self.is_refused(it);
             let why = if self.namespaces.iter().any(|name| it.is_created_again(name)) {
                 "it was created again"
-            } else if it.state == State::Encrypted
-                && (is_owned || (self.is_watched(it) && self.was_terminating))
-            {
+            } else if self.is_watched(it) && self.was_terminating && it.state == State::Encrypted {
                 "it is encrypted and has changed, so it may be terminating"
-            } else if is_owned && it.is_deleted() {
-                "Kubernetes has deleted it again; its owner may be gone"
             } else {
                 is_complete &= !(self.is_watched(it) && self.is_refused(it));
                 continue;
