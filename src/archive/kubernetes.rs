@@ -58,6 +58,18 @@ impl Key<'_> {
     }
 }
 
+/// The plural of the kind of the object with this `key`.
+pub(super) fn resource_of(key: &[u8], root: Option<usize>) -> &[u8] {
+    let has_namespace = Key::parse(key, root).is_some_and(|it| !it.is_namespace());
+    match key.rsplit(|it| *it == b'/').nth(1 + usize::from(has_namespace)).unwrap_or_default() {
+        b"minions" => b"nodes",
+        b"controllers" => b"replicationcontrollers",
+        b"specs" => b"services",
+        b"ingress" => b"ingresses",
+        plural => plural,
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum State {
     /// Also any value that is no object of Kubernetes.

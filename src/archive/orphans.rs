@@ -14,6 +14,8 @@ type Uid = Vec<u8>;
 /// The objects that exist after an undo, as far as its changes depend on them.
 #[derive(Default)]
 pub(crate) struct Orphans {
+    /// The length of the API server's prefix, if that is known.
+    root: Option<usize>,
     /// The keys that the undo writes or deletes.
     written: BTreeMap<Bytes, Option<Uid>>,
     /// The owners of each object that is not terminating.
@@ -29,6 +31,7 @@ impl Orphans {
     pub fn after<'a>(changes: impl Iterator<Item = &'a Change>) -> Orphans {
         let mut orphans = Orphans::default();
         for change in changes {
+            orphans.root = orphans.root.or(change.root);
             let (value, state) = (change.earlier_value(), change.earlier_state());
             let uid = kubernetes::uid(value).filter(|_| state == Some(State::Live));
             orphans.objects.extend(uid.clone().map(|uid| (uid, kubernetes::owners(value))));
@@ -66,10 +69,11 @@ impl Orphans {
 
     /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind and name.
     fn add_unreadable(&mut self, key: &[u8]) {
+        let resource = kubernetes::resource_of(key, self.root);
         for owner in self.wanted.get(name_of(key)).into_iter().flatten() {
             // The key has the plural, which may change the last letter.
             let stem = owner.kind[..owner.kind.len().saturating_sub(1)].to_ascii_lowercase();
-            if key.split(|it| *it == b'/').any(|it| it.starts_with(&stem)) {
+            if resource.len() <= stem.len() + 3 && resource.starts_with(&stem) {
                 self.objects.entry(owner.uid.clone()).or_default();
             }
         }

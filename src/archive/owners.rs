@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::kubernetes::{self, State};
+use super::kubernetes::{self, Key, State};
 use super::undo::{self, Change};
 use crate::proto::mvccpb::KeyValue;
 
@@ -55,6 +55,8 @@ pub(crate) struct Refusals {
     /// The IDs of the objects that have not come back, and of those that still own an object that should have changed.
     missing: BTreeSet<Vec<u8>>,
     needed: BTreeSet<Vec<u8>>,
+    /// The IDs that the successful writes have removed.
+    removed: BTreeSet<Vec<u8>>,
 }
 
 impl Refusals {
@@ -67,6 +69,15 @@ impl Refusals {
         {
             self.missing.insert(uid);
         }
+    }
+
+    pub fn add_written(&mut self, change: &Change) {
+        self.removed.extend(change.removed_uid().cloned());
+    }
+
+    /// Whether the undo has removed an owner of the object `current`.
+    pub fn has_orphaned(&self, current: &[u8]) -> bool {
+        kubernetes::owners(current).iter().any(|it| self.removed.contains(&it.uid))
     }
 
     /// Why `change` would now make Kubernetes delete an object.
@@ -120,35 +131,57 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
 
 /// The objects of one state of the cluster, by the IDs of their owners.
 #[derive(Default)]
-pub(crate) struct Dependents(BTreeMap<Vec<u8>, Vec<Dependent>>);
+pub(crate) struct Dependents {
+    /// The length of the API server's prefix, if that is known.
+    root: Option<usize>,
+    by_owner: BTreeMap<Vec<u8>, Vec<Dependent>>,
+    /// The objects whose owners cannot be read, by namespace.
+    encrypted: BTreeMap<Option<String>, Vec<Dependent>>,
+}
 
 #[derive(Clone)]
 struct Dependent {
     key: Bytes,
     created: i64,
+    modified: i64,
     uid: Vec<u8>,
 }
 
 impl Dependents {
-    /// Leaves out locks and terminating objects, whose loss does no harm.
-    pub fn add(&mut self, kv: &KeyValue) {
-        let owners = kubernetes::owners(&kv.value);
-        if owners.is_empty() || undo::is_lock(kv) || State::of(&kv.value) == State::Terminating {
-            return;
-        }
-        // A copy lets go of the page that the key is part of.
-        let (key, uid) =
-            (Bytes::copy_from_slice(&kv.key), kubernetes::uid(&kv.value).unwrap_or_default());
-        let dependent = Dependent { key, created: kv.create_revision, uid };
-        owners.into_iter().for_each(|it| self.0.entry(it.uid).or_default().push(dependent.clone()));
+    pub fn below(root: Option<usize>) -> Dependents {
+        Dependents { root, ..Dependents::default() }
     }
 
-    /// The dependents of the object with the ID `uid`, and theirs, as far as `follows` accepts the keys on the way.
-    fn of(&self, uid: &[u8], follows: &dyn Fn(&Bytes) -> bool) -> Vec<&Dependent> {
+    /// Leaves out locks and terminating objects, whose loss does no harm.
+    pub fn add(&mut self, kv: &KeyValue) {
+        let (owners, state) = (kubernetes::owners(&kv.value), State::of(&kv.value));
+        let is_relevant =
+            state == State::Encrypted || (!owners.is_empty() && state != State::Terminating);
+        if !is_relevant || undo::is_lock(kv) {
+            return;
+        }
+        let dependent = Dependent {
+            // A copy lets go of the page that the key is part of.
+            key: Bytes::copy_from_slice(&kv.key),
+            created: kv.create_revision,
+            modified: kv.mod_revision,
+            uid: kubernetes::uid(&kv.value).unwrap_or_default(),
+        };
+        owners
+            .into_iter()
+            .for_each(|it| self.by_owner.entry(it.uid).or_default().push(dependent.clone()));
+        if state == State::Encrypted {
+            let namespace = Key::parse(&kv.key, self.root).map(|it| it.namespace.to_owned());
+            self.encrypted.entry(namespace).or_default().push(dependent);
+        }
+    }
+
+    /// The dependents of the object with the ID `uid`, and theirs, as far as `follows` accepts those on the way.
+    fn of(&self, uid: &[u8], follows: &dyn Fn(&Dependent) -> bool) -> Vec<&Dependent> {
         let (mut open, mut seen, mut found) = (vec![uid], BTreeSet::new(), Vec::new());
         while let Some(uid) = open.pop() {
-            for it in self.0.get(uid).into_iter().flatten() {
-                if follows(&it.key) && seen.insert(&it.key) {
+            for it in self.by_owner.get(uid).into_iter().flatten() {
+                if follows(it) && seen.insert(&it.key) {
                     open.push(&it.uid);
                     found.push(it);
                 }
@@ -157,20 +190,30 @@ impl Dependents {
         found
     }
 
-    /// The current objects that Kubernetes would delete after `change`, apart from the `written` ones. The error is one
-    /// that must stay: any, if the change only seems to update its owner, and otherwise one that is older than its owner.
+    /// The current objects that Kubernetes would delete after `change`. The error is one that must stay: any, if the change
+    /// only seems to update its owner, and otherwise one that is older than its owner.
+    ///
+    /// `written` has the revision that each write of the undo expects. Those writes that will succeed end the ownership.
     pub fn deleted_by(
         &self,
         change: &Change,
-        written: &BTreeSet<&Bytes>,
+        written: &BTreeMap<&Bytes, i64>,
     ) -> Result<Vec<&Bytes>, &Bytes> {
         let Some(uid) = change.removed_uid() else { return Ok(Vec::new()) };
-        let all = self.of(uid, &|key| !written.contains(key)).into_iter();
-        all.map(|it| {
-            let must_stay = change.earlier.is_some() || it.created < change.current_created;
-            if must_stay { Err(&it.key) } else { Ok(&it.key) }
-        })
-        .collect()
+        let stays_as_it_is = |it: &Dependent| written.get(&it.key) != Some(&it.modified);
+        let must_stay =
+            |it: &&Dependent| change.earlier.is_some() || it.created < change.current_created;
+        let known = self.of(uid, &stays_as_it_is);
+        // An owner has only objects of its namespace, if it has one, and they were written after its creation.
+        let own = change.kubernetes_key().filter(|it| !it.is_namespace()).map(|it| it.namespace);
+        let possible = (self.encrypted.iter())
+            .filter(|(namespace, _)| own.is_none() || namespace.as_deref() == own)
+            .flat_map(|(_, all)| all)
+            .filter(|it| it.modified >= change.current_created && stays_as_it_is(it));
+        match known.iter().copied().chain(possible).find(must_stay) {
+            Some(it) => Err(&it.key),
+            None => Ok(known.into_iter().map(|it| &it.key).collect()),
+        }
     }
 
     /// Marks those `changes` whose keys the namespace with the value `namespace` has owned.

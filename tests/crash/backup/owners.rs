@@ -106,8 +106,10 @@ fn owner_counts_if_it_exists_after_the_undo() {
     ] {
         cluster.lab.put(&cluster.server, &format!("/registry/teams/n/{name}"), value);
     }
+    cluster.lab.put(&cluster.server, "/registry/secrets/teams/gone", "k8s:enc:1");
     cluster.refuses(revision, "--prefix /registry/pods/", "4 to create, 0 to update");
-    let wanted = "circle-a circle-b of-encrypted of-two released encrypted live new terminating";
+    let wanted =
+        "circle-a circle-b of-encrypted of-two released gone encrypted live new terminating";
     assert_eq!(cluster.keys(), wanted);
     let kept = cluster.lab.ctl(&cluster.server, "get /registry/pods/n/released -w json");
     assert_eq!(super::json(&kept)["kvs"][0]["mod_revision"], released);
@@ -208,8 +210,8 @@ fn owner_is_neither_replaced_nor_deleted_while_it_owns_what_must_stay() {
     }
     let error = cluster.undo(revision, "--prefix /registry/teams/").expect_err("two skips");
     for line in [
-        r#"owner": its current object owns "/registry/claims/n/a""#,
-        r#"adopter": its current object owns "/registry/claims/n/b""#,
+        r#"owner": its current object may own "/registry/claims/n/a""#,
+        r#"adopter": its current object may own "/registry/claims/n/b""#,
         "0 to update, 1 to delete\nKubernetes then deletes 1 objects",
     ] {
         assert!(error.contains(line), "{error}");
@@ -238,4 +240,23 @@ fn encrypted_objects_are_watched_and_a_live_one_gets_its_value_back() {
         cluster.delete("secrets/n/live");
     });
     assert_eq!(cluster.lab.dump(&cluster.server), "/registry/secrets/n/live k8s:enc:new");
+}
+
+#[test]
+fn owner_stays_if_a_dependent_has_changed_since_it_was_shown_or_is_encrypted() {
+    let (cluster, revision) = Cluster::with(&[("teams/n/owner", &[]), ("claims/n/a", &["owner"])]);
+    let encrypt =
+        |key: &str| cluster.lab.put(&cluster.server, &format!("/registry/{key}"), "k8s:enc:1");
+    cluster.replace("teams/n/owner");
+    let shown = cluster.put("claims/n/a", &["another"]);
+    cluster.put("claims/n/a", &["another"]);
+    cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "0 to update");
+    let revision = ["secrets/m/adopted", "secrets/other/edited"].map(encrypt)[1];
+    cluster.put("teams/m/adopter", &[]);
+    cluster.put("teams/o/harmless", &[]);
+    for key in ["secrets/m/adopted", "secrets/other/edited", "secrets/o/younger"] {
+        encrypt(key);
+    }
+    cluster.refuses(revision, "--prefix /registry/teams/", "may own \"/registry/secrets/m/adopted");
+    assert_eq!(cluster.keys(), "a adopted younger edited adopter owner");
 }

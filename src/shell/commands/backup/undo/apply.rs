@@ -12,6 +12,7 @@ use crate::archive::kubernetes::State;
 use crate::archive::owners::{self, Refusals};
 use crate::archive::undo::{Change, names};
 use crate::ctl::failure::Failure;
+use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
 
 /// Deleting and creating these pods would end that wait, but would also release their volumes.
@@ -31,17 +32,23 @@ pub fn compare_settled(
     let mut known = 1;
     for _ in 0..ROUNDS_MAX {
         let is_terminating =
-            found.0.iter().any(|it| it.namespace().is_some() && it.state != State::Live);
+            found.changes.iter().any(|it| it.namespace().is_some() && it.state != State::Live);
         if !waits
             || !is_terminating
-            || std::mem::replace(&mut known, found.0.len()) >= found.0.len()
+            || std::mem::replace(&mut known, found.changes.len()) >= found.changes.len()
         {
             break;
         }
         std::thread::sleep(ROUND / 2);
         found = compare(arguments, context, earlier, None)?;
     }
-    Ok(found)
+    for key in &found.hidden {
+        eprintln!(
+            "warning: {} is gone and was encrypted; if the namespace has owned it, undo it with --prefix",
+            quote(key)
+        );
+    }
+    Ok((found.changes, found.revision))
 }
 
 /// Returns whether all `changes` were made, and have lasted.

@@ -241,13 +241,20 @@ impl Earlier {
     }
 }
 
-/// Returns the changes, and the revision of the current keys that they are based on.
+pub struct Compared {
+    pub changes: Vec<Change>,
+    /// The revision of the current keys that they are based on.
+    pub revision: i64,
+    /// The deleted keys outside of `--namespace` that were encrypted, so that the namespace may have owned them.
+    pub hidden: Vec<Bytes>,
+}
+
 pub fn compare(
     arguments: &Arguments,
     context: &mut Context,
     earlier: &Earlier,
     revision: Option<i64>,
-) -> Result<(Vec<Change>, i64), Failure> {
+) -> Result<Compared, Failure> {
     let (mut difference, mut revision) = (Difference::default(), revision.unwrap_or(0));
     let mut dependents = Dependents::default();
     for (first, end) in arguments.prefix.iter().map(|it| range_of(it.as_bytes())) {
@@ -300,8 +307,14 @@ pub fn compare(
                 }
             }
     };
-    changes.retain(is_wanted);
-    Ok((changes, revision))
+    let (changes, others): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_wanted);
+    let is_hidden = |it: &Change| {
+        arguments.namespace.is_some()
+            && it.seen == 0
+            && it.earlier_state() == Some(State::Encrypted)
+    };
+    let hidden = others.into_iter().filter(is_hidden).map(|it| it.key).collect();
+    Ok(Compared { changes, revision, hidden })
 }
 
 /// The length of the API server's prefix, if `prefix` is that or lies below it. The user may not be allowed to find out.

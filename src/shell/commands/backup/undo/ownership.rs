@@ -27,7 +27,7 @@ const SEARCHES_MAX: usize = 32;
 pub enum Objection {
     /// The earlier object depends on this missing owner.
     Lacks(Owner),
-    /// The current object owns the one with this key, which must stay.
+    /// The current object owns the one with this key, which must stay. If that is encrypted, it may own it.
     Owns(Bytes),
 }
 
@@ -43,7 +43,8 @@ pub fn check(context: &mut Context, mut changes: Vec<&Change>) -> Result<Checked
     // An owner may belong to another API server, but the user may be limited to the prefix of this one.
     let root = changes.iter().find_map(|it| it.key.get(..it.root?));
     let mut scan = Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() };
-    let (mut checked, mut dependents) = (Checked::default(), Dependents::default());
+    let (mut checked, mut dependents) =
+        (Checked::default(), Dependents::below(root.map(<[u8]>::len)));
     if changes.iter().any(|it| it.removed_uid().is_some()) {
         scan.run(context, false, &mut |_, kv| {
             dependents.add(&kv);
@@ -52,7 +53,7 @@ pub fn check(context: &mut Context, mut changes: Vec<&Change>) -> Result<Checked
     }
     // A change that is not made can be the cause of further objections.
     loop {
-        let written = BTreeSet::from_iter(changes.iter().map(|it| &it.key));
+        let written = BTreeMap::from_iter(changes.iter().map(|it| (&it.key, it.seen)));
         let mut found = orphans(context, &mut scan, &changes)?;
         checked.cascade.clear();
         for change in &changes {

@@ -45,7 +45,7 @@ impl Skip {
             Objection::Lacks(owner) => owner,
             Objection::Owns(key) => {
                 return Skip::failure(
-                    &format!("its current object owns {}", quote(key)),
+                    &format!("its current object may own {}", quote(key)),
                     "Kubernetes would delete what their current objects own; undo that too, or add --ignore-owners",
                 );
             }

@@ -93,7 +93,7 @@ impl Watch<'_> {
             }
             compared = compare(self.arguments, context, &self.earlier, None);
         }
-        compared.map(|(changes, _)| changes)
+        compared.map(|it| it.changes)
     }
 
     /// Opens the frozen namespaces. If that is refused for one, the next comparison shows it.

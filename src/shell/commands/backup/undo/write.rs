@@ -17,6 +17,7 @@ use crate::shell::commands::ctl::{self, Context};
 use crate::shell::commands::out;
 
 const CHANGED: &str = "it has changed since it was shown";
+const ORPHANED: &str = "has lost its owner, and Kubernetes will delete it; run this undo again now, without --shown-at";
 const TOO_LARGE: &str =
     "it is too large for a transaction; --put-large-values writes it without one";
 
@@ -55,13 +56,22 @@ pub fn write(
                     None => write_one(context, change, puts_large)?,
                     objection => objection,
                 };
-                let Some(why) = refusal else { continue };
+                let Some(why) = refusal else {
+                    refusals.add_written(change);
+                    continue;
+                };
                 out::print(format!("left alone {}: {why}\n", quote(&change.key)));
                 refused.push(change.clone());
                 if kubernetes::is_object(change.earlier_value()) {
-                    refusals.add(change, &get(context, &change.key)?.unwrap_or_default().value);
+                    let current = get(context, &change.key)?.unwrap_or_default().value;
+                    refusals.add(change, &current);
+                    if refusals.has_orphaned(&current) {
+                        eprintln!("warning: {} {ORPHANED}", quote(&change.key));
+                    }
                 }
             }
+        } else {
+            batch.iter().for_each(|it| refusals.add_written(it));
         }
         rest = &rest[batch.len()..];
         if rest.first().is_some_and(|next| next.stage > batch[0].stage) {
