@@ -189,7 +189,7 @@ fn refused_write_of_an_owner_or_a_dependent_destroys_no_live_object() {
     cluster.replace("teams/n/owner");
     cluster.put("pods/n/adopted", &["new"]);
     let before = cluster.lab.dump(&cluster.server);
-    cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "applied 0 of 4 changes");
+    cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "applied 0 of 3 changes");
     assert_eq!(cluster.lab.dump(&cluster.server), before);
 }
 
