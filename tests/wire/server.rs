@@ -318,13 +318,18 @@ impl Server {
         assert_no_panic(self.kind, &running.log);
     }
 
-    /// Sends SIGTERM, and waits for the process to exit.
-    pub fn stop(&mut self) -> ExitStatus {
-        let mut running = self.running.take().expect("the server runs");
-        let pid = libc::pid_t::try_from(running.child.id()).expect("a process id");
+    /// Sends SIGTERM.
+    pub fn begin_stop(&self) {
+        let pid = libc::pid_t::try_from(self.pid()).expect("a process id");
         // SAFETY: plain system call; the child has not been waited for, so the id is still its own.
         let sent = unsafe { libc::kill(pid, libc::SIGTERM) };
         assert_eq!(sent, 0, "SIGTERM to a child");
+    }
+
+    /// Sends SIGTERM, and waits for the process to exit.
+    pub fn stop(&mut self) -> ExitStatus {
+        self.begin_stop();
+        let mut running = self.running.take().expect("the server runs");
         let status = running.child.wait().expect("waiting for a child");
         assert_no_panic(self.kind, &running.log);
         status

@@ -22,7 +22,7 @@ pub(super) struct Pause {
     annotated_ms: u64,
     /// The monotonic time of the next annotation.
     due_ms: u64,
-    is_stopped: bool,
+    pub is_stopped: bool,
 }
 
 impl Pause {
@@ -50,16 +50,17 @@ impl Backup {
 
     /// Records that the uploaded state is still current, if that is due.
     pub(super) fn annotate_pause(&mut self, node: &Node) {
+        let index = node.applier.applied_index().min(self.index_max());
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let is_due = match self.stopping_ms {
             Some(_) => !upload.pause.is_stopped,
             None => node.now_ms >= upload.pause.due_ms,
         };
-        if !is_due || !upload.is_idle(node) || self.marks.next_jump().is_some() {
+        if !is_due || !upload.is_idle(index) || self.marks.next_jump().is_some() {
             return;
         }
         // Each leader needs a point of its own, which orders their clocks, even if its proposal has failed.
-        if upload.uploaded.index < node.applier.applied_index() {
+        if upload.uploaded.index < index {
             return self.seal(node);
         }
         let (proven_ms, pause) = (self.leadership.unix_ms(node), &mut upload.pause);
@@ -69,7 +70,8 @@ impl Backup {
                 (proven_ms, node.now_ms + self.settings.idle_interval_ms());
         }
         pause.is_stopped = self.stopping_ms.is_some();
-        let unproven = (pause.annotated_ms, node.unix_ms().min(proven_ms + STOP_TRUST_MS));
+        let end_ms = self.handover.map_or(node.unix_ms(), |it| it.unix_ms);
+        let unproven = (pause.annotated_ms, end_ms.min(proven_ms + STOP_TRUST_MS));
         if pause.is_stopped && unproven.0 <= unproven.1 {
             self.annotate(unproven, Event::Stop);
         }
@@ -106,7 +108,7 @@ impl Backup {
 
     /// Whether a stopping member need not wait for its last annotation, nor for its last look for a copy.
     pub(super) fn is_stop_annotated(&self, node: &Node) -> bool {
-        self.stopping_ms.is_none_or(|ms| node.now_ms >= ms + STOP_UPLOAD_MS)
+        self.stopping_ms.is_none_or(|ms| node.now_ms >= ms.max(self.uploaded_ms) + STOP_UPLOAD_MS)
             || matches!(&self.stage, Stage::Uploading(it)
                 if it.pause.is_stopped && it.queue.is_empty() && it.copies.may_stop(it.uploaded, node))
     }

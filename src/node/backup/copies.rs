@@ -45,8 +45,9 @@ impl Backup {
         let (end, next_ms) = (upload.uploaded, node.now_ms + self.settings.idle_interval_ms());
         let due = upload.copies.due.filter(|(at, _)| *at == end).unwrap_or((end, next_ms));
         let is_last = self.stopping_ms.is_some() && upload.copies.last_look != LastLook::Ended;
-        let is_due =
-            (is_last || node.now_ms >= due.1) && node.raft.is_leader() && upload.is_idle(node);
+        let is_due = (is_last || node.now_ms >= due.1)
+            && node.raft.is_leader()
+            && upload.is_idle(node.applier.applied_index());
         upload.copies.due = Some(if is_due { (end, next_ms) } else { due });
         if is_due && is_last {
             upload.copies.last_look = LastLook::Begun;

@@ -160,14 +160,16 @@ impl Marks {
         self.marks.front().map(|mark| mark.ms)
     }
 
-    /// The index of the last write that is not known to be in the archive; 0 if there is none.
-    pub fn last_index(&self) -> u64 {
-        self.marks.back().map_or(0, |mark| mark.index)
+    /// Keeps later writes out of the last mark. Returns its index, or 0 if the archive has all marks.
+    pub fn close_last(&mut self) -> u64 {
+        let index = self.marks.back().map_or(0, |mark| mark.index);
+        self.sealed = self.sealed.max(index);
+        index
     }
 
-    /// Whether the archive may lack a write up to `index`. A mark that is still open moves on with later writes.
+    /// Whether the archive may lack a mark up to `index`.
     pub fn has_any_up_to(&self, index: u64) -> bool {
-        self.dropped < index && !self.marks.is_empty()
+        self.marks.front().is_some_and(|mark| mark.index <= index)
     }
 
     /// The mark that gives the entry at `index` its time: its own, or the next one before a jump.

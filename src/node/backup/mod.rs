@@ -14,6 +14,7 @@ mod drift;
 mod leadership;
 mod marks;
 mod retry;
+mod stop;
 mod upload;
 
 use std::sync::Arc;
@@ -28,6 +29,7 @@ use drift::Drift;
 use leadership::Leadership;
 use marks::{JUMP_MS, Jump, Marks};
 use retry::Retry;
+use stop::Handover;
 use upload::{Snapshot, Upload};
 
 /// A follower lists the archive early after this many bytes of entries, so that it keeps little log.
@@ -113,8 +115,9 @@ pub(super) struct Backup {
     stopping_ms: Option<u64>,
     steady_since_ms: u64,
     uploaded_ms: u64,
-    /// The index of the last write that a stopping member had to upload when it learnt of its successor.
-    handed_over_at: Option<u64>,
+    /// The last term in which this member has led.
+    led_term: Term,
+    handover: Option<Handover>,
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
     leadership: Leadership,
@@ -163,19 +166,9 @@ impl Backup {
         if !matches!(self.stage, Stage::Following { .. }) {
             self.marks.doubt_after(self.leadership.successor_ms(node));
         }
-        (self.stage, self.handed_over_at) = (Stage::Following { listed_ms: None }, None);
+        (self.stage, self.handover) = (Stage::Following { listed_ms: None }, None);
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
         self.hold_log(node, end);
-    }
-
-    /// Whether this member stops, and has not uploaded all from before its handover. Its successor may be stopping too.
-    fn must_finish(&mut self) -> bool {
-        if self.stopping_ms.is_none() || matches!(self.stage, Stage::NeedsSnapshot { .. }) {
-            return false;
-        }
-        let index = *self.handed_over_at.get_or_insert(self.marks.last_index());
-        self.marks.has_any_up_to(index)
-            || matches!(&self.stage, Stage::Uploading(it) if it.has_annotation())
     }
 
     /// Returns whether it has requested a read, which Raft must send.
@@ -191,9 +184,13 @@ impl Backup {
             self.distrusted_to = Some(node.applier.applied_index());
         }
         self.leadership.observe(node);
+        if node.raft.is_leader() {
+            self.led_term = node.raft.term();
+        }
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
-        let is_replaced = !node.raft.is_leader() && node.raft.leader().is_some();
+        let is_replaced =
+            self.handover.is_some() || (!node.raft.is_leader() && node.raft.leader().is_some());
         if timeline != self.timeline || (is_replaced && !is_following && !self.must_finish()) {
             self.timeline = timeline;
             self.follow(node);
@@ -380,7 +377,8 @@ impl Node {
             maintenance: Retry::of_maintenance(),
             needs_probe: true,
             stopping_ms: None,
-            handed_over_at: None,
+            led_term: Term(0),
+            handover: None,
             steady_since_ms: 0,
             uploaded_ms: 0,
             waiting: None,
@@ -474,6 +472,9 @@ impl Node {
     pub(super) fn mark_backup_time(&mut self, (term, last): (Term, LogIndex), bytes: usize) {
         let (unix_ms, is_own) = (self.unix_ms(), self.raft.is_leader() && self.raft.term() == term);
         if let Some(backup) = &mut self.backup {
+            if !self.raft.is_leader() && self.raft.term_at(last) > Some(backup.led_term) {
+                backup.hand_over(unix_ms);
+            }
             backup.marks.applied(self.applier.applied_index(), self.now_ms);
             let is_late = !is_own && backup.marks.may_be_behind(self.now_ms);
             backup.marks.add(last.0, unix_ms, is_late, &self.applier);
@@ -530,23 +531,5 @@ impl Node {
             (backup.snapshot, backup.marks) = (None, Marks::default());
             backup.follow(node);
         });
-    }
-
-    /// Uploads the remaining entries without delay, because the member stops.
-    pub(super) fn flush_backup(&mut self) {
-        self.with_backup(|backup, node| {
-            backup.stopping_ms = backup.stopping_ms.or(Some(node.now_ms));
-            backup.maintenance.hurry();
-        });
-    }
-
-    /// Whether this member has no entries left that it could upload now.
-    pub(super) fn is_backup_flushed(&self) -> bool {
-        self.backup.as_ref().is_none_or(|backup| {
-            let is_done = backup.behind_since_ms().is_none() && backup.is_stop_annotated(self);
-            is_done
-                || backup.entries.is_failing()
-                || matches!(backup.stage, Stage::Following { .. })
-        })
     }
 }

@@ -11,6 +11,8 @@ pub(super) struct Retry {
     is_busy: bool,
     /// Whether [`Retry::hurry`] was called since the last job began.
     is_hurried: bool,
+    /// Whether the last job has failed, and has begun after the last call of [`Retry::hurry`].
+    is_refused: bool,
     /// The pause after the last job; 0 if it has succeeded.
     pause_ms: u64,
     pause_max_ms: u64,
@@ -35,8 +37,8 @@ impl Retry {
         !self.is_busy && now_ms >= self.next_ms
     }
 
-    pub fn is_failing(&self) -> bool {
-        self.failing.is_some()
+    pub fn is_refused(&self) -> bool {
+        self.is_refused
     }
 
     pub fn is_hurried(&self) -> bool {
@@ -45,7 +47,7 @@ impl Retry {
 
     /// Ends the pause.
     pub fn hurry(&mut self) {
-        (self.next_ms, self.is_hurried) = (0, true);
+        (self.next_ms, self.is_hurried, self.is_refused) = (0, true, false);
     }
 
     pub fn begin(&mut self) {
@@ -54,7 +56,7 @@ impl Retry {
 
     /// Ends the job that has tried to do `action`.
     pub fn end(&mut self, action: &'static str, error: Option<&io::Error>, now_ms: u64) {
-        self.is_busy = false;
+        (self.is_busy, self.is_refused) = (false, error.is_some() && !self.is_hurried);
         let Some(error) = error else {
             // Another kind of job proves little: a store may take small objects and refuse large ones.
             if self.failing.take_if(|failing| *failing == action).is_some() {
@@ -67,7 +69,7 @@ impl Retry {
         };
         self.failing = Some(action);
         self.pause_ms = (2 * self.pause_ms).clamp(PAUSE_MIN_MS, self.pause_max_ms);
-        self.next_ms = now_ms + self.pause_ms;
+        self.next_ms = if self.is_hurried { 0 } else { now_ms + self.pause_ms };
         if now_ms >= self.next_log_ms {
             (self.next_log_ms, self.is_logged) = (now_ms + LOG_INTERVAL_MS, true);
             tracing::error!(%error, "the backup cannot {action}; it keeps trying");

@@ -137,9 +137,10 @@ impl Upload {
         }
     }
 
-    /// Whether an annotation waits for its upload.
-    pub fn has_annotation(&self) -> bool {
-        self.queue.iter().any(|it| matches!(it, Queued::Annotation(_)))
+    /// Whether a stopping member has still to make or to upload an annotation.
+    pub fn lacks_annotation(&self) -> bool {
+        (!self.pause.is_stopped && !matches!(self.base, Base::Missing))
+            || self.queue.iter().any(|it| matches!(it, Queued::Annotation(_)))
     }
 
     /// The index of the last entry that was read from the log.
@@ -147,11 +148,11 @@ impl Upload {
         self.open.last_index().unwrap_or(self.sealed_to.index)
     }
 
-    /// Whether the archive has all applied requests.
-    pub fn is_idle(&self, node: &Node) -> bool {
+    /// Whether the archive has all requests up to `index`.
+    pub fn is_idle(&self, index: u64) -> bool {
         self.queue.is_empty()
             && !self.open.has_request()
-            && self.collected() == node.applier.applied_index()
+            && self.collected() >= index
             && !matches!(self.base, Base::Missing)
     }
 
@@ -209,10 +210,11 @@ impl Backup {
             && upload.queue.len() < SEALED_MAX
         {
             let collected = upload.collected();
-            let entries = match node.poll_entries(id) {
+            let mut entries = match node.poll_entries(id) {
                 Ok(entries) if !self.marks.has_lost_jump_after(collected) => entries,
                 Ok(_) | Err(Compacted) => return self.record_gap(node),
             };
+            entries.retain(|entry| entry.index.0 <= self.index_max());
             self.annotate_jumps(node, collected);
             for entry in &entries {
                 if let Stage::Uploading(upload) = &mut self.stage {
@@ -422,7 +424,10 @@ impl Backup {
     /// Begins a snapshot if one is due, and a segment can end at the applied index.
     fn begin_snapshot(&mut self, node: &mut Node) {
         let (index, term) = (node.applier.applied_index(), node.applier.applied_term());
-        if node.background.is_damaged() || node.applier.store.has_uncommitted() {
+        if self.handover.is_some()
+            || node.background.is_damaged()
+            || node.applier.store.has_uncommitted()
+        {
             return;
         }
         match &self.stage {

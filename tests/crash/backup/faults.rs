@@ -67,6 +67,37 @@ fn writes_continue_and_the_backup_recovers_whatever_the_store_does() {
 }
 
 #[test]
+fn stopping_leader_waits_for_its_uploads_or_says_that_they_are_missing() {
+    let Some(seaweed) = Seaweed::start("a stop during an upload") else { return };
+    let (mut lab, proxy) = (Lab::new(), Proxy::start(seaweed.s3));
+    let refuses = Fault::Refuses(403, "AccessDenied");
+    for (name, fault) in [("slow", Fault::Hangs), ("recovered", refuses), ("down", refuses)] {
+        lab.url = stores::s3_url(proxy.address, name);
+        let mut server = lab.server(&[]);
+        lab.wait_for(lab.put(&server, "a", "1"));
+        proxy.set(fault);
+        lab.put(&server, "a", "2");
+        eventually("the pauses are long", || (metric(&server, "age_seconds") > 5.0).then_some(()));
+        lab.put(&server, "a", "3");
+        if name == "down" {
+            server.begin_stop();
+            let log = server.wait().log.concat();
+            assert!(log.contains("the backup lacks the last writes"), "{log}");
+            continue;
+        }
+        proxy.set(Fault::Hangs);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                std::thread::sleep(std::time::Duration::from_secs(2));
+                proxy.set(Fault::None);
+            });
+            server.stop();
+        });
+        assert_eq!(lab.dump(&lab.restore("", &[])), "a 3", "{name}");
+    }
+}
+
+#[test]
 fn emptied_archive_is_noticed_and_gets_a_new_snapshot() {
     let lab = Lab::new();
     let server = lab.server(&["--ringd-backup-retention=7s"]);

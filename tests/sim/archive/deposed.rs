@@ -25,6 +25,13 @@ fn cut_off(world: &mut World, id: u64) {
     }
 }
 
+/// Stops only the node, because the simulated clients expect no end of their streams.
+fn begin_stop(world: &mut World, id: u64) {
+    let node = world.process(id).server.node_mut();
+    node.transfer_leadership(node.successor().expect("a follower")).expect("it leads");
+    node.stop();
+}
+
 fn revision(world: &mut World, id: u64) -> i64 {
     world.process(id).server.node().applier.mvcc.current_revision()
 }
@@ -209,7 +216,7 @@ fn leader_that_stops_uploads_its_last_writes_and_its_stop_although_it_has_a_succ
         let stop_ms = world.unix_ms();
         // The others never upload, as if they were stopping too.
         world.archive.held = world.member_ids();
-        world.process(leader).server.stop(0);
+        begin_stop(&mut world, leader);
         world.run_until(8_800_000);
         assert!(world.last_leader() != Some(leader), "seed {seed}");
         assert!(!world.process(leader).server.is_stopped(), "seed {seed}");
@@ -217,9 +224,27 @@ fn leader_that_stops_uploads_its_last_writes_and_its_stop_although_it_has_a_succ
         world.run_until(9_800_000);
         assert!(world.process(leader).server.is_stopped(), "seed {seed}");
         let last = world.archive.chains().pop().expect("a range");
-        assert!(
-            last.last_revision() >= applied && (is_busy || last.last_ms() >= stop_ms),
-            "seed {seed}"
-        );
+        assert!(last.last_revision() >= applied && last.last_ms() >= stop_ms, "seed {seed}");
     }
+}
+
+#[test]
+fn leader_that_is_stopped_after_a_pause_uploads_no_write_of_its_successor() {
+    let (mut world, old) = cluster(&[]);
+    world.archive.held = vec![old];
+    world.run_until(6 * SECOND_US);
+    let before = applied(&mut world, old);
+    let last = world.process(old).server.node().raft().last_index().0;
+    world.process(old).paused_until_us = 14 * SECOND_US;
+    world.archive.held = world.member_ids();
+    world.run_until(13 * SECOND_US);
+    begin_stop(&mut world, old);
+    world.run_until(16 * SECOND_US);
+    assert!(applied(&mut world, old) > last + 2, "it has not caught up");
+    world.archive.held.retain(|id| *id != old);
+    world.run_until(17 * SECOND_US);
+    let uploaded = world.check_restore(Target::Latest).expect("a restore");
+    // The successor's first entry is empty.
+    assert!((before..=last + 1).contains(&uploaded), "{uploaded} after {before} and {last}");
+    assert!(world.process(old).server.is_stopped());
 }

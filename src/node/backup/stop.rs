@@ -1,0 +1,75 @@
+//! A leader that stops uploads its last writes, even after its handover, because its successor may be stopping too.
+//!
+//! It uploads no write of that successor. It may not know their times, and may have other recipients.
+
+use super::{Backup, Stage};
+use crate::node::Node;
+
+/// The end of a former leader's uploads.
+#[derive(Clone, Copy)]
+pub(super) struct Handover {
+    /// The index of its last write that the archive may lack; 0 if there is none.
+    pub index: u64,
+    /// The Unix time at which it has first applied a write of its successor.
+    pub unix_ms: u64,
+}
+
+impl Backup {
+    /// Notes that the next time mark covers a write of another leader.
+    pub(super) fn hand_over(&mut self, unix_ms: u64) {
+        if self.handover.is_none() && !matches!(self.stage, Stage::Following { .. }) {
+            self.handover = Some(Handover { index: self.marks.close_last(), unix_ms });
+        }
+    }
+
+    /// The last index that this member may upload.
+    pub(super) fn index_max(&self) -> u64 {
+        self.handover.map_or(u64::MAX, |it| it.index)
+    }
+
+    /// Whether this member stops, and has not uploaded all from before its handover.
+    pub(super) fn must_finish(&self) -> bool {
+        self.stopping_ms.is_some()
+            && !matches!(self.stage, Stage::NeedsSnapshot { .. })
+            && (self.marks.has_any_up_to(self.index_max())
+                || matches!(&self.stage, Stage::Uploading(it) if it.lacks_annotation()))
+    }
+
+    /// Whether a write that this member should upload cannot be restored yet.
+    fn lacks_writes(&self) -> bool {
+        !matches!(self.stage, Stage::Following { .. })
+            && (self.broken_since_ms.is_some() || self.marks.has_any_up_to(self.index_max()))
+    }
+}
+
+impl Node {
+    /// Uploads the remaining entries without delay, because the member stops.
+    pub(in crate::node) fn flush_backup(&mut self) {
+        self.with_backup(|backup, node| {
+            backup.stopping_ms = backup.stopping_ms.or(Some(node.now_ms));
+            backup.entries.hurry();
+            backup.maintenance.hurry();
+        });
+    }
+
+    /// Whether this member has nothing left to upload, or the store has refused it since the stop began.
+    pub(crate) fn is_backup_flushed(&self) -> bool {
+        self.backup.as_ref().is_none_or(|backup| {
+            matches!(backup.stage, Stage::Following { .. })
+                || (!backup.lacks_writes() && backup.is_stop_annotated(self))
+                || backup.entries.is_refused()
+                || (backup.broken_since_ms.is_some() && backup.maintenance.is_refused())
+        })
+    }
+
+    /// Logs an error if this member exits before it has uploaded its writes.
+    pub(crate) fn report_unfinished_backup(&self) {
+        if let Some(backup) = self.backup.as_ref().filter(|it| it.lacks_writes()) {
+            tracing::error!(
+                age_ms = backup.age_ms(self),
+                revision = self.applier.mvcc.current_revision(),
+                "the backup lacks the last writes; keep the data directory until `ringd backup list` shows this revision"
+            );
+        }
+    }
+}
