@@ -61,7 +61,8 @@ fn links(timeline: &Timeline) -> Vec<Link> {
             may_be_tip: it.jumped_to().is_none(),
             ..link(it.at, it.writer)
         });
-    let mut links: Vec<Link> = snapshots.chain(segments).chain(annotations).collect();
+    let trailing = timeline.trailing_annotations().map(|it| link(it.at, it.writer));
+    let mut links = Vec::from_iter(snapshots.chain(segments).chain(annotations).chain(trailing));
     links.sort_unstable();
     links
 }

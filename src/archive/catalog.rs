@@ -221,6 +221,22 @@ impl Timeline {
         })
     }
 
+    /// The annotations about a clock that lie beyond all states of their writer. Each proves that an object has led to its
+    /// point. Pruning leaves those before the first snapshot behind, so they prove no loss.
+    pub(super) fn trailing_annotations(&self) -> impl Iterator<Item = &Annotation> {
+        let mut ends = BTreeMap::<u32, u64>::new();
+        for it in self.states() {
+            let end = ends.entry(it.writer).or_default();
+            *end = it.at.index.max(*end);
+        }
+        let first = self.snapshots.first().map_or(0, |it| it.at.index);
+        self.annotations.iter().filter(move |it| {
+            (it.is_about_writer() || it.jumped_to().is_some())
+                && !it.at.is_root()
+                && it.at.index > first.max(ends.get(&it.writer).copied().unwrap_or(0))
+        })
+    }
+
     pub(super) fn has_segment_to(&self, point: Point) -> bool {
         self.segments.binary_search_by_key(&point, |it| it.to).is_ok()
     }

@@ -170,8 +170,14 @@ pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation
             || timeline.has_segment_to(it.at)
             || timeline.segments.iter().any(is_merged)
     };
+    // The times of these annotations may be wrong, so only their indexes count.
+    let is_passed = |it: &Annotation| {
+        timeline.is_restorable(it.at)
+            || timeline.segments.iter().any(|name| name.from < it.at && it.at <= name.to)
+    };
     let all = timeline.annotations.iter();
     all.filter(|it| (it.is_idle() || it.event == Event::Snapshot) && !is_known(it))
+        .chain(timeline.trailing_annotations().filter(|it| !is_passed(it)))
         .copied()
         .collect()
 }

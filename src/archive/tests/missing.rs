@@ -37,6 +37,23 @@ fn each_missing_object_is_named() {
 }
 
 #[test]
+fn annotation_about_a_clock_shows_a_lost_end_and_a_fork() {
+    for event in [Event::Start, Event::Sync, Event::Skew(9_000), Event::Jump(90_000)] {
+        // A merged segment may pass over its point, and pruning leaves it behind.
+        for index in [5, 55, 60] {
+            let mut names = archive();
+            assert_eq!(failures(names.add(annotation(index, 1, 0..0, event))), [""; 0]);
+            assert_eq!(restore(&mut names, Target::Latest), "index 60.");
+        }
+        let mut names = archive();
+        assert_eq!(failures(names.add(annotation(70, 1, 70..70, event))).len(), 1, "{event:?}");
+        assert!(restore(&mut names, Target::Latest).contains("--to-index 60"), "{event:?}");
+        let other = Annotation { at: point(55, 1), ..annotation(55, 2, 55..55, event) };
+        assert!(restore(archive().add(other), Target::Latest).contains("--range"), "{event:?}");
+    }
+}
+
+#[test]
 fn missing_first_snapshot_is_found_without_annotations() {
     let mut names = archive();
     names.0.remove(&names.timeline().snapshots[0].to_string());

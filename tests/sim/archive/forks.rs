@@ -36,12 +36,9 @@ fn indexes(name: &str) -> RangeInclusive<u64> {
     if name.contains("/entries/") { index(2) + 1..=index(0) } else { index(0)..=index(0) }
 }
 
-/// Whether the object `name` is about its uploader's log. A leader also annotates snapshots and forks of the other side, and
-/// its clock.
+/// Whether the object `name` is about its uploader's log. A leader also annotates snapshots and forks of the other side.
 fn is_own(name: &str) -> bool {
-    !["-snapshot", "-fork", "-sync", "-ahead", "-behind", "/probes/"]
-        .iter()
-        .any(|word| name.contains(word))
+    !["-snapshot", "-fork", "/probes/"].iter().any(|word| name.contains(word))
 }
 
 fn restart(world: &mut World) {
