@@ -193,12 +193,20 @@ fn restore(s: &Settings) -> Result<RestoreBackup, UsageError> {
 
 fn moment(s: &Settings) -> Result<RestoreMoment, UsageError> {
     let given = |flag: &str| Some(s.text(flag).trim()).filter(|it| !it.is_empty());
+    let is_restoring = matches!(restore(s)?, RestoreBackup::Latest | RestoreBackup::Timeline(_));
+    // A script with an unset variable would otherwise restore the latest state.
+    if let Some(flag) = [TO_TIME, TO_REVISION].into_iter().find(|it| s.is_set(it))
+        && is_restoring
+        && given(TO_TIME).or(given(TO_REVISION)).is_none()
+    {
+        return Err(err(format!("--{flag} is empty; to restore the latest state, leave it out")));
+    }
     let Some(flag) = [TO_TIME, TO_REVISION, RANGE].into_iter().find(|it| given(it).is_some())
     else {
         return Ok(RestoreMoment::default());
     };
     // With `if-present`, a volume that is not mounted would give an empty cluster instead.
-    if !matches!(restore(s)?, RestoreBackup::Latest | RestoreBackup::Timeline(_)) {
+    if !is_restoring {
         return Err(err(format!("--{flag} needs --{RESTORE} with latest or the ID of a timeline")));
     }
     if given(TO_TIME).and(given(TO_REVISION)).is_some() {
@@ -260,6 +268,7 @@ mod tests {
             (format!("{restores}=if-present --ringd-restore-to-revision=5"), "with latest or"),
             (format!("{restores}=latest --ringd-restore-to-time=2026-12-24T14:05"), "a zone"),
             (format!("{restores}=latest --ringd-restore-to-revision=0"), "positive"),
+            (format!("{restores}=latest --ringd-restore-to-time="), "is empty"),
             (secret.to_owned(), "needs --ringd-peers"),
             (peers.to_owned(), "needs --ringd-join-secret-file"),
             (format!("{peers} {certificates}"), "--peer-trusted-ca-file"),
