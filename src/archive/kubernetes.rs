@@ -58,9 +58,18 @@ impl Key<'_> {
     }
 }
 
+pub(super) fn name_of(key: &[u8]) -> &[u8] {
+    key.rsplit(|it| *it == b'/').next().unwrap_or_default()
+}
+
+/// `None` for an object outside of all namespaces, such as a namespace.
+pub(super) fn namespace_of(key: &[u8], root: Option<usize>) -> Option<&str> {
+    Key::parse(key, root).filter(|it| !it.is_namespace()).map(|it| it.namespace)
+}
+
 /// The plural of the kind of the object with this `key`.
-pub(super) fn resource_of(key: &[u8], root: Option<usize>) -> &[u8] {
-    let has_namespace = Key::parse(key, root).is_some_and(|it| !it.is_namespace());
+fn resource_of(key: &[u8], root: Option<usize>) -> &[u8] {
+    let has_namespace = namespace_of(key, root).is_some();
     match key.rsplit(|it| *it == b'/').nth(1 + usize::from(has_namespace)).unwrap_or_default() {
         b"minions" => b"nodes",
         b"controllers" => b"replicationcontrollers",
@@ -147,6 +156,19 @@ pub(crate) struct Owner {
     pub uid: Vec<u8>,
     pub kind: Vec<u8>,
     pub name: Vec<u8>,
+}
+
+impl Owner {
+    /// Whether `key` fits this reference of the object with the key `dependent`.
+    pub(super) fn may_be(&self, key: &[u8], dependent: &[u8], root: Option<usize>) -> bool {
+        // The key has the plural, which may change the last letter.
+        let stem = self.kind[..self.kind.len().saturating_sub(1)].to_ascii_lowercase();
+        let resource = resource_of(key, root);
+        name_of(key) == self.name
+            && resource.len() <= stem.len() + 3
+            && resource.starts_with(&stem)
+            && namespace_of(key, root).is_none_or(|it| Some(it) == namespace_of(dependent, root))
+    }
 }
 
 pub(super) fn owners(value: &[u8]) -> Vec<Owner> {

@@ -49,6 +49,7 @@ mod choice;
 mod clock_check;
 mod codec;
 pub(crate) mod dates;
+pub(crate) mod dependents;
 mod jobs;
 pub(crate) mod kubernetes;
 mod listing;

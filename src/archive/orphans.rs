@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::kubernetes::{self, Owner, State};
+use super::kubernetes::{self, Owner, State, name_of};
 use super::undo::Change;
 
 type Uid = Vec<u8>;
@@ -20,8 +20,9 @@ pub(crate) struct Orphans {
     written: BTreeMap<Bytes, Option<Uid>>,
     /// The owners of each object that is not terminating.
     objects: BTreeMap<Uid, Vec<Owner>>,
-    /// The owners that the current search is for, by name.
-    wanted: BTreeMap<Vec<u8>, Vec<Owner>>,
+    keys: BTreeMap<Uid, Bytes>,
+    /// The owners that the current search is for, by name, each with the key of a dependent.
+    wanted: BTreeMap<Vec<u8>, Vec<(Owner, Bytes)>>,
     searched: BTreeSet<Uid>,
     /// The keys that the undo gives an encrypted value.
     encrypted: Vec<Bytes>,
@@ -35,6 +36,7 @@ impl Orphans {
             let (value, state) = (change.earlier_value(), change.earlier_state());
             let uid = kubernetes::uid(value).filter(|_| state == Some(State::Live));
             orphans.objects.extend(uid.clone().map(|uid| (uid, kubernetes::owners(value))));
+            orphans.keys.extend(uid.clone().map(|uid| (uid, change.key.clone())));
             orphans.encrypted.extend((state == Some(State::Encrypted)).then(|| change.key.clone()));
             orphans.written.insert(change.key.clone(), uid);
         }
@@ -44,9 +46,14 @@ impl Orphans {
     /// Begins a search for the owners that are still unknown. Returns false if there are none.
     pub fn begin_search(&mut self) -> bool {
         self.wanted.clear();
-        for owner in self.objects.values().flatten() {
+        for (uid, owner) in
+            self.objects.iter().flat_map(|(uid, all)| all.iter().map(move |it| (uid, it)))
+        {
             if !self.objects.contains_key(&owner.uid) && self.searched.insert(owner.uid.clone()) {
-                self.wanted.entry(owner.name.clone()).or_default().push(owner.clone());
+                self.wanted
+                    .entry(owner.name.clone())
+                    .or_default()
+                    .push((owner.clone(), self.keys[uid].clone()));
             }
         }
         self.encrypted.clone().iter().for_each(|key| self.add_unreadable(key));
@@ -60,20 +67,20 @@ impl Orphans {
 
     pub fn add_current(&mut self, key: &[u8], value: &[u8]) {
         let Some(uid) = kubernetes::uid(value) else { return self.add_unreadable(key) };
-        let is_wanted =
-            self.wanted.get(name_of(key)).is_some_and(|all| all.iter().any(|it| it.uid == uid));
+        let is_wanted = self
+            .wanted
+            .get(name_of(key))
+            .is_some_and(|all| all.iter().any(|(it, _)| it.uid == uid));
         if is_wanted && State::of(value) != State::Terminating {
+            self.keys.insert(uid.clone(), Bytes::copy_from_slice(key));
             self.objects.insert(uid, kubernetes::owners(value));
         }
     }
 
-    /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind and name.
+    /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind, name and namespace.
     fn add_unreadable(&mut self, key: &[u8]) {
-        let resource = kubernetes::resource_of(key, self.root);
-        for owner in self.wanted.get(name_of(key)).into_iter().flatten() {
-            // The key has the plural, which may change the last letter.
-            let stem = owner.kind[..owner.kind.len().saturating_sub(1)].to_ascii_lowercase();
-            if resource.len() <= stem.len() + 3 && resource.starts_with(&stem) {
+        for (owner, dependent) in self.wanted.get(name_of(key)).into_iter().flatten() {
+            if owner.may_be(key, dependent, self.root) {
                 self.objects.entry(owner.uid.clone()).or_default();
             }
         }
@@ -113,8 +120,4 @@ impl Orphans {
         };
         changes.iter().filter_map(of_change).collect()
     }
-}
-
-fn name_of(key: &[u8]) -> &[u8] {
-    key.rsplit(|it| *it == b'/').next().unwrap_or_default()
 }

@@ -2,11 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use bytes::Bytes;
-
-use super::kubernetes::{self, Key, State};
-use super::undo::{self, Change};
-use crate::proto::mvccpb::KeyValue;
+use super::kubernetes::{self, State};
+use super::undo::Change;
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
 const STAGES_MAX: usize = 6;
@@ -129,105 +126,11 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     }
 }
 
-/// The objects of one state of the cluster, by the IDs of their owners.
-#[derive(Default)]
-pub(crate) struct Dependents {
-    /// The length of the API server's prefix, if that is known.
-    root: Option<usize>,
-    by_owner: BTreeMap<Vec<u8>, Vec<Dependent>>,
-    /// The objects whose owners cannot be read, by namespace.
-    encrypted: BTreeMap<Option<String>, Vec<Dependent>>,
-}
-
-#[derive(Clone)]
-struct Dependent {
-    key: Bytes,
-    created: i64,
-    modified: i64,
-    uid: Vec<u8>,
-}
-
-impl Dependents {
-    pub fn below(root: Option<usize>) -> Dependents {
-        Dependents { root, ..Dependents::default() }
-    }
-
-    /// Leaves out locks and terminating objects, whose loss does no harm.
-    pub fn add(&mut self, kv: &KeyValue) {
-        let (owners, state) = (kubernetes::owners(&kv.value), State::of(&kv.value));
-        let is_relevant =
-            state == State::Encrypted || (!owners.is_empty() && state != State::Terminating);
-        if !is_relevant || undo::is_lock(kv) {
-            return;
-        }
-        let dependent = Dependent {
-            // A copy lets go of the page that the key is part of.
-            key: Bytes::copy_from_slice(&kv.key),
-            created: kv.create_revision,
-            modified: kv.mod_revision,
-            uid: kubernetes::uid(&kv.value).unwrap_or_default(),
-        };
-        owners
-            .into_iter()
-            .for_each(|it| self.by_owner.entry(it.uid).or_default().push(dependent.clone()));
-        if state == State::Encrypted {
-            let namespace = Key::parse(&kv.key, self.root).map(|it| it.namespace.to_owned());
-            self.encrypted.entry(namespace).or_default().push(dependent);
-        }
-    }
-
-    /// The dependents of the object with the ID `uid`, and theirs, as far as `follows` accepts those on the way.
-    fn of(&self, uid: &[u8], follows: &dyn Fn(&Dependent) -> bool) -> Vec<&Dependent> {
-        let (mut open, mut seen, mut found) = (vec![uid], BTreeSet::new(), Vec::new());
-        while let Some(uid) = open.pop() {
-            for it in self.by_owner.get(uid).into_iter().flatten() {
-                if follows(it) && seen.insert(&it.key) {
-                    open.push(&it.uid);
-                    found.push(it);
-                }
-            }
-        }
-        found
-    }
-
-    /// The current objects that Kubernetes would delete after `change`. The error is one that must stay: any, if the change
-    /// only seems to update its owner, and otherwise one that is older than its owner.
-    ///
-    /// `written` has the revision that each write of the undo expects. Those writes that will succeed end the ownership.
-    pub fn deleted_by(
-        &self,
-        change: &Change,
-        written: &BTreeMap<&Bytes, i64>,
-    ) -> Result<Vec<&Bytes>, &Bytes> {
-        let Some(uid) = change.removed_uid() else { return Ok(Vec::new()) };
-        let stays_as_it_is = |it: &Dependent| written.get(&it.key) != Some(&it.modified);
-        let must_stay =
-            |it: &&Dependent| change.earlier.is_some() || it.created < change.current_created;
-        let known = self.of(uid, &stays_as_it_is);
-        // An owner has only objects of its namespace, if it has one, and they were written after its creation.
-        let own = change.kubernetes_key().filter(|it| !it.is_namespace()).map(|it| it.namespace);
-        let possible = (self.encrypted.iter())
-            .filter(|(namespace, _)| own.is_none() || namespace.as_deref() == own)
-            .flat_map(|(_, all)| all)
-            .filter(|it| it.modified >= change.current_created && stays_as_it_is(it));
-        match known.iter().copied().chain(possible).find(must_stay) {
-            Some(it) => Err(&it.key),
-            None => Ok(known.into_iter().map(|it| &it.key).collect()),
-        }
-    }
-
-    /// Marks those `changes` whose keys the namespace with the value `namespace` has owned.
-    pub fn mark_owned(&self, changes: &mut [Change], namespace: &[u8]) {
-        let Some(uid) = kubernetes::uid(namespace) else { return };
-        let keys = BTreeSet::from_iter(self.of(&uid, &|_| true).into_iter().map(|it| &it.key));
-        changes.iter_mut().for_each(|it| it.is_owned_by_namespace = keys.contains(&it.key));
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::archive::undo::Difference;
+    use crate::proto::mvccpb::KeyValue;
 
     /// The change that brings back `key`. The IDs of objects are their keys.
     fn change(key: &str, owner: Option<&str>, seen: i64) -> Change {

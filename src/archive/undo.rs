@@ -103,11 +103,20 @@ impl Change {
             && self.earlier_state() == Some(State::Live)
     }
 
-    /// The ID of the live object that this change deletes, or replaces by another one with the same name.
+    /// Whether this change deletes a live object of Kubernetes, or may replace it by another one with the same name.
+    pub fn removes_object(&self) -> bool {
+        let is_live = self.state == State::Encrypted
+            || (self.state == State::Live && self.current_uid.is_some());
+        is_live
+            && match (&self.current_uid, kubernetes::uid(self.earlier_value())) {
+                (Some(current), Some(earlier)) => *current != earlier,
+                _ => self.created != self.current_created,
+            }
+    }
+
+    /// The ID of that object, unless it is encrypted.
     pub fn removed_uid(&self) -> Option<&Vec<u8>> {
-        let uid = self.current_uid.as_ref().filter(|_| self.state == State::Live)?;
-        let is_other = kubernetes::uid(self.earlier_value()).is_some_and(|it| it != *uid);
-        (is_other || self.earlier.is_none()).then_some(uid)
+        self.current_uid.as_ref().filter(|_| self.removes_object())
     }
 
     /// Whether the deletion of `namespace` may have caused this difference.

@@ -35,6 +35,10 @@ impl Cluster {
         self.lab.put(&self.server, &format!("/registry/{key}"), value)
     }
 
+    fn encrypt(&self, key: &str, text: &str) -> i64 {
+        self.lab.put(&self.server, &format!("/registry/{key}"), &format!("k8s:enc:{text}"))
+    }
+
     fn delete(&self, prefix: &str) {
         self.lab.ctl(&self.server, &format!("del --prefix /registry/{prefix}"));
     }
@@ -259,4 +263,41 @@ fn owner_stays_if_a_dependent_has_changed_since_it_was_shown_or_is_encrypted() {
     }
     cluster.refuses(revision, "--prefix /registry/teams/", "may own \"/registry/secrets/m/adopted");
     assert_eq!(cluster.keys(), "a adopted younger edited adopter owner");
+}
+
+#[test]
+fn dependents_of_an_encrypted_owner_are_found_by_its_name_and_namespace() {
+    let (cluster, _) = Cluster::with(&[
+        ("claims/a/adopted", &[]),
+        ("claims/b/indirect", &[]),
+        ("claims/c/moved", &["anew"]),
+        ("claims/d/orphan", &["anew"]),
+    ]);
+    let revision = cluster.encrypt("teams/c/anew", "1");
+    ["teams/", "claims/d/"].iter().for_each(|prefix| cluster.delete(prefix));
+    ["sets/b/top", "sets/e/harmless"].iter().for_each(|key| _ = cluster.put(key, &[]));
+    for key in ["teams/a/adopter", "teams/b/middle", "teams/c/anew", "teams/e/adopter"] {
+        cluster.encrypt(key, "2");
+    }
+    cluster.put("claims/a/adopted", &["adopter"]);
+    cluster.put("claims/b/indirect", &["middle"]);
+    for (flags, cause) in [
+        ("teams/a/", "may own \"/registry/claims/a/adopted"),
+        ("sets/b/", "may own \"/registry/claims/b/indirect"),
+        ("teams/c/", "may own \"/registry/claims/c/moved"),
+        ("claims/d/", "the Team \"anew\" is gone"),
+    ] {
+        cluster.refuses(revision, &format!("--prefix /registry/{flags}"), cause);
+    }
+    let report = cluster.undo(revision, "--prefix /registry/sets/e/").expect("nothing older goes");
+    assert!(report.contains("may also delete 1 encrypted objects"), "{report}");
+}
+
+#[test]
+fn adopted_object_stays_although_an_earlier_undo_has_created_it_after_its_owner() {
+    let (cluster, revision) = Cluster::with(&[("claims/n/data", &[])]);
+    cluster.delete("");
+    cluster.put("teams/n/adopter", &[]);
+    cluster.put("claims/n/data", &["adopter"]);
+    cluster.refuses(revision, "--prefix /registry/teams/", "may own \"/registry/claims/n/data");
 }

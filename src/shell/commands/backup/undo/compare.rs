@@ -11,8 +11,8 @@ use prost::Message;
 use super::Arguments;
 use super::write::get;
 use crate::apply::Applier;
+use crate::archive::dependents::Dependents;
 use crate::archive::kubernetes::State;
-use crate::archive::owners::Dependents;
 use crate::archive::selection::RENUMBERED;
 use crate::archive::undo::{self, Change, Difference};
 use crate::archive::{Catalog, Target, Timeline, ranges};
@@ -164,6 +164,22 @@ impl Earlier {
         Ok(self.page(context, key, &Bytes::new())?.kvs.pop().map(|kv| kv.value))
     }
 
+    pub fn visit_keys(
+        &self,
+        context: &mut Context,
+        prefix: &[u8],
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<(), Failure> {
+        let (first, end) = range_of(prefix);
+        let mut next = Some(first);
+        while let Some(key) = next {
+            let page = self.page(context, key, &end)?;
+            page.kvs.iter().for_each(|kv| visit(&kv.key));
+            next = next_key(&page);
+        }
+        Ok(())
+    }
+
     /// Fails unless the namespace `name` was there, and was not terminating yet.
     pub fn expect_namespace(
         &self,
@@ -292,8 +308,9 @@ pub fn compare(
             .for_each(|it| it.root = root);
     }
     if let Some(name) = &arguments.namespace {
-        let value = earlier.value(context, namespace_key(&arguments.prefix[0], name).into())?;
-        dependents.mark_owned(&mut changes, &value.unwrap_or_default());
+        let key = Bytes::from(namespace_key(&arguments.prefix[0], name));
+        let value = earlier.value(context, key.clone())?;
+        dependents.mark_owned(&mut changes, &key, &value.unwrap_or_default());
     }
     let is_wanted = |it: &Change| {
         memchr::memmem::find(&it.key, text).is_some()

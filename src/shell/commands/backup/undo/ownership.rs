@@ -1,14 +1,14 @@
 //! Looks up the owners and the dependents of the objects that an undo would change.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::compare::{PAGE_KEYS, next_key, range_of};
+use super::compare::{Earlier, PAGE_KEYS, next_key, range_of};
 use super::write::{failure, get};
+use crate::archive::dependents::{Cascade, Dependents};
 use crate::archive::kubernetes::Owner;
 use crate::archive::orphans::Orphans;
-use crate::archive::owners::Dependents;
 use crate::archive::undo::Change;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
@@ -36,32 +36,34 @@ pub struct Checked {
     /// The changes that must not be made.
     pub objections: BTreeMap<Bytes, Objection>,
     /// The objects that Kubernetes deletes together with those that the undo deletes.
-    pub cascade: BTreeSet<Bytes>,
+    pub cascade: Cascade,
 }
 
-pub fn check(context: &mut Context, mut changes: Vec<&Change>) -> Result<Checked, Failure> {
+pub fn check(
+    context: &mut Context,
+    earlier: &Earlier,
+    mut changes: Vec<&Change>,
+) -> Result<Checked, Failure> {
     // An owner may belong to another API server, but the user may be limited to the prefix of this one.
     let root = changes.iter().find_map(|it| it.key.get(..it.root?));
     let mut scan = Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() };
     let (mut checked, mut dependents) =
         (Checked::default(), Dependents::below(root.map(<[u8]>::len)));
-    if changes.iter().any(|it| it.removed_uid().is_some()) {
+    if changes.iter().any(|it| it.removes_object()) {
         scan.run(context, false, &mut |_, kv| {
             dependents.add(&kv);
             Ok(())
         })?;
+        if let Some(prefix) = scan.prefixes.last() {
+            earlier.visit_keys(context, prefix, |key| dependents.add_earlier(key))?;
+        }
     }
     // A change that is not made can be the cause of further objections.
     loop {
-        let written = BTreeMap::from_iter(changes.iter().map(|it| (&it.key, it.seen)));
         let mut found = orphans(context, &mut scan, &changes)?;
-        checked.cascade.clear();
-        for change in &changes {
-            match dependents.deleted_by(change, &written) {
-                Ok(keys) => checked.cascade.extend(keys.into_iter().cloned()),
-                Err(key) => _ = found.insert(change.key.clone(), Objection::Owns(key.clone())),
-            }
-        }
+        checked.cascade = dependents.cascade(&changes);
+        let owners = std::mem::take(&mut checked.cascade.objections).into_iter();
+        found.extend(owners.map(|(key, dependent)| (key, Objection::Owns(dependent))));
         changes.retain(|it| !found.contains_key(&it.key));
         if found.is_empty() {
             return Ok(checked);

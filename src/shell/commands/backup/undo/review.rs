@@ -8,6 +8,7 @@ use super::Arguments;
 use super::compare::Earlier;
 use super::ownership::{self, Checked, Objection};
 use super::write::get;
+use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::{State, is_object};
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
@@ -112,14 +113,15 @@ fn reason_to_skip(
     Some(Skip::failure(why, summary))
 }
 
-/// Also skips the changes after which Kubernetes would delete an object. Returns a line about those that it will delete.
+/// Also skips the changes after which Kubernetes would delete an object. Returns lines about those that it will delete.
 fn check_owners(
     arguments: &Arguments,
     context: &mut Context,
+    earlier: &Earlier,
     changes: &mut [(Change, Option<Skip>)],
-) -> Result<Option<String>, Failure> {
+) -> Result<Vec<String>, Failure> {
     let made = changes.iter().filter(|(_, skip)| skip.is_none()).map(|(it, _)| it);
-    let Checked { objections, cascade } = ownership::check(context, made.collect())?;
+    let Checked { objections, cascade } = ownership::check(context, earlier, made.collect())?;
     for (change, skip) in changes {
         let Some(objection) = objections.get(&change.key).map(Skip::of) else { continue };
         if arguments.namespace.is_some() && change.revives_namespace() {
@@ -130,13 +132,20 @@ fn check_owners(
         }
         *skip = Some(objection);
     }
-    Ok(cascade.first().map(|key| {
-        format!(
-            "Kubernetes then deletes {} objects that the deleted ones own, such as {}",
-            cascade.len(),
-            quote(key)
-        )
-    }))
+    let Cascade { certain, possible, .. } = cascade;
+    let lines = [
+        (format!("then deletes {} objects that the deleted ones own", certain.len()), certain),
+        (
+            format!("may also delete {} encrypted objects and what they own", possible.len()),
+            possible,
+        ),
+    ];
+    Ok(lines
+        .iter()
+        .filter_map(|(what, keys)| {
+            Some(format!("Kubernetes {what}, such as {}", quote(keys.first()?)))
+        })
+        .collect())
 }
 
 pub fn review(
@@ -156,9 +165,9 @@ pub fn review(
         (change, skip)
     }));
     let cascade = if arguments.ignore_owners {
-        None
+        Vec::new()
     } else {
-        check_owners(arguments, context, &mut changes)?
+        check_owners(arguments, context, earlier, &mut changes)?
     };
     for (mut change, skip) in changes {
         let key = quote(&change.key);
