@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::kubernetes::{self, Key, State};
+use super::kubernetes::{self, Key, Owner, State};
 use super::{SegmentName, Source};
 use crate::apply::envelope;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -36,6 +36,7 @@ pub(crate) struct Change {
     pub state: State,
     /// The ID of the current value, if that is an object of Kubernetes.
     current_uid: Option<Vec<u8>>,
+    current_owners: Vec<Owner>,
     /// The current value and lease, if that value is encrypted.
     encrypted: Option<(Bytes, i64)>,
     /// The current `create_revision`; 0 if the key does not exist.
@@ -181,11 +182,27 @@ impl Change {
         self.kubernetes_key().is_none() && self.has_owners()
     }
 
-    /// Whether this is a terminating pod that a controller has made.
-    pub fn is_terminating_replica(&self) -> bool {
-        self.state == State::Terminating
-            && self.kubernetes_key().is_some_and(|key| key.resource == "pods")
-            && self.has_owners()
+    /// Whether this change brings back an object of Kubernetes whose deletion the controllers may remember.
+    pub fn revives_object(&self) -> bool {
+        kubernetes::is_object(self.earlier_value()) && (self.is_deleted() || self.removes_object())
+    }
+
+    /// Whether a live object would depend only on owners that it does not have now. The garbage collector may remember them as
+    /// missing, even if they exist again.
+    pub fn replaces_owners(&self) -> bool {
+        let owners = kubernetes::owners(self.earlier_value());
+        self.seen != 0
+            && self.state == State::Live
+            && !owners.is_empty()
+            && !owners.iter().any(|it| self.current_owners.contains(it))
+    }
+
+    /// Whether an object that may be live would get owners that cannot be compared with its current ones.
+    pub fn hides_owners(&self) -> bool {
+        self.seen != 0
+            && !self.state.is_closed()
+            && self.may_have_owners()
+            && (self.state == State::Encrypted || self.earlier_state() == Some(State::Encrypted))
     }
 
     fn bytes(&self) -> usize {
@@ -227,6 +244,7 @@ impl Difference {
                         is_lock,
                         state,
                         current_uid: kubernetes::uid(&now.value),
+                        current_owners: kubernetes::owners(&now.value),
                         current_created: now.create_revision,
                         encrypted: (state == State::Encrypted)
                             .then(|| (Bytes::copy_from_slice(&now.value), now.lease)),
@@ -253,6 +271,7 @@ impl Difference {
                     is_lock,
                     state: State::Live,
                     current_uid: None,
+                    current_owners: Vec::new(),
                     current_created: 0,
                     encrypted: None,
                     root: None,

@@ -111,7 +111,11 @@ fn owner_counts_if_it_exists_after_the_undo() {
         cluster.lab.put(&cluster.server, &format!("/registry/teams/n/{name}"), value);
     }
     cluster.lab.put(&cluster.server, "/registry/secrets/teams/gone", "k8s:enc:1");
-    cluster.refuses(revision, "--prefix /registry/pods/", "4 to create, 0 to update");
+    cluster.refuses(
+        revision,
+        "--prefix /registry/pods/ --controllers-stopped",
+        "4 to create, 0 to update",
+    );
     let wanted =
         "circle-a circle-b of-encrypted of-two released gone encrypted live new terminating";
     assert_eq!(cluster.keys(), wanted);
@@ -193,7 +197,11 @@ fn refused_write_of_an_owner_or_a_dependent_destroys_no_live_object() {
     cluster.replace("teams/n/owner");
     cluster.put("pods/n/adopted", &["new"]);
     let before = cluster.lab.dump(&cluster.server);
-    cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "applied 0 of 3 changes");
+    cluster.refuses(
+        revision,
+        &format!("--prefix / --controllers-stopped --shown-at {shown}"),
+        "applied 0 of 3 changes",
+    );
     assert_eq!(cluster.lab.dump(&cluster.server), before);
 }
 
@@ -220,7 +228,9 @@ fn owner_is_neither_replaced_nor_deleted_while_it_owns_what_must_stay() {
     ] {
         assert!(error.contains(line), "{error}");
     }
-    cluster.undo(revision, "--prefix /registry/").expect("the claims change too");
+    cluster
+        .undo(revision, "--prefix /registry/ --controllers-stopped")
+        .expect("the claims change too");
     assert_eq!(cluster.keys(), "a b owner");
 }
 
@@ -235,7 +245,11 @@ fn encrypted_objects_are_watched_and_a_live_one_gets_its_value_back() {
     put("live", "k8s:enc:new");
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            cluster.refuses(revision, "--prefix /", "deleted\" has not stayed: Kubernetes")
+            cluster.refuses(
+                revision,
+                "--prefix / --overwrite-encrypted",
+                "deleted\" has not stayed: Kubernetes",
+            )
         });
         crate::eventually("it is back", || cluster.keys().contains("deleted").then_some(()));
         cluster.delete("secrets/n/deleted");
@@ -254,7 +268,11 @@ fn owner_stays_if_a_dependent_has_changed_since_it_was_shown_or_is_encrypted() {
     cluster.replace("teams/n/owner");
     let shown = cluster.put("claims/n/a", &["another"]);
     cluster.put("claims/n/a", &["another"]);
-    cluster.refuses(revision, &format!("--prefix / --shown-at {shown}"), "0 to update");
+    cluster.refuses(
+        revision,
+        &format!("--prefix / --controllers-stopped --shown-at {shown}"),
+        "0 to update",
+    );
     let revision = ["secrets/m/adopted", "secrets/other/edited"].map(encrypt)[1];
     cluster.put("teams/m/adopter", &[]);
     cluster.put("teams/o/harmless", &[]);
@@ -284,7 +302,7 @@ fn dependents_of_an_encrypted_owner_are_found_by_its_name_and_namespace() {
     for (flags, cause) in [
         ("teams/a/", "may own \"/registry/claims/a/adopted"),
         ("sets/b/", "may own \"/registry/claims/b/indirect"),
-        ("teams/c/", "may own \"/registry/claims/c/moved"),
+        ("teams/c/ --overwrite-encrypted", "may own \"/registry/claims/c/moved"),
         ("claims/d/", "the Team \"anew\" is gone"),
     ] {
         cluster.refuses(revision, &format!("--prefix /registry/{flags}"), cause);
@@ -300,4 +318,28 @@ fn adopted_object_stays_although_an_earlier_undo_has_created_it_after_its_owner(
     cluster.put("teams/n/adopter", &[]);
     cluster.put("claims/n/data", &["adopter"]);
     cluster.refuses(revision, "--prefix /registry/teams/", "may own \"/registry/claims/n/data");
+}
+
+#[test]
+fn live_object_is_put_at_risk_only_on_request_and_a_returning_one_needs_a_restart() {
+    let (cluster, _) = Cluster::with(&[("teams/n/a", &[]), ("claims/n/moved", &["a"])]);
+    let (revision, before) =
+        (cluster.encrypt("secrets/m/s", "1"), cluster.lab.dump(&cluster.server));
+    cluster.encrypt("secrets/m/s", "2");
+    cluster.put("teams/n/b", &[]);
+    cluster.put("claims/n/moved", &["b"]);
+    cluster.delete("teams/n/a");
+    let error = cluster.undo(revision, "--prefix /").expect_err("three skips");
+    for text in [
+        "1 to create, 0 to update, 0 to delete",
+        "add --controllers-stopped",
+        "--overwrite-encrypted",
+        "Restart kube-controller-manager",
+    ] {
+        assert!(error.contains(text), "{error}");
+    }
+    cluster
+        .undo(revision, "--prefix / --controllers-stopped --overwrite-encrypted")
+        .expect("no skip");
+    assert_eq!(cluster.lab.dump(&cluster.server), before);
 }

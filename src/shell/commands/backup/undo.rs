@@ -22,6 +22,7 @@ use clap::{ArgAction, ArgGroup, Args, CommandFactory};
 use super::Backup;
 use super::choose::{Access, Moment, show};
 use crate::archive::kubernetes;
+use crate::archive::undo::Change;
 use crate::archive::{Target, moment};
 use crate::ctl::args::Global;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -32,6 +33,10 @@ use review::review;
 
 pub const AFTER_HELP: &str = "The cluster is reached with the options of `ringd ctl`, such as --endpoints, --cacert, --cert, \
     --key and --user, or their ETCDCTL_* variables. The exit code is 1 if a key could not be written.";
+
+/// The garbage collector caches missing owners, and other controllers wait for the pods that they have tried to replace.
+const RESTART: &str = "Restart kube-controller-manager right after this undo. Until then it may take restored objects for \
+    deleted: it can delete what they own, and fail to replace pods.";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("to").required(true))]
@@ -69,6 +74,12 @@ pub struct Arguments {
     /// Also make changes after which objects of Kubernetes seem to have no owner
     #[arg(long)]
     ignore_owners: bool,
+    /// State that no kube-controller-manager runs, so that live objects can get their earlier owners back
+    #[arg(long)]
+    controllers_stopped: bool,
+    /// Also overwrite live objects that the API server has encrypted. Kubernetes deletes one whose earlier owner is gone
+    #[arg(long)]
+    overwrite_encrypted: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s
     #[arg(long, value_name = "DURATION", default_value = "35s", value_parser = moment::parse_length_ms)]
     wait: u64,
@@ -119,6 +130,17 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
             })?;
         }
         out::print(&reviewed.text);
+        // The watch of a namespace may write more than was shown.
+        let revives =
+            arguments.namespace.is_some() || reviewed.changes.iter().any(Change::revives_object);
+        if revives && !arguments.controllers_stopped {
+            eprintln!("warning: {RESTART}");
+        }
+        if reviewed.changes.iter().any(Change::hides_owners) {
+            eprintln!(
+                "warning: Kubernetes may delete an encrypted object after this undo; an undo with --to-revision {shown_at} brings it back"
+            );
+        }
         if !arguments.yes && !reviewed.changes.is_empty() {
             out::print(format!(
                 "Nothing was changed. To apply exactly this, run it with: {flags}\n"

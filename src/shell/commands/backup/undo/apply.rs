@@ -15,9 +15,6 @@ use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
 
-/// Deleting and creating these pods would end that wait, but would also release their volumes.
-const REPLICAS: &str = "Controllers that have tried to replace terminating pods still wait for the new ones, and replace no \
-                        other pod meanwhile. Restart kube-controller-manager after this undo.";
 const OPEN: &str = r#"--subresource=status --type=merge -p '{"status":{"phase":"Active"}}'"#;
 
 /// Like [`compare`], but waits while the namespace controller is deleting, so that the changes that are shown are complete.
@@ -101,9 +98,6 @@ pub fn apply(
         .filter(|it| it.seen == 0 && it.is_owned_cluster_object())
         .map(|it| it.key.clone())
         .collect();
-    if rest.iter().any(Change::is_terminating_replica) {
-        eprintln!("{REPLICAS}");
-    }
     owners::stage_by_owners(&mut rest, &names(&frozen));
     if !rest.is_empty() || frozen.is_empty() {
         refused.extend(

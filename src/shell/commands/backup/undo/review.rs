@@ -106,11 +106,29 @@ fn reason_to_skip(
         ),
         None if change.state == State::Encrypted => (
             "it has changed",
-            "they are encrypted; if one is terminating, undo it with --prefix KEY",
+            "they are encrypted; if one is terminating, undo it with --prefix KEY --overwrite-encrypted",
         ),
         _ => return None,
     };
     Some(Skip::failure(why, summary))
+}
+
+/// The reason why `change` could make Kubernetes delete its live object, although no check would show a missing owner.
+fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
+    // An encrypted namespace that was asked for counts as terminating.
+    let is_named = change.namespace().is_some() && arguments.namespace.is_some();
+    if change.hides_owners() && !is_named && !arguments.overwrite_encrypted {
+        return Some(Skip::failure(
+            "it exists and is encrypted",
+            "Kubernetes would delete them if their earlier owners are gone; if they had none, or the same as now, add --overwrite-encrypted",
+        ));
+    }
+    (change.replaces_owners() && !arguments.controllers_stopped).then(|| {
+        Skip::failure(
+            "it has had other owners",
+            "Kubernetes may take those owners for missing; stop kube-controller-manager, and add --controllers-stopped",
+        )
+    })
 }
 
 /// Also skips the changes after which Kubernetes would delete an object. Returns lines about those that it will delete.
@@ -161,7 +179,8 @@ pub fn review(
     changes.sort_by_key(|it| it.is_lock);
     let first_lock = changes.iter().position(|it| it.is_lock);
     let mut changes = Vec::from_iter(changes.into_iter().map(|change| {
-        let skip = reason_to_skip(arguments, &change, &terminating, &lost);
+        let skip = reason_to_skip(arguments, &change, &terminating, &lost)
+            .or_else(|| risk(arguments, &change));
         (change, skip)
     }));
     let cascade = if arguments.ignore_owners {
