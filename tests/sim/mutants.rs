@@ -63,18 +63,6 @@ const OLD_RULES: &[&[OldRule]] = {
     ]
 };
 
-/// Regression test. In each of these runs, another member's fault once excused members that never read their sound logs again.
-#[test]
-fn mutants_are_not_excused_by_unrelated_faults() {
-    set_old_rules(&[OldRule::LogNeverReadAgain]);
-    for seed in [540_768, 1_202_339] {
-        let panic = catch_unwind(|| run_quietly(seed)).expect_err("the run fails");
-        let text = panic.downcast_ref::<String>().expect("a message");
-        assert!(text.contains("the cluster does not recover"), "{text}");
-    }
-    set_old_rules(&[]);
-}
-
 /// Regression test. In this run, accepted copies compete although the cluster has a leader, and needs no change of members.
 #[test]
 fn mutants_are_not_excused_by_competing_copies() {

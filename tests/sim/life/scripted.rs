@@ -341,6 +341,35 @@ fn member_that_has_resumed_withdraws_its_request_to_join() {
     assert!(!host.files.contains_key(&File::Joining));
 }
 
+/// Another member's fault must not excuse members that never read their sound logs again.
+#[cfg(feature = "mutants")]
+#[test]
+fn mutants_are_not_excused_by_unrelated_faults() {
+    let recovers = || {
+        let (mut world, leader) = running_cluster();
+        (0..20).for_each(|_| _ = write(&mut world, leader));
+        let others: Vec<u64> = world.member_ids().into_iter().filter(|id| *id != leader).collect();
+        others.iter().for_each(|id| keep_stopped(&mut world, *id));
+        for &id in &others {
+            world.doubt(world.members[&id].facts.id);
+            for damage in 0..20 {
+                world.member(id).log_disk.rot(&mut Random::new(damage), false);
+            }
+            start(&mut world, id);
+        }
+        world.run_until(world.now_us + 1_000_000);
+        others.iter().for_each(|id| world.member(*id).log_disk.end_passing_errors());
+        (world.life.injected.may_be_stopped, world.life.injected.may_have_forked) = (true, true);
+        world.expect_recovery()
+    };
+    assert!(recovers());
+    internals::set_old_rules(&[internals::OldRule::LogNeverReadAgain]);
+    let panic = std::panic::catch_unwind(recovers).expect_err("the run fails");
+    internals::set_old_rules(&[]);
+    let text = panic.downcast_ref::<String>().expect("a message");
+    assert!(text.contains("the cluster does not recover"), "{text}");
+}
+
 #[test]
 fn suspended_member_with_a_damaged_list_of_peers_still_knows_its_history() {
     let (mut world, leader) = running_cluster();
