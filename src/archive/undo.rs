@@ -104,11 +104,9 @@ impl Change {
             && self.earlier_state() == Some(State::Live)
     }
 
-    /// Whether this change deletes a live object of Kubernetes, or may replace it by another one with the same name.
+    /// Whether this change deletes an object of Kubernetes, or may replace it by another one with the same name.
     pub fn removes_object(&self) -> bool {
-        let is_live = self.state == State::Encrypted
-            || (self.state == State::Live && self.current_uid.is_some());
-        is_live
+        (self.state == State::Encrypted || self.current_uid.is_some())
             && match (&self.current_uid, kubernetes::uid(self.earlier_value())) {
                 (Some(current), Some(earlier)) => *current != earlier,
                 _ => self.created != self.current_created,

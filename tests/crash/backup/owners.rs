@@ -343,3 +343,12 @@ fn live_object_is_put_at_risk_only_on_request_and_a_returning_one_needs_a_restar
         .expect("no skip");
     assert_eq!(cluster.lab.dump(&cluster.server), before);
 }
+
+#[test]
+fn terminating_owner_stays_while_it_owns_an_older_object() {
+    let (cluster, revision) = Cluster::with(&[("claims/n/data", &[])]);
+    let value = r#"'{"kind":"K","metadata":{"uid":"adopter","deletionTimestamp":"x"}}'"#;
+    cluster.lab.put(&cluster.server, "/registry/teams/n/adopter", value);
+    cluster.put("claims/n/data", &["adopter"]);
+    cluster.refuses(revision, "--prefix /registry/teams/", "may own \"/registry/claims/n/data");
+}
