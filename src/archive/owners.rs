@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::kubernetes::{self, State};
+use super::kubernetes::{self, State, namespace_of};
 use super::undo::Change;
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
@@ -49,9 +49,10 @@ pub(crate) fn take_namespaces(changes: &mut Vec<Change>) -> Vec<Vec<Change>> {
 /// What follows from the writes that were refused.
 #[derive(Default)]
 pub(crate) struct Refusals {
-    /// The IDs of the objects that have not come back, and of those that still own an object that should have changed.
+    /// The IDs of the objects that have not come back.
     missing: BTreeSet<Vec<u8>>,
-    needed: BTreeSet<Vec<u8>>,
+    /// The namespaces in which an object may have kept its owners. The check has not followed their chains.
+    unchecked: BTreeSet<Option<String>>,
     /// The IDs that the successful writes have removed.
     removed: BTreeSet<Vec<u8>>,
 }
@@ -59,8 +60,10 @@ pub(crate) struct Refusals {
 impl Refusals {
     /// Notes that the key of `change` keeps the value `current`, which is empty if it does not exist.
     pub fn add(&mut self, change: &Change, current: &[u8]) {
+        if State::of(current) == State::Encrypted || !kubernetes::owners(current).is_empty() {
+            self.unchecked.insert(namespace_of(&change.key, change.root).map(str::to_owned));
+        }
         let Some(uid) = kubernetes::uid(change.earlier_value()) else { return };
-        self.needed.extend(kubernetes::owners(current).into_iter().map(|it| it.uid));
         if kubernetes::uid(current).as_ref() != Some(&uid)
             || State::of(current) == State::Terminating
         {
@@ -79,8 +82,14 @@ impl Refusals {
 
     /// Why `change` would now make Kubernetes delete an object.
     pub fn objection(&self, change: &Change) -> Option<&'static str> {
-        if change.removed_uid().is_some_and(|uid| self.needed.contains(uid)) {
-            return Some("it still owns an object that was left alone");
+        let may_own = || {
+            namespace_of(&change.key, change.root)
+                .is_none_or(|it| self.unchecked.contains(&Some(it.to_owned())))
+        };
+        if !self.unchecked.is_empty() && change.removes_object() && may_own() {
+            return Some(
+                "it may own an object that was left alone; run this undo again, without --shown-at",
+            );
         }
         let lacks_owner = !self.missing.is_empty()
             && kubernetes::owners(change.earlier_value())
@@ -152,6 +161,28 @@ mod tests {
         let name =
             |it: &Change| String::from_utf8_lossy(&it.key[kubernetes::ROOT.len()..]).into_owned();
         changes.iter().map(|it| format!("{} {}", it.stage, name(it))).collect()
+    }
+
+    #[test]
+    fn refused_write_keeps_each_object_that_may_be_among_its_owners() {
+        let owned = r#"{"kind":"K","metadata":{"uid":"1","ownerReferences":[{"uid":"middle"}]}}"#;
+        for owner in [r#"{"kind":"K","metadata":{"uid":"top"}}"#, "k8s:enc:1"] {
+            let mut difference = Difference::default();
+            difference.add_current(Vec::from(["a/global", "b/n/near", "b/other/far"].map(|key| {
+                KeyValue {
+                    key: format!("{}{key}", kubernetes::ROOT).into(),
+                    value: owner.into(),
+                    ..Default::default()
+                }
+            })));
+            let deletions = difference.finish();
+            for (current, stays) in [(owned, true), ("k8s:enc:1", true), ("", false)] {
+                let mut refusals = Refusals::default();
+                refusals.add(&change("pods/n/a", None, 1), current.as_bytes());
+                let kept = deletions.iter().map(|it| refusals.objection(it).is_some());
+                assert_eq!(Vec::from_iter(kept), [stays, stays, false], "{owner} and {current}");
+            }
+        }
     }
 
     #[test]

@@ -62,7 +62,7 @@ pub fn write(
                 };
                 out::print(format!("left alone {}: {why}\n", quote(&change.key)));
                 refused.push(change.clone());
-                if kubernetes::is_object(change.earlier_value()) {
+                if kubernetes::is_object(change.earlier_value()) || change.removes_object() {
                     let current = get(context, &change.key)?.unwrap_or_default().value;
                     refusals.add(change, &current);
                     if refusals.has_orphaned(&current) {
