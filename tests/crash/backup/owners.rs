@@ -345,6 +345,16 @@ fn live_object_is_put_at_risk_only_on_request_and_a_returning_one_needs_a_restar
 }
 
 #[test]
+fn ignoring_owners_leaves_no_object_with_an_owner_that_is_deleted() {
+    let (cluster, revision) = Cluster::with(&[("teams/n/a", &[]), ("claims/n/moved", &["a"])]);
+    let before = cluster.lab.dump(&cluster.server);
+    cluster.put("teams/n/b", &[]);
+    cluster.put("claims/n/moved", &["b"]);
+    cluster.undo(revision, "--prefix / --ignore-owners").expect("no skip");
+    assert_eq!(cluster.lab.dump(&cluster.server), before);
+}
+
+#[test]
 fn terminating_owner_stays_while_it_owns_an_older_object() {
     let (cluster, revision) = Cluster::with(&[("claims/n/data", &[])]);
     let value = r#"'{"kind":"K","metadata":{"uid":"adopter","deletionTimestamp":"x"}}'"#;

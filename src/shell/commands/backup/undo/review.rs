@@ -115,6 +115,10 @@ fn reason_to_skip(
 
 /// The reason why `change` could make Kubernetes delete its live object, although no check would show a missing owner.
 fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
+    // Without the checks, the current owner of a skipped object could be deleted.
+    if arguments.ignore_owners {
+        return None;
+    }
     // An encrypted namespace that was asked for counts as terminating.
     let is_named = change.namespace().is_some() && arguments.namespace.is_some();
     if change.hides_owners() && !is_named && !arguments.overwrite_encrypted {
