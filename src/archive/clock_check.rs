@@ -3,6 +3,8 @@
 //! There are two kinds of evidence. The writer measures its clock against that of the store, and records the results as
 //! annotations. These survive a copy of the archive. The store's dates cover the time after the last measurement.
 
+use std::collections::BTreeMap;
+
 use super::catalog::Timeline;
 use super::names::Event;
 use super::{IDLE_INTERVAL_MS, MERGE_INTERVAL_MS, idle_interval_ms};
@@ -57,6 +59,19 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
         (false, _) if is_copy || may_be_merged => Verdict::Unmeasured,
         _ => Verdict::Unconfirmed,
     }
+}
+
+/// The last time of each writer whose clock would make a restore to that time fail.
+pub(crate) fn doubted_ends(timeline: &Timeline) -> Vec<u64> {
+    let mut ends = BTreeMap::<u32, u64>::new();
+    for it in timeline.states() {
+        let end_ms = ends.entry(it.writer).or_default();
+        *end_ms = it.until_ms.max(*end_ms);
+    }
+    ends.retain(|writer, ms| {
+        matches!(judge(timeline, *writer, *ms), Verdict::Unconfirmed | Verdict::Wrong(_))
+    });
+    ends.into_values().collect()
 }
 
 fn measures(timeline: &Timeline, writer: u32) -> bool {

@@ -46,7 +46,7 @@ pub(crate) mod branches;
 mod catalog;
 pub(crate) mod changes;
 mod choice;
-mod clock_check;
+pub(crate) mod clock_check;
 mod codec;
 pub(crate) mod dates;
 pub(crate) mod dependents;

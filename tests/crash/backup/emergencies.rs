@@ -297,7 +297,9 @@ fn copy_of_an_archive_keeps_its_times_but_dates_that_contradict_them_need_trust(
     };
     date_all(SystemTime::now() + Duration::from_secs(3_600));
     assert_eq!(lab.dump(&lab.restore(&flag, &[])), "a 1");
+    assert!(!lab.run("backup verify URL").contains("--trust-clock"));
     date_all(SystemTime::now() - Duration::from_secs(3_600));
+    assert!(lab.run("backup verify URL").contains("may need --trust-clock"));
     lab.refuses(&format!("backup restore URL {flag}"), "ahead of the store's clock");
     assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 1");
 }

@@ -10,7 +10,7 @@ use super::archive::{Archive, Place};
 use super::choose::{Access, now_ms, show};
 use crate::archive::losses::{Loss, losses_of};
 use crate::archive::selection::{describe_fork, describe_outlasting};
-use crate::archive::{Chain, Plan, activity, branches, moment, outlasting};
+use crate::archive::{Chain, Plan, activity, branches, clock_check, moment, outlasting};
 use crate::shell::commands::out;
 
 #[derive(Debug, Args)]
@@ -60,6 +60,9 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         }
         for idle in branches.iter().flat_map(|it| outlasting::find(&it.objects)) {
             report(Ok(format!("note: {}", describe_outlasting(&idle, &TimeZone::system()))));
+        }
+        for time in clock_check::doubted_ends(timeline).into_iter().map(show) {
+            report(Ok(format!("note: one leader's times up to {time} may need --trust-clock")));
         }
         for Loss { object, ms, is_latest, .. } in
             losses_of(&branches).into_iter().filter(|it| !it.is_expected)
