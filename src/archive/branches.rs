@@ -281,6 +281,7 @@ impl Reader<'_, '_> {
 /// Explains why no segment has the entry at `index`.
 fn why_absent(objects: &Timeline, index: u64) -> Unknown {
     let points = objects.segments.iter().map(|it| it.from).chain(objects.states().map(|it| it.at));
+    let points = points.chain(objects.trailing_annotations().map(|it| it.at));
     let was_uploaded = |at: &Point| {
         !at.is_root()
             || annotations_at(&objects.annotations, *at)

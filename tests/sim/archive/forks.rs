@@ -13,7 +13,7 @@ use ringd::internals::Selected;
 use super::{Archive, LATE_MS, RETENTION_MS, SKEW_MS};
 use crate::params::Params;
 use crate::random::Random;
-use crate::runs::{quiet_params, seeds};
+use crate::runs::{quiet_params, seeds, setting};
 use crate::world::World;
 
 const STEP_US: u64 = 200_000;
@@ -212,7 +212,10 @@ impl Fork {
 
 #[test]
 fn lost_objects_hide_no_fork_and_a_fork_hides_no_lost_object() {
-    for seed in seeds(12) {
+    // In these two runs, only an annotation about its clock shows the end of the copy.
+    for seed in
+        seeds(12).chain([14, 82].into_iter().filter(|_| setting::<u64>("SIM_SEED").is_none()))
+    {
         let random = &mut Random::new(seed);
         let mut fork = Fork::new(seed, random);
         let (whole, whole_ends, parted) =
