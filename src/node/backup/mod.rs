@@ -184,8 +184,12 @@ impl Backup {
             self.distrusted_to = Some(node.applier.applied_index());
         }
         self.leadership.observe(node);
-        if node.raft.is_leader() {
+        if node.raft.is_leader() && self.led_term != node.raft.term() {
             self.led_term = node.raft.term();
+            // Its uploads may have outlasted another leader, and the new term proves no time of that one.
+            if self.stopping_ms.is_some() {
+                self.follow(node);
+            }
         }
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.

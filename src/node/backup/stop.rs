@@ -36,8 +36,10 @@ impl Backup {
     }
 
     /// Whether a write that this member should upload cannot be restored yet.
-    fn lacks_writes(&self) -> bool {
-        !matches!(self.stage, Stage::Following { .. })
+    fn lacks_writes(&self, node: &Node) -> bool {
+        // A new leader begins to upload after its first commit.
+        let is_elected = node.raft.is_leader() && self.timeline != 0;
+        (is_elected || !matches!(self.stage, Stage::Following { .. }))
             && (self.broken_since_ms.is_some() || self.marks.has_any_up_to(self.index_max()))
     }
 }
@@ -55,8 +57,8 @@ impl Node {
     /// Whether this member has nothing left to upload, or the store has refused it since the stop began.
     pub(crate) fn is_backup_flushed(&self) -> bool {
         self.backup.as_ref().is_none_or(|backup| {
-            matches!(backup.stage, Stage::Following { .. })
-                || (!backup.lacks_writes() && backup.is_stop_annotated(self))
+            let is_following = matches!(backup.stage, Stage::Following { .. });
+            (!backup.lacks_writes(self) && (is_following || backup.is_stop_annotated(self)))
                 || backup.entries.is_refused()
                 || (backup.broken_since_ms.is_some() && backup.maintenance.is_refused())
         })
@@ -64,7 +66,7 @@ impl Node {
 
     /// Logs an error if this member exits before it has uploaded its writes.
     pub(crate) fn report_unfinished_backup(&self) {
-        if let Some(backup) = self.backup.as_ref().filter(|it| it.lacks_writes()) {
+        if let Some(backup) = self.backup.as_ref().filter(|it| it.lacks_writes(self)) {
             tracing::error!(
                 age_ms = backup.age_ms(self),
                 revision = self.applier.mvcc.current_revision(),

@@ -2,7 +2,7 @@
 
 use ringd::archive::Target;
 
-use super::wall_clock;
+use super::{LATE_MS, wall_clock};
 use crate::params::Params;
 use crate::runs::quiet_params;
 use crate::world::World;
@@ -247,4 +247,25 @@ fn leader_that_is_stopped_after_a_pause_uploads_no_write_of_its_successor() {
     // The successor's first entry is empty.
     assert!((before..=last + 1).contains(&uploaded), "{uploaded} after {before} and {last}");
     assert!(world.process(old).server.is_stopped());
+}
+
+#[test]
+fn stopping_leader_that_is_elected_again_claims_no_time_of_its_successor() {
+    let (mut world, old) = cluster(&[]);
+    world.archive.held = world.member_ids();
+    world.run_until(6 * SECOND_US);
+    begin_stop(&mut world, old);
+    world.run_until(11 * SECOND_US);
+    let (new, id) =
+        (world.last_leader().expect("a leader"), world.process(old).server.node().raft().id());
+    world.process(new).server.node_mut().transfer_leadership(id).expect("it leads");
+    world.run_until(12 * SECOND_US);
+    assert!(new != old && world.last_leader() == Some(old));
+    world.archive.held.retain(|id| *id != old);
+    while world.now_us < 13 * SECOND_US {
+        world.run_until(world.now_us + 2_000);
+        let last = world.archive.chains().pop().expect("a range");
+        let written = world.archive.applied_ms.range(last.last_index() + 1..).next();
+        assert!(written.is_none_or(|(_, ms)| last.last_ms() <= ms + LATE_MS), "{last:#?}");
+    }
 }
