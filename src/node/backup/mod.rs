@@ -183,13 +183,15 @@ impl Backup {
         if node.may_have_wrong_member() {
             self.distrusted_to = Some(node.applier.applied_index());
         }
-        self.leadership.observe(node);
         if node.raft.is_leader() && self.led_term != node.raft.term() {
             self.led_term = node.raft.term();
-            // Its uploads may have outlasted another leader, and the new term proves no time of that one.
             if self.stopping_ms.is_some() {
-                self.follow(node);
+                self.hand_over(node.unix_ms());
             }
+        }
+        // A later term proves no time for the state at the handover.
+        if self.handover.is_none() || !node.raft.is_leader() {
+            self.leadership.observe(node);
         }
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
@@ -216,7 +218,7 @@ impl Backup {
             self.waiting = self.behind_since_ms().map(|ms| (node.now_ms, ms));
         }
         let waits = self.date_objects(node);
-        self.leadership.renew(node, waits)
+        self.handover.is_none() && self.leadership.renew(node, waits)
     }
 
     /// Continues at the last of `ends` that this member's log has.

@@ -10,12 +10,12 @@ use crate::node::Node;
 pub(super) struct Handover {
     /// The index of its last write that the archive may lack; 0 if there is none.
     pub index: u64,
-    /// The Unix time at which it has first applied a write of its successor.
+    /// The Unix time at which it has first applied a write of its successor, or was elected again.
     pub unix_ms: u64,
 }
 
 impl Backup {
-    /// Notes that the next time mark covers a write of another leader.
+    /// Notes that the next time mark may cover a write of another leader.
     pub(super) fn hand_over(&mut self, unix_ms: u64) {
         if self.handover.is_none() && !matches!(self.stage, Stage::Following { .. }) {
             self.handover = Some(Handover { index: self.marks.close_last(), unix_ms });

@@ -269,3 +269,23 @@ fn stopping_leader_that_is_elected_again_claims_no_time_of_its_successor() {
         assert!(written.is_none_or(|(_, ms)| last.last_ms() <= ms + LATE_MS), "{last:#?}");
     }
 }
+
+#[test]
+fn stopping_leader_uploads_its_writes_after_an_election_without_a_commit() {
+    let (mut world, old) = cluster(&[]);
+    world.archive.held = world.member_ids();
+    world.run_until(7 * SECOND_US);
+    let (written, id) = (revision(&mut world, old), world.process(old).server.node().raft().id());
+    begin_stop(&mut world, old);
+    world.run_until(8 * SECOND_US);
+    let new = world.last_leader().filter(|it| *it != old).expect("a successor");
+    world.process(new).server.node_mut().transfer_leadership(id).expect("it leads");
+    while !world.process(old).server.node().raft().is_leader() {
+        assert!(world.now_us < 9 * SECOND_US, "it is not elected");
+        world.run_until(world.now_us + 50);
+    }
+    cut_off(&mut world, old);
+    world.archive.held.retain(|id| *id != old);
+    world.run_until(10 * SECOND_US);
+    assert!(world.archive.latest().expect("a restore").mvcc.current_revision() >= written);
+}
