@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 use super::kubernetes::{self, Owner, State, name_of};
 use super::undo::Change;
+use crate::proto::mvccpb::KeyValue;
 
 type Uid = Vec<u8>;
 
@@ -56,7 +57,7 @@ impl Orphans {
                     .push((owner.clone(), self.keys[uid].clone()));
             }
         }
-        self.encrypted.clone().iter().for_each(|key| self.add_unreadable(key));
+        self.encrypted.clone().iter().for_each(|key| self.add_unreadable(key, true));
         !self.wanted.is_empty()
     }
 
@@ -65,8 +66,15 @@ impl Orphans {
         self.wanted.contains_key(name_of(key)) && !self.written.contains_key(key)
     }
 
-    pub fn add_current(&mut self, key: &[u8], value: &[u8]) {
-        let Some(uid) = kubernetes::uid(value) else { return self.add_unreadable(key) };
+    /// `earlier` is the same key at the moment that the undo returns to.
+    pub fn add_current(&mut self, current: &KeyValue, earlier: Option<&KeyValue>) {
+        let (key, value) = (&current.key[..], &current.value[..]);
+        let Some(uid) = kubernetes::uid(value) else {
+            // A previous undo may have created the key again.
+            let is_same =
+                |it: &KeyValue| it.create_revision == current.create_revision || it.value == value;
+            return self.add_unreadable(key, earlier.is_some_and(is_same));
+        };
         let is_wanted = self
             .wanted
             .get(name_of(key))
@@ -77,10 +85,13 @@ impl Orphans {
         }
     }
 
-    /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind, name and namespace.
-    fn add_unreadable(&mut self, key: &[u8]) {
+    /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind, name and namespace. But the values
+    /// that the undo writes can only name an object that `is_earlier` too.
+    fn add_unreadable(&mut self, key: &[u8], is_earlier: bool) {
         for (owner, dependent) in self.wanted.get(name_of(key)).into_iter().flatten() {
-            if owner.may_be(key, dependent, self.root) {
+            if owner.may_be(key, dependent, self.root)
+                && (is_earlier || !self.written.contains_key(dependent))
+            {
                 self.objects.entry(owner.uid.clone()).or_default();
             }
         }

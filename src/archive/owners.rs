@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::kubernetes::{self, State, namespace_of};
+use bytes::Bytes;
+
+use super::kubernetes::{self, Owner, State, name_of, namespace_of};
 use super::undo::Change;
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
@@ -13,8 +15,24 @@ fn positions_of_owners(changes: &[Change]) -> Vec<Vec<Option<usize>>> {
     let values = || changes.iter().map(Change::earlier_value);
     let positions: BTreeMap<_, _> =
         values().enumerate().filter_map(|(at, it)| Some((kubernetes::uid(it)?, at))).collect();
-    values()
-        .map(|it| kubernetes::owners(it).iter().map(|it| positions.get(&it.uid).copied()).collect())
+    let mut encrypted = BTreeMap::<&[u8], Vec<usize>>::new();
+    for (at, it) in changes.iter().enumerate() {
+        if it.earlier_state() == Some(State::Encrypted) {
+            encrypted.entry(name_of(&it.key)).or_default().push(at);
+        }
+    }
+    let position = |owner: &Owner, of: &Change| {
+        let fits = |at: &&usize| owner.may_be(&changes[**at].key, &of.key, of.root);
+        positions
+            .get(&owner.uid)
+            .or_else(|| encrypted.get(&owner.name[..])?.iter().find(fits))
+            .copied()
+    };
+    changes
+        .iter()
+        .map(|of| {
+            kubernetes::owners(of.earlier_value()).iter().map(|it| position(it, of)).collect()
+        })
         .collect()
 }
 
@@ -51,6 +69,8 @@ pub(crate) fn take_namespaces(changes: &mut Vec<Change>) -> Vec<Vec<Change>> {
 pub(crate) struct Refusals {
     /// The IDs of the objects that have not come back.
     missing: BTreeSet<Vec<u8>>,
+    /// The keys of the encrypted ones that may not have.
+    missing_encrypted: Vec<Bytes>,
     /// The namespaces in which an object may have kept its owners. The check has not followed their chains.
     unchecked: BTreeSet<Option<String>>,
     /// The IDs that the successful writes have removed.
@@ -62,6 +82,9 @@ impl Refusals {
     pub fn add(&mut self, change: &Change, current: &[u8]) {
         if State::of(current) == State::Encrypted || !kubernetes::owners(current).is_empty() {
             self.unchecked.insert(namespace_of(&change.key, change.root).map(str::to_owned));
+        }
+        if change.earlier_state() == Some(State::Encrypted) {
+            self.missing_encrypted.push(change.key.clone());
         }
         let Some(uid) = kubernetes::uid(change.earlier_value()) else { return };
         if kubernetes::uid(current).as_ref() != Some(&uid)
@@ -91,10 +114,17 @@ impl Refusals {
                 "it may own an object that was left alone; run this undo again, without --shown-at",
             );
         }
-        let lacks_owner = !self.missing.is_empty()
-            && kubernetes::owners(change.earlier_value())
-                .iter()
-                .any(|it| self.missing.contains(&it.uid));
+        if self.missing.is_empty() && self.missing_encrypted.is_empty() {
+            return None;
+        }
+        // An encrypted namespace may be terminating.
+        if change.hides_owners() && change.namespace().is_none() {
+            return Some("it is encrypted, and its owner may not have come back");
+        }
+        let lacks_owner = kubernetes::owners(change.earlier_value()).iter().any(|it| {
+            self.missing.contains(&it.uid)
+                || self.missing_encrypted.iter().any(|key| it.may_be(key, &change.key, change.root))
+        });
         lacks_owner.then_some("its owner has not come back")
     }
 }

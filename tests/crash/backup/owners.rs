@@ -95,6 +95,7 @@ fn owner_counts_if_it_exists_after_the_undo() {
         ("pods/n/of-terminating", &["terminating"]),
         ("pods/n/of-two", &["gone", "live"]),
         ("pods/n/released", &["gone"]),
+        ("teams/n/encrypted", &[]),
         ("teams/n/live", &[]),
     ]);
     cluster.delete("pods/");
@@ -361,4 +362,19 @@ fn terminating_owner_stays_while_it_owns_an_older_object() {
     cluster.lab.put(&cluster.server, "/registry/teams/n/adopter", value);
     cluster.put("claims/n/data", &["adopter"]);
     cluster.refuses(revision, "--prefix /registry/teams/", "may own \"/registry/claims/n/data");
+}
+
+#[test]
+fn encrypted_namesake_is_not_the_earlier_owner() {
+    let (cluster, _) = Cluster::with(&[("claims/n/data", &["owner"])]);
+    let revision = cluster.encrypt("teams/n/owner", "1");
+    cluster.delete("teams/");
+    let shown = cluster.put("claims/n/data", &[]);
+    cluster.encrypt("teams/n/owner", "2");
+    let claims = "--controllers-stopped --prefix /registry/claims/";
+    cluster.refuses(revision, claims, "the Team \"owner\" is gone");
+    let all = format!("--controllers-stopped --prefix / --shown-at {shown}");
+    cluster.refuses(revision, &all, "data\": its owner has not come back");
+    cluster.encrypt("teams/n/owner", "1");
+    cluster.undo(revision, claims).expect("the owner has its earlier value");
 }

@@ -19,6 +19,7 @@ use crate::archive::{Catalog, Target, Timeline, ranges};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::ctl::quote::quote;
+use crate::proto::mvccpb::KeyValue;
 use crate::proto::{etcdserverpb as pb, prefix_end};
 use crate::shell::commands::backup::archive::{Archive, Place};
 use crate::shell::commands::backup::choose::{self, POLL_INTERVAL, show};
@@ -161,7 +162,11 @@ fn read(context: &mut Context, request: &pb::RangeRequest) -> Result<pb::RangeRe
 
 impl Earlier {
     pub fn value(&self, context: &mut Context, key: Bytes) -> Result<Option<Bytes>, Failure> {
-        Ok(self.page(context, key, &Bytes::new())?.kvs.pop().map(|kv| kv.value))
+        Ok(self.get(context, key)?.map(|kv| kv.value))
+    }
+
+    pub fn get(&self, context: &mut Context, key: Bytes) -> Result<Option<KeyValue>, Failure> {
+        Ok(self.page(context, key, &Bytes::new())?.kvs.pop())
     }
 
     pub fn visit_keys(

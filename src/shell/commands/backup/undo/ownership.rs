@@ -60,7 +60,7 @@ pub fn check(
     }
     // A change that is not made can be the cause of further objections.
     loop {
-        let mut found = orphans(context, &mut scan, &changes)?;
+        let mut found = orphans(context, earlier, &mut scan, &changes)?;
         checked.cascade = dependents.cascade(&changes);
         let owners = std::mem::take(&mut checked.cascade.objections).into_iter();
         found.extend(owners.map(|(key, dependent)| (key, Objection::Owns(dependent))));
@@ -75,6 +75,7 @@ pub fn check(
 /// Those of the `changes` whose objects would have no owner, with all objects of such a namespace.
 fn orphans(
     context: &mut Context,
+    earlier: &Earlier,
     scan: &mut Scan<'_>,
     changes: &[&Change],
 ) -> Result<BTreeMap<Bytes, Objection>, Failure> {
@@ -87,14 +88,18 @@ fn orphans(
                 .map(|(key, it)| (key, Objection::Lacks(it)))
                 .collect());
         }
+        let mut found = Vec::new();
         let is_allowed = scan.run(context, true, &mut |context, listed| {
             if orphans.wants(&listed.key) {
-                get(context, &listed.key)?.inspect(|kv| orphans.add_current(&kv.key, &kv.value));
+                found.extend(get(context, &listed.key)?);
             }
             Ok(())
         })?;
         if !is_allowed {
             return Ok(BTreeMap::new());
+        }
+        for kv in found {
+            orphans.add_current(&kv, earlier.get(context, kv.key.clone())?.as_ref());
         }
     }
     Err(Failure::error("a chain of owners is too long")
