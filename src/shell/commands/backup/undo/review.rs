@@ -147,9 +147,9 @@ fn check_owners(
     for (change, skip) in changes {
         let Some(objection) = objections.get(&change.key).map(Skip::of) else { continue };
         if arguments.namespace.is_some() && change.revives_namespace() {
-            let why = objection.summary;
+            let Skip { why, summary, .. } = objection;
             return Err(Failure::error(format!(
-                "the namespace and its objects are skipped, because {why}"
+                "the namespace and its objects are skipped{why}; {summary}"
             )));
         }
         *skip = Some(objection);
