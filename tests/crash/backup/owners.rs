@@ -95,6 +95,7 @@ fn owner_counts_if_it_exists_after_the_undo() {
         ("pods/n/of-terminating", &["terminating"]),
         ("pods/n/of-two", &["gone", "live"]),
         ("pods/n/released", &["gone"]),
+        ("secrets/n/gone", &[]),
         ("teams/n/encrypted", &[]),
         ("teams/n/live", &[]),
     ]);
@@ -111,7 +112,7 @@ fn owner_counts_if_it_exists_after_the_undo() {
     ] {
         cluster.lab.put(&cluster.server, &format!("/registry/teams/n/{name}"), value);
     }
-    cluster.lab.put(&cluster.server, "/registry/secrets/teams/gone", "k8s:enc:1");
+    cluster.encrypt("secrets/n/gone", "1");
     cluster.refuses(
         revision,
         "--prefix /registry/pods/ --controllers-stopped",
@@ -292,12 +293,13 @@ fn dependents_of_an_encrypted_owner_are_found_by_its_name_and_namespace() {
         ("claims/c/moved", &["anew"]),
         ("claims/d/orphan", &["anew"]),
     ]);
-    let revision = cluster.encrypt("teams/c/anew", "1");
+    let revision = ["teams/other/anew", "teams/c/anew"].map(|key| cluster.encrypt(key, "1"))[1];
     ["teams/", "claims/d/"].iter().for_each(|prefix| cluster.delete(prefix));
     ["sets/b/top", "sets/e/harmless"].iter().for_each(|key| _ = cluster.put(key, &[]));
     for key in ["teams/a/adopter", "teams/b/middle", "teams/c/anew", "teams/e/adopter"] {
         cluster.encrypt(key, "2");
     }
+    cluster.encrypt("teams/other/anew", "1");
     cluster.put("claims/a/adopted", &["adopter"]);
     cluster.put("claims/b/indirect", &["middle"]);
     for (flags, cause) in [
