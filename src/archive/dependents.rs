@@ -30,7 +30,7 @@ struct Dependent {
     uid: Option<Vec<u8>>,
 }
 
-/// What Kubernetes would delete after some changes.
+/// The objects that the garbage collector would delete after the changes.
 #[derive(Default)]
 pub(crate) struct Cascade {
     /// For each change that must not be made, an object that must stay.
@@ -88,7 +88,7 @@ impl Dependents {
         named.filter(|(owner, it)| owner.may_be(key, it, self.root)).map(|(_, it)| it).collect()
     }
 
-    /// The same with their dependents, as far as `follows` accepts those on the way.
+    /// The direct and indirect dependents. The search stops at each key that `follows` rejects.
     fn of(
         &self,
         key: &[u8],

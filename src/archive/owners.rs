@@ -64,12 +64,12 @@ pub(crate) fn take_namespaces(changes: &mut Vec<Change>) -> Vec<Vec<Change>> {
     layers.into_values().collect()
 }
 
-/// What follows from the writes that were refused.
+/// Tracks refused writes, so that the undo skips later changes that would orphan an object.
 #[derive(Default)]
 pub(crate) struct Refusals {
-    /// The IDs of the objects that have not come back.
+    /// The UIDs of the objects that were not restored.
     missing: BTreeSet<Vec<u8>>,
-    /// The keys of the encrypted ones that may not have.
+    /// The keys of the encrypted objects whose writes were refused.
     missing_encrypted: Vec<Bytes>,
     /// The namespaces in which an object may have kept its owners. The check has not followed their chains.
     unchecked: BTreeSet<Option<String>>,
@@ -103,7 +103,7 @@ impl Refusals {
         kubernetes::owners(current).iter().any(|it| self.removed.contains(&it.uid))
     }
 
-    /// Why `change` would now make Kubernetes delete an object.
+    /// Returns the reason to skip `change`, if it could orphan an object.
     pub fn objection(&self, change: &Change) -> Option<&'static str> {
         let may_own = || {
             namespace_of(&change.key, change.root)

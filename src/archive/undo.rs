@@ -156,7 +156,7 @@ impl Change {
         }
     }
 
-    /// Why the object that this change has written has not stayed, if its key now has the value `current`.
+    /// Returns the reason why the restored object is lost, given its `current` value. `None` if it is intact.
     pub fn why_lost(&self, current: Option<&[u8]>) -> Option<&'static str> {
         let Some(value) = current else {
             return Some("Kubernetes has deleted it; its owner may be gone");
