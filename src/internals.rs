@@ -32,6 +32,15 @@ pub fn missing_objects(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Stri
     all.into_iter().filter(|it| !it.is_expected).map(|it| it.object).collect()
 }
 
+pub fn stop_grace_ms(node: &Node) -> u64 {
+    node.stop_grace_ms()
+}
+
+/// Whether the member logs at its exit that the backup lacks the last writes.
+pub fn lacks_backup(node: &Node) -> bool {
+    node.lacks_backup()
+}
+
 pub fn repeat_commit(store: &mut crate::store::Store) {
     store.repeat_commit();
 }

@@ -115,11 +115,6 @@ pub const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 /// are turned away and reconnect in a tight loop.
 pub const EARLY_ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
-/// Maximum duration of a graceful shutdown, in milliseconds. It keeps ringd's promise to exit within 1.5 s of a signal.
-pub const STOP_GRACE_MS: u64 = 1_000;
-/// Maximum duration of a shutdown while the backup uploads its last objects. Docker kills a container after 10 s.
-pub(crate) const STOP_BACKUP_GRACE_MS: u64 = 8_000;
-
 /// Maximum time that a member waits for its I/O worker threads to send their last responses, when it exits without a
 /// graceful shutdown, as after its removal from the cluster.
 pub const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_millis(300);

@@ -54,7 +54,6 @@ use disk::log_disk::{self, LogDisk};
 use disk::snapshot_disk::SnapshotDisk;
 use disk::store_disk::StoreDisk;
 use disk::store_file;
-use limits::{STOP_BACKUP_GRACE_MS, STOP_GRACE_MS};
 use network::listener::{self, Bound, Serves};
 use network::{default_host, tls::Tls};
 use reactor::accept::accept_all;
@@ -309,8 +308,7 @@ async fn run_until_stopped(
                 // Close the client and metrics listeners, including those that have not begun to accept.
                 accepting.borrow_mut().clear();
                 clients.clear();
-                let is_flushed = reactor.with_life(|_, node| node.is_backup_flushed());
-                let grace_ms = if is_flushed { STOP_GRACE_MS } else { STOP_BACKUP_GRACE_MS };
+                let grace_ms = reactor.with_life(|_, node| node.stop_grace_ms());
                 let at_ms = *stopping_since_ms.get_or_insert(reactor.clock().now_ms()) + grace_ms;
                 if reactor.is_drained() || reactor.clock().now_ms() >= at_ms {
                     return Ended::Yes;

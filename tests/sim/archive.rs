@@ -7,6 +7,7 @@ mod clocks;
 mod deposed;
 mod forks;
 mod stale;
+mod stops;
 
 use std::collections::BTreeMap;
 use std::io;

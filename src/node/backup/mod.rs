@@ -118,6 +118,8 @@ pub(super) struct Backup {
     /// The last term in which this member has led.
     led_term: Term,
     handover: Option<Handover>,
+    /// The applied index at which this stopping member has ended its uploads although the archive lacked a snapshot.
+    abandoned: u64,
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
     leadership: Leadership,
@@ -166,6 +168,9 @@ impl Backup {
         if !matches!(self.stage, Stage::Following { .. }) {
             self.marks.doubt_after(self.leadership.successor_ms(node));
         }
+        if self.stopping_ms.is_some() && self.broken_since_ms.is_some() {
+            self.abandoned = node.applier.applied_index();
+        }
         (self.stage, self.handover) = (Stage::Following { listed_ms: None }, None);
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
         self.hold_log(node, end);
@@ -201,8 +206,9 @@ impl Backup {
             self.timeline = timeline;
             self.follow(node);
         }
+        let is_in_charge = self.is_in_charge(node);
         match &mut self.stage {
-            Stage::Following { .. } if timeline != 0 && node.may_upload() => {
+            Stage::Following { .. } if is_in_charge && node.may_upload(self.led_term) => {
                 (self.stage, self.steady_since_ms) = (Stage::Listing, node.now_ms);
                 self.entries.hurry();
             }
@@ -385,6 +391,7 @@ impl Node {
             stopping_ms: None,
             led_term: Term(0),
             handover: None,
+            abandoned: 0,
             steady_since_ms: 0,
             uploaded_ms: 0,
             waiting: None,
@@ -446,11 +453,10 @@ impl Node {
         self.unix_ms_at_zero.saturating_add(self.now_ms)
     }
 
-    /// Whether this member leads, and has applied everything that decides where the archive ends and what its ID is.
-    fn may_upload(&self) -> bool {
-        self.raft.is_leader()
-            && self.has_store()
-            && self.applier.applied_term() == self.raft.term().0
+    /// Whether the leader of `term` has applied everything that decides where the archive ends and what its ID is.
+    fn may_upload(&self, term: Term) -> bool {
+        self.has_store()
+            && self.applier.applied_term() == term.0
             && !self.integrity.histories.is_forced()
             && !self.raft.unapplied().any(|entry| history::Mark::of(&entry.data).is_some())
     }

@@ -5,6 +5,11 @@
 use super::{Backup, Stage};
 use crate::node::Node;
 
+/// Maximum duration of a shutdown. It keeps ringd's promise to exit within 1.5 s of a signal.
+const STOP_GRACE_MS: u64 = 1_000;
+/// The same while the backup uploads its last objects. Docker kills a container after 10 s.
+const UPLOAD_GRACE_MS: u64 = 8_000;
+
 /// The end of a former leader's uploads.
 #[derive(Clone, Copy)]
 pub(super) struct Handover {
@@ -27,19 +32,34 @@ impl Backup {
         self.handover.map_or(u64::MAX, |it| it.index)
     }
 
-    /// Whether this member stops, and has not uploaded all from before its handover.
+    /// Whether this member stops, and can still upload something from before its handover.
     pub(super) fn must_finish(&self) -> bool {
+        let has_writes = self.marks.has_any_up_to(self.index_max());
+        // A new snapshot would have the writes of the successor.
+        let can_mend =
+            self.broken_since_ms.is_some() && (self.snapshot.is_some() || self.handover.is_none());
         self.stopping_ms.is_some()
-            && !matches!(self.stage, Stage::NeedsSnapshot { .. })
-            && (self.marks.has_any_up_to(self.index_max())
-                || matches!(&self.stage, Stage::Uploading(it) if it.lacks_annotation()))
+            && match &self.stage {
+                Stage::NeedsSnapshot { .. } => self.handover.is_none(),
+                Stage::Uploading(upload) => has_writes || can_mend || upload.lacks_annotation(),
+                _ => has_writes,
+            }
+    }
+
+    /// Whether this member leads, or stops with writes of its own term after which no other leader has committed anything.
+    pub(super) fn is_in_charge(&self, node: &Node) -> bool {
+        let was_last = self.stopping_ms.is_some()
+            && node.applier.applied_term() == self.led_term.0
+            && self.marks.oldest_ms().is_some();
+        self.timeline != 0 && (node.raft.is_leader() || was_last)
     }
 
     /// Whether a write that this member should upload cannot be restored yet.
     fn lacks_writes(&self, node: &Node) -> bool {
-        // A new leader begins to upload after its first commit.
-        let is_elected = node.raft.is_leader() && self.timeline != 0;
-        (is_elected || !matches!(self.stage, Stage::Following { .. }))
+        if self.is_in_charge(node) {
+            return self.behind_since_ms().is_some();
+        }
+        !matches!(self.stage, Stage::Following { .. })
             && (self.broken_since_ms.is_some() || self.marks.has_any_up_to(self.index_max()))
     }
 }
@@ -64,9 +84,21 @@ impl Node {
         })
     }
 
+    /// The time after its signal at which a stopping member exits at the latest.
+    pub(crate) fn stop_grace_ms(&self) -> u64 {
+        if self.is_backup_flushed() { STOP_GRACE_MS } else { UPLOAD_GRACE_MS }
+    }
+
+    /// Whether an exit would leave writes that this member should have uploaded.
+    pub(crate) fn lacks_backup(&self) -> bool {
+        self.backup
+            .as_ref()
+            .is_some_and(|it| it.lacks_writes(self) || it.status.restorable_index < it.abandoned)
+    }
+
     /// Logs an error if this member exits before it has uploaded its writes.
     pub(crate) fn report_unfinished_backup(&self) {
-        if let Some(backup) = self.backup.as_ref().filter(|it| it.lacks_writes(self)) {
+        if let Some(backup) = self.backup.as_ref().filter(|_| self.lacks_backup()) {
             tracing::error!(
                 age_ms = backup.age_ms(self),
                 revision = self.applier.mvcc.current_revision(),

@@ -2,6 +2,7 @@
 
 use ringd::archive::Target;
 
+use super::stops::begin_stop;
 use super::{LATE_MS, wall_clock};
 use crate::params::Params;
 use crate::runs::quiet_params;
@@ -23,13 +24,6 @@ fn cut_off(world: &mut World, id: u64) {
     for other in world.member_ids().into_iter().filter(|other| *other != id) {
         world.net.cut.extend([(id, other), (other, id)]);
     }
-}
-
-/// Stops only the node, because the simulated clients expect no end of their streams.
-fn begin_stop(world: &mut World, id: u64) {
-    let node = world.process(id).server.node_mut();
-    node.transfer_leadership(node.successor().expect("a follower")).expect("it leads");
-    node.stop();
 }
 
 fn revision(world: &mut World, id: u64) -> i64 {

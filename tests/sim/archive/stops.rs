@@ -1,0 +1,104 @@
+//! Members stop in order and at random times, while the store is slow and leaders change.
+//!
+//! Once all have exited, the archive has every applied write, or a member has said that it has not.
+
+use std::collections::BTreeMap;
+
+use ringd::archive::Target;
+use ringd::internals::{lacks_backup, stop_grace_ms};
+
+use crate::params::Params;
+use crate::random::Random;
+use crate::runs::{quiet_params, seeds, setting};
+use crate::world::World;
+
+const STEP_US: u64 = 1_000;
+
+/// Stops only the node, because the simulated clients expect no end of their streams.
+pub(super) fn begin_stop(world: &mut World, id: u64) {
+    let node = world.process(id).server.node_mut();
+    if let Some(to) = node.successor().filter(|_| node.raft().is_leader()) {
+        node.transfer_leadership(to).expect("it leads");
+    }
+    node.stop();
+    world.wake_member(id);
+}
+
+#[derive(Debug, Default)]
+struct Exits {
+    /// The highest revision that a member has applied.
+    revision: i64,
+    /// The members that have logged that the backup lacks writes.
+    warned: Vec<u64>,
+}
+
+/// Signals each member at its time in `signals_us`, and ends it as the shell does. The store answers from `free_us` on.
+fn stop_all(world: &mut World, mut signals_us: BTreeMap<u64, u64>, free_us: u64) -> Exits {
+    let mut exits = Exits::default();
+    while !signals_us.is_empty() {
+        if world.now_us >= free_us {
+            world.archive.held.clear();
+        }
+        signals_us.retain(|id, signal_us| {
+            let Some(waited_us) = world.now_us.checked_sub(*signal_us) else { return true };
+            if waited_us < STEP_US {
+                begin_stop(world, *id);
+                return true;
+            }
+            let node = world.process(*id).server.node();
+            let is_done = node.is_stopped() && node.raft().transfer_target().is_none();
+            if !is_done && waited_us < stop_grace_ms(node) * 1_000 {
+                return true;
+            }
+            exits.revision = exits.revision.max(node.applier.mvcc.current_revision());
+            exits.warned.extend(lacks_backup(node).then_some(*id));
+            world.stop(*id);
+            false
+        });
+        world.run_until(world.now_us + STEP_US);
+    }
+    exits
+}
+
+#[test]
+fn orderly_stop_of_all_members_uploads_every_write_or_says_that_it_has_not() {
+    // In the last run, the leader hands over before its first snapshot.
+    for seed in seeds(40).chain(setting::<u64>("SIM_SEED").is_none().then_some(145)) {
+        let random = &mut Random::new(seed);
+        let (members, think_us) = (random.pick(&[1, 3, 3, 3, 5]), random.pick(&[20_000, 200_000]));
+        let params =
+            Params { members, think_us, backs_up: true, reads_log: true, ..quiet_params(100_000) };
+        let mut world = World::new(seed, params);
+        (world.is_healed, world.archive.has_other_history) = (true, true);
+        // In some runs the archive has no snapshot yet.
+        let (held_us, stop_us) = (random.pick(&[0, 2_500_000, 3_000_000, 3_000_000]), 3_000_000);
+        world.run_until(held_us);
+        world.archive.held = world.member_ids();
+        world.run_until(stop_us);
+        let delay_us = random.pick(&[0, 0, 300_000, 3_000_000, 20_000_000]);
+        let spread_us = random.pick(&[1, 20_000, 100_000, 100_000, 2_000_000]);
+        let signals_us =
+            world.member_ids().into_iter().map(|id| (id, stop_us + random.below(spread_us)));
+        let mut signals_us = BTreeMap::from_iter(signals_us);
+        if !random.one_in(3) {
+            signals_us.insert(world.last_leader().expect("a leader"), stop_us);
+        }
+        let case = format!("seed {seed}: held at {held_us}, for {delay_us}, {signals_us:?}");
+        let exits = stop_all(&mut world, signals_us, stop_us + delay_us);
+        world.archive.now_ms = world.unix_ms() + 1_000;
+        let restored = world.archive.latest().map(|it| it.mvcc.current_revision());
+        let is_complete = restored.as_ref().is_ok_and(|it| *it >= exits.revision);
+        // Only a store that is too slow, or that has no snapshot, may leave the archive incomplete.
+        let is_right = match held_us > 0 && delay_us <= 3_000_000 {
+            true => is_complete && exits.warned.is_empty(),
+            false => is_complete || !exits.warned.is_empty(),
+        };
+        assert!(is_right, "{case}: {restored:?} after {exits:?}");
+        for chain in world.archive.chains() {
+            for ms in [random.between(chain.root().ms, chain.last_ms()), chain.last_ms()] {
+                let wrong = world.check_restore(Target::Time(ms)).err();
+                assert_eq!(wrong.filter(|it| !it.starts_with("refused")), None, "{case}");
+            }
+        }
+    }
+}
