@@ -64,6 +64,18 @@ pub(crate) fn take_namespaces(changes: &mut Vec<Change>) -> Vec<Vec<Change>> {
     layers.into_values().collect()
 }
 
+/// `None` stands for the objects outside of all namespaces.
+type Namespaces = BTreeSet<Option<String>>;
+
+fn namespace(change: &Change) -> Option<String> {
+    namespace_of(&change.key, change.root).map(str::to_owned)
+}
+
+/// Whether an object in one of `namespaces` can own the object of `change`.
+fn may_have_owner_in(namespaces: &Namespaces, change: &Change) -> bool {
+    namespaces.contains(&None) || namespaces.contains(&namespace(change))
+}
+
 /// Tracks refused writes, so that the undo skips later changes that would orphan an object.
 #[derive(Default)]
 pub(crate) struct Refusals {
@@ -71,8 +83,12 @@ pub(crate) struct Refusals {
     missing: BTreeSet<Vec<u8>>,
     /// The keys of the encrypted objects whose writes were refused.
     missing_encrypted: Vec<Bytes>,
-    /// The namespaces in which an object may have kept its owners. The check has not followed their chains.
-    unchecked: BTreeSet<Option<String>>,
+    /// The namespaces in which an object has not come back.
+    incomplete: Namespaces,
+    /// Those in which an object may have kept its owners. The check has not followed their chains.
+    unchecked: Namespaces,
+    /// Those in which a successful write has removed an object.
+    replaced: Namespaces,
     /// The IDs that the successful writes have removed.
     removed: BTreeSet<Vec<u8>>,
 }
@@ -81,34 +97,37 @@ impl Refusals {
     /// Notes that the key of `change` keeps the value `current`, which is empty if it does not exist.
     pub fn add(&mut self, change: &Change, current: &[u8]) {
         if State::of(current) == State::Encrypted || !kubernetes::owners(current).is_empty() {
-            self.unchecked.insert(namespace_of(&change.key, change.root).map(str::to_owned));
+            self.unchecked.insert(namespace(change));
         }
         if change.earlier_state() == Some(State::Encrypted) {
             self.missing_encrypted.push(change.key.clone());
+            if current.is_empty() || change.seen == 0 || change.removes_object() {
+                self.incomplete.insert(namespace(change));
+            }
         }
         let Some(uid) = kubernetes::uid(change.earlier_value()) else { return };
         if kubernetes::uid(current).as_ref() != Some(&uid)
             || State::of(current) == State::Terminating
         {
             self.missing.insert(uid);
+            self.incomplete.insert(namespace(change));
         }
     }
 
     pub fn add_written(&mut self, change: &Change) {
         self.removed.extend(change.removed_uid().cloned());
+        self.replaced.extend(change.removes_object().then(|| namespace(change)));
     }
 
-    /// Whether the undo has removed an owner of the object `current`.
-    pub fn has_orphaned(&self, current: &[u8]) -> bool {
+    /// Whether the undo may have removed an owner of the object `current`, which has the key of `change`.
+    pub fn may_have_orphaned(&self, change: &Change, current: &[u8]) -> bool {
         kubernetes::owners(current).iter().any(|it| self.removed.contains(&it.uid))
+            || (State::of(current) == State::Encrypted && may_have_owner_in(&self.replaced, change))
     }
 
     /// Returns the reason to skip `change`, if it could orphan an object.
     pub fn objection(&self, change: &Change) -> Option<&'static str> {
-        let may_own = || {
-            namespace_of(&change.key, change.root)
-                .is_none_or(|it| self.unchecked.contains(&Some(it.to_owned())))
-        };
+        let may_own = || namespace(change).is_none_or(|it| self.unchecked.contains(&Some(it)));
         if !self.unchecked.is_empty() && change.removes_object() && may_own() {
             return Some(
                 "it may own an object that was left alone; run this undo again, without --shown-at",
@@ -117,9 +136,15 @@ impl Refusals {
         if self.missing.is_empty() && self.missing_encrypted.is_empty() {
             return None;
         }
-        // An encrypted namespace may be terminating.
-        if change.hides_owners() && change.namespace().is_none() {
-            return Some("it is encrypted, and its owner may not have come back");
+        // An encrypted namespace may be terminating. An object whose current owner may be gone is not safe as it is either.
+        if change.hides_owners()
+            && change.namespace().is_none()
+            && may_have_owner_in(&self.incomplete, change)
+            && !may_have_owner_in(&self.replaced, change)
+        {
+            return Some(
+                "it is encrypted, and its owner may not have come back; otherwise undo it with --prefix KEY",
+            );
         }
         let lacks_owner = kubernetes::owners(change.earlier_value()).iter().any(|it| {
             self.missing.contains(&it.uid)

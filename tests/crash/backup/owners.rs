@@ -6,20 +6,20 @@ use super::Lab;
 use crate::server::{Kind, Server};
 
 /// A store with objects whose names and IDs are the last segments of their keys.
-struct Cluster {
-    lab: Lab,
-    server: Server,
+pub(super) struct Cluster {
+    pub lab: Lab,
+    pub server: Server,
 }
 
 impl Cluster {
     /// Writes the `objects`, each with the names of its owners. Returns the revision after that.
-    fn with(objects: &[(&str, &[&str])]) -> (Cluster, i64) {
+    pub fn with(objects: &[(&str, &[&str])]) -> (Cluster, i64) {
         let cluster = Cluster { lab: Lab::new(), server: Server::start(Kind::Ringd, &[]) };
         let revision = objects.iter().fold(0, |_, (key, owners)| cluster.put(key, owners));
         (cluster, revision)
     }
 
-    fn put(&self, key: &str, owners: &[&str]) -> i64 {
+    pub fn put(&self, key: &str, owners: &[&str]) -> i64 {
         let owners =
             Vec::from_iter(owners.iter().map(|it| json!({"kind": "Team", "name": it, "uid": it})));
         let kind = if key.starts_with("namespaces/") { "Namespace" } else { "K" };
@@ -29,26 +29,26 @@ impl Cluster {
     }
 
     /// Creates the object `key` anew, with the ID `another`.
-    fn replace(&self, key: &str) -> i64 {
+    pub fn replace(&self, key: &str) -> i64 {
         self.delete(key);
         let value = r#"'{"kind":"K","metadata":{"uid":"another"}}'"#;
         self.lab.put(&self.server, &format!("/registry/{key}"), value)
     }
 
-    fn encrypt(&self, key: &str, text: &str) -> i64 {
+    pub fn encrypt(&self, key: &str, text: &str) -> i64 {
         self.lab.put(&self.server, &format!("/registry/{key}"), &format!("k8s:enc:{text}"))
     }
 
-    fn delete(&self, prefix: &str) {
+    pub fn delete(&self, prefix: &str) {
         self.lab.ctl(&self.server, &format!("del --prefix /registry/{prefix}"));
     }
 
-    fn keys(&self) -> String {
+    pub fn keys(&self) -> String {
         let keys = self.lab.ctl(&self.server, "get --prefix / --keys-only");
         Vec::from_iter(keys.split_whitespace().filter_map(|it| it.rsplit('/').next())).join(" ")
     }
 
-    fn undo(&self, revision: i64, flags: &str) -> Result<String, String> {
+    pub fn undo(&self, revision: i64, flags: &str) -> Result<String, String> {
         let endpoint = self.server.endpoint();
         self.lab.attempt(&format!(
             "backup undo --endpoints {endpoint} --to-revision {revision} --wait 1s --yes {flags}"
@@ -56,7 +56,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn refuses(&self, revision: i64, flags: &str, cause: &str) {
+    pub fn refuses(&self, revision: i64, flags: &str, cause: &str) {
         let error = self.undo(revision, flags).expect_err(flags);
         assert!(error.contains(cause), "{flags}: {error}");
     }
@@ -379,4 +379,19 @@ fn encrypted_namesake_is_not_the_earlier_owner() {
     cluster.refuses(revision, &all, "data\": its owner has not come back");
     cluster.encrypt("teams/n/owner", "1");
     cluster.undo(revision, claims).expect("the owner has its earlier value");
+}
+
+#[test]
+fn refused_write_holds_up_only_encrypted_objects_that_may_lose_their_owner() {
+    let (cluster, _) = Cluster::with(&[("teams/b/owner", &[])]);
+    let keys = ["a/refused", "a/written", "b/kept", "c/written"].map(|it| format!("secrets/{it}"));
+    let encrypt = |text: &str| keys.iter().fold(0, |_, key| cluster.encrypt(key, text));
+    let revision = encrypt("1");
+    cluster.delete("teams/");
+    let shown = encrypt("2");
+    cluster.encrypt(&keys[0], "3");
+    cluster.replace("teams/b/owner");
+    let flags = format!("--prefix / --overwrite-encrypted --shown-at {shown}");
+    cluster.refuses(revision, &flags, "kept\": it is encrypted, and its owner may not");
+    assert_eq!(cluster.lab.dump(&cluster.server).matches("written k8s:enc:1").count(), 2);
 }

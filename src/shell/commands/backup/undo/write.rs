@@ -17,7 +17,7 @@ use crate::shell::commands::ctl::{self, Context};
 use crate::shell::commands::out;
 
 const CHANGED: &str = "it has changed since it was shown";
-const ORPHANED: &str = "has lost its owner, and Kubernetes will delete it; run this undo again now, without --shown-at";
+const ORPHANED: &str = "may have lost its owner, so Kubernetes may delete it; run this undo again now, without --shown-at";
 const TOO_LARGE: &str =
     "it is too large for a transaction; --put-large-values writes it without one";
 
@@ -65,7 +65,7 @@ pub fn write(
                 if kubernetes::is_object(change.earlier_value()) || change.removes_object() {
                     let current = get(context, &change.key)?.unwrap_or_default().value;
                     refusals.add(change, &current);
-                    if refusals.has_orphaned(&current) {
+                    if refusals.may_have_orphaned(change, &current) {
                         eprintln!("warning: {} {ORPHANED}", quote(&change.key));
                     }
                 }
