@@ -20,6 +20,8 @@ pub(crate) struct Dependents {
     /// Their keys, by the IDs and by the names of their owners.
     by_uid: BTreeMap<Vec<u8>, Vec<Bytes>>,
     by_name: BTreeMap<Vec<u8>, Vec<(Owner, Bytes)>>,
+    /// The IDs of the owners at the moment that the undo returns to.
+    earlier_owners: BTreeSet<Vec<u8>>,
 }
 
 struct Dependent {
@@ -74,9 +76,21 @@ impl Dependents {
             .insert(key, Dependent { created: kv.create_revision, modified: kv.mod_revision, uid });
     }
 
-    /// Notes that `key` existed at the earlier moment. Its revision does not show that if an undo has created it again.
-    pub fn add_earlier(&mut self, key: &[u8]) {
-        self.objects.get_mut(key).into_iter().for_each(|it| it.created = 0);
+    /// Notes that `kv` existed at the earlier moment. Its revision does not show that if an undo has created it again.
+    pub fn add_earlier(&mut self, kv: &KeyValue) {
+        self.objects.get_mut(&kv.key).into_iter().for_each(|it| it.created = 0);
+        self.earlier_owners.extend(kubernetes::owners(&kv.value).into_iter().map(|it| it.uid));
+    }
+
+    /// Whether `change` overwrites an encrypted owner that an unchanged object names by an ID from after that moment.
+    fn may_replace(&self, change: &Change, is_unchanged: &dyn Fn(&Bytes) -> bool) -> bool {
+        let mut named = self.by_name.get(name_of(&change.key)).into_iter().flatten();
+        change.hides_uid()
+            && named.any(|(owner, it)| {
+                owner.may_be(&change.key, it, self.root)
+                    && is_unchanged(it)
+                    && !self.earlier_owners.contains(&owner.uid)
+            })
     }
 
     /// The objects that name the one with this `key` and ID as an owner.
@@ -126,7 +140,9 @@ impl Dependents {
             encrypted.entry(namespace_of(key, self.root)).or_default().push(object);
         }
         let mut cascade = Cascade::default();
-        for change in changes.iter().filter(|it| it.removes_object()) {
+        for change in
+            changes.iter().filter(|it| it.removes_object() || self.may_replace(it, &is_unchanged))
+        {
             let known = self.of(&change.key, change.removed_uid(), &is_unchanged);
             // An owner has only objects of its namespace, if it has one.
             let namespaces = match namespace_of(&change.key, change.root) {

@@ -27,6 +27,29 @@ pub(crate) struct Orphans {
     searched: BTreeSet<Uid>,
     /// The keys that the undo gives an encrypted value.
     encrypted: Vec<Bytes>,
+    /// The encrypted owners that have changed since the earlier moment. They may be terminating, or other objects.
+    doubted: BTreeSet<Uid>,
+    /// The keys of the encrypted owners that the undo does not change.
+    pub unchecked: BTreeSet<Bytes>,
+}
+
+/// The reason why Kubernetes could delete an object after a change.
+#[derive(Clone)]
+pub(crate) enum Objection {
+    /// The earlier object depends on this missing owner.
+    Lacks(Owner),
+    /// A live object would come to depend on this encrypted owner, which has changed.
+    Doubts(Owner),
+    /// The current object owns the one with this key, which must stay. If that is encrypted, it may own it.
+    Owns(Bytes),
+}
+
+/// How the current value of a key relates to the earlier moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Age {
+    Earlier,
+    Changed,
+    New,
 }
 
 impl Orphans {
@@ -57,7 +80,7 @@ impl Orphans {
                     .push((owner.clone(), self.keys[uid].clone()));
             }
         }
-        self.encrypted.clone().iter().for_each(|key| self.add_unreadable(key, true));
+        self.encrypted.clone().iter().for_each(|key| self.add_unreadable(key, Age::Earlier));
         !self.wanted.is_empty()
     }
 
@@ -70,10 +93,13 @@ impl Orphans {
     pub fn add_current(&mut self, current: &KeyValue, earlier: Option<&KeyValue>) {
         let (key, value) = (&current.key[..], &current.value[..]);
         let Some(uid) = kubernetes::uid(value) else {
-            // A previous undo may have created the key again.
-            let is_same =
-                |it: &KeyValue| it.create_revision == current.create_revision || it.value == value;
-            return self.add_unreadable(key, earlier.is_some_and(is_same));
+            // Revisions prove nothing: a previous undo may have created the key again, or replaced its object with a put.
+            let age = match earlier {
+                Some(it) if it.value == value => Age::Earlier,
+                Some(_) => Age::Changed,
+                None => Age::New,
+            };
+            return self.add_unreadable(key, age);
         };
         let is_wanted = self
             .wanted
@@ -86,27 +112,30 @@ impl Orphans {
     }
 
     /// A value that hides its ID, as an encrypted one does, counts as any owner of its kind, name and namespace. But the values
-    /// that the undo writes can only name an object that `is_earlier` too.
-    fn add_unreadable(&mut self, key: &[u8], is_earlier: bool) {
+    /// that the undo writes cannot name a new object.
+    fn add_unreadable(&mut self, key: &[u8], age: Age) {
         for (owner, dependent) in self.wanted.get(name_of(key)).into_iter().flatten() {
             if owner.may_be(key, dependent, self.root)
-                && (is_earlier || !self.written.contains_key(dependent))
+                && (age != Age::New || !self.written.contains_key(dependent))
             {
                 self.objects.entry(owner.uid.clone()).or_default();
+                self.doubted.extend((age != Age::Earlier).then(|| owner.uid.clone()));
+                if !self.written.contains_key(key) {
+                    self.unchecked.insert(Bytes::copy_from_slice(key));
+                }
             }
         }
     }
 
-    /// For each of the `changes` whose object Kubernetes would delete, returns the missing owner at the end of its chain, or
-    /// of the chain of its namespace.
-    pub fn finish(self, changes: &[&Change]) -> BTreeMap<Bytes, Owner> {
+    /// The objects that go with the missing owners, each with the owner at the end of its chain.
+    fn gone(&self, is_missing: impl Fn(&Uid) -> bool) -> BTreeMap<&Uid, &Owner> {
         let mut dependents = BTreeMap::<&Uid, Vec<&Uid>>::new();
         let mut gone = BTreeMap::<&Uid, &Owner>::new();
         for (uid, owner) in
             self.objects.iter().flat_map(|(uid, all)| all.iter().map(move |it| (uid, it)))
         {
             dependents.entry(&owner.uid).or_default().push(uid);
-            gone.extend((!self.objects.contains_key(&owner.uid)).then_some((&owner.uid, owner)));
+            gone.extend(is_missing(&owner.uid).then_some((&owner.uid, owner)));
         }
         let mut open = Vec::from_iter(gone.clone());
         while let Some((owner, cause)) = open.pop() {
@@ -118,7 +147,15 @@ impl Orphans {
                 }
             }
         }
-        let cause = |key: &Bytes| gone.get(self.written.get(key)?.as_ref()?).copied();
+        gone
+    }
+
+    /// Finds those `changes` whose objects Kubernetes could delete, for lack of their owners or of those of their namespace.
+    pub fn objections(&self, changes: &[&Change]) -> BTreeMap<Bytes, Objection> {
+        let gone = self.gone(|it| !self.objects.contains_key(it));
+        let doubted = self.gone(|it| !self.objects.contains_key(it) || self.doubted.contains(it));
+        let uid = |key: &Bytes| self.written.get(key)?.as_ref();
+        let cause = |key: &Bytes| gone.get(uid(key)?).copied();
         let namespaces = BTreeSet::from_iter(
             changes.iter().filter(|it| it.revives_namespace()).map(|it| &it.key),
         );
@@ -127,7 +164,14 @@ impl Orphans {
                 it.kubernetes_key().filter(|_| it.earlier.is_some()).map(|key| key.of_namespace());
             let owner =
                 namespace.filter(|key| namespaces.contains(key)).and_then(|key| cause(&key));
-            Some((it.key.clone(), owner.or(cause(&it.key))?.clone()))
+            let objection = match owner.or(cause(&it.key)) {
+                Some(owner) => Objection::Lacks(owner.clone()),
+                None if it.changes_owners() => {
+                    Objection::Doubts((*doubted.get(uid(&it.key)?)?).clone())
+                }
+                None => return None,
+            };
+            Some((it.key.clone(), objection))
         };
         changes.iter().filter_map(of_change).collect()
     }

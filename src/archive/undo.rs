@@ -185,6 +185,19 @@ impl Change {
         kubernetes::is_object(self.earlier_value()) && (self.is_deleted() || self.removes_object())
     }
 
+    /// Whether an object that may be live would get other owners than it is known to have.
+    pub fn changes_owners(&self) -> bool {
+        self.seen != 0
+            && !self.state.is_closed()
+            && kubernetes::owners(self.earlier_value()) != self.current_owners
+    }
+
+    /// Whether this change overwrites an object, and encryption hides whether the earlier one is the same.
+    pub fn hides_uid(&self) -> bool {
+        self.seen != 0
+            && self.earlier_state().is_some_and(|it| [it, self.state].contains(&State::Encrypted))
+    }
+
     /// Whether a live object would depend only on owners that it does not have now. The garbage collector may remember them as
     /// missing, even if they exist again.
     pub fn replaces_owners(&self) -> bool {
@@ -197,10 +210,7 @@ impl Change {
 
     /// Whether an object that may be live would get owners that cannot be compared with its current ones.
     pub fn hides_owners(&self) -> bool {
-        self.seen != 0
-            && !self.state.is_closed()
-            && self.may_have_owners()
-            && (self.state == State::Encrypted || self.earlier_state() == Some(State::Encrypted))
+        self.hides_uid() && !self.state.is_closed() && self.may_have_owners()
     }
 
     fn bytes(&self) -> usize {

@@ -28,6 +28,11 @@ impl Cluster {
         self.lab.put(&self.server, &format!("/registry/{key}"), &format!("'{value}'"))
     }
 
+    pub fn write(&self, key: &str, metadata: serde_json::Value) -> i64 {
+        let value = json!({"kind": "K", "metadata": metadata});
+        self.lab.put(&self.server, &format!("/registry/{key}"), &format!("'{value}'"))
+    }
+
     /// Creates the object `key` anew, with the ID `another`.
     pub fn replace(&self, key: &str) -> i64 {
         self.delete(key);
@@ -374,11 +379,29 @@ fn encrypted_namesake_is_not_the_earlier_owner() {
     let shown = cluster.put("claims/n/data", &[]);
     cluster.encrypt("teams/n/owner", "2");
     let claims = "--controllers-stopped --prefix /registry/claims/";
-    cluster.refuses(revision, claims, "the Team \"owner\" is gone");
+    cluster.refuses(revision, claims, "the Team \"owner\" is encrypted and has changed");
     let all = format!("--controllers-stopped --prefix / --shown-at {shown}");
     cluster.refuses(revision, &all, "data\": its owner has not come back");
     cluster.encrypt("teams/n/owner", "1");
     cluster.undo(revision, claims).expect("the owner has its earlier value");
+}
+
+#[test]
+fn changed_encrypted_owner_gains_no_live_object_and_is_not_replaced_under_one() {
+    let (cluster, _) =
+        Cluster::with(&[("claims/n/data", &["owner"]), ("pods/n/deleted", &["owner"])]);
+    let revision = cluster.encrypt("teams/n/owner", "1");
+    cluster.delete("pods/");
+    // Another undo has replaced the owner with a put.
+    cluster.encrypt("teams/n/owner", "2");
+    let owner = json!({"kind": "Team", "name": "owner", "uid": "another"});
+    cluster.write("claims/n/data", json!({"uid": "data", "ownerReferences": [owner]}));
+    let flags = "--controllers-stopped --overwrite-encrypted --prefix /registry";
+    cluster.refuses(revision, &format!("{flags}/claims/"), "is encrypted and has changed");
+    cluster.refuses(revision, &format!("{flags}/teams/"), "may own \"/registry/claims/n/data");
+    let report = cluster.undo(revision, &format!("{flags}/pods/")).expect("it risks nothing");
+    assert!(report.contains("cannot check the encrypted owner \"/registry/teams/n/"), "{report}");
+    cluster.undo(revision, flags).expect("both return together");
 }
 
 #[test]

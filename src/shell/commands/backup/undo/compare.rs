@@ -169,17 +169,17 @@ impl Earlier {
         Ok(self.page(context, key, &Bytes::new())?.kvs.pop())
     }
 
-    pub fn visit_keys(
+    pub fn visit(
         &self,
         context: &mut Context,
         prefix: &[u8],
-        mut visit: impl FnMut(&[u8]),
+        mut visit: impl FnMut(&KeyValue),
     ) -> Result<(), Failure> {
         let (first, end) = range_of(prefix);
         let mut next = Some(first);
         while let Some(key) = next {
             let page = self.page(context, key, &end)?;
-            page.kvs.iter().for_each(|kv| visit(&kv.key));
+            page.kvs.iter().for_each(&mut visit);
             next = next_key(&page);
         }
         Ok(())

@@ -1,14 +1,13 @@
 //! Looks up the owners and the dependents of the objects that an undo would change.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::compare::{Earlier, PAGE_KEYS, next_key, range_of};
 use super::write::{failure, get};
 use crate::archive::dependents::{Cascade, Dependents};
-use crate::archive::kubernetes::Owner;
-use crate::archive::orphans::Orphans;
+use crate::archive::orphans::{Objection, Orphans};
 use crate::archive::undo::Change;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
@@ -22,21 +21,14 @@ const LISTED_KEYS: i64 = 10_000;
 /// The longest chain of existing owners that is followed.
 const SEARCHES_MAX: usize = 32;
 
-/// The reason why Kubernetes would delete an object after a change.
-#[derive(Clone)]
-pub enum Objection {
-    /// The earlier object depends on this missing owner.
-    Lacks(Owner),
-    /// The current object owns the one with this key, which must stay. If that is encrypted, it may own it.
-    Owns(Bytes),
-}
-
 #[derive(Default)]
 pub struct Checked {
     /// The changes that must not be made.
     pub objections: BTreeMap<Bytes, Objection>,
     /// The objects that Kubernetes deletes together with those that the undo deletes.
     pub cascade: Cascade,
+    /// The keys of the encrypted owners that the changes depend on.
+    pub unchecked: BTreeSet<Bytes>,
 }
 
 pub fn check(
@@ -49,18 +41,20 @@ pub fn check(
     let mut scan = Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() };
     let (mut checked, mut dependents) =
         (Checked::default(), Dependents::below(root.map(<[u8]>::len)));
-    if changes.iter().any(|it| it.removes_object()) {
+    if changes.iter().any(|it| it.removes_object() || it.hides_uid()) {
         scan.run(context, false, &mut |_, kv| {
             dependents.add(&kv);
             Ok(())
         })?;
         if let Some(prefix) = scan.prefixes.last() {
-            earlier.visit_keys(context, prefix, |key| dependents.add_earlier(key))?;
+            earlier.visit(context, prefix, |kv| dependents.add_earlier(kv))?;
         }
     }
     // A change that is not made can be the cause of further objections.
     loop {
-        let mut found = orphans(context, earlier, &mut scan, &changes)?;
+        let orphans = find_owners(context, earlier, &mut scan, &changes)?;
+        let mut found = orphans.objections(&changes);
+        checked.unchecked = orphans.unchecked;
         checked.cascade = dependents.cascade(&changes);
         let owners = std::mem::take(&mut checked.cascade.objections).into_iter();
         found.extend(owners.map(|(key, dependent)| (key, Objection::Owns(dependent))));
@@ -72,21 +66,17 @@ pub fn check(
     }
 }
 
-/// Those of the `changes` whose objects would have no owner, with all objects of such a namespace.
-fn orphans(
+/// Follows the chains of owners of the objects that `changes` write.
+fn find_owners(
     context: &mut Context,
     earlier: &Earlier,
     scan: &mut Scan<'_>,
     changes: &[&Change],
-) -> Result<BTreeMap<Bytes, Objection>, Failure> {
+) -> Result<Orphans, Failure> {
     let mut orphans = Orphans::after(changes.iter().copied());
     for _ in 0..SEARCHES_MAX {
         if !orphans.begin_search() {
-            return Ok(orphans
-                .finish(changes)
-                .into_iter()
-                .map(|(key, it)| (key, Objection::Lacks(it)))
-                .collect());
+            return Ok(orphans);
         }
         let mut found = Vec::new();
         let is_allowed = scan.run(context, true, &mut |context, listed| {
@@ -96,7 +86,7 @@ fn orphans(
             Ok(())
         })?;
         if !is_allowed {
-            return Ok(BTreeMap::new());
+            return Ok(Orphans::default());
         }
         for kv in found {
             orphans.add_current(&kv, earlier.get(context, kv.key.clone())?.as_ref());

@@ -6,10 +6,11 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::Earlier;
-use super::ownership::{self, Checked, Objection};
+use super::ownership::{self, Checked};
 use super::write::get;
 use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::{State, is_object};
+use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
@@ -43,7 +44,7 @@ impl Skip {
 
     fn of(objection: &Objection) -> Skip {
         let owner = match objection {
-            Objection::Lacks(owner) => owner,
+            Objection::Lacks(owner) | Objection::Doubts(owner) => owner,
             Objection::Owns(key) => {
                 return Skip::failure(
                     &format!("its current object may own {}", quote(key)),
@@ -52,13 +53,17 @@ impl Skip {
             }
         };
         let (kind, name) = (owner.kind.escape_ascii(), quote(&owner.name));
-        Skip::failure(
-            &format!("it depends on the {kind} {name}"),
-            format!(
+        let summary = match objection {
+            Objection::Doubts(_) => format!(
+                "the {kind} {name} is encrypted and has changed; undo it too, or add --ignore-owners if it is the same object \
+                 and not terminating"
+            ),
+            _ => format!(
                 "the {kind} {name} is gone or terminating, and Kubernetes would delete them again; find its key with \
                  `ringd backup log URL --containing {name}` and undo it too, or add --ignore-owners if it is stored elsewhere"
             ),
-        )
+        };
+        Skip::failure(&format!("it depends on the {kind} {name}"), summary)
     }
 }
 
@@ -143,7 +148,8 @@ fn check_owners(
     changes: &mut [(Change, Option<Skip>)],
 ) -> Result<Vec<String>, Failure> {
     let made = changes.iter().filter(|(_, skip)| skip.is_none()).map(|(it, _)| it);
-    let Checked { objections, cascade } = ownership::check(context, earlier, made.collect())?;
+    let Checked { objections, cascade, unchecked } =
+        ownership::check(context, earlier, made.collect())?;
     for (change, skip) in changes {
         let Some(objection) = objections.get(&change.key).map(Skip::of) else { continue };
         if arguments.namespace.is_some() && change.revives_namespace() {
@@ -167,6 +173,9 @@ fn check_owners(
         .filter_map(|(what, keys)| {
             Some(format!("Kubernetes {what}, such as {}", quote(keys.first()?)))
         })
+        .chain(unchecked.iter().map(|key| {
+            format!("ringd cannot check the encrypted owner {}; Kubernetes may delete what depends on it", quote(key))
+        }))
         .collect())
 }
 
