@@ -19,7 +19,7 @@ const WAITING_MAX: usize = 10_000;
 pub(crate) enum Action {
     Create,
     Update,
-    /// An update of a Kubernetes namespace that is marked for deletion.
+    /// An update of a Kubernetes object that is marked for deletion.
     Terminate,
     Delete,
 }
@@ -142,9 +142,7 @@ fn action_of(change: &Change<'_>) -> Result<Action, MvccError> {
         return Ok(if change.delete { Action::Delete } else { Action::Create });
     }
     let mut event = Vec::new();
-    if change.key.rsplit(|it| *it == b'/').nth(1) == Some(b"namespaces") {
-        change.put_event(&mut event, 1, None)?;
-    }
+    change.put_event(&mut event, 1, None)?;
     // The first byte is the field's tag.
     let state = event
         .get(1..)

@@ -31,12 +31,7 @@ pub(crate) struct Key<'a> {
 impl Key<'_> {
     /// `root` is the length of the API server's prefix, if that is known.
     pub fn parse(key: &[u8], root: Option<usize>) -> Option<Key<'_>> {
-        let key = str::from_utf8(key).ok()?;
-        // Some distributions have another first segment.
-        let root = root
-            .or_else(|| Some(key.find(ROOT)? + ROOT.len()))
-            .or_else(|| Some(key.strip_prefix('/')?.find('/')? + 2))?;
-        let (root, rest) = key.split_at_checked(root)?;
+        let (root, rest) = split_root(key, root)?;
         let (resource, namespace, name) = match rest.splitn(5, '/').collect::<Vec<_>>()[..] {
             [resource @ "namespaces", namespace] => (resource, namespace, ""),
             // The name of a group has a dot.
@@ -56,6 +51,24 @@ impl Key<'_> {
     pub fn of_namespace(&self) -> Bytes {
         format!("{}namespaces/{}", self.root, self.namespace).into()
     }
+}
+
+/// Splits `key` after the API server's prefix.
+fn split_root(key: &[u8], root: Option<usize>) -> Option<(&str, &str)> {
+    let key = str::from_utf8(key).ok()?;
+    // Some distributions have another first segment.
+    let root = root
+        .or_else(|| Some(key.find(ROOT)? + ROOT.len()))
+        .or_else(|| Some(key.strip_prefix('/')?.find('/')? + 2))?;
+    key.split_at_checked(root)
+}
+
+/// The key of the definition of the custom resource with this `key`.
+pub(super) fn definition_of(key: &[u8], root: Option<usize>) -> Option<Bytes> {
+    let (root, rest) = split_root(key, root)?;
+    let (group, rest) = rest.split_once('/').filter(|(group, _)| group.contains('.'))?;
+    let (plural, _) = rest.split_once('/')?;
+    Some(format!("{root}apiextensions.k8s.io/customresourcedefinitions/{plural}.{group}").into())
 }
 
 pub(super) fn name_of(key: &[u8]) -> &[u8] {

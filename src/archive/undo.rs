@@ -70,6 +70,17 @@ impl Change {
         Key::parse(&self.key, self.root)
     }
 
+    /// The keys of the namespace and of the definition whose deletion would also delete the earlier object.
+    pub fn containers(&self) -> [Option<Bytes>; 2] {
+        if !kubernetes::is_object(self.earlier_value()) {
+            return [None, None];
+        }
+        [
+            self.kubernetes_key().map(|it| it.of_namespace()),
+            kubernetes::definition_of(&self.key, self.root),
+        ]
+    }
+
     /// Empty if the key did not exist.
     pub fn earlier_value(&self) -> &[u8] {
         self.earlier.as_ref().map_or(&[], |(value, _)| value)

@@ -54,3 +54,16 @@ fn log_goes_on_after_a_damaged_segment_and_says_that_it_is_incomplete() {
         lab.refuses("backup log URL -i key", text);
     }
 }
+
+#[test]
+fn log_shows_when_kubernetes_has_marked_an_object_for_deletion() {
+    let lab = Lab::new();
+    let server = lab.server(&[]);
+    lab.wait_for(1);
+    for metadata in ["{}", r#"{"deletionTimestamp":"x"}"#] {
+        let value = format!(r#"'{{"kind":"K","metadata":{metadata}}}'"#);
+        lab.wait_for(lab.put(&server, "/registry/claims/n/a", &value));
+    }
+    let text = lab.run("backup log URL");
+    assert!(text.contains("revision 3  terminate") && text.contains("first `terminate`"), "{text}");
+}

@@ -3,6 +3,7 @@
 //! Every process gets credentials and a loopback endpoint, so that none asks a cloud's metadata address.
 
 mod buckets;
+mod controllers;
 mod emergencies;
 mod faults;
 mod formats;

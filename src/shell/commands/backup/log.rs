@@ -67,7 +67,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let timeline = choose::only(&arguments.access.timelines(&catalog)?)?;
     let (chains, is_json) = (timeline.chains(), arguments.write_out == "json");
     let branches = archive.read(|source| branches::split(source, timeline));
-    let (mut errors, mut rows) = (missing(&branches), 0);
+    let (mut errors, mut rows, mut has_marks) = (missing(&branches), 0, false);
     if is_json {
         out::print(format!(r#"{{"timeline":"{:016x}","changes":["#, timeline.id()));
     }
@@ -84,6 +84,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 line(&row)
             });
             rows += 1;
+            has_marks |= row.action == Action::Terminate;
         };
         let is_wanted = |change: &Change<'_>| arguments.wants(change);
         let mut log = ChangeLog::new(&is_wanted, !arguments.all_keys, &mut print);
@@ -98,6 +99,10 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let end = match rows {
         _ if is_json => "]}",
         0 => "No such change was found in the ranges above.",
+        _ if has_marks => {
+            "The moment before a change is --to-revision with its revision minus 1. The deletion of an object of Kubernetes \
+             begins with its first `terminate` line."
+        }
         _ => "The moment before a change is --to-revision with its revision minus 1.",
     };
     if errors.is_empty() {

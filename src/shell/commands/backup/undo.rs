@@ -5,6 +5,7 @@
 
 mod apply;
 mod compare;
+mod containers;
 mod freeze;
 mod ownership;
 mod review;
@@ -68,7 +69,7 @@ pub struct Arguments {
     /// Also change the keys of locks and elections. Two clients may then hold the same lock
     #[arg(long)]
     include_locks: bool,
-    /// Also write objects of a Kubernetes namespace that seems to be terminating
+    /// Also write objects of Kubernetes that were terminating, or whose namespace or definition seems to be
     #[arg(long)]
     ignore_terminating: bool,
     /// Also make changes after which objects of Kubernetes seem to have no owner

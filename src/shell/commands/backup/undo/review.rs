@@ -6,17 +6,17 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::Earlier;
+use super::containers::Containers;
 use super::ownership::{self, Checked};
-use super::write::get;
 use crate::archive::dependents::Cascade;
-use crate::archive::kubernetes::{State, is_object};
+use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
-use crate::ctl::failure::{EXIT_ERROR, Failure};
+use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
-use crate::shell::commands::ctl::{self, Context};
+use crate::shell::commands::ctl::Context;
 
 #[derive(Default)]
 pub struct Reviewed {
@@ -67,6 +67,31 @@ impl Skip {
     }
 }
 
+/// The reason why Kubernetes would finish a deletion that takes the earlier object with it.
+fn pending_deletion(change: &Change, terminating: &BTreeSet<Bytes>) -> Option<Skip> {
+    let (what, key, remedy) = match change
+        .containers()
+        .map(|it| it.filter(|it| terminating.contains(it)))
+    {
+        [Some(key), _] => {
+            ("namespace", key, format!("use --namespace {}", change.kubernetes_key()?.namespace))
+        }
+        [_, Some(key)] => ("definition", key, "undo it too,".to_owned()),
+        _ if change.earlier_state() != Some(State::Terminating) => return None,
+        _ => {
+            let summary = "Kubernetes would finish their deletion; use a moment before the first `terminate` line of \
+                `ringd backup log URL --prefix KEY`, or --ignore-terminating";
+            return Some(Skip::failure("it was already terminating", summary));
+        }
+    };
+    let summary = format!(
+        "{} seems to be terminating, and Kubernetes would delete them again; {remedy} with a moment before its deletion, \
+         or add --ignore-terminating",
+        quote(&key)
+    );
+    Some(Skip::failure(&format!("its {what} is terminating"), summary))
+}
+
 fn reason_to_skip(
     arguments: &Arguments,
     change: &Change,
@@ -86,18 +111,10 @@ fn reason_to_skip(
             is_failure: false,
         });
     }
-    if let Some(key) = change.kubernetes_key()
-        && change.earlier.is_some()
-        && terminating.contains(&key.of_namespace())
-        && !arguments.ignore_terminating
+    if let Some(skip) =
+        pending_deletion(change, terminating).filter(|_| !arguments.ignore_terminating)
     {
-        let summary = format!(
-            "{} seems to be terminating, and Kubernetes would delete them again; use --namespace {} with a moment \
-             before its deletion, or --ignore-terminating",
-            quote(&key.of_namespace()),
-            key.namespace
-        );
-        return Some(Skip::failure("its namespace is terminating", summary));
+        return Some(skip);
     }
     let name = arguments.namespace.as_ref()?;
     let (why, summary) = match change.namespace() {
@@ -185,21 +202,26 @@ pub fn review(
     earlier: &Earlier,
     mut changes: Vec<Change>,
 ) -> Result<Reviewed, Failure> {
-    let (terminating, lost) =
-        (terminating(context, earlier, &changes)?, lost_leases(context, &changes)?);
+    let (mut containers, lost) =
+        (Containers::after(context, earlier, &changes)?, lost_leases(context, &changes)?);
     let (mut reviewed, mut lines) = (Reviewed::default(), Vec::new());
     let (mut counts, mut skipped) = ([0; 3], BTreeMap::<String, usize>::new());
     changes.sort_by_key(|it| it.is_lock);
     let first_lock = changes.iter().position(|it| it.is_lock);
-    let mut changes = Vec::from_iter(changes.into_iter().map(|change| {
-        let skip = reason_to_skip(arguments, &change, &terminating, &lost)
-            .or_else(|| risk(arguments, &change));
-        (change, skip)
-    }));
-    let cascade = if arguments.ignore_owners {
-        Vec::new()
-    } else {
-        check_owners(arguments, context, earlier, &mut changes)?
+    let mut changes = Vec::from_iter(changes.into_iter().map(|change| (change, None)));
+    // A container that is skipped may stay terminating, and then its objects are skipped too.
+    let cascade = loop {
+        for (change, skip) in changes.iter_mut().filter(|(_, skip)| skip.is_none()) {
+            *skip = reason_to_skip(arguments, change, &containers.terminating, &lost)
+                .or_else(|| risk(arguments, change));
+        }
+        let cascade = match arguments.ignore_owners {
+            true => Vec::new(),
+            false => check_owners(arguments, context, earlier, &mut changes)?,
+        };
+        if changes.iter().filter(|(it, skip)| skip.is_some() && containers.skip(it)).count() == 0 {
+            break cascade;
+        }
     };
     for (mut change, skip) in changes {
         let key = quote(&change.key);
@@ -224,6 +246,9 @@ pub fn review(
     let [created, updated, deleted] = counts;
     lines.push(format!("{created} to create, {updated} to update, {deleted} to delete"));
     lines.extend(cascade);
+    lines.extend(containers.missing.iter().map(|key| {
+        format!("{} is gone; its objects cannot be used until you undo it too", quote(key))
+    }));
     let encrypted = reviewed
         .changes
         .iter()
@@ -249,34 +274,4 @@ fn lost_leases(context: &mut Context, changes: &[Change]) -> Result<BTreeSet<i64
         lost.extend((lease.ttl < 0).then_some(id));
     }
     Ok(lost)
-}
-
-/// The keys of the namespaces that would be terminating after the `changes`, which are in key order.
-fn terminating(
-    context: &mut Context,
-    earlier: &Earlier,
-    changes: &[Change],
-) -> Result<BTreeSet<Bytes>, Failure> {
-    let objects =
-        changes.iter().filter(|it| it.earlier.as_ref().is_some_and(|(value, _)| is_object(value)));
-    let keys: BTreeSet<Bytes> =
-        objects.filter_map(|it| Some(it.kubernetes_key()?.of_namespace())).collect();
-    let mut found = BTreeSet::new();
-    for key in keys {
-        let state = match changes.binary_search_by_key(&&key, |it| &it.key) {
-            Ok(at) => changes[at].earlier_state(),
-            Err(_) => match get(context, &key) {
-                // An encrypted namespace that has changed may be terminating.
-                Ok(Some(kv)) if State::of(&kv.value) == State::Encrypted => {
-                    (earlier.value(context, key.clone())? != Some(kv.value))
-                        .then_some(State::Terminating)
-                }
-                Ok(kv) => kv.map(|kv| State::of(&kv.value)),
-                Err(error) if error.is_permission_denied() => None,
-                Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
-            },
-        };
-        found.extend(state.is_some_and(State::is_closed).then_some(key));
-    }
-    Ok(found)
 }

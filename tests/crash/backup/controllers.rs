@@ -1,0 +1,39 @@
+//! `ringd backup undo` reckons with the deletions of Kubernetes that have other causes than a missing owner.
+
+use serde_json::json;
+
+use super::owners::Cluster;
+
+const DEFINITION: &str = "apiextensions.k8s.io/customresourcedefinitions/dbs.a.io";
+
+#[test]
+fn object_that_was_already_terminating_is_not_written() {
+    let (cluster, _) = Cluster::with(&[]);
+    let marked = cluster.write("claims/n/data", json!({"uid": "1", "deletionTimestamp": "x"}));
+    cluster.replace("claims/n/data");
+    let before = cluster.lab.dump(&cluster.server);
+    cluster.refuses(marked, "--prefix /", "it was already terminating");
+    assert_eq!(cluster.lab.dump(&cluster.server), before);
+    cluster.undo(marked, "--prefix / --ignore-terminating").expect("it is forced");
+}
+
+#[test]
+fn custom_resources_come_back_only_together_with_their_terminating_definition() {
+    let (cluster, revision) = Cluster::with(&[
+        ("teams/team", &[]),
+        (DEFINITION, &["team"]),
+        ("a.io/dbs/global", &[]),
+        ("a.io/dbs/n/local", &[]),
+    ]);
+    cluster.delete("");
+    cluster.write(DEFINITION, json!({"uid": "dbs.a.io", "deletionTimestamp": "x"}));
+    // The second prefix has the definition, but not its owner.
+    for prefix in ["/registry/a.io/", "/registry/a"] {
+        cluster.refuses(revision, &format!("--prefix {prefix}"), "its definition is terminating");
+        assert_eq!(cluster.keys(), "dbs.a.io");
+    }
+    cluster.undo(revision, "--prefix /").expect("all come back");
+    cluster.delete("a");
+    let report = cluster.undo(revision, "--prefix /registry/a.io/").expect("nothing deletes them");
+    assert!(report.contains("dbs.a.io\" is gone"), "{report}");
+}
