@@ -167,6 +167,16 @@ impl Change {
         }
     }
 
+    /// Whether the earlier value is an object of Kubernetes that should stay.
+    pub fn restores_lasting_object(&self) -> bool {
+        self.earlier.as_ref().is_some_and(|(value, lease)| {
+            *lease == 0
+                && !self.is_lock
+                && kubernetes::is_object(value)
+                && !State::of(value).is_closed()
+        })
+    }
+
     /// Returns the reason why the restored object is lost, given its `current` value. `None` if it is intact.
     pub fn why_lost(&self, current: Option<&[u8]>) -> Option<&'static str> {
         let Some(value) = current else {

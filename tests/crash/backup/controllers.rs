@@ -37,3 +37,16 @@ fn custom_resources_come_back_only_together_with_their_terminating_definition() 
     let report = cluster.undo(revision, "--prefix /registry/a.io/").expect("nothing deletes them");
     assert!(report.contains("dbs.a.io\" is gone"), "{report}");
 }
+
+#[test]
+fn undo_fails_if_any_object_is_deleted_right_after_it() {
+    for (key, cause) in [("written", "has not stayed"), ("late", "was deleted during this undo")] {
+        let (cluster, revision) = Cluster::with(&[("jobs/n/written", &[]), ("jobs/n/late", &[])]);
+        cluster.delete("jobs/n/written");
+        std::thread::scope(|scope| {
+            scope.spawn(|| cluster.refuses(revision, "--prefix /", &format!("{key}\" {cause}")));
+            crate::eventually("it is back", || cluster.keys().contains("written").then_some(()));
+            cluster.delete(&format!("jobs/n/{key}"));
+        });
+    }
+}

@@ -13,6 +13,7 @@ mod second_look;
 mod watch;
 mod write;
 
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
@@ -31,6 +32,7 @@ use crate::shell::commands::ctl;
 use crate::shell::commands::out;
 use apply::{apply, compare_settled};
 use review::review;
+use second_look::have_others_stayed;
 
 pub const AFTER_HELP: &str = "The cluster is reached with the options of `ringd ctl`, such as --endpoints, --cacert, --cert, \
     --key and --user, or their ETCDCTL_* variables. The exit code is 1 if a key could not be written.";
@@ -115,6 +117,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
             earlier.expect_namespace(context, &arguments.prefix[0], name)?;
         }
         let (changes, shown_at) = compare_settled(arguments, context, &earlier)?;
+        let shown = BTreeSet::from_iter(changes.iter().map(|it| it.key.clone()));
         let reviewed = review(arguments, context, &earlier, changes)?;
         // A time such as "10m ago" would mean another moment in the next run.
         let time = if let Target::Time(ms) = target {
@@ -151,11 +154,15 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         if !reviewed.changes.is_empty() {
             eprintln!("If this run is interrupted, continue it with: {flags}");
         }
-        let is_done = apply(arguments, context, earlier, reviewed.changes).map_err(|failure| {
-            failure.with_hint(format!(
-                "some changes may be applied; for the rest, run it with: {flags}"
-            ))
-        })?;
+        let mut is_done =
+            apply(arguments, context, &mut earlier, reviewed.changes).map_err(|failure| {
+                failure.with_hint(format!(
+                    "some changes may be applied; for the rest, run it with: {flags}"
+                ))
+            })?;
+        if revives && arguments.namespace.is_none() {
+            is_done &= have_others_stayed(arguments, context, &mut earlier, &shown);
+        }
         Ok(if is_done && !reviewed.is_incomplete {
             ExitCode::SUCCESS
         } else {

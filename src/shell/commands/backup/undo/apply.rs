@@ -1,4 +1,4 @@
-//! Makes the changes, and sees to it that they last if they bring back a namespace of Kubernetes, or objects with owners.
+//! Makes the changes, and sees to it that they last if they are objects of Kubernetes.
 
 use std::collections::BTreeSet;
 
@@ -52,7 +52,7 @@ pub fn compare_settled(
 pub fn apply(
     arguments: &Arguments,
     context: &mut Context,
-    earlier: Earlier,
+    earlier: &mut Earlier,
     mut changes: Vec<Change>,
 ) -> Result<bool, Failure> {
     let revived = || changes.iter().filter(|it| it.namespace().is_some() && it.earlier.is_some());
@@ -61,17 +61,18 @@ pub fn apply(
     let was_terminating = !namespaces.is_empty()
         || (arguments.namespace.is_some() && revived().all(|it| it.seen != 0));
     let (mut frozen, mut refused, mut refusals) = (Vec::new(), Vec::new(), Refusals::default());
-    let mut owned = Vec::from_iter(changes.iter().filter(|it| it.may_have_owners()).cloned());
+    let objects = changes.iter().filter(|it| it.may_have_owners() || it.restores_lasting_object());
+    let mut objects = Vec::from_iter(objects.cloned());
     let layers = owners::take_namespaces(&mut changes);
     let mut rest = changes;
     for (number, layer) in layers.into_iter().enumerate() {
         if number > 0 {
             std::thread::sleep(STAGE_PAUSE);
         }
-        let (namespaces, objects): (Vec<_>, Vec<_>) =
+        let (namespaces, owners): (Vec<_>, Vec<_>) =
             layer.into_iter().partition(Change::revives_namespace);
-        if !objects.is_empty() {
-            let written = write(context, &objects, arguments.put_large_values, &mut refusals);
+        if !owners.is_empty() {
+            let written = write(context, &owners, arguments.put_large_values, &mut refusals);
             refused.extend(written.map_err(failure)?);
         }
         for change in namespaces {
@@ -107,8 +108,13 @@ pub fn apply(
     let namespaces =
         [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();
     let refused_keys = BTreeSet::from_iter(refused.iter().map(|it| it.key.clone()));
-    owned.retain(|it| !refused_keys.contains(&it.key));
-    if (namespaces.is_empty() && owned.is_empty()) || !arguments.yes {
+    // The watch of a namespace writes its objects again.
+    let is_watched = |it: &Change| {
+        it.kubernetes_key().is_some_and(|key| namespaces.iter().any(|it| it == key.namespace))
+    };
+    objects
+        .retain(|it| !refused_keys.contains(&it.key) && (it.may_have_owners() || !is_watched(it)));
+    if (namespaces.is_empty() && objects.is_empty()) || !arguments.yes {
         return Ok(refused.is_empty());
     }
     eprintln!("waiting to see whether Kubernetes deletes objects again");
@@ -123,6 +129,6 @@ pub fn apply(
         let opened = watch.open(context);
         has_lasted.and_then(|has_lasted| opened.map(|()| has_lasted))
     };
-    let have_stayed = have_stayed(context, owned, arguments.put_large_values).map_err(failure);
+    let have_stayed = have_stayed(context, objects, arguments.put_large_values).map_err(failure);
     Ok(has_lasted? & have_stayed?)
 }

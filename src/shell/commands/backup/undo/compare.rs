@@ -339,6 +339,22 @@ pub fn compare(
     Ok(Compared { changes, revision, hidden })
 }
 
+/// Compares with the current keys. The API server compacts every five minutes, but the archive keeps the earlier revision.
+pub fn compare_again(
+    arguments: &Arguments,
+    context: &mut Context,
+    source: &mut Earlier,
+) -> Result<Vec<Change>, Failure> {
+    let mut compared = compare(arguments, context, source, None);
+    if compared.is_err() {
+        if let Earlier::History(revision) = *source {
+            *source = earlier(arguments, context, Target::Revision(revision))?;
+        }
+        compared = compare(arguments, context, source, None);
+    }
+    compared.map(|it| it.changes)
+}
+
 /// The length of the API server's prefix, if `prefix` is that or lies below it. The user may not be allowed to find out.
 fn kubernetes_root(context: &mut Context, prefix: &[u8]) -> Option<usize> {
     let path = [prefix, b"/"].concat();

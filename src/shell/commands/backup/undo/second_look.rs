@@ -1,6 +1,11 @@
-//! Looks whether the written objects that may have owners have stayed. Their own controllers may delete them, so they are
-//! not written again.
+//! Looks whether the objects of Kubernetes have stayed. Their own controllers may delete them, so they are not written again.
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::Arguments;
+use super::compare::{Earlier, compare_again};
 use super::watch::ROUND;
 use super::write::{get, write_one};
 use crate::archive::undo::Change;
@@ -45,4 +50,36 @@ pub fn have_stayed(
     }
     out::error("Error: objects keep disappearing, and others may follow");
     Ok(false)
+}
+
+/// Names the objects that were deleted since the keys in `shown` were found, as by a deletion that is still under way. Returns
+/// whether it has found none.
+pub fn have_others_stayed(
+    arguments: &Arguments,
+    context: &mut Context,
+    earlier: &mut Earlier,
+    shown: &BTreeSet<Bytes>,
+) -> bool {
+    let mut lost = match compare_again(arguments, context, earlier) {
+        Ok(changes) => changes,
+        Err(failure) => {
+            eprintln!(
+                "warning: cannot look whether other objects were deleted meanwhile: {}",
+                failure.text
+            );
+            return true;
+        }
+    };
+    lost.retain(|it| {
+        it.restores_lasting_object()
+            && (it.seen == 0 || it.state.is_closed())
+            && !shown.contains(&it.key)
+    });
+    for it in &lost {
+        out::print(format!(
+            "{} was deleted during this undo; run it again, without --shown-at\n",
+            quote(&it.key)
+        ));
+    }
+    lost.is_empty()
 }

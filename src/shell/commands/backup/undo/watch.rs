@@ -6,14 +6,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::Arguments;
-use super::compare::{self, Earlier, compare};
+use super::compare::{Earlier, compare_again};
 use super::freeze::{freeze, replace_closed};
 use super::review::review;
 use super::write::{failure, write};
 use crate::archive::kubernetes::State;
-use crate::archive::owners::Refusals;
+use crate::archive::owners::{self, Refusals};
 use crate::archive::undo::{Change, names};
-use crate::archive::{Target, owners};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
@@ -28,7 +27,7 @@ pub const ROUNDS_MAX: usize = 50;
 /// Compares the namespaces again and again, and writes what has disappeared.
 pub struct Watch<'a> {
     pub arguments: &'a Arguments,
-    pub earlier: Earlier,
+    pub earlier: &'a mut Earlier,
     pub namespaces: Vec<String>,
     /// Those that are still to be opened.
     pub frozen: Vec<Change>,
@@ -48,8 +47,10 @@ impl Watch<'_> {
             // The garbage collector may have deleted one again.
             self.frozen.iter().try_for_each(|it| freeze(context, it).map(drop)).map_err(failure)?;
             let (lost, others): (Vec<_>, Vec<_>) =
-                self.compare(context)?.into_iter().partition(|it| self.is_lost(it));
-            let mut again = review(self.arguments, context, &self.earlier, lost)?;
+                compare_again(self.arguments, context, self.earlier)?
+                    .into_iter()
+                    .partition(|it| self.is_lost(it));
+            let mut again = review(self.arguments, context, self.earlier, lost)?;
             again.changes.retain(|it| self.frozen.iter().all(|frozen| frozen.key != it.key));
             if again.changes.is_empty() {
                 if self.frozen.is_empty() && quiet_since.elapsed() >= quiet {
@@ -81,19 +82,6 @@ impl Watch<'_> {
             self.refused.retain(|it| changes.iter().all(|written| written.key != it.key));
             (rewrites, known, quiet_since) = (rewrites + 1, 0, Instant::now());
         }
-    }
-
-    fn compare(&mut self, context: &mut Context) -> Result<Vec<Change>, Failure> {
-        let mut compared = compare(self.arguments, context, &self.earlier, None);
-        // The API server compacts every five minutes. The archive still has the earlier revision.
-        if compared.is_err() {
-            if let Earlier::History(revision) = self.earlier {
-                self.earlier =
-                    compare::earlier(self.arguments, context, Target::Revision(revision))?;
-            }
-            compared = compare(self.arguments, context, &self.earlier, None);
-        }
-        compared.map(|it| it.changes)
     }
 
     /// Opens the frozen namespaces. If that is refused for one, the next comparison shows it.
