@@ -25,7 +25,7 @@ pub(crate) struct Dependents {
 }
 
 struct Dependent {
-    /// 0 if the key existed at the moment that the undo returns to.
+    /// 0 if the object must stay in any case.
     created: i64,
     modified: i64,
     /// `None` if the object is encrypted.
@@ -80,6 +80,15 @@ impl Dependents {
     pub fn add_earlier(&mut self, kv: &KeyValue) {
         self.objects.get_mut(&kv.key).into_iter().for_each(|it| it.created = 0);
         self.earlier_owners.extend(kubernetes::owners(&kv.value).into_iter().map(|it| it.uid));
+    }
+
+    /// Lets no claim go with its owner, because its volume may go too.
+    pub fn keep_claims(&mut self) {
+        let claims = self
+            .objects
+            .iter_mut()
+            .filter(|(key, _)| kubernetes::resource_of(key, self.root) == kubernetes::CLAIMS);
+        claims.for_each(|(_, it)| it.created = 0);
     }
 
     /// Whether `change` overwrites an encrypted owner that an unchanged object names by an ID from after that moment.

@@ -5,6 +5,7 @@ use prost::encoding::{self, decode_varint};
 use serde_json::Value;
 
 pub(crate) const ROOT: &str = "/registry/";
+pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
 /// The field numbers that lead to `metadata.deletionTimestamp` in a stored protobuf object.
 const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 
@@ -81,7 +82,7 @@ pub(super) fn namespace_of(key: &[u8], root: Option<usize>) -> Option<&str> {
 }
 
 /// The plural of the kind of the object with this `key`.
-fn resource_of(key: &[u8], root: Option<usize>) -> &[u8] {
+pub(super) fn resource_of(key: &[u8], root: Option<usize>) -> &[u8] {
     let has_namespace = namespace_of(key, root).is_some();
     match key.rsplit(|it| *it == b'/').nth(1 + usize::from(has_namespace)).unwrap_or_default() {
         b"minions" => b"nodes",

@@ -50,3 +50,23 @@ fn undo_fails_if_any_object_is_deleted_right_after_it() {
         });
     }
 }
+
+#[test]
+fn volume_loses_its_claim_only_on_request() {
+    let (cluster, revision) = Cluster::with(&[
+        ("persistentvolumes/volume", &[]),
+        ("persistentvolumeclaims/n/deleted", &[]),
+        ("persistentvolumeclaims/n/replaced", &[]),
+    ]);
+    let before = cluster.lab.dump(&cluster.server);
+    cluster.delete("");
+    ["new", "replaced"]
+        .iter()
+        .for_each(|it| _ = cluster.replace(&format!("persistentvolumeclaims/n/{it}")));
+    cluster.put("teams/n/owner", &[]);
+    cluster.put("persistentvolumeclaims/n/owned", &["owner"]);
+    cluster.refuses(revision, "--prefix / --ignore-owners", "add --include-volumes");
+    cluster.refuses(revision, "--prefix /", "1 to create, 0 to update, 0 to delete");
+    cluster.undo(revision, "--prefix / --include-volumes").expect("no skip");
+    assert_eq!(cluster.lab.dump(&cluster.server), before);
+}

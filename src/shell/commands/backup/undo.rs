@@ -83,6 +83,9 @@ pub struct Arguments {
     /// Also overwrite live objects that the API server has encrypted. Kubernetes deletes one whose earlier owner is gone
     #[arg(long)]
     overwrite_encrypted: bool,
+    /// Also write volumes of Kubernetes, and delete or replace claims. Kubernetes may delete a volume that has lost its claim
+    #[arg(long)]
+    include_volumes: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s
     #[arg(long, value_name = "DURATION", default_value = "35s", value_parser = moment::parse_length_ms)]
     wait: u64,

@@ -35,6 +35,7 @@ pub fn check(
     context: &mut Context,
     earlier: &Earlier,
     mut changes: Vec<&Change>,
+    keeps_claims: bool,
 ) -> Result<Checked, Failure> {
     // An owner may belong to another API server, but the user may be limited to the prefix of this one.
     let root = changes.iter().find_map(|it| it.key.get(..it.root?));
@@ -49,6 +50,9 @@ pub fn check(
         if let Some(prefix) = scan.prefixes.last() {
             earlier.visit(context, prefix, |kv| dependents.add_earlier(kv))?;
         }
+    }
+    if keeps_claims {
+        dependents.keep_claims();
     }
     // A change that is not made can be the cause of further objections.
     loop {

@@ -135,8 +135,14 @@ fn reason_to_skip(
     Some(Skip::failure(why, summary))
 }
 
-/// The reason why `change` could make Kubernetes delete its live object, although no check would show a missing owner.
+/// The reason why `change` could make Kubernetes delete its live object or a volume, although no check would show a missing owner.
 fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
+    if change.may_release_volume() && !arguments.include_volumes {
+        return Some(Skip::failure(
+            "a volume may lose its claim",
+            "Kubernetes deletes the data of such a volume unless its reclaim policy is Retain; --include-volumes changes them too",
+        ));
+    }
     // Without the checks, the current owner of a skipped object could be deleted.
     if arguments.ignore_owners {
         return None;
@@ -166,7 +172,7 @@ fn check_owners(
 ) -> Result<Vec<String>, Failure> {
     let made = changes.iter().filter(|(_, skip)| skip.is_none()).map(|(it, _)| it);
     let Checked { objections, cascade, unchecked } =
-        ownership::check(context, earlier, made.collect())?;
+        ownership::check(context, earlier, made.collect(), !arguments.include_volumes)?;
     for (change, skip) in changes {
         let Some(objection) = objections.get(&change.key).map(Skip::of) else { continue };
         if arguments.namespace.is_some() && change.revives_namespace() {
@@ -202,6 +208,18 @@ pub fn review(
     earlier: &Earlier,
     mut changes: Vec<Change>,
 ) -> Result<Reviewed, Failure> {
+    // Without the checks, a skipped claim could go with its owner.
+    if arguments.ignore_owners
+        && !arguments.include_volumes
+        && let Some(claim) =
+            changes.iter().find(|it| it.may_release_volume() && it.removes_object())
+    {
+        return Err(Failure::error(format!(
+            "the volume of {} may lose its claim, and then its data",
+            quote(&claim.key)
+        ))
+        .with_hint("add --include-volumes, or run the undo without --ignore-owners"));
+    }
     let (mut containers, lost) =
         (Containers::after(context, earlier, &changes)?, lost_leases(context, &changes)?);
     let (mut reviewed, mut lines) = (Reviewed::default(), Vec::new());
