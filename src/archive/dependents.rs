@@ -9,6 +9,7 @@ use bytes::Bytes;
 
 use super::kubernetes::{self, Owner, State, name_of, namespace_of};
 use super::undo::{self, Change};
+use super::volumes;
 use crate::proto::mvccpb::KeyValue;
 
 /// The objects of one state of the cluster that may have owners.
@@ -72,8 +73,12 @@ impl Dependents {
         }
         let uid =
             (state != State::Encrypted).then(|| kubernetes::uid(&kv.value).unwrap_or_default());
-        self.objects
-            .insert(key, Dependent { created: kv.create_revision, modified: kv.mod_revision, uid });
+        // These take other objects with them, which name no owner.
+        let created = match kubernetes::resource_of(&key, self.root) {
+            b"namespaces" | b"customresourcedefinitions" => 0,
+            _ => kv.create_revision,
+        };
+        self.objects.insert(key, Dependent { created, modified: kv.mod_revision, uid });
     }
 
     /// Notes that `kv` existed at the earlier moment. Its revision does not show that if an undo has created it again.
@@ -87,7 +92,7 @@ impl Dependents {
         let claims = self
             .objects
             .iter_mut()
-            .filter(|(key, _)| kubernetes::resource_of(key, self.root) == kubernetes::CLAIMS);
+            .filter(|(key, _)| kubernetes::resource_of(key, self.root) == volumes::CLAIMS);
         claims.for_each(|(_, it)| it.created = 0);
     }
 

@@ -5,7 +5,6 @@ use prost::encoding::{self, decode_varint};
 use serde_json::Value;
 
 pub(crate) const ROOT: &str = "/registry/";
-pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
 /// The field numbers that lead to `metadata.deletionTimestamp` in a stored protobuf object.
 const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 
@@ -19,6 +18,9 @@ const KIND: [u64; 2] = [1, 2];
 const PHASE: [u64; 3] = [2, 3, 1];
 const NAMESPACE: &str = "Namespace";
 const TERMINATING: &str = "Terminating";
+
+/// The number of a field in protobuf, and its name in JSON.
+pub(super) type Field = (u64, &'static str);
 
 /// The key of a namespace, or of an object within one.
 pub(crate) struct Key<'a> {
@@ -55,7 +57,7 @@ impl Key<'_> {
 }
 
 /// Splits `key` after the API server's prefix.
-fn split_root(key: &[u8], root: Option<usize>) -> Option<(&str, &str)> {
+pub(super) fn split_root(key: &[u8], root: Option<usize>) -> Option<(&str, &str)> {
     let key = str::from_utf8(key).ok()?;
     // Some distributions have another first segment.
     let root = root
@@ -148,7 +150,7 @@ fn phase_of_namespace(value: &[u8]) -> Option<Vec<u8>> {
 /// Whether `value` is an object of Kubernetes, in any encoding.
 pub(crate) fn is_object(value: &[u8]) -> bool {
     let has = |field: &str| memchr::memmem::find(value, field.as_bytes()).is_some();
-    ["k8s", "{\"apiVersion\"", "{\"kind\""].iter().any(|it| value.starts_with(it.as_bytes()))
+    ["k8s\0", "k8s:enc:", "{\"apiVersion\"", "{\"kind\""].iter().any(|it| value.starts_with(it.as_bytes()))
         // The fields of a custom resource are sorted by name.
         || (value.starts_with(b"{") && has("\"apiVersion\":") && has("\"metadata\":"))
 }
@@ -210,19 +212,35 @@ pub(super) fn owners(value: &[u8]) -> Vec<Owner> {
 /// no objects in it, and the namespace controller deletes none. `None` if the value is encrypted, or no namespace.
 pub(crate) fn frozen(value: &[u8]) -> Option<Bytes> {
     phase_of_namespace(value)?;
+    with_text(value, [(PHASE[1], "status"), (PHASE[2], "phase")], TERMINATING)
+}
+
+/// `None` if the field at `path` is missing or empty, or if the object `value` is encrypted.
+pub(super) fn text_at(value: &[u8], path: &[Field]) -> Option<Vec<u8>> {
+    let text = match value.strip_prefix(b"k8s\0") {
+        Some(object) => path.iter().map(|it| it.0).try_fold(field(object, 2)?, field)?.to_vec(),
+        None => {
+            let object: Value = serde_json::from_slice(value).ok()?;
+            path.iter().fold(&object, |it, (_, name)| &it[name]).as_str()?.into()
+        }
+    };
+    Some(text).filter(|it| !it.is_empty())
+}
+
+/// Returns the object `value` with `text` in the field `inner` of its field `outer`.
+pub(super) fn with_text(value: &[u8], [outer, inner]: [Field; 2], text: &str) -> Option<Bytes> {
     if let Some(object) = value.strip_prefix(b"k8s\0") {
         // In protobuf, a repeated message is merged into the first, and repeated bytes replace the first.
-        let (mut status, mut raw, mut frozen) =
+        let (mut message, mut raw, mut changed) =
             (Vec::new(), field(object, 2)?.to_vec(), value.to_vec());
-        encoding::string::encode(1, &TERMINATING.to_owned(), &mut status);
-        encoding::bytes::encode(3, &status, &mut raw);
-        encoding::bytes::encode(2, &raw, &mut frozen);
-        return Some(frozen.into());
+        encoding::string::encode(inner.0 as u32, &text.to_owned(), &mut message);
+        encoding::bytes::encode(outer.0 as u32, &message, &mut raw);
+        encoding::bytes::encode(2, &raw, &mut changed);
+        return Some(changed.into());
     }
     let mut object: Value = serde_json::from_slice(value).ok()?;
-    object
-        .as_object_mut()?
-        .insert("status".to_owned(), serde_json::json!({ "phase": TERMINATING }));
+    let message = object.as_object_mut()?.entry(outer.1).or_insert_with(|| serde_json::json!({}));
+    message.as_object_mut()?.insert(inner.1.to_owned(), text.into());
     Some(object.to_string().into())
 }
 

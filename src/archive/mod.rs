@@ -73,6 +73,7 @@ pub(crate) mod store_clock;
 mod tests;
 pub(crate) mod times;
 pub(crate) mod undo;
+pub(crate) mod volumes;
 mod writes;
 
 use std::io;

@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 use super::kubernetes::{self, Owner, State, name_of, namespace_of};
 use super::undo::Change;
+use super::volumes::is_volume;
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
 const STAGES_MAX: usize = 6;
@@ -160,6 +161,7 @@ impl Refusals {
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.
+/// - A volume gets the policy Retain before its claim changes. An encrypted one keeps its policy, so it follows all claims.
 /// - Deletions come last, once no earlier object depends on them.
 pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     let is_closed = |it: &Change| {
@@ -180,10 +182,15 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
         (if is_first { (0, at, 0) } else { (stage, roots[at], depths[at]) }, it)
     }));
     let last = ordered.iter().map(|((stage, ..), _)| *stage).max().unwrap_or(0);
-    for (order, _) in ordered.iter_mut().filter(|(_, it)| it.earlier.is_none()) {
-        *order = (last, usize::MAX, 0);
+    for (order, it) in &mut ordered {
+        *order = match it.earlier_state() {
+            None => (last, usize::MAX, 0),
+            Some(State::Encrypted) if is_volume(it) => (last, usize::MAX, 0),
+            _ if is_volume(it) && it.seen != 0 && !it.changes_owners() => (0, 0, 0),
+            _ => *order,
+        };
     }
-    ordered.sort_by_key(|(order, _)| *order);
+    ordered.sort_by_key(|(order, it)| (*order, !is_volume(it)));
     for ((stage, ..), mut change) in ordered {
         change.stage = stage;
         changes.push(change);

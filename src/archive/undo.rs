@@ -234,15 +234,6 @@ impl Change {
         self.hides_uid() && !self.state.is_closed() && self.may_have_owners()
     }
 
-    /// Whether a volume may lose its claim. Kubernetes then deletes its data, unless its reclaim policy is Retain.
-    pub fn may_release_volume(&self) -> bool {
-        match kubernetes::resource_of(&self.key, self.root) {
-            kubernetes::CLAIMS => self.removes_object() && !self.state.is_closed(),
-            b"persistentvolumes" => kubernetes::is_object(self.earlier_value()),
-            _ => false,
-        }
-    }
-
     fn bytes(&self) -> usize {
         3 * self.key.len() + self.earlier.as_ref().map_or(0, |(value, _)| value.len())
     }

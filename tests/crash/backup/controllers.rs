@@ -6,6 +6,11 @@ use super::owners::Cluster;
 
 const DEFINITION: &str = "apiextensions.k8s.io/customresourcedefinitions/dbs.a.io";
 
+fn put_spec(cluster: &Cluster, key: &str, spec: serde_json::Value) -> i64 {
+    let value = json!({"kind": "K", "metadata": {"uid": key}, "spec": spec});
+    cluster.lab.put(&cluster.server, &format!("/registry/{key}"), &format!("'{value}'"))
+}
+
 #[test]
 fn object_that_was_already_terminating_is_not_written() {
     let (cluster, _) = Cluster::with(&[]);
@@ -69,4 +74,37 @@ fn volume_loses_its_claim_only_on_request() {
     cluster.refuses(revision, "--prefix /", "1 to create, 0 to update, 0 to delete");
     cluster.undo(revision, "--prefix / --include-volumes").expect("no skip");
     assert_eq!(cluster.lab.dump(&cluster.server), before);
+}
+
+#[test]
+fn volume_comes_back_with_a_policy_that_keeps_its_data() {
+    let (cluster, _) = Cluster::with(&[]);
+    let revision = put_spec(
+        &cluster,
+        "persistentvolumes/a",
+        json!({"persistentVolumeReclaimPolicy": "Delete"}),
+    );
+    cluster.delete("");
+    let report = cluster.undo(revision, "--prefix / --include-volumes").expect("no skip");
+    assert!(report.contains("with the reclaim policy Retain"), "{report}");
+    assert!(cluster.lab.dump(&cluster.server).contains(r#"Policy":"Retain""#));
+}
+
+#[test]
+fn no_indirect_change_releases_a_volume() {
+    let (cluster, _) = Cluster::with(&[]);
+    let policy = json!({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}});
+    put_spec(&cluster, "statefulsets/n/scaled", policy);
+    let revision = put_spec(&cluster, "persistentvolumeclaims/n/bound", json!({}));
+    put_spec(&cluster, "statefulsets/n/scaled", json!({"replicas": 2}));
+    put_spec(&cluster, "persistentvolumeclaims/n/bound", json!({"volumeName": "new"}));
+    cluster.write("persistentvolumeclaims/n/held", json!({"uid": "2", "deletionTimestamp": "x"}));
+    for key in ["persistentvolumes/new", "teams/a", "teams/b"] {
+        cluster.put(key, &[]);
+    }
+    cluster.put("namespaces/n", &["a"]);
+    cluster.put(DEFINITION, &["b"]);
+    let flags = "--prefix /registry/p --prefix /registry/s --prefix /registry/t";
+    cluster.refuses(revision, flags, "0 to create, 0 to update, 0 to delete");
+    cluster.refuses(revision, "--prefix /registry/t --ignore-owners", "add --include-volumes");
 }

@@ -41,6 +41,9 @@ pub const AFTER_HELP: &str = "The cluster is reached with the options of `ringd 
 const RESTART: &str = "Restart kube-controller-manager right after this undo. Until then it may take restored objects for \
     deleted: it can delete what they own, and fail to replace pods.";
 
+const CONTROLLERS: &str = "Controllers act on these changes, and may delete other objects. If that is a claim, the data of its \
+    volume goes too, unless its reclaim policy is Retain.";
+
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("to").required(true))]
 pub struct Arguments {
@@ -83,7 +86,7 @@ pub struct Arguments {
     /// Also overwrite live objects that the API server has encrypted. Kubernetes deletes one whose earlier owner is gone
     #[arg(long)]
     overwrite_encrypted: bool,
-    /// Also write volumes of Kubernetes, and delete or replace claims. Kubernetes may delete a volume that has lost its claim
+    /// Also make changes after which a volume may lose its claim. Kubernetes then deletes its data, unless its policy is Retain
     #[arg(long)]
     include_volumes: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s
@@ -142,6 +145,13 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
             arguments.namespace.is_some() || reviewed.changes.iter().any(Change::revives_object);
         if revives && !arguments.controllers_stopped {
             eprintln!("warning: {RESTART}");
+        }
+        if reviewed
+            .changes
+            .iter()
+            .any(|it| it.removes_object() || kubernetes::is_object(it.earlier_value()))
+        {
+            eprintln!("warning: {CONTROLLERS}");
         }
         if reviewed.changes.iter().any(Change::hides_owners) {
             eprintln!(

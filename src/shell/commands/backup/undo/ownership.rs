@@ -9,8 +9,10 @@ use super::write::{failure, get};
 use crate::archive::dependents::{Cascade, Dependents};
 use crate::archive::orphans::{Objection, Orphans};
 use crate::archive::undo::Change;
+use crate::archive::volumes;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
+use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::shell::client::error::Error;
@@ -68,6 +70,25 @@ pub fn check(
         }
         checked.objections.append(&mut found);
     }
+}
+
+/// Fails if any claim is near enough to belong to an object that `changes` remove.
+pub fn expect_no_claims(context: &mut Context, changes: &[Change]) -> Result<(), Failure> {
+    for prefix in BTreeSet::from_iter(changes.iter().filter_map(volumes::claims_at_risk)) {
+        let mut claim = None;
+        Scan { prefixes: vec![&prefix] }.run(context, true, &mut |_, kv| {
+            claim = Some(kv.key);
+            Ok(())
+        })?;
+        if let Some(key) = claim {
+            let why = format!(
+                "Kubernetes may delete {} with its owner, and then the data of its volume",
+                quote(&key)
+            );
+            return Err(Failure::error(why).with_hint("set the reclaim policy Retain and add --include-volumes, or leave out --ignore-owners"));
+        }
+    }
+    Ok(())
 }
 
 /// Follows the chains of owners of the objects that `changes` write.

@@ -12,6 +12,7 @@ use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
+use crate::archive::volumes;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
@@ -137,7 +138,7 @@ fn reason_to_skip(
 
 /// The reason why `change` could make Kubernetes delete its live object or a volume, although no check would show a missing owner.
 fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
-    if change.may_release_volume() && !arguments.include_volumes {
+    if volumes::may_release(change) && !arguments.include_volumes {
         return Some(Skip::failure(
             "a volume may lose its claim",
             "Kubernetes deletes the data of such a volume unless its reclaim policy is Retain; --include-volumes changes them too",
@@ -208,17 +209,8 @@ pub fn review(
     earlier: &Earlier,
     mut changes: Vec<Change>,
 ) -> Result<Reviewed, Failure> {
-    // Without the checks, a skipped claim could go with its owner.
-    if arguments.ignore_owners
-        && !arguments.include_volumes
-        && let Some(claim) =
-            changes.iter().find(|it| it.may_release_volume() && it.removes_object())
-    {
-        return Err(Failure::error(format!(
-            "the volume of {} may lose its claim, and then its data",
-            quote(&claim.key)
-        ))
-        .with_hint("add --include-volumes, or run the undo without --ignore-owners"));
+    if arguments.ignore_owners && !arguments.include_volumes {
+        ownership::expect_no_claims(context, &changes)?;
     }
     let (mut containers, lost) =
         (Containers::after(context, earlier, &changes)?, lost_leases(context, &changes)?);
@@ -253,6 +245,12 @@ pub fn review(
         let mut line = format!("{} {key}", ["create", "update", "delete"][kind]);
         if let Some((_, lease)) = change.earlier.as_mut().filter(|(_, it)| lost.contains(it)) {
             line += &format!(" without its lease {:x}, which is gone", std::mem::take(lease));
+        }
+        if let (Some(retained), Some((value, _))) =
+            (volumes::retained(&change), &mut change.earlier)
+        {
+            *value = retained;
+            line += " with the reclaim policy Retain; set its earlier policy once it is bound";
         }
         counts[kind] += 1;
         lines.push(line);
