@@ -303,3 +303,16 @@ fn copy_of_an_archive_keeps_its_times_but_dates_that_contradict_them_need_trust(
     lab.refuses(&format!("backup restore URL {flag}"), "ahead of the store's clock");
     assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 1");
 }
+
+#[test]
+fn verify_fails_if_only_the_start_of_a_timeline_was_uploaded() {
+    let lab = Lab::new();
+    let mut server = lab.server(&[]);
+    lab.wait_for(1);
+    server.stop();
+    let objects = ["snapshots", "entries", "annotations"].map(|kind| lab.objects(kind)).concat();
+    for path in objects.iter().filter(|it| !it.to_string_lossy().ends_with("-start")) {
+        std::fs::remove_file(path).expect("a file");
+    }
+    lab.refuses("backup verify URL", "no moment can be restored");
+}

@@ -71,7 +71,11 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             let is_harmless = arguments.latest && !is_latest;
             report(if is_harmless { Ok(format!("note: {line}")) } else { Err(line) });
         }
-        if let Some(max_ms) = arguments.max_age {
+        if chains.is_empty() {
+            report(
+                Err("no moment can be restored; if this cluster has ended, prune it".to_owned()),
+            );
+        } else if let Some(max_ms) = arguments.max_age {
             report(match timelines.iter().find(|it| activity::succeeds(it, timeline)) {
                 Some(child) => Ok(format!(
                     "note: its age is not checked, because timeline {:016x} continues it",
