@@ -73,6 +73,8 @@ pub struct Archive {
     pub is_unmounted: bool,
     /// The members whose requests wait.
     held: Vec<u64>,
+    /// Whether the inventories and snapshots of all members wait.
+    holds_upkeep: bool,
     /// The highest index that a member has reported as restorable.
     pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
@@ -103,6 +105,7 @@ impl Archive {
             deleted: 0,
             is_unmounted: false,
             held: Vec::new(),
+            holds_upkeep: false,
             reported: 0,
             applied_ms: BTreeMap::new(),
             is_write_once: seed % 5 >= 3,
@@ -318,7 +321,9 @@ impl World {
     }
 
     pub fn run_archive_job(&mut self, id: u64, incarnation: u64, job: Job) {
-        if self.archive.held.contains(&id) {
+        if self.archive.held.contains(&id)
+            || (self.archive.holds_upkeep && job.lane() == Lane::Upkeep)
+        {
             return self.plan(self.now_us + 100_000, id, Event::Archive(incarnation, job.into()));
         }
         self.archive.now_ms = self.unix_ms();

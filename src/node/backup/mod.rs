@@ -56,7 +56,7 @@ pub struct BackupStatus {
     pub(crate) clock_jumps: u64,
     /// How far this member's clock is behind that of the store at least, if it uploads. A negative value means ahead.
     pub(crate) clock_error_ms: Option<i64>,
-    /// The age of the last snapshot, if this member uploads and knows it; 0 if nothing has changed since.
+    /// The age of the last snapshot, if this member uploads; 0 if nothing has changed since.
     pub(crate) snapshot_age_ms: Option<u64>,
 }
 
@@ -412,7 +412,7 @@ impl Node {
         Some(match &backup.stage {
             Stage::Uploading(upload) => BackupStatus {
                 age_ms: backup.age_ms(self),
-                snapshot_age_ms: upload.snapshot_age_ms(self),
+                snapshot_age_ms: Some(upload.snapshot_age_ms(self, backup.steady_since_ms)),
                 clock_error_ms: upload.clock.error_ms,
                 ..backup.status
             },

@@ -41,7 +41,9 @@ impl Backup {
         self.stopping_ms.is_some()
             && match &self.stage {
                 Stage::NeedsSnapshot { .. } => self.handover.is_none(),
-                Stage::Uploading(upload) => has_writes || can_mend || upload.lacks_annotation(),
+                Stage::Uploading(upload) => {
+                    has_writes || can_mend || upload.is_unchecked() || upload.lacks_annotation()
+                }
                 _ => has_writes,
             }
     }
@@ -54,13 +56,19 @@ impl Backup {
         self.timeline != 0 && (node.raft.is_leader() || was_last)
     }
 
-    /// Whether a write that this member should upload cannot be restored yet.
+    /// Whether the uploads of this member are not known to follow a snapshot.
+    fn lacks_snapshot(&self) -> bool {
+        self.broken_since_ms.is_some()
+            || matches!(&self.stage, Stage::Uploading(it) if it.is_unchecked())
+    }
+
+    /// Whether a write that this member should upload is not known to be restorable.
     fn lacks_writes(&self, node: &Node) -> bool {
         if self.is_in_charge(node) {
-            return self.behind_since_ms().is_some();
+            return self.lacks_snapshot() || self.marks.oldest_ms().is_some();
         }
         !matches!(self.stage, Stage::Following { .. })
-            && (self.broken_since_ms.is_some() || self.marks.has_any_up_to(self.index_max()))
+            && (self.lacks_snapshot() || self.marks.has_any_up_to(self.index_max()))
     }
 }
 
@@ -80,7 +88,7 @@ impl Node {
             let is_following = matches!(backup.stage, Stage::Following { .. });
             (!backup.lacks_writes(self) && (is_following || backup.is_stop_annotated(self)))
                 || backup.entries.is_refused()
-                || (backup.broken_since_ms.is_some() && backup.maintenance.is_refused())
+                || (backup.lacks_snapshot() && backup.maintenance.is_refused())
         })
     }
 

@@ -156,10 +156,16 @@ impl Upload {
             && !matches!(self.base, Base::Missing)
     }
 
-    /// The age of the last snapshot; 0 if it has the last uploaded state.
-    pub fn snapshot_age_ms(&self, node: &Node) -> Option<u64> {
-        let Base::Found(base, _) = &self.base else { return None };
-        Some(if self.uploaded.index > base.at.index { node.unix_ms().abs_diff(base.ms) } else { 0 })
+    /// The age of the last snapshot; 0 if it has the last uploaded state. Until one is found, it is the time since
+    /// the monotonic time `since_ms`, so that failing inventories raise the alert too.
+    pub fn snapshot_age_ms(&self, node: &Node, since_ms: u64) -> u64 {
+        let Base::Found(base, _) = &self.base else { return node.now_ms - since_ms };
+        if self.uploaded.index > base.at.index { node.unix_ms().abs_diff(base.ms) } else { 0 }
+    }
+
+    /// Whether no inventory has shown yet that a snapshot leads to the uploaded entries.
+    pub fn is_unchecked(&self) -> bool {
+        matches!(self.base, Base::Unknown)
     }
 
     /// Ends the merged segment. It is dropped if the previous one still waits: its parts are in the archive anyway.

@@ -14,6 +14,14 @@ use crate::world::World;
 
 const STEP_US: u64 = 1_000;
 
+fn cluster(seed: u64, members: u64, think_us: u64) -> World {
+    let params =
+        Params { members, think_us, backs_up: true, reads_log: true, ..quiet_params(100_000) };
+    let mut world = World::new(seed, params);
+    (world.is_healed, world.archive.has_other_history) = (true, true);
+    world
+}
+
 /// Stops only the node, because the simulated clients expect no end of their streams.
 pub(super) fn begin_stop(world: &mut World, id: u64) {
     let node = world.process(id).server.node_mut();
@@ -66,10 +74,7 @@ fn orderly_stop_of_all_members_uploads_every_write_or_says_that_it_has_not() {
     for seed in seeds(40).chain(setting::<u64>("SIM_SEED").is_none().then_some(145)) {
         let random = &mut Random::new(seed);
         let (members, think_us) = (random.pick(&[1, 3, 3, 3, 5]), random.pick(&[20_000, 200_000]));
-        let params =
-            Params { members, think_us, backs_up: true, reads_log: true, ..quiet_params(100_000) };
-        let mut world = World::new(seed, params);
-        (world.is_healed, world.archive.has_other_history) = (true, true);
+        let mut world = cluster(seed, members, think_us);
         // In some runs the archive has no snapshot yet.
         let (held_us, stop_us) = (random.pick(&[0, 2_500_000, 3_000_000, 3_000_000]), 3_000_000);
         world.run_until(held_us);
@@ -101,4 +106,22 @@ fn orderly_stop_of_all_members_uploads_every_write_or_says_that_it_has_not() {
             }
         }
     }
+}
+
+#[test]
+fn stopping_leader_first_makes_sure_that_its_entries_have_a_snapshot() {
+    let mut world = cluster(1, 1, 200_000);
+    world.run_until(3_000_000);
+    world.stop(1);
+    world.archive.objects.retain(|name, _| !name.contains("snapshot"));
+    (world.archive.holds_upkeep, world.clients_stop) = (true, true);
+    world.start(1);
+    world.run_until(6_000_000);
+    begin_stop(&mut world, 1);
+    world.run_until(10_000_000);
+    let node = world.process(1).server.node();
+    assert!(!node.is_stopped() && lacks_backup(node));
+    world.archive.holds_upkeep = false;
+    let exits = stop_all(&mut world, BTreeMap::from([(1, 10_000_000)]), 0);
+    assert_eq!(world.archive.latest().map(|it| it.mvcc.current_revision()), Ok(exits.revision));
 }
