@@ -124,14 +124,18 @@ fn find_in(branch: &Branch, chains: &[Chain], target: Target) -> Found {
     {
         return Found::Nothing;
     }
-    let plans = own().filter_map(|(at, chain)| Some((at, Plan::new(chain, target)?)));
+    let plans = || own().filter_map(|(at, chain)| Some((at, Plan::new(chain, target)?)));
     // A snapshot at the wanted revision may have later leases and users.
     let is_exact = |plan: &Plan| target != Target::Revision(plan.snapshot.revision);
     let Some((at, plan)) =
-        plans.max_by_key(|(at, plan)| (is_exact(plan), chains[*at].last_index()))
+        plans().max_by_key(|(at, plan)| (is_exact(plan), chains[*at].last_index()))
     else {
         return Found::Nothing;
     };
+    // A leader that has handed over may have uploaded the times that its successor has lost.
+    let timed =
+        plan.precedes_late_entries().then(|| plans().find(|(_, it)| it.has_timed_entries()));
+    let (at, plan) = timed.flatten().unwrap_or((at, plan));
     match other_state_at(&branch.objects, &chains[at], target) {
         Some(other) => Found::WrongClock(at, other),
         None => Found::One(at, Box::new(plan)),

@@ -19,8 +19,10 @@ pub(crate) fn find(branch: &Timeline) -> Vec<Annotation> {
         let is_own_jump = |it: &Annotation| it.writer == idle.writer && it.jumped_to().is_some();
         let next = states.get(states.partition_point(|it| it.at.index <= idle.at.index));
         next.is_some_and(|next| {
+            // After a handover, the successor's segment may begin with the leader's own writes.
+            let next_ms = if next.from < idle.at.index { next.until_ms } else { next.since_ms };
             next.writer != idle.writer
-                && idle.until_ms.saturating_sub(next.since_ms) > TOLERANCE_MS
+                && idle.until_ms.saturating_sub(next_ms) > TOLERANCE_MS
                 && !annotations_at(&branch.annotations, idle.at).iter().any(is_own_jump)
         })
     });

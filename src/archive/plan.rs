@@ -102,6 +102,23 @@ impl Plan {
         }
     }
 
+    /// Whether the target is a time by which some entries of the next segment may have been applied.
+    pub(super) fn precedes_late_entries(&self) -> bool {
+        self.period.is_some_and(|it| it.first == it.last && !it.is_idle)
+            && self.next.is_some_and(|it| it.is_late)
+    }
+
+    /// Whether the target is a time within or right before a segment whose times are exact.
+    pub(super) fn has_timed_entries(&self) -> bool {
+        let Target::Time(ms) = self.target else { return false };
+        self.segments
+            .last()
+            .into_iter()
+            .chain(&self.next)
+            .find(|it| it.last_ms > ms)
+            .is_some_and(|it| !it.is_late)
+    }
+
     /// The name and the range of each read of a restore, in their order.
     pub(crate) fn requests(&self) -> impl Iterator<Item = (String, Range<u64>)> + use<> {
         codec::requests(self.snapshot.to_string(), self.snapshot.bytes)

@@ -125,3 +125,29 @@ fn stopping_leader_first_makes_sure_that_its_entries_have_a_snapshot() {
     let exits = stop_all(&mut world, BTreeMap::from([(1, 10_000_000)]), 0);
     assert_eq!(world.archive.latest().map(|it| it.mvcc.current_revision()), Ok(exits.revision));
 }
+
+/// Both the old leader and its successor upload the same writes, but a restarted member does not know their times.
+#[test]
+fn overlap_after_a_handover_loses_no_time_and_is_not_taken_for_a_copy() {
+    for restarts in [false, true] {
+        let mut world = cluster(1, 3, 100_000);
+        world.run_until(4_000_000);
+        let old = world.last_leader().expect("a leader");
+        world.archive.held = vec![old];
+        world.run_until(6_000_000);
+        let ms = world.unix_ms();
+        for (id, at_us) in world.member_ids().into_iter().zip([7_500_000, 8_000_000, 8_500_000]) {
+            world.run_until(at_us);
+            if restarts && id != old {
+                world.stop(id);
+                world.start(id);
+            }
+        }
+        world.run_until(9_000_000);
+        stop_all(&mut world, BTreeMap::from([(old, 9_000_000)]), 9_300_000);
+        world.run_until(12_000_000);
+        world.check_restore(Target::Time(ms)).expect("a restore");
+        assert!(world.archive.clocks.restored.contains(&ms), "the time is in doubt");
+        assert_eq!(world.archive.choose(Target::Latest).expect("a range").notes, [""; 0]);
+    }
+}
