@@ -161,7 +161,7 @@ impl Refusals {
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.
-/// - A volume gets the policy Retain before its claim changes. An encrypted one keeps its policy, so it follows all claims.
+/// - A volume gets the policy Retain before its claim changes.
 /// - Deletions come last, once no earlier object depends on them.
 pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     let is_closed = |it: &Change| {
@@ -185,7 +185,6 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     for (order, it) in &mut ordered {
         *order = match it.earlier_state() {
             None => (last, usize::MAX, 0),
-            Some(State::Encrypted) if is_volume(it) => (last, usize::MAX, 0),
             _ if is_volume(it) && it.seen != 0 && !it.changes_owners() => (0, 0, 0),
             _ => *order,
         };

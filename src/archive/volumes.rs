@@ -2,12 +2,15 @@
 //!
 //! Kubernetes deletes the data of a volume that has lost its claim, unless its reclaim policy is Retain.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 
-use super::kubernetes::{self, Field, namespace_of, resource_of, text_at};
+use super::kubernetes::{self, Field, State, namespace_of, resource_of, text_at};
 use super::undo::Change;
 
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
+const STATEFUL_SETS: &[u8] = b"statefulsets";
 const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
 const RECLAIM_POLICY: [Field; 2] = [SPEC, (5, "persistentVolumeReclaimPolicy")];
@@ -23,23 +26,71 @@ pub(super) fn is_volume(change: &Change) -> bool {
 /// Whether `change` may separate a volume from its claim.
 pub(crate) fn may_release(change: &Change) -> bool {
     let value = change.earlier_value();
-    let is_update = change.seen != 0 && !change.state.is_closed() && kubernetes::is_object(value);
     match resource_of(&change.key, change.root) {
-        CLAIMS => change.removes_object() || (is_update && text_at(value, &VOLUME_NAME).is_none()),
-        b"statefulsets" => {
-            is_update && text_at(value, &WHEN_SCALED).is_some_and(|it| it == b"Delete")
+        CLAIMS => {
+            change.removes_object() || (disturbs(change) && text_at(value, &VOLUME_NAME).is_none())
+        }
+        STATEFUL_SETS => {
+            disturbs(change)
+                && (State::of(value) == State::Encrypted
+                    || text_at(value, &WHEN_SCALED).is_some_and(|it| it == b"Delete"))
         }
         _ => is_volume(change),
     }
 }
 
-/// The prefix of the claims that the current object may own, if `change` may remove it.
-pub(crate) fn claims_at_risk(change: &Change) -> Option<Vec<u8>> {
+/// Whether `change` writes a volume whose reclaim policy can be neither read nor changed.
+pub(crate) fn hides_policy(change: &Change) -> bool {
+    is_volume(change) && change.earlier_state() == Some(State::Encrypted)
+}
+
+/// The prefix of the claims in the namespace of `change`, or of all claims if it has none.
+pub(crate) fn claims_near(change: &Change) -> Option<Vec<u8>> {
     let (root, _) = kubernetes::split_root(&change.key, change.root)?;
     let namespace =
         namespace_of(&change.key, change.root).map(|it| format!("{it}/")).unwrap_or_default();
-    (change.removes_object() || change.hides_uid())
-        .then(|| [root.as_bytes(), CLAIMS, b"/", namespace.as_bytes()].concat())
+    Some([root.as_bytes(), CLAIMS, b"/", namespace.as_bytes()].concat())
+}
+
+/// Whether `change` removes an object, or overwrites one that may be live.
+fn disturbs(change: &Change) -> bool {
+    change.removes_object()
+        || (change.seen != 0
+            && !change.state.is_closed()
+            && kubernetes::is_object(change.earlier_value()))
+}
+
+/// Whether a controller may answer `change` by deleting a claim of its namespace, or a pod that holds one.
+pub(crate) fn may_end_claims(change: &Change) -> bool {
+    let resource = resource_of(&change.key, change.root);
+    let manages_claims = resource == STATEFUL_SETS || change.containers()[1].is_some();
+    namespace_of(&change.key, change.root).is_some()
+        && resource != CLAIMS
+        && (disturbs(change) || manages_claims)
+}
+
+/// The claims that are newer than the earlier moment, or may have begun to terminate since. The objects of that moment have
+/// coexisted with all other claims.
+#[derive(Default)]
+pub(crate) struct Endangered {
+    by_prefix: BTreeMap<Vec<u8>, Vec<Change>>,
+}
+
+impl Endangered {
+    pub fn add(&mut self, prefix: Vec<u8>, mut claims: Vec<Change>) {
+        claims.retain(|it| it.removes_object() || it.state != State::Live);
+        self.by_prefix.insert(prefix, claims);
+    }
+
+    /// The key of a claim that `change` could end, unless it is among the keys that are `written`.
+    pub fn by(&self, change: &Change, written: &BTreeSet<Bytes>) -> Option<&Bytes> {
+        let claims =
+            self.by_prefix.get(&claims_near(change)?).filter(|_| may_end_claims(change))?;
+        // An object that comes back does not hasten a deletion that has begun.
+        let is_hit =
+            |it: &&Change| disturbs(change) || (it.removes_object() && !it.state.is_closed());
+        claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !written.contains(*key))
+    }
 }
 
 /// The earlier volume with the policy Retain, if it had another one. Its claim may come back later, or not at all.

@@ -108,3 +108,38 @@ fn no_indirect_change_releases_a_volume() {
     cluster.refuses(revision, flags, "0 to create, 0 to update, 0 to delete");
     cluster.refuses(revision, "--prefix /registry/t --ignore-owners", "add --include-volumes");
 }
+
+#[test]
+fn newer_or_terminating_claim_holds_up_the_changes_that_could_end_it() {
+    let (cluster, revision) = Cluster::with(&[
+        ("a.io/dbs/new/db", &[]),
+        ("configmaps/new/map", &[]),
+        ("statefulsets/new/set", &[]),
+        ("persistentvolumeclaims/held/a", &[]),
+        ("persistentvolumeclaims/same/b", &[]),
+    ]);
+    ["a", "c", "s"].iter().for_each(|prefix| cluster.delete(prefix));
+    cluster.write("persistentvolumeclaims/held/a", json!({"uid": "a", "deletionTimestamp": "x"}));
+    for key in ["persistentvolumeclaims/new/c", "pods/held/holder", "pods/same/other"] {
+        cluster.put(key, &[]);
+    }
+    let flags = ["a", "c", "po", "s"].map(|it| format!("--prefix /registry/{it}")).join(" ");
+    cluster.refuses(
+        revision,
+        &flags,
+        "set\": it endangers \"/registry/persistentvolumeclaims/new/c",
+    );
+    assert_eq!(cluster.keys(), "map a c b holder");
+    cluster.undo(revision, "--prefix / --containing /held/").expect("the claim is live again");
+}
+
+#[test]
+fn encrypted_volume_is_written_only_by_an_undo_of_its_own() {
+    let (cluster, _) = Cluster::with(&[]);
+    let revision = cluster.encrypt("persistentvolumes/a", "1");
+    cluster.delete("");
+    cluster.refuses(revision, "--prefix / --include-volumes", "its reclaim policy is encrypted");
+    cluster
+        .undo(revision, "--prefix /registry/persistentvolumes/a --include-volumes")
+        .expect("no skip");
+}

@@ -4,6 +4,7 @@
 //! Each write then requires that its key is still as it was at that revision.
 
 mod apply;
+mod claims;
 mod compare;
 mod containers;
 mod freeze;

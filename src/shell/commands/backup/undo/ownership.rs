@@ -9,10 +9,8 @@ use super::write::{failure, get};
 use crate::archive::dependents::{Cascade, Dependents};
 use crate::archive::orphans::{Objection, Orphans};
 use crate::archive::undo::Change;
-use crate::archive::volumes;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
-use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::shell::client::error::Error;
@@ -72,23 +70,14 @@ pub fn check(
     }
 }
 
-/// Fails if any claim is near enough to belong to an object that `changes` remove.
-pub fn expect_no_claims(context: &mut Context, changes: &[Change]) -> Result<(), Failure> {
-    for prefix in BTreeSet::from_iter(changes.iter().filter_map(volumes::claims_at_risk)) {
-        let mut claim = None;
-        Scan { prefixes: vec![&prefix] }.run(context, true, &mut |_, kv| {
-            claim = Some(kv.key);
-            Ok(())
-        })?;
-        if let Some(key) = claim {
-            let why = format!(
-                "Kubernetes may delete {} with its owner, and then the data of its volume",
-                quote(&key)
-            );
-            return Err(Failure::error(why).with_hint("set the reclaim policy Retain and add --include-volumes, or leave out --ignore-owners"));
-        }
-    }
-    Ok(())
+/// The keys below `prefix` with their values. If the user may not read them, it warns and returns none.
+pub fn current_keys(context: &mut Context, prefix: &[u8]) -> Result<Vec<KeyValue>, Failure> {
+    let mut found = Vec::new();
+    Scan { prefixes: vec![prefix] }.run(context, false, &mut |_, kv| {
+        found.push(kv);
+        Ok(())
+    })?;
+    Ok(found)
 }
 
 /// Follows the chains of owners of the objects that `changes` write.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::Arguments;
+use super::claims;
 use super::compare::Earlier;
 use super::containers::Containers;
 use super::ownership::{self, Checked};
@@ -12,12 +13,14 @@ use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
-use crate::archive::volumes;
+use crate::archive::volumes::{self, Endangered};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
 use crate::shell::commands::ctl::Context;
+
+const RELEASE: &str = "Kubernetes deletes the data of a volume that loses its claim; set the reclaim policy Retain, and add --include-volumes";
 
 #[derive(Default)]
 pub struct Reviewed {
@@ -138,11 +141,15 @@ fn reason_to_skip(
 
 /// The reason why `change` could make Kubernetes delete its live object or a volume, although no check would show a missing owner.
 fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
-    if volumes::may_release(change) && !arguments.include_volumes {
+    let is_alone = matches!(&arguments.prefix[..], [key] if key.as_encoded_bytes() == change.key);
+    if volumes::hides_policy(change) && !is_alone {
         return Some(Skip::failure(
-            "a volume may lose its claim",
-            "Kubernetes deletes the data of such a volume unless its reclaim policy is Retain; --include-volumes changes them too",
+            "its reclaim policy is encrypted",
+            "Kubernetes may delete the data of these volumes; once the earlier claim of one is back, undo it with only --prefix KEY",
         ));
+    }
+    if volumes::may_release(change) && !arguments.include_volumes {
+        return Some(Skip::failure("a volume may lose its claim", RELEASE));
     }
     // Without the checks, the current owner of a skipped object could be deleted.
     if arguments.ignore_owners {
@@ -203,6 +210,18 @@ fn check_owners(
         .collect())
 }
 
+/// Skips the changes that could end one of the `endangered` claims. Returns whether it has found any.
+fn protect_claims(endangered: &Endangered, changes: &mut [(Change, Option<Skip>)]) -> bool {
+    let mut made = Vec::from_iter(changes.iter_mut().filter(|(_, skip)| skip.is_none()));
+    let written = made.iter().map(|(it, _)| it.key.clone()).collect();
+    for (change, skip) in &mut made {
+        *skip = endangered
+            .by(change, &written)
+            .map(|key| Skip::failure(&format!("it endangers {}", quote(key)), RELEASE));
+    }
+    made.iter().any(|(_, skip)| skip.is_some())
+}
+
 pub fn review(
     arguments: &Arguments,
     context: &mut Context,
@@ -210,8 +229,12 @@ pub fn review(
     mut changes: Vec<Change>,
 ) -> Result<Reviewed, Failure> {
     if arguments.ignore_owners && !arguments.include_volumes {
-        ownership::expect_no_claims(context, &changes)?;
+        claims::expect_none(context, &changes)?;
     }
+    let endangered = match arguments.include_volumes {
+        true => Endangered::default(),
+        false => claims::endangered(context, earlier, &changes)?,
+    };
     let (mut containers, lost) =
         (Containers::after(context, earlier, &changes)?, lost_leases(context, &changes)?);
     let (mut reviewed, mut lines) = (Reviewed::default(), Vec::new());
@@ -219,7 +242,7 @@ pub fn review(
     changes.sort_by_key(|it| it.is_lock);
     let first_lock = changes.iter().position(|it| it.is_lock);
     let mut changes = Vec::from_iter(changes.into_iter().map(|change| (change, None)));
-    // A container that is skipped may stay terminating, and then its objects are skipped too.
+    // A container or a claim that is skipped may stay terminating, which causes further skips.
     let cascade = loop {
         for (change, skip) in changes.iter_mut().filter(|(_, skip)| skip.is_none()) {
             *skip = reason_to_skip(arguments, change, &containers.terminating, &lost)
@@ -229,7 +252,8 @@ pub fn review(
             true => Vec::new(),
             false => check_owners(arguments, context, earlier, &mut changes)?,
         };
-        if changes.iter().filter(|(it, skip)| skip.is_some() && containers.skip(it)).count() == 0 {
+        let closed = changes.iter().filter(|(it, skip)| skip.is_some() && containers.skip(it));
+        if closed.count() == 0 && !protect_claims(&endangered, &mut changes) {
             break cascade;
         }
     };
