@@ -75,6 +75,8 @@ pub struct Archive {
     held: Vec<u64>,
     /// Whether the inventories and snapshots of all members wait.
     holds_upkeep: bool,
+    /// The next requests with one of these texts in their name fail, one for each text.
+    refused: Vec<&'static str>,
     /// The highest index that a member has reported as restorable.
     pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
@@ -106,6 +108,7 @@ impl Archive {
             is_unmounted: false,
             held: Vec::new(),
             holds_upkeep: false,
+            refused: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
             is_write_once: seed % 5 >= 3,
@@ -126,6 +129,11 @@ impl Archive {
         }
         let fails = self.failures > 0 && self.random.permille(self.failures);
         if fails { Err(io::ErrorKind::TimedOut.into()) } else { Ok(()) }
+    }
+
+    fn admit(&mut self, name: &str) -> io::Result<()> {
+        let Some(at) = self.refused.iter().position(|it| name.contains(it)) else { return Ok(()) };
+        Err(io::Error::other(self.refused.remove(at)))
     }
 
     fn store(&mut self, name: &str, content: Bytes) {
@@ -223,6 +231,7 @@ impl Workspace for Disk {
 
 impl DatedBucket for Archive {
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
+        self.admit(&format!("{folder} is listed"))?;
         self.request()?;
         let listed = self
             .objects
@@ -251,6 +260,7 @@ impl Bucket for Archive {
     }
 
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
+        self.admit(name)?;
         let result = self.request();
         if self.is_write_once && self.objects.contains_key(name) {
             self.store(name, content);

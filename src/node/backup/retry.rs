@@ -11,8 +11,8 @@ pub(super) struct Retry {
     is_busy: bool,
     /// Whether [`Retry::hurry`] was called since the last job began.
     is_hurried: bool,
-    /// Whether the last job has failed, and has begun after the last call of [`Retry::hurry`].
-    is_refused: bool,
+    /// How many jobs have failed in a row, of those that have begun after the last call of [`Retry::hurry`].
+    failures: u64,
     /// The pause after the last job; 0 if it has succeeded.
     pause_ms: u64,
     pause_max_ms: u64,
@@ -37,8 +37,9 @@ impl Retry {
         !self.is_busy && now_ms >= self.next_ms
     }
 
+    /// One failure may be that of an old connection.
     pub fn is_refused(&self) -> bool {
-        self.is_refused
+        self.failures > 1
     }
 
     pub fn is_hurried(&self) -> bool {
@@ -47,7 +48,7 @@ impl Retry {
 
     /// Ends the pause.
     pub fn hurry(&mut self) {
-        (self.next_ms, self.is_hurried, self.is_refused) = (0, true, false);
+        (self.next_ms, self.pause_ms, self.is_hurried, self.failures) = (0, 0, true, 0);
     }
 
     pub fn begin(&mut self) {
@@ -56,7 +57,8 @@ impl Retry {
 
     /// Ends the job that has tried to do `action`.
     pub fn end(&mut self, action: &'static str, error: Option<&io::Error>, now_ms: u64) {
-        (self.is_busy, self.is_refused) = (false, error.is_some() && !self.is_hurried);
+        self.is_busy = false;
+        self.failures = if error.is_some() && !self.is_hurried { self.failures + 1 } else { 0 };
         let Some(error) = error else {
             // Another kind of job proves little: a store may take small objects and refuse large ones.
             if self.failing.take_if(|failing| *failing == action).is_some() {

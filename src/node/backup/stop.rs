@@ -62,13 +62,12 @@ impl Backup {
             || matches!(&self.stage, Stage::Uploading(it) if it.is_unchecked())
     }
 
-    /// Whether a write that this member should upload is not known to be restorable.
-    fn lacks_writes(&self, node: &Node) -> bool {
+    /// Whether the archive may lack a write that this member should upload.
+    fn lacks_entries(&self, node: &Node) -> bool {
         if self.is_in_charge(node) {
-            return self.lacks_snapshot() || self.marks.oldest_ms().is_some();
+            return self.marks.oldest_ms().is_some();
         }
-        !matches!(self.stage, Stage::Following { .. })
-            && (self.lacks_snapshot() || self.marks.has_any_up_to(self.index_max()))
+        !matches!(self.stage, Stage::Following { .. }) && self.marks.has_any_up_to(self.index_max())
     }
 }
 
@@ -85,10 +84,15 @@ impl Node {
     /// Whether this member has nothing left to upload, or the store has refused it since the stop began.
     pub(crate) fn is_backup_flushed(&self) -> bool {
         self.backup.as_ref().is_none_or(|backup| {
-            let is_following = matches!(backup.stage, Stage::Following { .. });
-            (!backup.lacks_writes(self) && (is_following || backup.is_stop_annotated(self)))
-                || backup.entries.is_refused()
-                || (backup.lacks_snapshot() && backup.maintenance.is_refused())
+            let has_entries = !backup.lacks_entries(self);
+            let is_uploaded = match backup.stage {
+                Stage::Following { .. } => has_entries,
+                // No entries can be uploaded before the snapshot has begun.
+                Stage::NeedsSnapshot { .. } => true,
+                _ => has_entries && backup.is_stop_annotated(self),
+            };
+            backup.entries.is_refused()
+                || (is_uploaded && (!backup.lacks_snapshot() || backup.maintenance.is_refused()))
         })
     }
 
@@ -99,9 +103,11 @@ impl Node {
 
     /// Whether an exit would leave writes that this member should have uploaded.
     pub(crate) fn lacks_backup(&self) -> bool {
-        self.backup
-            .as_ref()
-            .is_some_and(|it| it.lacks_writes(self) || it.status.restorable_index < it.abandoned)
+        self.backup.as_ref().is_some_and(|it| {
+            it.lacks_entries(self)
+                || it.lacks_snapshot()
+                || it.status.restorable_index < it.abandoned
+        })
     }
 
     /// Logs an error if this member exits before it has uploaded its writes.

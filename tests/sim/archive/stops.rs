@@ -151,3 +151,21 @@ fn overlap_after_a_handover_loses_no_time_and_is_not_taken_for_a_copy() {
         assert_eq!(world.archive.choose(Target::Latest).expect("a range").notes, [""; 0]);
     }
 }
+
+#[test]
+fn stopping_leader_uploads_its_writes_despite_failing_inventories_or_one_failed_upload() {
+    for (seed, lists) in (1..=6).map(|seed| (seed * 5, seed % 2 == 0)) {
+        let mut world = cluster(seed, 1, 20_000);
+        world.run_until(2_000_000);
+        world.stop(1);
+        world.archive.refused = vec!["annotations is listed"; if lists { 0 } else { 100 }];
+        world.start(1);
+        world.run_until(4_000_000);
+        world.clients_stop = true;
+        world.archive.refused.extend(lists.then_some("/entries/"));
+        let exits = stop_all(&mut world, BTreeMap::from([(1, 4_000_000)]), 0);
+        world.archive.refused.clear();
+        let restored = world.archive.latest().map(|it| it.mvcc.current_revision());
+        assert_eq!(restored, Ok(exits.revision), "seed {seed}");
+    }
+}
