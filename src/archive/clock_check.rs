@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 
 use super::catalog::Timeline;
-use super::names::Event;
+use super::names::{Annotation, Event};
+use super::times::{TOLERANCE_MS, has_wrong_clock};
 use super::{IDLE_INTERVAL_MS, MERGE_INTERVAL_MS, idle_interval_ms};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -72,6 +73,17 @@ pub(crate) fn doubted_ends(timeline: &Timeline) -> Vec<u64> {
         matches!(judge(timeline, *writer, *ms), Verdict::Unconfirmed | Verdict::Wrong(_))
     });
     ends.into_values().collect()
+}
+
+/// Whether any time of `timeline` may be wrong. `now_ms` is the Unix time on this machine.
+pub(crate) fn has_doubted_times(timeline: &Timeline, now_ms: u64) -> bool {
+    let is_wrong = |it: &Annotation| {
+        matches!(it.event, Event::Skew(_))
+            || it.jumped_to().is_some_and(|ms| ms.abs_diff(it.until_ms) > TOLERANCE_MS)
+    };
+    timeline.annotations.iter().any(is_wrong)
+        || timeline.chains().iter().any(|it| has_wrong_clock(it, now_ms))
+        || !doubted_ends(timeline).is_empty()
 }
 
 fn measures(timeline: &Timeline, writer: u32) -> bool {

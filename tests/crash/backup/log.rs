@@ -1,5 +1,9 @@
 //! `ringd backup log`.
 
+use std::fs::File;
+use std::process::Command;
+use std::time::{Duration, SystemTime};
+
 use super::faults::wait_for_line;
 use super::{Lab, RECIPIENT, json, moment};
 use crate::server::{Kind, Server};
@@ -66,4 +70,24 @@ fn log_shows_when_kubernetes_has_marked_an_object_for_deletion() {
     }
     let text = lab.run("backup log URL");
     assert!(text.contains("revision 3  terminate") && text.contains("first `terminate`"), "{text}");
+}
+
+#[test]
+fn log_warns_that_a_wrong_clock_can_hide_changes() {
+    let lab = Lab::new();
+    let mut server = lab.server(&[]);
+    lab.wait_for(1);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    let warns = || {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ringd"));
+        let output = command.args(["backup", "log", &lab.url, "--since", "1m ago"]).output();
+        String::from_utf8_lossy(&output.expect("a process").stderr).contains("may hide changes")
+    };
+    assert!(!warns());
+    for path in lab.objects("entries") {
+        let date = SystemTime::now() - Duration::from_secs(3_600);
+        File::open(path).and_then(|it| it.set_modified(date)).expect("a file");
+    }
+    assert!(warns());
 }

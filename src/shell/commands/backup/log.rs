@@ -11,7 +11,7 @@ use super::choose::{self, Access, show};
 use crate::archive::branches::{self, Branch};
 use crate::archive::changes::{self, Action, ChangeLog, Row};
 use crate::archive::losses::losses_of;
-use crate::archive::{Chain, Plan};
+use crate::archive::{Chain, Plan, clock_check};
 use crate::ctl::quote::quote;
 use crate::mvcc::Change;
 use crate::shell::commands::out;
@@ -68,6 +68,11 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let (chains, is_json) = (timeline.chains(), arguments.write_out == "json");
     let branches = archive.read(|source| branches::split(source, timeline));
     let (mut errors, mut rows, mut has_marks) = (missing(&branches), 0, false);
+    if clock_check::has_doubted_times(timeline, choose::now_ms()) {
+        eprintln!(
+            "warning: a leader's clock may have been wrong, so times may be wrong too, and --since and --until may hide changes"
+        );
+    }
     if is_json {
         out::print(format!(r#"{{"timeline":"{:016x}","changes":["#, timeline.id()));
     }
