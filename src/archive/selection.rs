@@ -66,6 +66,16 @@ pub fn select(
     let branches = branches::split(source, timeline);
     let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
     let range = range_id.map(|id| id.position(&branches, &chains).map_or(0, |at| at + 1)).or(range);
+    if let Target::Time(ms) = target {
+        let is_wrong = |writer: u32, ms: u64| {
+            trusts_clock || matches!(clock_check::judge(timeline, writer, ms), Verdict::Wrong(_))
+        };
+        for chain in
+            chains.iter_mut().filter(|it| matches!(times::find(it, ms), Occurs::Repeatedly(..)))
+        {
+            chain.ignores_downtime = times::has_only_false_downtime(chain, ms, is_wrong);
+        }
+    }
     let found = match range {
         Some(number) => {
             chains = chains.into_iter().nth(number.wrapping_sub(1)).into_iter().collect();
@@ -247,9 +257,13 @@ fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
     let Target::Time(ms) = target else { return outside };
     for chain in chains {
         if let Occurs::Repeatedly(first, last) = times::find(chain, ms) {
+            let other = match first.unobserved.xor(last.unobserved) {
+                Some(_) => ", or add --trust-clock if the cluster was not down at this time",
+                None => "",
+            };
             return Refusal::Ranges(format!(
                 "the leader's clock showed this time more than once: at or after revision {}, and at or after \
-                 revision {}; choose {BY_REVISION}",
+                 revision {}; choose {BY_REVISION}{other}",
                 first.revision, last.revision
             ));
         }

@@ -56,6 +56,19 @@ pub(super) fn find(chain: &Chain, ms: u64) -> Occurs {
     last.map_or(Occurs::Once(first), |last| Occurs::Repeatedly(first, last))
 }
 
+/// Whether a leader has recorded the time `ms`, and each downtime around it begins or ends with a reading that `is_wrong`.
+/// A member that starts with a wrong clock sees no jump.
+pub(super) fn has_only_false_downtime(
+    chain: &Chain,
+    ms: u64,
+    is_wrong: impl Fn(u32, u64) -> bool,
+) -> bool {
+    let (downtime, recorded): (Vec<_>, Vec<_>) =
+        periods(chain, ms).filter(|it| it.has_time).partition(|it| it.unobserved.is_some());
+    !recorded.is_empty()
+        && downtime.iter().all(|it| it.readings.iter().any(|(writer, ms)| is_wrong(*writer, *ms)))
+}
+
 /// The highest time at which a majority has confirmed an uploader.
 pub(super) fn highest_ms(chain: &Chain) -> u64 {
     let idle = chain.annotations.iter().filter(|it| it.is_idle()).map(|it| it.until_ms);
@@ -187,6 +200,7 @@ fn pause(
         between.filter(|_| !is_observed && since_ms <= ms && !annotations.iter().any(skips));
     let writer_of = |ms: u64| readings.iter().find(|it| it.1 == ms).map_or(writer, |it| it.0);
     let (before_ms, after_ms) = between.unwrap_or_default();
+    let downtime = unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS);
     Period {
         // Only the time marks of such a segment tell whether its entries count.
         first: previous.filter(|it| it.first_ms > it.last_ms).map_or(at, |it| it.from).index,
@@ -196,10 +210,11 @@ fn pause(
             .iter()
             .any(|it| it.is_idle() && (it.since_ms..=it.until_ms).contains(&ms)),
         is_after_jump: ms < since_ms,
-        unobserved: unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS),
+        unobserved: downtime,
         readings: observer
             .map_or([before_ms, after_ms].map(|ms| (writer_of(ms), ms)), |it| [(it[0].0, ms); 2]),
-        has_time: is_observed || unobserved.is_some(),
+        has_time: is_observed
+            || (unobserved.is_some() && !(downtime.is_some() && chain.ignores_downtime)),
         lowest_ms: times().fold(since_ms, u64::min),
         highest_ms: times().fold(next_ms, u64::max),
     }

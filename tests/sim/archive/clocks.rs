@@ -246,3 +246,29 @@ fn clock_that_drifts_and_recovers_shifts_no_restore_even_from_a_copy() {
         }
     }
 }
+
+/// No member sees the jump to the wrong time, so the archive seems to have an hour of downtime.
+#[test]
+fn one_run_with_a_wrong_clock_hides_no_time_of_the_others() {
+    for wrong_ms in [3_600_000, -3_600_000] {
+        let quiet = Params { members: 1, think_us: 100_000, ..quiet_params(100_000) };
+        let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+        (world.is_healed, world.archive.has_other_history) = (true, true);
+        for (start_us, offset_ms) in [(5_000_000, wrong_ms), (10_000_000, 0)] {
+            world.run_until(start_us);
+            world.stop(1);
+            world.member(1).wall_jump_ms = offset_ms;
+            world.start(1);
+        }
+        world.run_until(18_000_000);
+        for ms in [3_000, 16_000] {
+            let check = world.check_restore(Target::Time(EPOCH_MS + ms)).map(drop);
+            assert_eq!(check, Ok(()), "{ms} ms, after an error of {wrong_ms} ms");
+        }
+        assert!(
+            world
+                .check_restore(Target::Time(EPOCH_MS + 8_000))
+                .is_err_and(|it| it.starts_with("refused"))
+        );
+    }
+}
