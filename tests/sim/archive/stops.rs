@@ -100,7 +100,10 @@ fn orderly_stop_of_all_members_uploads_every_write_or_says_that_it_has_not() {
         };
         assert!(is_right, "{case}: {restored:?} after {exits:?}");
         for chain in world.archive.chains() {
-            for ms in [random.between(chain.root().ms, chain.last_ms()), chain.last_ms()] {
+            for ms in [
+                random.between(chain.root().ms.min(chain.last_ms()), chain.last_ms()),
+                chain.last_ms(),
+            ] {
                 let wrong = world.check_restore(Target::Time(ms)).err();
                 assert_eq!(wrong.filter(|it| !it.starts_with("refused")), None, "{case}");
             }
