@@ -322,7 +322,7 @@ impl Timeline {
         let passed = self.annotations.iter().filter(|it| is_passed(it.at));
         let annotations =
             passed.filter(|it| it.is_idle() || it.jumped_to().is_some()).copied().collect();
-        Some(Chain { snapshots, segments, annotations, ignores_downtime: false })
+        Some(Chain { snapshots, segments, annotations, false_downtime: Vec::new() })
     }
 
     /// The gapless ranges that can be restored, in the order of their last writes. Branches have the same beginning.
@@ -391,8 +391,8 @@ pub struct Chain {
     pub(super) segments: Vec<SegmentName>,
     /// Those about times.
     pub(super) annotations: Vec<Annotation>,
-    /// Whether a time counts only where a leader has recorded it, because the pauses around it are jumps of a clock.
-    pub(super) ignores_downtime: bool,
+    /// The indexes of the pauses that do not have the wanted time, because they are jumps of a clock.
+    pub(super) false_downtime: Vec<u64>,
 }
 
 impl Chain {

@@ -11,7 +11,7 @@ use super::choice::{self, Found};
 use super::clock_check::{self, Verdict};
 use super::losses;
 use super::moment::{show, unix_ms};
-use super::names::Annotation;
+use super::names::{Annotation, Event};
 use super::outlasting;
 use super::plan::{Plan, Target};
 use super::ranges::{self, RangeId};
@@ -67,13 +67,16 @@ pub fn select(
     let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
     let range = range_id.map(|id| id.position(&branches, &chains).map_or(0, |at| at + 1)).or(range);
     if let Target::Time(ms) = target {
-        let is_wrong = |writer: u32, ms: u64| {
-            trusts_clock || matches!(clock_check::judge(timeline, writer, ms), Verdict::Wrong(_))
+        // A store that has shown no error may share the leader's clock.
+        let has_own_clock =
+            timeline.annotations.iter().any(|it| matches!(it.event, Event::Skew(_)));
+        let is_wrong = |writer: u32, ms: u64| match clock_check::judge(timeline, writer, ms) {
+            Verdict::Wrong(_) => true,
+            Verdict::Right if has_own_clock => false,
+            _ => trusts_clock,
         };
-        for chain in
-            chains.iter_mut().filter(|it| matches!(times::find(it, ms), Occurs::Repeatedly(..)))
-        {
-            chain.ignores_downtime = times::has_only_false_downtime(chain, ms, is_wrong);
+        for chain in &mut chains {
+            chain.false_downtime = times::false_downtime(chain, ms, is_wrong);
         }
     }
     let found = match range {

@@ -56,17 +56,24 @@ pub(super) fn find(chain: &Chain, ms: u64) -> Occurs {
     last.map_or(Occurs::Once(first), |last| Occurs::Repeatedly(first, last))
 }
 
-/// Whether a leader has recorded the time `ms`, and each downtime around it begins or ends with a reading that `is_wrong`.
+/// Finds the pauses around the time `ms` that begin or end with a reading that `is_wrong`, and that another state contradicts.
 /// A member that starts with a wrong clock sees no jump.
-pub(super) fn has_only_false_downtime(
+pub(super) fn false_downtime(
     chain: &Chain,
     ms: u64,
     is_wrong: impl Fn(u32, u64) -> bool,
-) -> bool {
-    let (downtime, recorded): (Vec<_>, Vec<_>) =
-        periods(chain, ms).filter(|it| it.has_time).partition(|it| it.unobserved.is_some());
-    !recorded.is_empty()
-        && downtime.iter().all(|it| it.readings.iter().any(|(writer, ms)| is_wrong(*writer, *ms)))
+) -> Vec<u64> {
+    let all = Vec::from_iter(periods(chain, ms));
+    let is_false = |(at, pause): &(usize, &Period)| {
+        let Some((from_ms, to_ms)) = pause.unobserved else { return false };
+        let has_passed =
+            all[..*at].iter().any(|it| it.highest_ms >= ms.max(from_ms + TOLERANCE_MS));
+        let comes_later =
+            all[at + 1..].iter().any(|it| it.lowest_ms <= ms.min(to_ms - TOLERANCE_MS));
+        (has_passed || comes_later)
+            && pause.readings.iter().any(|(writer, ms)| is_wrong(*writer, *ms))
+    };
+    all.iter().enumerate().filter(is_false).map(|(_, it)| it.last).collect()
 }
 
 /// The highest time at which a majority has confirmed an uploader.
@@ -200,7 +207,6 @@ fn pause(
         between.filter(|_| !is_observed && since_ms <= ms && !annotations.iter().any(skips));
     let writer_of = |ms: u64| readings.iter().find(|it| it.1 == ms).map_or(writer, |it| it.0);
     let (before_ms, after_ms) = between.unwrap_or_default();
-    let downtime = unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS);
     Period {
         // Only the time marks of such a segment tell whether its entries count.
         first: previous.filter(|it| it.first_ms > it.last_ms).map_or(at, |it| it.from).index,
@@ -210,11 +216,11 @@ fn pause(
             .iter()
             .any(|it| it.is_idle() && (it.since_ms..=it.until_ms).contains(&ms)),
         is_after_jump: ms < since_ms,
-        unobserved: downtime,
+        unobserved: unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS),
         readings: observer
             .map_or([before_ms, after_ms].map(|ms| (writer_of(ms), ms)), |it| [(it[0].0, ms); 2]),
         has_time: is_observed
-            || (unobserved.is_some() && !(downtime.is_some() && chain.ignores_downtime)),
+            || (unobserved.is_some() && !chain.false_downtime.contains(&at.index)),
         lowest_ms: times().fold(since_ms, u64::min),
         highest_ms: times().fold(next_ms, u64::max),
     }

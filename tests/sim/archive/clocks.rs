@@ -261,6 +261,8 @@ fn one_run_with_a_wrong_clock_hides_no_time_of_the_others() {
             world.start(1);
         }
         world.run_until(18_000_000);
+        let now = world.check_restore(Target::Time(EPOCH_MS + 19_000));
+        assert!(now.as_ref().is_err_and(|it| it.contains("NotYet")), "{now:?}");
         for ms in [3_000, 16_000] {
             let check = world.check_restore(Target::Time(EPOCH_MS + ms)).map(drop);
             assert_eq!(check, Ok(()), "{ms} ms, after an error of {wrong_ms} ms");
