@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::kubernetes::{self, Owner, State, name_of, namespace_of};
 use super::undo::Change;
-use super::volumes::is_volume;
+use super::volumes::{is_claim, is_volume, may_end_claims};
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
 const STAGES_MAX: usize = 6;
@@ -90,6 +90,8 @@ pub(crate) struct Refusals {
     unchecked: Namespaces,
     /// Those in which a successful write has removed an object.
     replaced: Namespaces,
+    /// Those in which a claim may have stayed terminating.
+    losing_claims: Namespaces,
     /// The IDs that the successful writes have removed.
     removed: BTreeSet<Vec<u8>>,
 }
@@ -97,6 +99,9 @@ pub(crate) struct Refusals {
 impl Refusals {
     /// Notes that the key of `change` keeps the value `current`, which is empty if it does not exist.
     pub fn add(&mut self, change: &Change, current: &[u8]) {
+        if is_claim(change) && State::of(current) != State::Live {
+            self.losing_claims.insert(namespace(change));
+        }
         if State::of(current) == State::Encrypted || !kubernetes::owners(current).is_empty() {
             self.unchecked.insert(namespace(change));
         }
@@ -128,6 +133,11 @@ impl Refusals {
 
     /// Returns the reason to skip `change`, if it could orphan an object.
     pub fn objection(&self, change: &Change) -> Option<&'static str> {
+        if self.losing_claims.contains(&namespace(change)) && may_end_claims(change) {
+            return Some(
+                "it endangers a claim that was left alone; run this undo again, without --shown-at",
+            );
+        }
         let may_own = || namespace(change).is_none_or(|it| self.unchecked.contains(&Some(it)));
         if !self.unchecked.is_empty() && change.removes_object() && may_own() {
             return Some(
@@ -161,7 +171,7 @@ impl Refusals {
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.
-/// - A volume gets the policy Retain before its claim changes.
+/// - A volume gets the policy Retain before its claim changes. A terminating claim is live again before its pods change.
 /// - Deletions come last, once no earlier object depends on them.
 pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     let is_closed = |it: &Change| {
@@ -186,10 +196,11 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
         *order = match it.earlier_state() {
             None => (last, usize::MAX, 0),
             _ if is_volume(it) && it.seen != 0 && !it.changes_owners() => (0, 0, 0),
+            _ if is_claim(it) && it.state.is_closed() && !it.has_owners() => (0, 0, 0),
             _ => *order,
         };
     }
-    ordered.sort_by_key(|(order, it)| (*order, !is_volume(it)));
+    ordered.sort_by_key(|(order, it)| (*order, !is_volume(it), !is_claim(it)));
     for ((stage, ..), mut change) in ordered {
         change.stage = stage;
         changes.push(change);

@@ -11,12 +11,26 @@ use super::undo::Change;
 
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
 const STATEFUL_SETS: &[u8] = b"statefulsets";
+/// The return of one of these can displace a running pod.
+const WORKLOADS: [&[u8]; 7] = [
+    b"cronjobs",
+    b"daemonsets",
+    b"deployments",
+    b"jobs",
+    b"pods",
+    b"replicasets",
+    b"replicationcontrollers",
+];
 const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
 const RECLAIM_POLICY: [Field; 2] = [SPEC, (5, "persistentVolumeReclaimPolicy")];
 const WHEN_SCALED: [Field; 3] =
     [SPEC, (10, "persistentVolumeClaimRetentionPolicy"), (2, "whenScaled")];
 const RETAIN: &str = "Retain";
+
+pub(super) fn is_claim(change: &Change) -> bool {
+    resource_of(&change.key, change.root) == CLAIMS
+}
 
 pub(super) fn is_volume(change: &Change) -> bool {
     resource_of(&change.key, change.root) == b"persistentvolumes"
@@ -60,13 +74,21 @@ fn disturbs(change: &Change) -> bool {
             && kubernetes::is_object(change.earlier_value()))
 }
 
-/// Whether a controller may answer `change` by deleting a claim of its namespace, or a pod that holds one.
+/// Whether a controller may answer `change` by deleting a claim of its namespace.
+fn may_delete_claims(change: &Change) -> bool {
+    disturbs(change)
+        || resource_of(&change.key, change.root) == STATEFUL_SETS
+        || change.containers()[1].is_some()
+}
+
+/// Whether a controller may answer `change` by deleting a claim, or a pod that holds a terminating one.
 pub(crate) fn may_end_claims(change: &Change) -> bool {
-    let resource = resource_of(&change.key, change.root);
-    let manages_claims = resource == STATEFUL_SETS || change.containers()[1].is_some();
+    let is_rescued_pod =
+        resource_of(&change.key, change.root) == b"pods" && change.seen != 0 && !disturbs(change);
     namespace_of(&change.key, change.root).is_some()
-        && resource != CLAIMS
-        && (disturbs(change) || manages_claims)
+        && !is_claim(change)
+        && !is_rescued_pod
+        && (may_delete_claims(change) || WORKLOADS.contains(&resource_of(&change.key, change.root)))
 }
 
 /// The claims that are newer than the earlier moment, or may have begun to terminate since. The objects of that moment have
@@ -86,9 +108,7 @@ impl Endangered {
     pub fn by(&self, change: &Change, written: &BTreeSet<Bytes>) -> Option<&Bytes> {
         let claims =
             self.by_prefix.get(&claims_near(change)?).filter(|_| may_end_claims(change))?;
-        // An object that comes back does not hasten a deletion that has begun.
-        let is_hit =
-            |it: &&Change| disturbs(change) || (it.removes_object() && !it.state.is_closed());
+        let is_hit = |it: &&Change| it.state != State::Live || may_delete_claims(change);
         claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !written.contains(*key))
     }
 }

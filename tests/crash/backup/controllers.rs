@@ -138,8 +138,23 @@ fn encrypted_volume_is_written_only_by_an_undo_of_its_own() {
     let (cluster, _) = Cluster::with(&[]);
     let revision = cluster.encrypt("persistentvolumes/a", "1");
     cluster.delete("");
-    cluster.refuses(revision, "--prefix / --include-volumes", "its reclaim policy is encrypted");
+    for flags in ["--prefix / --include-volumes", "--prefix /registry/persistentvolumes/a"] {
+        cluster.refuses(revision, flags, "its reclaim policy is encrypted");
+    }
     cluster
         .undo(revision, "--prefix /registry/persistentvolumes/a --include-volumes")
         .expect("no skip");
+}
+
+#[test]
+fn no_pod_is_ended_while_a_claim_stays_terminating() {
+    let claim = "persistentvolumeclaims/n/a";
+    let (cluster, revision) = Cluster::with(&[("deployments/n/app", &[]), (claim, &[])]);
+    cluster.delete("deployments/");
+    cluster.put("pods/n/holder", &[]);
+    let shown =
+        ["x", "y"].map(|it| cluster.write(claim, json!({"uid": "a", "deletionTimestamp": it})))[0];
+    for flags in [&format!("--prefix / --shown-at {shown}"), "--prefix /registry/deployments/"] {
+        cluster.refuses(revision, flags, "applied 0 of");
+    }
 }

@@ -142,10 +142,11 @@ fn reason_to_skip(
 /// The reason why `change` could make Kubernetes delete its live object or a volume, although no check would show a missing owner.
 fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
     let is_alone = matches!(&arguments.prefix[..], [key] if key.as_encoded_bytes() == change.key);
-    if volumes::hides_policy(change) && !is_alone {
+    if volumes::hides_policy(change) && !(is_alone && arguments.include_volumes) {
         return Some(Skip::failure(
             "its reclaim policy is encrypted",
-            "Kubernetes may delete the data of these volumes; once the earlier claim of one is back, undo it with only --prefix KEY",
+            "they would get their earlier policy even if they have Retain now, and lose their data without their earlier claim; \
+             once that is back, undo one with only --prefix KEY and --include-volumes",
         ));
     }
     if volumes::may_release(change) && !arguments.include_volumes {
