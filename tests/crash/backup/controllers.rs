@@ -141,9 +141,8 @@ fn encrypted_volume_is_written_only_by_an_undo_of_its_own() {
     for flags in ["--prefix / --include-volumes", "--prefix /registry/persistentvolumes/a"] {
         cluster.refuses(revision, flags, "its reclaim policy is encrypted");
     }
-    cluster
-        .undo(revision, "--prefix /registry/persistentvolumes/a --include-volumes")
-        .expect("no skip");
+    let report = cluster.undo(revision, "--prefix /registry/persistentvolumes/a --include-volumes");
+    assert!(report.expect("no skip").contains("with its earlier reclaim policy"));
 }
 
 #[test]

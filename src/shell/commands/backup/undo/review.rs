@@ -277,6 +277,9 @@ pub fn review(
             *value = retained;
             line += " with the reclaim policy Retain; set its earlier policy once it is bound";
         }
+        if volumes::hides_policy(&change) {
+            line += " with its earlier reclaim policy; its data may be deleted if its earlier claim is missing";
+        }
         counts[kind] += 1;
         lines.push(line);
         reviewed.changes.push(change);
