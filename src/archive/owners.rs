@@ -171,7 +171,8 @@ impl Refusals {
 /// - An object follows its owner at once. A controller that misses its dependents may forget them.
 /// - But it follows in the next stage if that owner has an owner too. The garbage collector remembers which owners were
 ///   missing, and deletes the middle one if it sees the last one first.
-/// - A volume gets the policy Retain before its claim changes. A terminating claim is live again before its pods change.
+/// - A volume gets the policy Retain before its claim changes.
+/// - A terminating claim is live again before its pods change, unless its owner must come back first.
 /// - Deletions come last, once no earlier object depends on them.
 pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
     let is_closed = |it: &Change| {
@@ -186,17 +187,20 @@ pub(crate) fn stage_by_owners(changes: &mut Vec<Change>, closed: &[String]) {
             roots[at] = owners.iter().flatten().next().map_or(at, |owner| roots[*owner]);
         }
     }
+    let needs_owner = Vec::from_iter(
+        owners.iter().map(|all| all.iter().flatten().any(|at| changes[*at].revives_object())),
+    );
     let mut ordered = Vec::from_iter(changes.drain(..).enumerate().map(|(at, it)| {
         let stage = depths[at].saturating_sub(1) + usize::from(is_closed(&it));
         let is_first = it.seen != 0 && is_closed(&it);
         (if is_first { (0, at, 0) } else { (stage, roots[at], depths[at]) }, it)
     }));
     let last = ordered.iter().map(|((stage, ..), _)| *stage).max().unwrap_or(0);
-    for (order, it) in &mut ordered {
+    for ((order, it), needs_owner) in ordered.iter_mut().zip(needs_owner) {
         *order = match it.earlier_state() {
             None => (last, usize::MAX, 0),
             _ if is_volume(it) && it.seen != 0 && !it.changes_owners() => (0, 0, 0),
-            _ if is_claim(it) && it.state.is_closed() && !it.has_owners() => (0, 0, 0),
+            _ if is_claim(it) && it.state.is_closed() && !needs_owner => (0, 0, 0),
             _ => *order,
         };
     }

@@ -148,7 +148,8 @@ fn encrypted_volume_is_written_only_by_an_undo_of_its_own() {
 #[test]
 fn no_pod_is_ended_while_a_claim_stays_terminating() {
     let claim = "persistentvolumeclaims/n/a";
-    let (cluster, revision) = Cluster::with(&[("deployments/n/app", &[]), (claim, &[])]);
+    let (cluster, revision) =
+        Cluster::with(&[("deployments/n/app", &[]), ("teams/n/db", &[]), (claim, &["db"])]);
     cluster.delete("deployments/");
     cluster.put("pods/n/holder", &[]);
     let shown =
