@@ -170,5 +170,6 @@ fn wait_ms(timeline: &Timeline, target: Target) -> u64 {
         chain.last_ms().saturating_add(pause_ms)
     };
     let last_ms = timeline.chains().iter().map(limit_ms).max().filter(|_| ms <= now_ms());
-    last_ms.map_or(0, |ms| ms.saturating_sub(now_ms()))
+    // A wrong clock can leave a range that ends in the future.
+    last_ms.map_or(0, |ms| ms.saturating_sub(now_ms()).min(HANDOVER_MS + IDLE_INTERVAL_MS))
 }
