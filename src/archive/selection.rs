@@ -77,6 +77,10 @@ pub fn select(
         };
         for chain in &mut chains {
             chain.false_downtime = times::false_downtime(chain, ms, is_wrong);
+            // Both clocks may have been wrong together.
+            if trusts_clock && matches!(times::find(chain, ms), Occurs::Repeatedly(..)) {
+                chain.false_downtime = times::false_downtime(chain, ms, |_, _| true);
+            }
         }
     }
     let found = match range {
@@ -87,8 +91,12 @@ pub fn select(
         }
         None => choice::find(source, &branches, &chains, target),
     };
+    let behind = ends_before(&chains, target, unix_ms(now)).map_or(&[][..], std::slice::from_ref);
     let (at, chain, plan) = match found {
         Found::One(at, plan) => (at, chains[at].clone(), *plan),
+        Found::Nothing | Found::WrongClock(..) if !behind.is_empty() => {
+            return Err(why_not(behind, target, zone));
+        }
         Found::Nothing => return Err(why_not(&chains, target, zone)),
         Found::Fork(a, b) => {
             let fork = describe_fork([&branches[a], &branches[b]], &chains);
@@ -250,6 +258,14 @@ fn check_clock(
         }
     }
     Ok(warning.map(str::to_owned))
+}
+
+/// The chain with the last writes, if it has not reached `target` yet, while another one ends after the Unix time `now_ms`.
+fn ends_before(chains: &[Chain], target: Target, now_ms: u64) -> Option<&Chain> {
+    let Target::Time(ms) = target else { return None };
+    newest(chains).filter(|it| it.last_ms() > now_ms + times::TOLERANCE_MS)?;
+    let last = chains.iter().max_by_key(|it| it.last_index())?;
+    (ms > last.last_ms() && matches!(times::find(last, ms), Occurs::Never)).then_some(last)
 }
 
 fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {

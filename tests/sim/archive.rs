@@ -90,6 +90,7 @@ pub struct Archive {
     ranges: Vec<(u64, u64)>,
     /// The value of `--range` for restores.
     range: Option<usize>,
+    trusts_clock: bool,
     /// The true time of the last request or restore.
     now_ms: u64,
     /// Whether another run has written objects, so that the audits do not apply.
@@ -117,6 +118,7 @@ impl Archive {
             clocks: clocks::Clocks::new(seed % 6 == 4),
             ranges: Vec::new(),
             range: None,
+            trusts_clock: false,
             now_ms: 0,
             has_other_history: false,
         }
@@ -190,19 +192,14 @@ impl Archive {
     }
 
     fn choose_in(&mut self, timeline: &Timeline, target: Target) -> Result<Selected, String> {
-        let range = self.range;
+        let (range, trusts_clock) = (self.range, self.trusts_clock);
         let now = jiff::Timestamp::from_millisecond(self.now_ms as i64)
             .expect("a time")
             .to_zoned_datetime(jiff::tz::TimeZone::UTC);
         let mut source =
             Source { bucket: self, identities: &Identities::default(), progress: &|_| {} };
-        select(
-            &mut source,
-            timeline,
-            Request { target, range, range_id: None, trusts_clock: false },
-            &now,
-        )
-        .map_err(|refusal| format!("refused: {refusal:?}"))
+        select(&mut source, timeline, Request { target, range, range_id: None, trusts_clock }, &now)
+            .map_err(|refusal| format!("refused: {refusal:?}"))
     }
 
     fn restore(&mut self, plan: &Plan) -> Result<Replay, String> {

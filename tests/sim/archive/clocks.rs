@@ -274,3 +274,20 @@ fn one_run_with_a_wrong_clock_hides_no_time_of_the_others() {
         );
     }
 }
+
+#[test]
+fn recorded_time_can_be_trusted_after_a_run_in_which_the_store_was_wrong_too() {
+    let quiet = Params { members: 1, think_us: 100_000, ..quiet_params(100_000) };
+    let mut world = World::new(1, Params { backs_up: true, reads_log: true, ..quiet });
+    let archive = &mut world.archive;
+    (world.is_healed, archive.has_other_history, archive.forbids_deletion) = (true, true, true);
+    for offsets_ms in [(-8_000, 0), (0, 0), (3_600_000, 3_600_000), (0, 0)] {
+        world.run_until(world.now_us + 6_000_000);
+        world.stop(1);
+        (world.member(1).wall_jump_ms, world.archive.clocks.store_ahead_ms) = offsets_ms;
+        world.start(1);
+    }
+    world.run_until(30_000_000);
+    world.archive.trusts_clock = true;
+    assert_eq!(world.check_restore(Target::Time(EPOCH_MS + 28_000)).map(drop), Ok(()));
+}

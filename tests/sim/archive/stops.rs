@@ -172,3 +172,22 @@ fn stopping_leader_uploads_its_writes_despite_failing_inventories_or_one_failed_
         assert_eq!(restored, Ok(exits.revision), "seed {seed}");
     }
 }
+
+#[test]
+fn restore_waits_for_the_present_although_an_old_range_ends_in_the_future() {
+    let mut overlaps = 0;
+    for seed in 0..3 {
+        let mut world = cluster(seed, 3, 20_000);
+        world.run_until(4_000_000);
+        let old = world.last_leader().expect("a leader");
+        world.member(old).wall_jump_ms = 3_600_000;
+        world.run_until(6_000_000);
+        world.archive.held = vec![old];
+        stop_all(&mut world, BTreeMap::from([(old, 7_000_000)]), 8_000_000);
+        world.run_until(9_000_000);
+        let now = world.check_restore(Target::Time(world.unix_ms() + 1_000));
+        assert!(now.as_ref().is_err_and(|it| it.contains("NotYet(\"the archive ends")), "{now:?}");
+        overlaps += world.archive.chains().len() - 1;
+    }
+    assert!(overlaps > 0);
+}
