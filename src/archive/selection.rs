@@ -91,12 +91,16 @@ pub fn select(
         }
         None => choice::find(source, &branches, &chains, target),
     };
-    let behind = ends_before(&chains, target, unix_ms(now)).map_or(&[][..], std::slice::from_ref);
+    if matches!(found, Found::Nothing | Found::WrongClock(..))
+        && let Some(last) = ends_before(&chains, target, unix_ms(now))
+    {
+        return Err(Refusal::NotYet(format!(
+            "the archive ends at {}, apart from a range with a wrong clock; choose that time, or {BY_REVISION}",
+            show(last.last_ms(), zone)
+        )));
+    }
     let (at, chain, plan) = match found {
         Found::One(at, plan) => (at, chains[at].clone(), *plan),
-        Found::Nothing | Found::WrongClock(..) if !behind.is_empty() => {
-            return Err(why_not(behind, target, zone));
-        }
         Found::Nothing => return Err(why_not(&chains, target, zone)),
         Found::Fork(a, b) => {
             let fork = describe_fork([&branches[a], &branches[b]], &chains);
