@@ -74,7 +74,7 @@ pub struct Archive {
     /// The members whose requests wait.
     held: Vec<u64>,
     /// Whether the inventories and snapshots of all members wait.
-    holds_upkeep: bool,
+    holds_maintenance: bool,
     /// The next requests with one of these texts in their name fail, one for each text.
     refused: Vec<&'static str>,
     /// The highest index that a member has reported as restorable.
@@ -108,7 +108,7 @@ impl Archive {
             deleted: 0,
             is_unmounted: false,
             held: Vec::new(),
-            holds_upkeep: false,
+            holds_maintenance: false,
             refused: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
@@ -329,7 +329,7 @@ impl World {
 
     pub fn run_archive_job(&mut self, id: u64, incarnation: u64, job: Job) {
         if self.archive.held.contains(&id)
-            || (self.archive.holds_upkeep && job.lane() == Lane::Upkeep)
+            || (self.archive.holds_maintenance && job.lane() == Lane::Upkeep)
         {
             return self.plan(self.now_us + 100_000, id, Event::Archive(incarnation, job.into()));
         }

@@ -117,14 +117,14 @@ fn stopping_leader_first_makes_sure_that_its_entries_have_a_snapshot() {
     world.run_until(3_000_000);
     world.stop(1);
     world.archive.objects.retain(|name, _| !name.contains("snapshot"));
-    (world.archive.holds_upkeep, world.clients_stop) = (true, true);
+    (world.archive.holds_maintenance, world.clients_stop) = (true, true);
     world.start(1);
     world.run_until(6_000_000);
     begin_stop(&mut world, 1);
     world.run_until(10_000_000);
     let node = world.process(1).server.node();
     assert!(!node.is_stopped() && lacks_backup(node));
-    world.archive.holds_upkeep = false;
+    world.archive.holds_maintenance = false;
     let exits = stop_all(&mut world, BTreeMap::from([(1, 10_000_000)]), 0);
     assert_eq!(world.archive.latest().map(|it| it.mvcc.current_revision()), Ok(exits.revision));
 }
