@@ -68,7 +68,7 @@ fn volume_loses_its_claim_only_on_request() {
     ["new", "replaced"]
         .iter()
         .for_each(|it| _ = cluster.replace(&format!("persistentvolumeclaims/n/{it}")));
-    cluster.put("teams/n/owner", &[]);
+    cluster.put("teams/owner", &[]);
     cluster.put("persistentvolumeclaims/n/owned", &["owner"]);
     cluster.refuses(revision, "--prefix / --ignore-owners", "add --include-volumes");
     cluster.refuses(revision, "--prefix /", "1 to create, 0 to update, 0 to delete");
@@ -94,9 +94,9 @@ fn volume_comes_back_with_a_policy_that_keeps_its_data() {
 fn no_indirect_change_releases_a_volume() {
     let (cluster, _) = Cluster::with(&[]);
     let policy = json!({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}});
-    put_spec(&cluster, "statefulsets/n/scaled", policy);
+    put_spec(&cluster, "statefulsets/other/scaled", policy);
     let revision = put_spec(&cluster, "persistentvolumeclaims/n/bound", json!({}));
-    put_spec(&cluster, "statefulsets/n/scaled", json!({"replicas": 2}));
+    put_spec(&cluster, "statefulsets/other/scaled", json!({"replicas": 2}));
     put_spec(&cluster, "persistentvolumeclaims/n/bound", json!({"volumeName": "new"}));
     cluster.write("persistentvolumeclaims/n/held", json!({"uid": "2", "deletionTimestamp": "x"}));
     for key in ["persistentvolumes/new", "teams/a", "teams/b"] {

@@ -78,6 +78,9 @@ fn log_warns_that_a_wrong_clock_can_hide_changes() {
     let mut server = lab.server(&[]);
     lab.wait_for(1);
     lab.wait_for(lab.put(&server, "a", "1"));
+    crate::eventually("the clock is confirmed", || {
+        lab.objects("annotations").into_iter().find(|it| it.to_string_lossy().ends_with("-sync"))
+    });
     server.stop();
     let warns = || {
         let mut command = Command::new(env!("CARGO_BIN_EXE_ringd"));
