@@ -75,6 +75,11 @@ impl Change {
         if !kubernetes::is_object(self.earlier_value()) {
             return [None, None];
         }
+        self.containers_of_key()
+    }
+
+    /// The same for any object with this key.
+    pub fn containers_of_key(&self) -> [Option<Bytes>; 2] {
         [
             self.kubernetes_key().map(|it| it.of_namespace()),
             kubernetes::definition_of(&self.key, self.root),

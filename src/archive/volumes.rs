@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::kubernetes::{self, Field, State, namespace_of, resource_of, text_at};
+use super::kubernetes::{self, Field, State, name_of, namespace_of, resource_of, text_at};
 use super::undo::Change;
 
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
@@ -91,6 +91,28 @@ pub(crate) fn may_end_claims(change: &Change) -> bool {
         && (may_delete_claims(change) || WORKLOADS.contains(&resource_of(&change.key, change.root)))
 }
 
+/// The keys of the claims that `changes` make live before any workload changes. Outside of a namespace that comes back, a
+/// claim must wait for the return of its owner.
+pub(crate) fn rescued(changes: &[&Change]) -> BTreeSet<Bytes> {
+    let revived = || changes.iter().filter(|it| it.revives_object());
+    let namespaces = BTreeSet::from_iter(
+        changes.iter().filter(|it| it.revives_namespace()).filter_map(|it| it.namespace()),
+    );
+    let uids = BTreeSet::from_iter(revived().filter_map(|it| kubernetes::uid(it.earlier_value())));
+    let encrypted = BTreeSet::from_iter(
+        revived()
+            .filter(|it| it.earlier_state() == Some(State::Encrypted))
+            .map(|it| name_of(&it.key)),
+    );
+    let is_first = |claim: &Change| {
+        namespace_of(&claim.key, claim.root).is_some_and(|it| namespaces.contains(it))
+            || !kubernetes::owners(claim.earlier_value())
+                .iter()
+                .any(|it| uids.contains(&it.uid) || encrypted.contains(&it.name[..]))
+    };
+    changes.iter().filter(|it| is_claim(it) && is_first(it)).map(|it| it.key.clone()).collect()
+}
+
 /// The claims that are newer than the earlier moment, or may have begun to terminate since. The objects of that moment have
 /// coexisted with all other claims.
 #[derive(Default)]
@@ -104,12 +126,12 @@ impl Endangered {
         self.by_prefix.insert(prefix, claims);
     }
 
-    /// The key of a claim that `change` could end, unless it is among the keys that are `written`.
-    pub fn by(&self, change: &Change, written: &BTreeSet<Bytes>) -> Option<&Bytes> {
+    /// The key of a claim that `change` could end, unless it is among the `rescued` ones.
+    pub fn by(&self, change: &Change, rescued: &BTreeSet<Bytes>) -> Option<&Bytes> {
         let claims =
             self.by_prefix.get(&claims_near(change)?).filter(|_| may_end_claims(change))?;
         let is_hit = |it: &&Change| it.state != State::Live || may_delete_claims(change);
-        claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !written.contains(*key))
+        claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !rescued.contains(*key))
     }
 }
 

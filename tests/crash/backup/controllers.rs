@@ -158,3 +158,35 @@ fn no_pod_is_ended_while_a_claim_stays_terminating() {
         cluster.refuses(revision, flags, "applied 0 of");
     }
 }
+
+#[test]
+fn claim_that_must_wait_for_its_owner_holds_up_the_workloads() {
+    let claim = "persistentvolumeclaims/n/a";
+    let (cluster, revision) =
+        Cluster::with(&[("deployments/n/app", &[]), ("teams/n/db", &[]), (claim, &["db"])]);
+    ["deployments/", "teams/"].iter().for_each(|prefix| cluster.delete(prefix));
+    cluster.write(claim, json!({"uid": "a", "deletionTimestamp": "x"}));
+    cluster.refuses(revision, "--prefix /", "app\": it endangers");
+    cluster.undo(revision, "--prefix /").expect("the claim is live again");
+}
+
+#[test]
+fn newer_namespace_stays_if_one_of_its_objects_does() {
+    let (cluster, revision) = Cluster::with(&[("teams/old", &[])]);
+    for key in ["namespaces/empty", "namespaces/n", "persistentvolumeclaims/n/a"] {
+        cluster.put(key, &[]);
+    }
+    cluster.refuses(revision, "--prefix /", "some of its objects stay");
+    assert_eq!(cluster.keys(), "n a old");
+}
+
+#[test]
+fn encrypted_volume_waits_for_the_claims_that_it_may_have_had() {
+    let (cluster, _) = Cluster::with(&[("persistentvolumeclaims/n/claim", &[])]);
+    let revision = cluster.encrypt("persistentvolumes/a", "1");
+    cluster.delete("");
+    let flags = "--prefix /registry/persistentvolumes/a --include-volumes";
+    cluster.refuses(revision, flags, "its claim may be \"/registry/persistentvolumeclaims/n/claim");
+    cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/").expect("no skip");
+    cluster.undo(revision, flags).expect("the claim is back");
+}

@@ -43,3 +43,24 @@ pub fn expect_none(context: &mut Context, changes: &[Change]) -> Result<(), Fail
     }
     Ok(())
 }
+
+/// Fails unless all earlier claims are intact. The encrypted `volume` may have belonged to any of them.
+pub fn expect_all(
+    context: &mut Context,
+    earlier: &Earlier,
+    volume: &Change,
+) -> Result<(), Failure> {
+    let Some(prefix) = volumes::claims_near(volume) else { return Ok(()) };
+    let mut difference = Difference::default();
+    earlier.visit(context, &prefix, |kv| difference.add_earlier(vec![kv.clone()]))?;
+    difference.add_current(current_keys(context, &prefix)?);
+    let is_lost = |it: &Change| it.revives_object() || it.seen == 0;
+    let Some(claim) = difference.finish().into_iter().find(is_lost) else { return Ok(()) };
+    let why = format!(
+        "{} would get its earlier reclaim policy, and its claim may be {}, which is gone or has changed",
+        quote(&volume.key),
+        quote(&claim.key)
+    );
+    let hint = "Kubernetes may then delete its data; undo its claim first, and add --ignore-owners if that claim is live";
+    Err(Failure::error(why).with_hint(hint))
+}

@@ -139,10 +139,15 @@ fn reason_to_skip(
     Some(Skip::failure(why, summary))
 }
 
+/// Whether the key of `change` is the only prefix.
+fn is_alone(arguments: &Arguments, change: &Change) -> bool {
+    matches!(&arguments.prefix[..], [key] if key.as_encoded_bytes() == change.key)
+}
+
 /// The reason why `change` could make Kubernetes delete its live object or a volume, although no check would show a missing owner.
 fn risk(arguments: &Arguments, change: &Change) -> Option<Skip> {
-    let is_alone = matches!(&arguments.prefix[..], [key] if key.as_encoded_bytes() == change.key);
-    if volumes::hides_policy(change) && !(is_alone && arguments.include_volumes) {
+    if volumes::hides_policy(change) && !(is_alone(arguments, change) && arguments.include_volumes)
+    {
         return Some(Skip::failure(
             "its reclaim policy is encrypted",
             "they would get their earlier policy even if they have Retain now, and lose their data without their earlier claim; \
@@ -214,13 +219,34 @@ fn check_owners(
 /// Skips the changes that could end one of the `endangered` claims. Returns whether it has found any.
 fn protect_claims(endangered: &Endangered, changes: &mut [(Change, Option<Skip>)]) -> bool {
     let mut made = Vec::from_iter(changes.iter_mut().filter(|(_, skip)| skip.is_none()));
-    let written = made.iter().map(|(it, _)| it.key.clone()).collect();
+    let rescued = volumes::rescued(&Vec::from_iter(made.iter().map(|(it, _)| it)));
     for (change, skip) in &mut made {
         *skip = endangered
-            .by(change, &written)
+            .by(change, &rescued)
             .map(|key| Skip::failure(&format!("it endangers {}", quote(key)), RELEASE));
     }
     made.iter().any(|(_, skip)| skip.is_some())
+}
+
+/// Skips the deletion of each namespace and definition that keeps an object. Returns whether it has found any.
+fn keep_containers(changes: &mut [(Change, Option<Skip>)]) -> bool {
+    let kept = changes.iter().filter(|(it, skip)| {
+        it.removes_object()
+            && it.namespace().is_none()
+            && skip.as_ref().is_some_and(|it| it.is_failure)
+    });
+    let containers = BTreeSet::from_iter(kept.flat_map(|(it, _)| it.containers_of_key()).flatten());
+    let mut has_found = false;
+    for (change, skip) in changes {
+        if skip.is_none() && change.earlier.is_none() && containers.contains(&change.key) {
+            *skip = Some(Skip::failure(
+                "some of its objects stay",
+                "they contain objects that are skipped",
+            ));
+            has_found = true;
+        }
+    }
+    has_found
 }
 
 pub fn review(
@@ -231,6 +257,13 @@ pub fn review(
 ) -> Result<Reviewed, Failure> {
     if arguments.ignore_owners && !arguments.include_volumes {
         claims::expect_none(context, &changes)?;
+    }
+    if arguments.include_volumes && !arguments.ignore_owners {
+        for volume in
+            changes.iter().filter(|it| volumes::hides_policy(it) && is_alone(arguments, it))
+        {
+            claims::expect_all(context, earlier, volume)?;
+        }
     }
     let endangered = match arguments.include_volumes {
         true => Endangered::default(),
@@ -254,7 +287,10 @@ pub fn review(
             false => check_owners(arguments, context, earlier, &mut changes)?,
         };
         let closed = changes.iter().filter(|(it, skip)| skip.is_some() && containers.skip(it));
-        if closed.count() == 0 && !protect_claims(&endangered, &mut changes) {
+        if closed.count() == 0
+            && !protect_claims(&endangered, &mut changes)
+            && !keep_containers(&mut changes)
+        {
             break cascade;
         }
     };
