@@ -114,6 +114,12 @@ fn unneeded_of_all(
         cutoff.has_expired(timeline, at.index, reading)
             || (base.is_some_and(|it| at <= it.at) && own.is_some_and(|it| it.has(at)))
     };
+    // A part that outlasts its merged segment would look like another branch.
+    let is_old_part = |part: &SegmentName| {
+        let all = own.map_or(&[][..], |it| &it.segments);
+        let merged = all.get(all.partition_point(|it| it.to.index < part.to.index));
+        merged.is_some_and(|it| it.writer == part.writer && is_old(it.to, (it.writer, it.last_ms)))
+    };
     let mut ends = timeline.ends();
     ends.retain(|end| timeline.is_restorable(end.at));
     // After a start from an old disk, or with a wrong clock, the last time is not that of the last state.
@@ -143,7 +149,8 @@ fn unneeded_of_all(
     let segments = timeline.segments.iter().enumerate().filter(|(at, name)| {
         // A recent segment that no chain has may still get its snapshot.
         let is_merged = timeline.merged_ms[*at].is_some_and(|ms| ms < merged_ms);
-        !is_needed[*at] && (is_merged || is_old(name.to, (name.writer, name.last_ms)))
+        !is_needed[*at]
+            && (is_merged || is_old_part(name) || is_old(name.to, (name.writer, name.last_ms)))
     });
     (snapshots.copied().collect(), segments.map(|(_, name)| *name).take(BATCH_MAX).collect())
 }
