@@ -64,7 +64,12 @@ fn may_be_base(
         return true;
     }
     // Dates that differ from the writer's clock may be those of a copy of the archive.
-    if clock.agrees(writer) && clock.age_ms(writer, ms).is_some_and(|it| !exceeds(it, 0)) {
+    // The store's clock may also have been ahead together with it.
+    let is_in_order = timeline.snapshots.iter().all(|it| it.at <= at || ms <= it.ms);
+    if is_in_order
+        && clock.agrees(writer)
+        && clock.age_ms(writer, ms).is_some_and(|it| !exceeds(it, 0))
+    {
         return false;
     }
     // A retention counts up to the last index that was uploaded with it.
