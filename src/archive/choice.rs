@@ -1,8 +1,11 @@
 //! Chooses the chain from which a moment is restored. All branches must give the same state: one that lacks the moment may
 //! have lost its objects, or may have had a wrong clock.
 
+use std::collections::BTreeSet;
+
 use super::branches::{self, Branch};
 use super::catalog::{Chain, State, Timeline};
+use super::clock_check::{Verdict, is_overruled, judge};
 use super::names::Point;
 use super::plan::{Plan, Target};
 use super::replay::Source;
@@ -29,9 +32,10 @@ pub(super) enum Found {
 
 /// Finds the chain for `target` among the `chains` of a timeline. It reads a few objects for each gap and overlap.
 pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Result<Choice, String> {
-    let branches = branches::split(source, &Timeline::of_chains(chains));
+    let timeline = Timeline::of_chains(chains);
+    let branches = branches::split(source, &timeline);
     let position = |at: Point| chains.iter().rposition(|it| it.has(at)).unwrap_or(0);
-    Ok(match find(source, &branches, chains, target) {
+    Ok(match find(source, &timeline, &branches, chains, target) {
         Found::Nothing => Choice::None,
         Found::One(at, plan) => Choice::One(at, plan),
         Found::WrongClock(at, other) => Choice::Rivals(position(other), at),
@@ -44,13 +48,14 @@ pub fn choose(source: &mut Source<'_>, chains: &[Chain], target: Target) -> Resu
 
 pub(super) fn find(
     source: &mut Source<'_>,
+    timeline: &Timeline,
     branches: &[Branch],
     chains: &[Chain],
     target: Target,
 ) -> Found {
-    match find_in_all(branches, chains, target) {
+    match find_in_all(timeline, branches, chains, target) {
         fork @ Found::Fork(..) => {
-            find_in_shared_past(source, branches, chains, target).unwrap_or(fork)
+            find_in_shared_past(source, timeline, branches, chains, target).unwrap_or(fork)
         }
         found => found,
     }
@@ -59,12 +64,13 @@ pub(super) fn find(
 /// Finds `target` in a part of one branch that the logs of all others are proven to have. They may lack its objects.
 fn find_in_shared_past(
     source: &mut Source<'_>,
+    timeline: &Timeline,
     branches: &[Branch],
     chains: &[Chain],
     target: Target,
 ) -> Option<Found> {
     branches.iter().find_map(|own| {
-        let Found::One(at, plan) = find_in(own, chains, target) else { return None };
+        let Found::One(at, plan) = find_in(timeline, own, chains, target) else { return None };
         let last = plan.segments.last();
         let needed = match target {
             Target::Latest => None,
@@ -80,15 +86,20 @@ fn find_in_shared_past(
         let mut others = branches.iter().filter(|it| it.tip != own.tip);
         let is_shared = others.all(|other| {
             (!matches!(target, Target::Time(_))
-                || matches!(find_in(other, chains, target), Found::Nothing))
+                || matches!(find_in(timeline, other, chains, target), Found::Nothing))
                 && branches::passes_through(source, other, own, needed)
         });
         is_shared.then_some(Found::One(at, plan))
     })
 }
 
-fn find_in_all(branches: &[Branch], chains: &[Chain], target: Target) -> Found {
-    let mut results = branches.iter().map(|it| find_in(it, chains, target)).enumerate();
+fn find_in_all(
+    timeline: &Timeline,
+    branches: &[Branch],
+    chains: &[Chain],
+    target: Target,
+) -> Found {
+    let mut results = branches.iter().map(|it| find_in(timeline, it, chains, target)).enumerate();
     let Some((first, mut found)) = results.next() else { return Found::Nothing };
     for (at, other) in results {
         match (&found, &other) {
@@ -117,7 +128,7 @@ fn is_within(plan: &Plan, branch: &Branch) -> bool {
         && plan.segments.last().is_some_and(|it| branch.points.contains(&it.to))
 }
 
-fn find_in(branch: &Branch, chains: &[Chain], target: Target) -> Found {
+fn find_in(timeline: &Timeline, branch: &Branch, chains: &[Chain], target: Target) -> Found {
     let own = || chains.iter().enumerate().filter(|(_, it)| branch.points.contains(&it.end()));
     if let Target::Time(ms) = target
         && own().any(|(_, chain)| matches!(times::find(chain, ms), Occurs::Repeatedly(..)))
@@ -136,19 +147,32 @@ fn find_in(branch: &Branch, chains: &[Chain], target: Target) -> Found {
     let timed =
         plan.precedes_late_entries().then(|| plans().find(|(_, it)| it.has_timed_entries()));
     let (at, plan) = timed.flatten().unwrap_or((at, plan));
-    match other_state_at(&branch.objects, &chains[at], target) {
+    match other_state_at(timeline, &branch.objects, &chains[at], &plan) {
         Some(other) => Found::WrongClock(at, other),
         None => Found::One(at, Box::new(plan)),
     }
 }
 
-/// Finds a state before or after `chain` whose clock contradicts the chain's time `target`.
-fn other_state_at(objects: &Timeline, chain: &Chain, target: Target) -> Option<Point> {
-    let Target::Time(ms) = target else { return None };
+/// Finds a state before or after `chain` whose clock contradicts the time of its `plan`. The `objects` of its branch may
+/// lack measurements that `timeline` has.
+fn other_state_at(
+    timeline: &Timeline,
+    objects: &Timeline,
+    chain: &Chain,
+    plan: &Plan,
+) -> Option<Point> {
+    let (Target::Time(ms), Some(period)) = (plan.target, plan.period) else { return None };
     let root = chain.root().at;
     let earlier = || objects.states().filter(|it| it.at != root && it.at.index <= root.index);
     let has_passed = |it: &State| it.until_ms.saturating_sub(ms) > TOLERANCE_MS;
     let precedes = |it: &State| ms.saturating_sub(it.until_ms) > TOLERANCE_MS;
-    let later = objects.states().filter(|it| it.at.index > chain.last_index()).find(precedes);
-    later.or_else(|| earlier().find(has_passed)).map(|it| it.at)
+    let later = objects.states().filter(|it| it.at.index > chain.last_index()).filter(precedes);
+    let is_confirmed =
+        period.readings.iter().all(|(writer, ms)| judge(timeline, *writer, *ms) == Verdict::Right);
+    let mut writers = BTreeSet::new();
+    later
+        .chain(earlier().filter(has_passed))
+        .filter(|it| writers.insert(it.writer))
+        .find(|it| !is_confirmed || is_overruled(timeline, it.writer, it.until_ms) != Some(true))
+        .map(|it| it.at)
 }

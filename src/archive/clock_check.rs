@@ -62,6 +62,18 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
     }
 }
 
+/// Whether the Unix time `ms` of `writer` yields to a time that the store confirms. `None` if the archive does not show that.
+pub(super) fn is_overruled(timeline: &Timeline, writer: u32, ms: u64) -> Option<bool> {
+    // A store that has shown no error may share the leader's clock.
+    let has_own_clock = timeline.annotations.iter().any(|it| matches!(it.event, Event::Skew(_)));
+    match judge(timeline, writer, ms) {
+        Verdict::Wrong(_) => Some(true),
+        Verdict::Unconfirmed if has_own_clock => Some(true),
+        Verdict::Right if has_own_clock => Some(false),
+        _ => None,
+    }
+}
+
 /// The last time of each writer whose clock would make a restore to that time fail.
 pub(crate) fn doubted_ends(timeline: &Timeline) -> Vec<u64> {
     let mut ends = BTreeMap::<u32, u64>::new();

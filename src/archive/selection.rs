@@ -11,7 +11,7 @@ use super::choice::{self, Found};
 use super::clock_check::{self, Verdict};
 use super::losses;
 use super::moment::{show, unix_ms};
-use super::names::{Annotation, Event};
+use super::names::Annotation;
 use super::outlasting;
 use super::plan::{Plan, Target};
 use super::ranges::{self, RangeId};
@@ -67,13 +67,8 @@ pub fn select(
     let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
     let range = range_id.map(|id| id.position(&branches, &chains).map_or(0, |at| at + 1)).or(range);
     if let Target::Time(ms) = target {
-        // A store that has shown no error may share the leader's clock.
-        let has_own_clock =
-            timeline.annotations.iter().any(|it| matches!(it.event, Event::Skew(_)));
-        let is_wrong = |writer: u32, ms: u64| match clock_check::judge(timeline, writer, ms) {
-            Verdict::Wrong(_) => true,
-            Verdict::Right if has_own_clock => false,
-            _ => trusts_clock,
+        let is_wrong = |writer: u32, ms: u64| {
+            clock_check::is_overruled(timeline, writer, ms).unwrap_or(trusts_clock)
         };
         for chain in &mut chains {
             chain.false_downtime = times::false_downtime(chain, ms, is_wrong);
@@ -89,7 +84,7 @@ pub fn select(
             let plan = chains.first().and_then(|chain| Plan::new(chain, target));
             plan.map_or(Found::Nothing, |plan| Found::One(0, plan.into()))
         }
-        None => choice::find(source, &branches, &chains, target),
+        None => choice::find(source, timeline, &branches, &chains, target),
     };
     if matches!(found, Found::Nothing | Found::WrongClock(..))
         && let Some(last) = ends_before(&chains, target, unix_ms(now))
@@ -227,7 +222,11 @@ fn check_clock(
     if pause.is_some() && has_wrong_clock {
         return doubt("a clock was wrong", false);
     }
-    if times::may_be_repeated(chain, ms) {
+    let is_correction = |jump: &Annotation| {
+        period.readings.iter().any(|(writer, _)| *writer == jump.writer)
+            && clock_check::is_overruled(timeline, jump.writer, ms) != Some(false)
+    };
+    if times::may_be_repeated(chain, ms, is_correction) {
         return doubt(
             "a new leader's clock was behind, so its predecessor may have shown this time too",
             false,

@@ -111,9 +111,13 @@ pub(super) fn has_wrong_clock(chain: &Chain, now_ms: u64) -> bool {
 }
 
 /// Whether a crashed leader may have shown the time `ms` without recording it, before a successor showed it again. The sign
-/// is that the successor's clock was later set ahead.
-pub(super) fn may_be_repeated(chain: &Chain, ms: u64) -> bool {
-    chain.annotations.iter().any(|jump| {
+/// is that the successor's clock was later set ahead, by a jump that `is_correction`.
+pub(super) fn may_be_repeated(
+    chain: &Chain,
+    ms: u64,
+    is_correction: impl Fn(&Annotation) -> bool,
+) -> bool {
+    chain.annotations.iter().filter(|it| is_correction(it)).any(|jump| {
         let behind_ms = jump.jumped_to().map_or(0, |to_ms| to_ms.saturating_sub(jump.until_ms));
         let first = || chain.segments.iter().position(|it| it.writer == jump.writer);
         let Some(at) = (behind_ms > TOLERANCE_MS).then(first).flatten() else { return false };

@@ -3,6 +3,7 @@
 //!
 //! Whatever a member or the catalog reports as restorable must restore to the state of the reference model.
 
+mod availability;
 mod clocks;
 mod deposed;
 mod forks;
@@ -139,9 +140,10 @@ impl Archive {
     }
 
     fn store(&mut self, name: &str, content: Bytes) {
-        let before = self
-            .objects
-            .insert(name.to_owned(), (content.clone(), self.now_ms + self.clocks.store_ahead_ms));
+        let before = self.objects.insert(
+            name.to_owned(),
+            (content.clone(), self.now_ms.strict_add_signed(self.clocks.store_ahead_ms)),
+        );
         assert!(before.is_none_or(|(before, _)| before == content), "{name} got another content");
     }
 
@@ -556,13 +558,17 @@ impl World {
         if !self.archive.clocks.are_wrong {
             self.run_until_passed(RECOVERY_US, World::find_unproven_end);
         }
+        self.expect_nothing_missing();
+        *self.counts.entry("objects pruned").or_default() += self.archive.deleted;
+    }
+
+    fn expect_nothing_missing(&mut self) {
         let missing = self.archive.missing();
         self.require_of_archive(if missing.is_empty() {
             Ok(())
         } else {
             Err(format!("`verify` reports {missing:?}"))
         });
-        *self.counts.entry("objects pruned").or_default() += self.archive.deleted;
     }
 }
 

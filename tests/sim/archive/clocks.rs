@@ -26,7 +26,7 @@ pub struct Clocks {
     /// The times that all clocks have jumped over, in a scripted run.
     pub skipped: std::ops::Range<u64>,
     /// How far the store's clock has jumped with them.
-    pub store_ahead_ms: u64,
+    pub store_ahead_ms: i64,
 }
 
 impl Clocks {

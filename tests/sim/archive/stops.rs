@@ -14,7 +14,7 @@ use crate::world::World;
 
 const STEP_US: u64 = 1_000;
 
-fn cluster(seed: u64, members: u64, think_us: u64) -> World {
+pub(super) fn cluster(seed: u64, members: u64, think_us: u64) -> World {
     let params =
         Params { members, think_us, backs_up: true, reads_log: true, ..quiet_params(100_000) };
     let mut world = World::new(seed, params);
@@ -33,7 +33,7 @@ pub(super) fn begin_stop(world: &mut World, id: u64) {
 }
 
 #[derive(Debug, Default)]
-struct Exits {
+pub(super) struct Exits {
     /// The highest revision that a member has applied.
     revision: i64,
     /// The members that have logged that the backup lacks writes.
@@ -41,7 +41,11 @@ struct Exits {
 }
 
 /// Signals each member at its time in `signals_us`, and ends it as the shell does. The store answers from `free_us` on.
-fn stop_all(world: &mut World, mut signals_us: BTreeMap<u64, u64>, free_us: u64) -> Exits {
+pub(super) fn stop_all(
+    world: &mut World,
+    mut signals_us: BTreeMap<u64, u64>,
+    free_us: u64,
+) -> Exits {
     let mut exits = Exits::default();
     while !signals_us.is_empty() {
         if world.now_us >= free_us {

@@ -1,0 +1,96 @@
+//! Clocks are far off for a while, and members restart. The times at which all clocks were right must stay restorable.
+
+use ringd::archive::{Chain, Target};
+
+use super::RETENTION_MS;
+use super::stops::{cluster, stop_all};
+use crate::random::Random;
+use crate::runs::seeds;
+use crate::world::World;
+
+/// No wrong clock shows a true time of the run.
+const OFFSETS_MS: [i64; 4] = [-86_400_000, -3_600_000, 3_600_000, 86_400_000];
+
+/// Sets the clocks, while the members run or while they are down. Returns a description.
+fn set_clocks(world: &mut World, random: &mut Random, offset_ms: i64, is_shared: bool) -> String {
+    let ids = match world.last_leader() {
+        Some(leader) if offset_ms != 0 && !is_shared && random.one_in(2) => vec![leader],
+        _ => world.member_ids(),
+    };
+    let way = random.pick(&["jump", "crash", "stop"]);
+    let restarted = match world.last_leader() {
+        _ if way == "jump" => Vec::new(),
+        Some(leader) if random.one_in(2) => vec![leader],
+        _ => ids.clone(),
+    };
+    if way == "stop" {
+        // A slow upload overlaps with that of the successor.
+        world.archive.held = restarted.clone();
+        let signals_us = restarted.iter().map(|id| (*id, world.now_us)).collect();
+        stop_all(world, signals_us, world.now_us + random.pick(&[0, 1_000_000]));
+        world.archive.held.clear();
+    } else {
+        restarted.iter().for_each(|id| world.stop(*id));
+    }
+    ids.iter().for_each(|id| world.member(*id).wall_jump_ms = offset_ms);
+    world.archive.clocks.store_ahead_ms = if is_shared { offset_ms } else { 0 };
+    restarted.iter().for_each(|id| world.start(*id));
+    world.clients_stop = random.one_in(3);
+    format!("{way} {restarted:?} at {}: {ids:?} by {offset_ms}", world.unix_ms())
+}
+
+/// Deletes the segments that lead to a recent snapshot, which then begins a range of its own.
+fn lose_segments(world: &mut World) {
+    world.clients_stop = false;
+    world.run_until(world.now_us + 8_000_000);
+    let last = world.archive.chains().into_iter().max_by_key(Chain::last_index).expect("a range");
+    let lost = format!("/entries/{}", last.snapshots().last().expect("a snapshot").at);
+    world.archive.objects.retain(|name, _| !name.contains(&lost));
+}
+
+#[test]
+fn wrong_clocks_cost_no_time_at_which_all_clocks_were_right() {
+    for seed in seeds(64) {
+        let random = &mut Random::new(seed);
+        let mut world = cluster(seed, random.pick(&[1, 3]), 300_000);
+        // A directory has the leader's clock, so only the operator can tell which times and which range are true.
+        let is_shared = random.one_in(3);
+        (world.archive.trusts_clock, world.archive.clocks.are_wrong) = (is_shared, is_shared);
+        world.archive.forbids_deletion = random.one_in(2);
+        let (mut steps, mut right_ms) = (Vec::new(), Vec::new());
+        let gap_round = random.between(1, 9);
+        for round in 0..4 {
+            if round > 0 {
+                for _ in 0..random.between(1, 2) {
+                    let offset_ms = random.pick(&OFFSETS_MS);
+                    steps.push(set_clocks(&mut world, random, offset_ms, is_shared));
+                    world.run_until(world.now_us + random.pick(&[200_000, 2_500_000, 5_000_000]));
+                }
+                steps.push(set_clocks(&mut world, random, 0, is_shared));
+            }
+            if round == gap_round {
+                lose_segments(&mut world);
+                right_ms.clear();
+            }
+            world.run_until(world.now_us + 10_000_000);
+            if round < gap_round {
+                world.expect_nothing_missing();
+            }
+            let latest = world.check_restore(Target::Latest).map(drop);
+            world.require_of_archive(latest);
+            let now_ms = world.unix_ms();
+            right_ms.retain(|ms| world.archive.forbids_deletion || now_ms < ms + RETENTION_MS);
+            right_ms.push(now_ms - 4_000);
+            let last =
+                world.archive.chains().into_iter().max_by_key(Chain::last_index).expect("a range");
+            for ms in right_ms.iter().chain([&(now_ms + 1_000)]) {
+                let check = match world.check_chosen_restore(Target::Time(*ms), &last) {
+                    Err(why) if *ms > now_ms && why.contains("NotYet") => Ok(()),
+                    Err(why) => Err(format!("the time {ms}: {why} shared={is_shared} {steps:?}")),
+                    Ok(_) => Ok(()),
+                };
+                world.require_of_archive(check);
+            }
+        }
+    }
+}
