@@ -133,7 +133,12 @@ impl Refusals {
 
     /// Returns the reason to skip `change`, if it could orphan an object.
     pub fn objection(&self, change: &Change) -> Option<&'static str> {
-        if self.losing_claims.contains(&namespace(change)) && may_end_claims(change) {
+        let is_near = || namespace(change).is_none_or(|it| self.losing_claims.contains(&Some(it)));
+        if !self.losing_claims.is_empty()
+            && is_near()
+            && !is_volume(change)
+            && may_end_claims(change)
+        {
             return Some(
                 "it endangers a claim that was left alone; run this undo again, without --shown-at",
             );

@@ -11,15 +11,25 @@ use super::undo::Change;
 
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
 const STATEFUL_SETS: &[u8] = b"statefulsets";
-/// The return of one of these can displace a running pod.
-const WORKLOADS: [&[u8]; 7] = [
-    b"cronjobs",
-    b"daemonsets",
-    b"deployments",
-    b"jobs",
-    b"pods",
-    b"replicasets",
-    b"replicationcontrollers",
+/// The return of one of these ends no pod. That of any other kind may do so.
+const PASSIVE: [&[u8]; 17] = [
+    b"clusterrolebindings",
+    b"clusterroles",
+    b"configmaps",
+    b"controllerrevisions",
+    b"customresourcedefinitions",
+    b"endpoints",
+    b"endpointslices",
+    b"events",
+    b"ingresses",
+    b"leases",
+    b"networkpolicies",
+    b"poddisruptionbudgets",
+    b"rolebindings",
+    b"roles",
+    b"secrets",
+    b"serviceaccounts",
+    b"services",
 ];
 const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
@@ -74,43 +84,72 @@ fn disturbs(change: &Change) -> bool {
             && kubernetes::is_object(change.earlier_value()))
 }
 
-/// Whether a controller may answer `change` by deleting a claim of its namespace.
+/// Whether a controller may answer `change` by deleting a claim near it.
 fn may_delete_claims(change: &Change) -> bool {
-    disturbs(change)
-        || resource_of(&change.key, change.root) == STATEFUL_SETS
-        || change.containers()[1].is_some()
+    let resource = resource_of(&change.key, change.root);
+    (disturbs(change) && namespace_of(&change.key, change.root).is_some())
+        || [STATEFUL_SETS, b"horizontalpodautoscalers"].contains(&resource)
+        || (change.containers_of_key()[1].is_some() && resource != b"customresourcedefinitions")
 }
 
 /// Whether a controller may answer `change` by deleting a claim, or a pod that holds a terminating one.
 pub(crate) fn may_end_claims(change: &Change) -> bool {
-    let is_rescued_pod =
-        resource_of(&change.key, change.root) == b"pods" && change.seen != 0 && !disturbs(change);
-    namespace_of(&change.key, change.root).is_some()
-        && !is_claim(change)
-        && !is_rescued_pod
-        && (may_delete_claims(change) || WORKLOADS.contains(&resource_of(&change.key, change.root)))
+    match resource_of(&change.key, change.root) {
+        CLAIMS => false,
+        b"namespaces" => change.removes_object(),
+        _ if disturbs(change) => true,
+        // A terminating pod only gets to stay.
+        b"pods" if change.seen != 0 => false,
+        resource => {
+            kubernetes::is_object(change.earlier_value())
+                && (may_delete_claims(change) || !PASSIVE.contains(&resource))
+        }
+    }
 }
 
-/// The keys of the claims that `changes` make live before any workload changes. Outside of a namespace that comes back, a
-/// claim must wait for the return of its owner.
-pub(crate) fn rescued(changes: &[&Change]) -> BTreeSet<Bytes> {
-    let revived = || changes.iter().filter(|it| it.revives_object());
-    let namespaces = BTreeSet::from_iter(
-        changes.iter().filter(|it| it.revives_namespace()).filter_map(|it| it.namespace()),
-    );
-    let uids = BTreeSet::from_iter(revived().filter_map(|it| kubernetes::uid(it.earlier_value())));
-    let encrypted = BTreeSet::from_iter(
-        revived()
-            .filter(|it| it.earlier_state() == Some(State::Encrypted))
-            .map(|it| name_of(&it.key)),
-    );
-    let is_first = |claim: &Change| {
-        namespace_of(&claim.key, claim.root).is_some_and(|it| namespaces.contains(it))
-            || !kubernetes::owners(claim.earlier_value())
-                .iter()
-                .any(|it| uids.contains(&it.uid) || encrypted.contains(&it.name[..]))
-    };
-    changes.iter().filter(|it| is_claim(it) && is_first(it)).map(|it| it.key.clone()).collect()
+/// The claims that an undo writes.
+#[derive(Default)]
+pub(crate) struct Rescued {
+    /// For each key, whether the claim must wait for the return of its owner. Otherwise it precedes all workloads.
+    waits: BTreeMap<Bytes, bool>,
+    /// The IDs of those owners.
+    owners: BTreeSet<Vec<u8>>,
+}
+
+impl Rescued {
+    pub fn by(changes: &[&Change]) -> Rescued {
+        let revived = || changes.iter().filter(|it| it.revives_object());
+        let namespaces = BTreeSet::from_iter(
+            changes.iter().filter(|it| it.revives_namespace()).filter_map(|it| it.namespace()),
+        );
+        let uids =
+            BTreeSet::from_iter(revived().filter_map(|it| kubernetes::uid(it.earlier_value())));
+        let encrypted = BTreeSet::from_iter(
+            revived()
+                .filter(|it| it.earlier_state() == Some(State::Encrypted))
+                .map(|it| name_of(&it.key)),
+        );
+        let mut rescued = Rescued::default();
+        for claim in changes.iter().filter(|it| is_claim(it)) {
+            let mut owners = kubernetes::owners(claim.earlier_value());
+            owners.retain(|it| uids.contains(&it.uid) || encrypted.contains(&it.name[..]));
+            // In a namespace that comes back, all existing objects are written first.
+            let is_first =
+                namespace_of(&claim.key, claim.root).is_some_and(|it| namespaces.contains(it));
+            rescued.waits.insert(claim.key.clone(), !owners.is_empty() && !is_first);
+            rescued.owners.extend(owners.into_iter().map(|it| it.uid));
+        }
+        rescued
+    }
+
+    /// Whether the claim with this `key` is written before `change`, or right after it.
+    fn is_in_time(&self, key: &Bytes, change: &Change) -> bool {
+        let is_owner =
+            || kubernetes::uid(change.earlier_value()).is_some_and(|it| self.owners.contains(&it));
+        self.waits.get(key).is_some_and(|waits| {
+            !waits || (is_owner() && !change.has_owners() && !disturbs(change))
+        })
+    }
 }
 
 /// The claims that are newer than the earlier moment, or may have begun to terminate since. The objects of that moment have
@@ -126,12 +165,12 @@ impl Endangered {
         self.by_prefix.insert(prefix, claims);
     }
 
-    /// The key of a claim that `change` could end, unless it is among the `rescued` ones.
-    pub fn by(&self, change: &Change, rescued: &BTreeSet<Bytes>) -> Option<&Bytes> {
+    /// The key of a claim that `change` could end, unless it is `rescued` in time.
+    pub fn by(&self, change: &Change, rescued: &Rescued) -> Option<&Bytes> {
         let claims =
             self.by_prefix.get(&claims_near(change)?).filter(|_| may_end_claims(change))?;
         let is_hit = |it: &&Change| it.state != State::Live || may_delete_claims(change);
-        claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !rescued.contains(*key))
+        claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !rescued.is_in_time(key, change))
     }
 }
 

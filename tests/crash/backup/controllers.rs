@@ -163,8 +163,8 @@ fn no_pod_is_ended_while_a_claim_stays_terminating() {
 fn claim_that_must_wait_for_its_owner_holds_up_the_workloads() {
     let claim = "persistentvolumeclaims/n/a";
     let (cluster, revision) =
-        Cluster::with(&[("deployments/n/app", &[]), ("teams/n/db", &[]), (claim, &["db"])]);
-    ["deployments/", "teams/"].iter().for_each(|prefix| cluster.delete(prefix));
+        Cluster::with(&[("deployments/n/app", &[]), ("statefulsets/n/db", &[]), (claim, &["db"])]);
+    ["deployments/", "statefulsets/"].iter().for_each(|prefix| cluster.delete(prefix));
     cluster.write(claim, json!({"uid": "a", "deletionTimestamp": "x"}));
     cluster.refuses(revision, "--prefix /", "app\": it endangers");
     cluster.undo(revision, "--prefix /").expect("the claim is live again");
@@ -189,4 +189,15 @@ fn encrypted_volume_waits_for_the_claims_that_it_may_have_had() {
     cluster.refuses(revision, flags, "its claim may be \"/registry/persistentvolumeclaims/n/claim");
     cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/").expect("no skip");
     cluster.undo(revision, flags).expect("the claim is back");
+}
+
+#[test]
+fn terminating_claim_holds_up_unknown_kinds_and_objects_outside_of_namespaces() {
+    let (cluster, revision) =
+        Cluster::with(&[("clusterroles/role", &[]), ("horizontalpodautoscalers/n/scaler", &[])]);
+    cluster.delete("");
+    cluster.put("minions/node", &[]);
+    cluster.write("persistentvolumeclaims/n/a", json!({"uid": "a", "deletionTimestamp": "x"}));
+    cluster.refuses(revision, "--prefix /", "node\": it endangers");
+    assert_eq!(cluster.keys(), "role node a");
 }

@@ -13,7 +13,7 @@ use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
-use crate::archive::volumes::{self, Endangered};
+use crate::archive::volumes::{self, Endangered, Rescued};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
@@ -219,7 +219,7 @@ fn check_owners(
 /// Skips the changes that could end one of the `endangered` claims. Returns whether it has found any.
 fn protect_claims(endangered: &Endangered, changes: &mut [(Change, Option<Skip>)]) -> bool {
     let mut made = Vec::from_iter(changes.iter_mut().filter(|(_, skip)| skip.is_none()));
-    let rescued = volumes::rescued(&Vec::from_iter(made.iter().map(|(it, _)| it)));
+    let rescued = Rescued::by(&Vec::from_iter(made.iter().map(|(it, _)| it)));
     for (change, skip) in &mut made {
         *skip = endangered
             .by(change, &rescued)
