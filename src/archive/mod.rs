@@ -50,6 +50,7 @@ pub(crate) mod clock_check;
 mod codec;
 pub(crate) mod dates;
 pub(crate) mod dependents;
+mod expiry;
 mod jobs;
 pub(crate) mod kubernetes;
 mod listing;

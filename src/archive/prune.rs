@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::catalog::{Chain, Timeline};
+use super::expiry::Expiry;
 use super::listing::{BATCH_MAX, Listing};
 use super::names::{Annotation, Event, Point, SegmentName, SnapshotName};
 use super::retention::Cutoff;
@@ -104,22 +105,8 @@ fn unneeded_of_all(
     cutoff: Cutoff,
     merged_ms: u64,
 ) -> (Vec<SnapshotName>, Vec<SegmentName>) {
-    // Objects before an expired snapshot have expired too, even if their timestamps are later.
-    let base = own.and_then(|it| {
-        it.snapshots()
-            .iter()
-            .rfind(|it| cutoff.has_expired(timeline, it.at.index, (it.writer, it.ms)))
-    });
-    let is_old = |at: Point, reading: (u32, u64)| {
-        cutoff.has_expired(timeline, at.index, reading)
-            || (base.is_some_and(|it| at <= it.at) && own.is_some_and(|it| it.has(at)))
-    };
-    // A part that outlasts its merged segment would look like another branch.
-    let is_old_part = |part: &SegmentName| {
-        let all = own.map_or(&[][..], |it| &it.segments);
-        let merged = all.get(all.partition_point(|it| it.to.index < part.to.index));
-        merged.is_some_and(|it| it.writer == part.writer && is_old(it.to, (it.writer, it.last_ms)))
-    };
+    let expiry = Expiry::of(timeline, own, cutoff);
+    let is_old = |at: Point, reading: (u32, u64)| expiry.includes(at, reading);
     let mut ends = timeline.ends();
     ends.retain(|end| timeline.is_restorable(end.at));
     // After a start from an old disk, or with a wrong clock, the last time is not that of the last state.
@@ -130,7 +117,7 @@ fn unneeded_of_all(
     ];
     let kept = ends
         .iter()
-        .filter(|end| !cutoff.has_expired(timeline, end.at.index, (end.writer, end.ms)))
+        .filter(|end| !is_old(end.at, (end.writer, end.ms)))
         .chain(last.into_iter().flatten());
     // Whether each old snapshot is needed. All later ones are.
     let old = timeline.snapshots.iter().filter(|name| is_old(name.at, (name.writer, name.ms)));
@@ -149,8 +136,7 @@ fn unneeded_of_all(
     let segments = timeline.segments.iter().enumerate().filter(|(at, name)| {
         // A recent segment that no chain has may still get its snapshot.
         let is_merged = timeline.merged_ms[*at].is_some_and(|ms| ms < merged_ms);
-        !is_needed[*at]
-            && (is_merged || is_old_part(name) || is_old(name.to, (name.writer, name.last_ms)))
+        !is_needed[*at] && (is_merged || is_old(name.to, (name.writer, name.last_ms)))
     });
     (snapshots.copied().collect(), segments.map(|(_, name)| *name).take(BATCH_MAX).collect())
 }

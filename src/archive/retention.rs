@@ -97,7 +97,7 @@ impl Cutoff {
             && timeline.store_clock.age_ms(writer, ms).is_none_or(|age_ms| age_ms >= self.age_ms)
     }
 
-    fn is_old(&self, index: u64, ms: u64) -> bool {
+    pub fn is_old(&self, index: u64, ms: u64) -> bool {
         index <= self.index && (ms <= self.ms || ms > self.future_ms)
     }
 }
