@@ -1,15 +1,13 @@
 //! Chooses the chain from which a moment is restored. All branches must give the same state: one that lacks the moment may
 //! have lost its objects, or may have had a wrong clock.
 
-use std::collections::BTreeSet;
-
 use super::branches::{self, Branch};
-use super::catalog::{Chain, State, Timeline};
-use super::clock_check::{Verdict, is_overruled, judge};
+use super::catalog::{Chain, Timeline};
+use super::contradictions;
 use super::names::Point;
 use super::plan::{Plan, Target};
 use super::replay::Source;
-use super::times::{self, Occurs, TOLERANCE_MS};
+use super::times::{self, Occurs};
 
 /// Positions refer to the chains that [`choose`] was given.
 #[derive(Debug)]
@@ -147,32 +145,8 @@ fn find_in(timeline: &Timeline, branch: &Branch, chains: &[Chain], target: Targe
     let timed =
         plan.precedes_late_entries().then(|| plans().find(|(_, it)| it.has_timed_entries()));
     let (at, plan) = timed.flatten().unwrap_or((at, plan));
-    match other_state_at(timeline, &branch.objects, &chains[at], &plan) {
+    match contradictions::find(timeline, &branch.objects, &chains[at], &plan) {
         Some(other) => Found::WrongClock(at, other),
         None => Found::One(at, Box::new(plan)),
     }
-}
-
-/// Finds a state before or after `chain` whose clock contradicts the time of its `plan`. The `objects` of its branch may
-/// lack measurements that `timeline` has.
-fn other_state_at(
-    timeline: &Timeline,
-    objects: &Timeline,
-    chain: &Chain,
-    plan: &Plan,
-) -> Option<Point> {
-    let (Target::Time(ms), Some(period)) = (plan.target, plan.period) else { return None };
-    let root = chain.root().at;
-    let earlier = || objects.states().filter(|it| it.at != root && it.at.index <= root.index);
-    let has_passed = |it: &State| it.until_ms.saturating_sub(ms) > TOLERANCE_MS;
-    let precedes = |it: &State| ms.saturating_sub(it.until_ms) > TOLERANCE_MS;
-    let later = objects.states().filter(|it| it.at.index > chain.last_index()).filter(precedes);
-    let is_confirmed =
-        period.readings.iter().all(|(writer, ms)| judge(timeline, *writer, *ms) == Verdict::Right);
-    let mut writers = BTreeSet::new();
-    later
-        .chain(earlier().filter(has_passed))
-        .filter(|it| writers.insert(it.writer))
-        .find(|it| !is_confirmed || is_overruled(timeline, it.writer, it.until_ms) != Some(true))
-        .map(|it| it.at)
 }

@@ -62,14 +62,25 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
     }
 }
 
+/// Whether a leader has measured a difference to the store's clock. Otherwise the two may be the same clock.
+pub(super) fn has_skew(timeline: &Timeline) -> bool {
+    timeline.annotations.iter().any(|it| matches!(it.event, Event::Skew(_)))
+}
+
+/// Whether the store has a clock of its own, which has confirmed no time of `writer`.
+pub(super) fn was_never_right(timeline: &Timeline, writer: u32) -> bool {
+    has_skew(timeline)
+        && !timeline.store_clock.agrees(writer)
+        && measures(timeline, writer)
+        && !timeline.annotations.iter().any(|it| it.writer == writer && it.event == Event::Sync)
+}
+
 /// Whether the Unix time `ms` of `writer` yields to a time that the store confirms. `None` if the archive does not show that.
 pub(super) fn is_overruled(timeline: &Timeline, writer: u32, ms: u64) -> Option<bool> {
-    // A store that has shown no error may share the leader's clock.
-    let has_own_clock = timeline.annotations.iter().any(|it| matches!(it.event, Event::Skew(_)));
     match judge(timeline, writer, ms) {
         Verdict::Wrong(_) => Some(true),
-        Verdict::Unconfirmed if has_own_clock => Some(true),
-        Verdict::Right if has_own_clock => Some(false),
+        Verdict::Unconfirmed if has_skew(timeline) => Some(true),
+        Verdict::Right if has_skew(timeline) => Some(false),
         _ => None,
     }
 }
@@ -89,13 +100,17 @@ pub(crate) fn doubted_ends(timeline: &Timeline) -> Vec<u64> {
 
 /// Whether any time of `timeline` may be wrong. `now_ms` is the Unix time on this machine.
 pub(crate) fn has_doubted_times(timeline: &Timeline, now_ms: u64) -> bool {
-    let is_wrong = |it: &Annotation| {
-        matches!(it.event, Event::Skew(_))
-            || it.jumped_to().is_some_and(|ms| ms.abs_diff(it.until_ms) > TOLERANCE_MS)
-    };
-    timeline.annotations.iter().any(is_wrong)
+    has_skew(timeline)
+        || has_jump(timeline)
         || timeline.chains().iter().any(|it| has_wrong_clock(it, now_ms))
         || !doubted_ends(timeline).is_empty()
+}
+
+/// Whether a leader has seen its clock jump, even in a gap.
+pub(super) fn has_jump(timeline: &Timeline) -> bool {
+    let is_large =
+        |it: &Annotation| it.jumped_to().is_some_and(|ms| ms.abs_diff(it.until_ms) > TOLERANCE_MS);
+    timeline.annotations.iter().any(is_large)
 }
 
 fn measures(timeline: &Timeline, writer: u32) -> bool {

@@ -48,6 +48,7 @@ pub(crate) mod changes;
 mod choice;
 pub(crate) mod clock_check;
 mod codec;
+mod contradictions;
 pub(crate) mod dates;
 pub(crate) mod dependents;
 mod expiry;

@@ -23,6 +23,7 @@ pub(crate) const RENUMBERED: &str =
 const COPIED: &str =
     "this copy of the archive has lost the store's dates, so only the leader has checked its clock";
 const UNMEASURED: &str = "release 0.3.0 has recorded this time by the leader's clock, and the store's dates do not confirm it";
+const SKEWED: &str = "the store's clock confirms this time, but it has differed from a leader's clock at other times";
 const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -62,7 +63,8 @@ pub fn select(
     now: &ZonedDateTime,
 ) -> Result<Selected, Refusal> {
     let (mut chains, zone) = (timeline.chains(), now.time_zone());
-    let has_wrong_clock = chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
+    let has_wrong_clock = clock_check::has_jump(timeline)
+        || chains.iter().any(|it| times::has_wrong_clock(it, unix_ms(now)));
     let branches = branches::split(source, timeline);
     let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
     let range = range_id.map(|id| id.position(&branches, &chains).map_or(0, |at| at + 1)).or(range);
@@ -73,7 +75,11 @@ pub fn select(
         for chain in &mut chains {
             chain.false_downtime = times::false_downtime(chain, ms, is_wrong);
             // Both clocks may have been wrong together.
-            if trusts_clock && matches!(times::find(chain, ms), Occurs::Repeatedly(..)) {
+            if let (true, Occurs::Repeatedly(first, last)) = (trusts_clock, times::find(chain, ms))
+                && [first, last].iter().flat_map(|it| it.readings).all(|(writer, ms)| {
+                    clock_check::is_overruled(timeline, writer, ms) != Some(true)
+                })
+            {
                 chain.false_downtime = times::false_downtime(chain, ms, |_, _| true);
             }
         }
@@ -260,7 +266,7 @@ fn check_clock(
             }
         }
     }
-    Ok(warning.map(str::to_owned))
+    Ok(warning.or(clock_check::has_skew(timeline).then_some(SKEWED)).map(str::to_owned))
 }
 
 /// The chain with the last writes, if it has not reached `target` yet, while another one ends after the Unix time `now_ms`.
