@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::kubernetes::{self, Owner, State, name_of, namespace_of};
 use super::undo::Change;
-use super::volumes::{is_claim, is_volume, may_end_claims};
+use super::volumes::{is_claim, is_volume};
 
 /// The longest chain of owners that is written in stages. Owners may form a circle.
 const STAGES_MAX: usize = 6;
@@ -90,8 +90,6 @@ pub(crate) struct Refusals {
     unchecked: Namespaces,
     /// Those in which a successful write has removed an object.
     replaced: Namespaces,
-    /// Those in which a claim may have stayed terminating.
-    losing_claims: Namespaces,
     /// The IDs that the successful writes have removed.
     removed: BTreeSet<Vec<u8>>,
 }
@@ -99,9 +97,6 @@ pub(crate) struct Refusals {
 impl Refusals {
     /// Notes that the key of `change` keeps the value `current`, which is empty if it does not exist.
     pub fn add(&mut self, change: &Change, current: &[u8]) {
-        if is_claim(change) && State::of(current) != State::Live {
-            self.losing_claims.insert(namespace(change));
-        }
         if State::of(current) == State::Encrypted || !kubernetes::owners(current).is_empty() {
             self.unchecked.insert(namespace(change));
         }
@@ -133,16 +128,6 @@ impl Refusals {
 
     /// Returns the reason to skip `change`, if it could orphan an object.
     pub fn objection(&self, change: &Change) -> Option<&'static str> {
-        let is_near = || namespace(change).is_none_or(|it| self.losing_claims.contains(&Some(it)));
-        if !self.losing_claims.is_empty()
-            && is_near()
-            && !is_volume(change)
-            && may_end_claims(change)
-        {
-            return Some(
-                "it endangers a claim that was left alone; run this undo again, without --shown-at",
-            );
-        }
         let may_own = || namespace(change).is_none_or(|it| self.unchecked.contains(&Some(it)));
         if !self.unchecked.is_empty() && change.removes_object() && may_own() {
             return Some(

@@ -1,18 +1,18 @@
 //! Keeps an undo from destroying persistent volumes.
 //!
-//! Kubernetes deletes the data of a volume that has lost its claim, unless its reclaim policy is Retain.
-
-use std::collections::{BTreeMap, BTreeSet};
+//! Kubernetes deletes the data of a volume that has lost its claim, unless its reclaim policy is Retain. Controllers
+//! delete claims for too many reasons to foresee, so only passive objects change near such a volume.
 
 use bytes::Bytes;
 
-use super::kubernetes::{self, Field, State, name_of, namespace_of, resource_of, text_at};
+use super::kubernetes::{self, Field, State, resource_of, text_at};
 use super::undo::Change;
 
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
-const STATEFUL_SETS: &[u8] = b"statefulsets";
-/// The return of one of these ends no pod. That of any other kind may do so.
-const PASSIVE: [&[u8]; 17] = [
+const VOLUMES: &[u8] = b"persistentvolumes";
+/// Kubernetes itself deletes no pod and no claim because of what one of these contains.
+const PASSIVE: [&[u8]; 19] = [
+    CLAIMS,
     b"clusterrolebindings",
     b"clusterroles",
     b"configmaps",
@@ -23,6 +23,7 @@ const PASSIVE: [&[u8]; 17] = [
     b"events",
     b"ingresses",
     b"leases",
+    b"namespaces",
     b"networkpolicies",
     b"poddisruptionbudgets",
     b"rolebindings",
@@ -34,8 +35,6 @@ const PASSIVE: [&[u8]; 17] = [
 const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
 const RECLAIM_POLICY: [Field; 2] = [SPEC, (5, "persistentVolumeReclaimPolicy")];
-const WHEN_SCALED: [Field; 3] =
-    [SPEC, (10, "persistentVolumeClaimRetentionPolicy"), (2, "whenScaled")];
 const RETAIN: &str = "Retain";
 
 pub(super) fn is_claim(change: &Change) -> bool {
@@ -43,7 +42,7 @@ pub(super) fn is_claim(change: &Change) -> bool {
 }
 
 pub(super) fn is_volume(change: &Change) -> bool {
-    resource_of(&change.key, change.root) == b"persistentvolumes"
+    resource_of(&change.key, change.root) == VOLUMES
         && (change.removes_object() || kubernetes::is_object(change.earlier_value()))
 }
 
@@ -53,11 +52,6 @@ pub(crate) fn may_release(change: &Change) -> bool {
     match resource_of(&change.key, change.root) {
         CLAIMS => {
             change.removes_object() || (disturbs(change) && text_at(value, &VOLUME_NAME).is_none())
-        }
-        STATEFUL_SETS => {
-            disturbs(change)
-                && (State::of(value) == State::Encrypted
-                    || text_at(value, &WHEN_SCALED).is_some_and(|it| it == b"Delete"))
         }
         _ => is_volume(change),
     }
@@ -72,7 +66,7 @@ pub(crate) fn hides_policy(change: &Change) -> bool {
 pub(crate) fn claims_near(change: &Change) -> Option<Vec<u8>> {
     let (root, _) = kubernetes::split_root(&change.key, change.root)?;
     let namespace =
-        namespace_of(&change.key, change.root).map(|it| format!("{it}/")).unwrap_or_default();
+        change.kubernetes_key().map(|it| format!("{}/", it.namespace)).unwrap_or_default();
     Some([root.as_bytes(), CLAIMS, b"/", namespace.as_bytes()].concat())
 }
 
@@ -84,94 +78,24 @@ fn disturbs(change: &Change) -> bool {
             && kubernetes::is_object(change.earlier_value()))
 }
 
-/// Whether a controller may answer `change` by deleting a claim near it.
-fn may_delete_claims(change: &Change) -> bool {
-    let resource = resource_of(&change.key, change.root);
-    (disturbs(change) && namespace_of(&change.key, change.root).is_some())
-        || [STATEFUL_SETS, b"horizontalpodautoscalers"].contains(&resource)
-        || (change.containers_of_key()[1].is_some() && resource != b"customresourcedefinitions")
-}
-
 /// Whether a controller may answer `change` by deleting a claim, or a pod that holds a terminating one.
 pub(crate) fn may_end_claims(change: &Change) -> bool {
-    match resource_of(&change.key, change.root) {
-        CLAIMS => false,
-        b"namespaces" => change.removes_object(),
-        _ if disturbs(change) => true,
-        // A terminating pod only gets to stay.
-        b"pods" if change.seen != 0 => false,
-        resource => {
-            kubernetes::is_object(change.earlier_value())
-                && (may_delete_claims(change) || !PASSIVE.contains(&resource))
-        }
-    }
+    let is_passive = PASSIVE.contains(&resource_of(&change.key, change.root))
+        && change.earlier_state() != Some(State::Terminating)
+        && !change.changes_owners()
+        && !change.hides_uid();
+    change.removes_object() || (kubernetes::is_object(change.earlier_value()) && !is_passive)
 }
 
-/// The claims that an undo writes.
-#[derive(Default)]
-pub(crate) struct Rescued {
-    /// For each key, whether the claim must wait for the return of its owner. Otherwise it precedes all workloads.
-    waits: BTreeMap<Bytes, bool>,
-    /// The IDs of those owners.
-    owners: BTreeSet<Vec<u8>>,
+/// The key of the volume that the claim `value` is bound to. The claim is near `change`.
+pub(crate) fn volume_of(change: &Change, value: &[u8]) -> Option<Bytes> {
+    let (root, _) = kubernetes::split_root(&change.key, change.root)?;
+    Some([root.as_bytes(), VOLUMES, b"/", &text_at(value, &VOLUME_NAME)?].concat().into())
 }
 
-impl Rescued {
-    pub fn by(changes: &[&Change]) -> Rescued {
-        let revived = || changes.iter().filter(|it| it.revives_object());
-        let namespaces = BTreeSet::from_iter(
-            changes.iter().filter(|it| it.revives_namespace()).filter_map(|it| it.namespace()),
-        );
-        let uids =
-            BTreeSet::from_iter(revived().filter_map(|it| kubernetes::uid(it.earlier_value())));
-        let encrypted = BTreeSet::from_iter(
-            revived()
-                .filter(|it| it.earlier_state() == Some(State::Encrypted))
-                .map(|it| name_of(&it.key)),
-        );
-        let mut rescued = Rescued::default();
-        for claim in changes.iter().filter(|it| is_claim(it)) {
-            let mut owners = kubernetes::owners(claim.earlier_value());
-            owners.retain(|it| uids.contains(&it.uid) || encrypted.contains(&it.name[..]));
-            // In a namespace that comes back, all existing objects are written first.
-            let is_first =
-                namespace_of(&claim.key, claim.root).is_some_and(|it| namespaces.contains(it));
-            rescued.waits.insert(claim.key.clone(), !owners.is_empty() && !is_first);
-            rescued.owners.extend(owners.into_iter().map(|it| it.uid));
-        }
-        rescued
-    }
-
-    /// Whether the claim with this `key` is written before `change`, or right after it.
-    fn is_in_time(&self, key: &Bytes, change: &Change) -> bool {
-        let is_owner =
-            || kubernetes::uid(change.earlier_value()).is_some_and(|it| self.owners.contains(&it));
-        self.waits.get(key).is_some_and(|waits| {
-            !waits || (is_owner() && !change.has_owners() && !disturbs(change))
-        })
-    }
-}
-
-/// The claims that are newer than the earlier moment, or may have begun to terminate since. The objects of that moment have
-/// coexisted with all other claims.
-#[derive(Default)]
-pub(crate) struct Endangered {
-    by_prefix: BTreeMap<Vec<u8>, Vec<Change>>,
-}
-
-impl Endangered {
-    pub fn add(&mut self, prefix: Vec<u8>, mut claims: Vec<Change>) {
-        claims.retain(|it| it.removes_object() || it.state != State::Live);
-        self.by_prefix.insert(prefix, claims);
-    }
-
-    /// The key of a claim that `change` could end, unless it is `rescued` in time.
-    pub fn by(&self, change: &Change, rescued: &Rescued) -> Option<&Bytes> {
-        let claims =
-            self.by_prefix.get(&claims_near(change)?).filter(|_| may_end_claims(change))?;
-        let is_hit = |it: &&Change| it.state != State::Live || may_delete_claims(change);
-        claims.iter().filter(is_hit).map(|it| &it.key).find(|key| !rescued.is_in_time(key, change))
-    }
+/// Whether the volume `value` is known to keep its data without its claim.
+pub(crate) fn keeps_data(value: &[u8]) -> bool {
+    text_at(value, &RECLAIM_POLICY).is_some_and(|it| it == RETAIN.as_bytes())
 }
 
 /// The earlier volume with the policy Retain, if it had another one. Its claim may come back later, or not at all.
@@ -179,4 +103,43 @@ pub(crate) fn retained(change: &Change) -> Option<Bytes> {
     let value = is_volume(change).then(|| change.earlier_value())?;
     text_at(value, &RECLAIM_POLICY).filter(|it| it != RETAIN.as_bytes())?;
     kubernetes::with_text(value, RECLAIM_POLICY, RETAIN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::archive::undo::Difference;
+    use crate::proto::mvccpb::KeyValue;
+
+    /// The update of `key` to a protobuf object with this `spec`.
+    fn update(key: &str, spec: &[u8]) -> Change {
+        let key = Bytes::from(format!("{}{key}", kubernetes::ROOT));
+        let object = |spec: &[u8]| {
+            let value =
+                [b"k8s\0", &[0x12, spec.len() as u8 + 2, 0x12, spec.len() as u8], spec].concat();
+            vec![KeyValue {
+                key: key.clone(),
+                value: value.into(),
+                mod_revision: 1,
+                ..Default::default()
+            }]
+        };
+        let mut difference = Difference::default();
+        difference.add_earlier(object(spec));
+        difference.add_current(object(b""));
+        difference.finish().remove(0)
+    }
+
+    #[test]
+    fn policies_and_bindings_are_found_in_protobuf() {
+        let volume =
+            retained(&update("persistentvolumes/a", b"\x2a\x06Delete")).expect("another policy");
+        assert!(keeps_data(&volume));
+        for (key, spec, releases) in [
+            ("persistentvolumeclaims/n/a", &b"\x1a\x00"[..], true),
+            ("persistentvolumeclaims/n/a", b"\x1a\x01a", false),
+        ] {
+            assert_eq!(may_release(&update(key, spec)), releases, "{key} {spec:?}");
+        }
+    }
 }

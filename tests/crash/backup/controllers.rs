@@ -94,43 +94,22 @@ fn volume_comes_back_with_a_policy_that_keeps_its_data() {
 fn no_indirect_change_releases_a_volume() {
     let (cluster, _) = Cluster::with(&[]);
     let policy = json!({"persistentVolumeClaimRetentionPolicy": {"whenScaled": "Delete"}});
-    put_spec(&cluster, "statefulsets/other/scaled", policy);
+    put_spec(&cluster, "statefulsets/n/scaled", policy);
     let revision = put_spec(&cluster, "persistentvolumeclaims/n/bound", json!({}));
-    put_spec(&cluster, "statefulsets/other/scaled", json!({"replicas": 2}));
+    put_spec(&cluster, "statefulsets/n/scaled", json!({"replicas": 2}));
     put_spec(&cluster, "persistentvolumeclaims/n/bound", json!({"volumeName": "new"}));
     cluster.write("persistentvolumeclaims/n/held", json!({"uid": "2", "deletionTimestamp": "x"}));
-    for key in ["persistentvolumes/new", "teams/a", "teams/b"] {
+    put_spec(&cluster, "persistentvolumes/new", json!({"persistentVolumeReclaimPolicy": "Delete"}));
+    for key in ["teams/a", "teams/b"] {
         cluster.put(key, &[]);
     }
     cluster.put("namespaces/n", &["a"]);
     cluster.put(DEFINITION, &["b"]);
     let flags = "--prefix /registry/p --prefix /registry/s --prefix /registry/t";
     cluster.refuses(revision, flags, "0 to create, 0 to update, 0 to delete");
+    cluster.delete("persistentvolumes/");
+    cluster.refuses(revision, "--prefix /registry/t", "0 to delete");
     cluster.refuses(revision, "--prefix /registry/t --ignore-owners", "add --include-volumes");
-}
-
-#[test]
-fn newer_or_terminating_claim_holds_up_the_changes_that_could_end_it() {
-    let (cluster, revision) = Cluster::with(&[
-        ("a.io/dbs/new/db", &[]),
-        ("configmaps/new/map", &[]),
-        ("statefulsets/new/set", &[]),
-        ("persistentvolumeclaims/held/a", &[]),
-        ("persistentvolumeclaims/same/b", &[]),
-    ]);
-    ["a", "c", "s"].iter().for_each(|prefix| cluster.delete(prefix));
-    cluster.write("persistentvolumeclaims/held/a", json!({"uid": "a", "deletionTimestamp": "x"}));
-    for key in ["persistentvolumeclaims/new/c", "pods/held/holder", "pods/same/other"] {
-        cluster.put(key, &[]);
-    }
-    let flags = ["a", "c", "po", "s"].map(|it| format!("--prefix /registry/{it}")).join(" ");
-    cluster.refuses(
-        revision,
-        &flags,
-        "set\": it endangers \"/registry/persistentvolumeclaims/new/c",
-    );
-    assert_eq!(cluster.keys(), "map a c b holder");
-    cluster.undo(revision, "--prefix / --containing /held/").expect("the claim is live again");
 }
 
 #[test]
@@ -143,31 +122,6 @@ fn encrypted_volume_is_written_only_by_an_undo_of_its_own() {
     }
     let report = cluster.undo(revision, "--prefix /registry/persistentvolumes/a --include-volumes");
     assert!(report.expect("no skip").contains("with its earlier reclaim policy"));
-}
-
-#[test]
-fn no_pod_is_ended_while_a_claim_stays_terminating() {
-    let claim = "persistentvolumeclaims/n/a";
-    let (cluster, revision) =
-        Cluster::with(&[("deployments/n/app", &[]), ("teams/n/db", &[]), (claim, &["db"])]);
-    cluster.delete("deployments/");
-    cluster.put("pods/n/holder", &[]);
-    let shown =
-        ["x", "y"].map(|it| cluster.write(claim, json!({"uid": "a", "deletionTimestamp": it})))[0];
-    for flags in [&format!("--prefix / --shown-at {shown}"), "--prefix /registry/deployments/"] {
-        cluster.refuses(revision, flags, "applied 0 of");
-    }
-}
-
-#[test]
-fn claim_that_must_wait_for_its_owner_holds_up_the_workloads() {
-    let claim = "persistentvolumeclaims/n/a";
-    let (cluster, revision) =
-        Cluster::with(&[("deployments/n/app", &[]), ("statefulsets/n/db", &[]), (claim, &["db"])]);
-    ["deployments/", "statefulsets/"].iter().for_each(|prefix| cluster.delete(prefix));
-    cluster.write(claim, json!({"uid": "a", "deletionTimestamp": "x"}));
-    cluster.refuses(revision, "--prefix /", "app\": it endangers");
-    cluster.undo(revision, "--prefix /").expect("the claim is live again");
 }
 
 #[test]
@@ -192,12 +146,39 @@ fn encrypted_volume_waits_for_the_claims_that_it_may_have_had() {
 }
 
 #[test]
-fn terminating_claim_holds_up_unknown_kinds_and_objects_outside_of_namespaces() {
-    let (cluster, revision) =
-        Cluster::with(&[("clusterroles/role", &[]), ("horizontalpodautoscalers/n/scaler", &[])]);
-    cluster.delete("");
-    cluster.put("minions/node", &[]);
-    cluster.write("persistentvolumeclaims/n/a", json!({"uid": "a", "deletionTimestamp": "x"}));
-    cluster.refuses(revision, "--prefix /", "node\": it endangers");
-    assert_eq!(cluster.keys(), "role node a");
+fn only_passive_objects_change_near_a_volume_without_retain() {
+    let claim = "persistentvolumeclaims/n/claim";
+    let active = [
+        "a.io/dbs/n/db",
+        "deployments/n/app",
+        "horizontalpodautoscalers/n/scaler",
+        "statefulsets/n/set",
+    ];
+    let (cluster, _) = Cluster::with(&[("configmaps/n/map", &[]), ("pods/n/pod", &[])]);
+    let gone =
+        [&active[..], &["clusterroles/role", "deployments/other/far", "secrets/n/secret"]].concat();
+    gone.iter().for_each(|key| _ = cluster.put(key, &[]));
+    let revision = put_spec(&cluster, claim, json!({"volumeName": "volume"}));
+    gone.iter().for_each(|key| cluster.delete(key));
+    for key in ["minions/node", "namespaces/other", "secrets/n/newer"] {
+        cluster.put(key, &[]);
+    }
+    cluster.write("configmaps/n/map", json!({"uid": "map"}));
+    cluster.write("pods/n/pod", json!({"uid": "pod", "deletionTimestamp": "x"}));
+    let set_policy = |it: &str| {
+        put_spec(&cluster, "persistentvolumes/volume", json!({"persistentVolumeReclaimPolicy": it}))
+    };
+    let flags = ["a", "c", "d", "h", "m", "n", "po", "s"]
+        .map(|it| format!("--prefix /registry/{it}"))
+        .join(" ");
+    set_policy("Delete");
+    cluster.refuses(revision, &flags, "3 to create, 1 to update, 1 to delete");
+    assert_eq!(cluster.keys(), "role map far node claim volume pod newer secret");
+    for key in ["persistentvolumes/volume", claim] {
+        cluster.encrypt(key, "1");
+        cluster.refuses(revision, &flags, "0 to create, 0 to update, 0 to delete");
+        set_policy("Retain");
+    }
+    put_spec(&cluster, claim, json!({"volumeName": "volume"}));
+    cluster.undo(revision, &flags).expect("the data stays in any case");
 }

@@ -1,32 +1,52 @@
 //! Looks up the claims of persistent volumes in the namespaces that an undo changes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
 
 use super::compare::Earlier;
 use super::ownership::current_keys;
+use super::write::{failure, get};
+use crate::archive::kubernetes::State;
 use crate::archive::undo::{Change, Difference};
-use crate::archive::volumes::{self, Endangered};
+use crate::archive::volumes;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
 
-/// Compares these claims with the earlier moment, whether or not the undo covers them.
+/// For each of the `changes` that could destroy data, finds the key of one such volume, or of its encrypted claim.
 pub fn endangered(
     context: &mut Context,
-    earlier: &Earlier,
     changes: &[Change],
-) -> Result<Endangered, Failure> {
-    let mut found = Endangered::default();
-    let affected = changes.iter().filter(|it| volumes::may_end_claims(it));
-    for prefix in BTreeSet::from_iter(affected.filter_map(volumes::claims_near)) {
-        let (current, mut difference) = (current_keys(context, &prefix)?, Difference::default());
-        if !current.is_empty() {
-            earlier.visit(context, &prefix, |kv| difference.add_earlier(vec![kv.clone()]))?;
-            difference.add_current(current);
-            found.add(prefix, difference.finish());
+) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
+    let (mut by_prefix, mut found) = (BTreeMap::<Vec<u8>, Option<Bytes>>::new(), BTreeMap::new());
+    for change in changes.iter().filter(|it| volumes::may_end_claims(it)) {
+        let Some(prefix) = volumes::claims_near(change) else { continue };
+        if !by_prefix.contains_key(&prefix) {
+            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix)?);
         }
+        found.extend(by_prefix[&prefix].clone().map(|key| (change.key.clone(), key)));
     }
     Ok(found)
+}
+
+fn find_unprotected(
+    context: &mut Context,
+    change: &Change,
+    prefix: &[u8],
+) -> Result<Option<Bytes>, Failure> {
+    for claim in current_keys(context, prefix)? {
+        if State::of(&claim.value) == State::Encrypted {
+            return Ok(Some(claim.key));
+        }
+        let Some(key) = volumes::volume_of(change, &claim.value) else { continue };
+        match get(context, &key) {
+            Ok(volume) if volume.as_ref().is_none_or(|it| volumes::keeps_data(&it.value)) => {}
+            Err(error) if !error.is_permission_denied() => return Err(failure(error)),
+            _ => return Ok(Some(key)),
+        }
+    }
+    Ok(None)
 }
 
 /// Fails if any claim is near enough to belong to an object that `changes` remove.

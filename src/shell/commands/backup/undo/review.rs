@@ -13,7 +13,7 @@ use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
-use crate::archive::volumes::{self, Endangered, Rescued};
+use crate::archive::volumes;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
@@ -21,6 +21,9 @@ use crate::proto::etcdserverpb as pb;
 use crate::shell::commands::ctl::Context;
 
 const RELEASE: &str = "Kubernetes deletes the data of a volume that loses its claim; set the reclaim policy Retain, and add --include-volumes";
+const UNPROTECTED: &str = "a controller could delete a claim, and so the data of its volume. Give Retain to each volume of \
+    these namespaces, at once if its claim is terminating: kubectl patch pv NAME -p '{\"spec\":{\"persistentVolumeReclaimPolicy\":\"Retain\"}}'. \
+    Then run this undo again. --include-volumes turns this check off, which cannot read encrypted volumes and claims";
 
 #[derive(Default)]
 pub struct Reviewed {
@@ -44,6 +47,10 @@ struct Skip {
 impl Skip {
     fn failure(why: &str, summary: impl Into<String>) -> Skip {
         Skip { why: format!(": {why}"), summary: summary.into(), is_failure: true }
+    }
+
+    fn endangering(volume: &Bytes) -> Skip {
+        Skip::failure(&format!("it endangers {}", quote(volume)), UNPROTECTED)
     }
 
     fn of(objection: &Objection) -> Skip {
@@ -216,18 +223,6 @@ fn check_owners(
         .collect())
 }
 
-/// Skips the changes that could end one of the `endangered` claims. Returns whether it has found any.
-fn protect_claims(endangered: &Endangered, changes: &mut [(Change, Option<Skip>)]) -> bool {
-    let mut made = Vec::from_iter(changes.iter_mut().filter(|(_, skip)| skip.is_none()));
-    let rescued = Rescued::by(&Vec::from_iter(made.iter().map(|(it, _)| it)));
-    for (change, skip) in &mut made {
-        *skip = endangered
-            .by(change, &rescued)
-            .map(|key| Skip::failure(&format!("it endangers {}", quote(key)), RELEASE));
-    }
-    made.iter().any(|(_, skip)| skip.is_some())
-}
-
 /// Skips the deletion of each namespace and definition that keeps an object. Returns whether it has found any.
 fn keep_containers(changes: &mut [(Change, Option<Skip>)]) -> bool {
     let kept = changes.iter().filter(|(it, skip)| {
@@ -266,8 +261,8 @@ pub fn review(
         }
     }
     let endangered = match arguments.include_volumes {
-        true => Endangered::default(),
-        false => claims::endangered(context, earlier, &changes)?,
+        true => BTreeMap::new(),
+        false => claims::endangered(context, &changes)?,
     };
     let (mut containers, lost) =
         (Containers::after(context, earlier, &changes)?, lost_leases(context, &changes)?);
@@ -276,21 +271,19 @@ pub fn review(
     changes.sort_by_key(|it| it.is_lock);
     let first_lock = changes.iter().position(|it| it.is_lock);
     let mut changes = Vec::from_iter(changes.into_iter().map(|change| (change, None)));
-    // A container or a claim that is skipped may stay terminating, which causes further skips.
+    // A container that is skipped may stay terminating, which causes further skips.
     let cascade = loop {
         for (change, skip) in changes.iter_mut().filter(|(_, skip)| skip.is_none()) {
             *skip = reason_to_skip(arguments, change, &containers.terminating, &lost)
-                .or_else(|| risk(arguments, change));
+                .or_else(|| risk(arguments, change))
+                .or_else(|| endangered.get(&change.key).map(Skip::endangering));
         }
         let cascade = match arguments.ignore_owners {
             true => Vec::new(),
             false => check_owners(arguments, context, earlier, &mut changes)?,
         };
         let closed = changes.iter().filter(|(it, skip)| skip.is_some() && containers.skip(it));
-        if closed.count() == 0
-            && !protect_claims(&endangered, &mut changes)
-            && !keep_containers(&mut changes)
-        {
+        if closed.count() == 0 && !keep_containers(&mut changes) {
             break cascade;
         }
     };
