@@ -57,7 +57,7 @@ impl Key<'_> {
 }
 
 /// Splits `key` after the API server's prefix.
-pub(super) fn split_root(key: &[u8], root: Option<usize>) -> Option<(&str, &str)> {
+pub(crate) fn split_root(key: &[u8], root: Option<usize>) -> Option<(&str, &str)> {
     let key = str::from_utf8(key).ok()?;
     // Some distributions have another first segment.
     let root = root

@@ -182,3 +182,18 @@ fn only_passive_objects_change_near_a_volume_without_retain() {
     put_spec(&cluster, claim, json!({"volumeName": "volume"}));
     cluster.undo(revision, &flags).expect("the data stays in any case");
 }
+
+#[test]
+fn claim_is_recognised_below_any_prefix_of_an_api_server() {
+    let (cluster, _) = Cluster::with(&[]);
+    let put = |key: &str| {
+        cluster.lab.put(
+            &cluster.server,
+            &format!("/clusters/a/{key}"),
+            r#"'{"kind":"K","metadata":{"uid":"1"}}'"#,
+        )
+    };
+    let revision = put("namespaces/default");
+    put("persistentvolumeclaims/n/data");
+    cluster.refuses(revision, "--prefix /", "a volume may lose its claim");
+}

@@ -10,6 +10,7 @@ mod containers;
 mod freeze;
 mod ownership;
 mod review;
+mod roots;
 mod second_look;
 mod watch;
 mod write;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use prost::Message;
 
 use super::Arguments;
-use super::write::get;
+use super::roots::Roots;
 use crate::apply::Applier;
 use crate::archive::dependents::Dependents;
 use crate::archive::kubernetes::State;
@@ -301,17 +301,18 @@ pub fn compare(
         }
     }
     let text = arguments.containing.as_deref().unwrap_or_default().as_bytes();
-    let mut changes = difference.finish();
+    let (mut changes, mut roots) = (difference.finish(), Roots::default());
     for prefix in &arguments.prefix {
         let root = match arguments.namespace {
             Some(_) => Some(prefix.len()),
-            None => kubernetes_root(context, prefix.as_bytes()),
+            None => roots.find(context, prefix.as_bytes()),
         };
         changes
             .iter_mut()
             .filter(|it| it.key.starts_with(prefix.as_bytes()))
             .for_each(|it| it.root = root);
     }
+    roots.complete(context, &mut changes);
     if let Some(name) = &arguments.namespace {
         let key = Bytes::from(namespace_key(&arguments.prefix[0], name));
         let value = earlier.value(context, key.clone())?;
@@ -353,13 +354,4 @@ pub fn compare_again(
         compared = compare(arguments, context, source, None);
     }
     compared.map(|it| it.changes)
-}
-
-/// The length of the API server's prefix, if `prefix` is that or lies below it. The user may not be allowed to find out.
-fn kubernetes_root(context: &mut Context, prefix: &[u8]) -> Option<usize> {
-    let path = [prefix, b"/"].concat();
-    memchr::memrchr_iter(b'/', &path).map(|at| at + 1).find(|len| {
-        get(context, &[&path[..*len], b"namespaces/default"].concat().into())
-            .is_ok_and(|it| it.is_some())
-    })
 }

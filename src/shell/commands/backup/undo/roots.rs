@@ -1,0 +1,37 @@
+//! Finds the prefix of an API server by its default namespace. The user may not be allowed to find out.
+
+use std::collections::BTreeMap;
+
+use super::write::get;
+use crate::archive::kubernetes::{is_object, split_root};
+use crate::archive::undo::Change;
+use crate::shell::commands::ctl::Context;
+
+/// For each folder that was looked up, whether it is the prefix of an API server.
+#[derive(Default)]
+pub struct Roots(BTreeMap<Vec<u8>, bool>);
+
+impl Roots {
+    /// The length of the API server's prefix, if `prefix` is that or lies below it.
+    pub fn find(&mut self, context: &mut Context, prefix: &[u8]) -> Option<usize> {
+        let path = [prefix, b"/"].concat();
+        memchr::memrchr_iter(b'/', &path).map(|at| at + 1).find(|len| {
+            *self.0.entry(path[..*len].to_vec()).or_insert_with(|| {
+                get(context, &[&path[..*len], b"namespaces/default"].concat().into())
+                    .is_ok_and(|it| it.is_some())
+            })
+        })
+    }
+
+    /// Sets the root of each object whose key alone suggests a wrong one. `--prefix` may lie above it.
+    pub fn complete(&mut self, context: &mut Context, changes: &mut [Change]) {
+        for it in changes.iter_mut().filter(|it| {
+            it.root.is_none() && (it.removes_object() || is_object(it.earlier_value()))
+        }) {
+            // A resource and a name follow the root.
+            let Some(end) = memchr::memrchr_iter(b'/', &it.key).nth(1) else { continue };
+            let guess = split_root(&it.key, None).map(|(root, _)| root.len());
+            it.root = self.find(context, &it.key[..end]).filter(|len| Some(*len) != guess);
+        }
+    }
+}
