@@ -11,13 +11,12 @@ use super::undo::Change;
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
 const VOLUMES: &[u8] = b"persistentvolumes";
 /// Kubernetes itself deletes no pod and no claim because of what one of these contains.
-const PASSIVE: [&[u8]; 19] = [
+const PASSIVE: [&[u8]; 18] = [
     CLAIMS,
     b"clusterrolebindings",
     b"clusterroles",
     b"configmaps",
     b"controllerrevisions",
-    b"customresourcedefinitions",
     b"endpoints",
     b"endpointslices",
     b"events",
@@ -48,13 +47,18 @@ pub(super) fn is_volume(change: &Change) -> bool {
 
 /// Whether `change` may separate a volume from its claim.
 pub(crate) fn may_release(change: &Change) -> bool {
+    is_volume(change)
+        || (is_claim(change) && change.removes_object())
+        || (may_unbind(change) && !change.state.is_closed())
+}
+
+/// Whether `change` overwrites a claim with one that is not known to be bound.
+fn may_unbind(change: &Change) -> bool {
     let value = change.earlier_value();
-    match resource_of(&change.key, change.root) {
-        CLAIMS => {
-            change.removes_object() || (disturbs(change) && text_at(value, &VOLUME_NAME).is_none())
-        }
-        _ => is_volume(change),
-    }
+    is_claim(change)
+        && change.seen != 0
+        && kubernetes::is_object(value)
+        && text_at(value, &VOLUME_NAME).is_none()
 }
 
 /// Whether `change` writes a volume whose reclaim policy can be neither read nor changed.
@@ -65,23 +69,20 @@ pub(crate) fn hides_policy(change: &Change) -> bool {
 /// The prefix of the claims in the namespace of `change`, or of all claims if it has none.
 pub(crate) fn claims_near(change: &Change) -> Option<Vec<u8>> {
     let (root, _) = kubernetes::split_root(&change.key, change.root)?;
-    let namespace =
-        change.kubernetes_key().map(|it| format!("{}/", it.namespace)).unwrap_or_default();
+    // A namespace that goes may own objects in any other.
+    let stays =
+        change.earlier_state().is_some_and(|it| !it.is_closed()) && !change.changes_owners();
+    let key = change.kubernetes_key().filter(|it| !it.is_namespace() || stays);
+    let namespace = key.map(|it| format!("{}/", it.namespace)).unwrap_or_default();
     Some([root.as_bytes(), CLAIMS, b"/", namespace.as_bytes()].concat())
-}
-
-/// Whether `change` removes an object, or overwrites one that may be live.
-fn disturbs(change: &Change) -> bool {
-    change.removes_object()
-        || (change.seen != 0
-            && !change.state.is_closed()
-            && kubernetes::is_object(change.earlier_value()))
 }
 
 /// Whether a controller may answer `change` by deleting a claim, or a pod that holds a terminating one.
 pub(crate) fn may_end_claims(change: &Change) -> bool {
     let is_passive = PASSIVE.contains(&resource_of(&change.key, change.root))
         && change.earlier_state() != Some(State::Terminating)
+        && kubernetes::definition_of(&change.key, change.root).is_none()
+        && !may_unbind(change)
         && !change.changes_owners()
         && !change.hides_uid();
     change.removes_object() || (kubernetes::is_object(change.earlier_value()) && !is_passive)
