@@ -56,7 +56,7 @@ impl Orphans {
     pub fn after<'a>(changes: impl Iterator<Item = &'a Change>) -> Orphans {
         let mut orphans = Orphans::default();
         for change in changes {
-            orphans.root = orphans.root.or(change.root);
+            orphans.root = orphans.root.or(change.root.filter(|_| change.is_object()));
             let (value, state) = (change.earlier_value(), change.earlier_state());
             let uid = kubernetes::uid(value).filter(|_| state == Some(State::Live));
             orphans.objects.extend(uid.clone().map(|uid| (uid, kubernetes::owners(value))));

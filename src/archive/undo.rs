@@ -86,6 +86,11 @@ impl Change {
         ]
     }
 
+    /// Whether this change writes or deletes an object of Kubernetes.
+    pub fn is_object(&self) -> bool {
+        self.removes_object() || kubernetes::is_object(self.earlier_value())
+    }
+
     /// Empty if the key did not exist.
     pub fn earlier_value(&self) -> &[u8] {
         self.earlier.as_ref().map_or(&[], |(value, _)| value)

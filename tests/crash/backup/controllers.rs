@@ -160,7 +160,7 @@ fn only_passive_objects_change_near_a_volume_without_retain() {
     gone.iter().for_each(|key| _ = cluster.put(key, &[]));
     let revision = put_spec(&cluster, claim, json!({"volumeName": "volume"}));
     gone.iter().for_each(|key| cluster.delete(key));
-    for key in ["minions/node", "namespaces/other", "secrets/n/newer"] {
+    for key in ["minions/node", "secrets/other/newer", "secrets/n/newer"] {
         cluster.put(key, &[]);
     }
     cluster.write("configmaps/n/map", json!({"uid": "map"}));
@@ -184,16 +184,33 @@ fn only_passive_objects_change_near_a_volume_without_retain() {
 }
 
 #[test]
-fn claim_is_recognised_below_any_prefix_of_an_api_server() {
+fn passive_kinds_that_can_release_a_volume_wait_for_retain_too() {
+    let claim = "persistentvolumeclaims/n/claim";
+    let (cluster, revision) =
+        Cluster::with(&[(DEFINITION, &[]), ("a.io/services/n/custom", &[]), (claim, &[])]);
+    cluster.delete("a");
+    cluster.put("namespaces/newer", &[]);
+    let bound = json!({"kind": "K", "metadata": {"uid": "claim", "deletionTimestamp": "x"}, "spec": {"volumeName": "a"}});
+    cluster.lab.put(&cluster.server, &format!("/registry/{claim}"), &format!("'{bound}'"));
+    put_spec(&cluster, "persistentvolumes/a", json!({"persistentVolumeReclaimPolicy": "Delete"}));
+    cluster.refuses(revision, "--prefix /", "0 to create, 0 to update, 0 to delete");
+}
+
+#[test]
+fn objects_are_recognised_below_any_prefix_of_an_api_server() {
     let (cluster, _) = Cluster::with(&[]);
     let put = |key: &str| {
         cluster.lab.put(
             &cluster.server,
-            &format!("/clusters/a/{key}"),
+            &format!("/clusters/{key}"),
             r#"'{"kind":"K","metadata":{"uid":"1"}}'"#,
         )
     };
-    let revision = put("namespaces/default");
-    put("persistentvolumeclaims/n/data");
-    cluster.refuses(revision, "--prefix /", "a volume may lose its claim");
+    let revision = ["a/namespaces/default", "ab/namespaces/default"].map(put)[1];
+    put("ab/persistentvolumeclaims/n/data");
+    for flags in ["--prefix /", "--prefix /clusters/a"] {
+        cluster.refuses(revision, flags, "a volume may lose its claim");
+    }
+    _ = ["a/teams/new", "ab/teams/new"].map(put);
+    cluster.refuses(revision, "--prefix /", "several API servers");
 }

@@ -148,11 +148,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         if revives && !arguments.controllers_stopped {
             eprintln!("warning: {RESTART}");
         }
-        if reviewed
-            .changes
-            .iter()
-            .any(|it| it.removes_object() || kubernetes::is_object(it.earlier_value()))
-        {
+        if reviewed.changes.iter().any(Change::is_object) {
             eprintln!("warning: {CONTROLLERS}");
         }
         if reviewed.changes.iter().any(Change::hides_owners) {

@@ -310,6 +310,8 @@ pub fn compare(
         changes
             .iter_mut()
             .filter(|it| it.key.starts_with(prefix.as_bytes()))
+            // The prefix /a also matches the keys of an API server with the prefix /ab.
+            .filter(|it| root.is_some_and(|len| it.key.get(len - 1) == Some(&b'/')))
             .for_each(|it| it.root = root);
     }
     roots.complete(context, &mut changes);

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::compare::{Earlier, PAGE_KEYS, next_key, range_of};
+use super::roots;
 use super::write::{failure, get};
 use crate::archive::dependents::{Cascade, Dependents};
 use crate::archive::orphans::{Objection, Orphans};
@@ -37,8 +38,9 @@ pub fn check(
     mut changes: Vec<&Change>,
     keeps_claims: bool,
 ) -> Result<Checked, Failure> {
+    roots::expect_one(&changes)?;
     // An owner may belong to another API server, but the user may be limited to the prefix of this one.
-    let root = changes.iter().find_map(|it| it.key.get(..it.root?));
+    let root = changes.iter().filter(|it| it.is_object()).find_map(|it| it.key.get(..it.root?));
     let mut scan = Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() };
     let (mut checked, mut dependents) =
         (Checked::default(), Dependents::below(root.map(<[u8]>::len)));

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::write::get;
-use crate::archive::kubernetes::{is_object, split_root};
+use crate::archive::kubernetes::split_root;
 use crate::archive::undo::Change;
+use crate::ctl::failure::Failure;
 use crate::shell::commands::ctl::Context;
 
 /// For each folder that was looked up, whether it is the prefix of an API server.
@@ -25,13 +26,22 @@ impl Roots {
 
     /// Sets the root of each object whose key alone suggests a wrong one. `--prefix` may lie above it.
     pub fn complete(&mut self, context: &mut Context, changes: &mut [Change]) {
-        for it in changes.iter_mut().filter(|it| {
-            it.root.is_none() && (it.removes_object() || is_object(it.earlier_value()))
-        }) {
+        for it in changes.iter_mut().filter(|it| it.root.is_none() && it.is_object()) {
             // A resource and a name follow the root.
             let Some(end) = memchr::memrchr_iter(b'/', &it.key).nth(1) else { continue };
             let guess = split_root(&it.key, None).map(|(root, _)| root.len());
             it.root = self.find(context, &it.key[..end]).filter(|len| Some(*len) != guess);
         }
     }
+}
+
+/// Fails unless one root fits all objects among `changes`. The checks of owners parse all keys with it.
+pub fn expect_one(changes: &[&Change]) -> Result<(), Failure> {
+    let objects = || changes.iter().filter(|it| it.is_object());
+    let root = objects().find_map(|it| it.root);
+    if objects().all(|it| split_root(&it.key, it.root) == split_root(&it.key, root)) {
+        return Ok(());
+    }
+    Err(Failure::error("these objects belong to several API servers")
+        .with_hint("undo each by itself, with its --etcd-prefix and a final slash as --prefix"))
 }

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::archive::kubernetes;
 use crate::archive::owners::Refusals;
 use crate::archive::undo::{self, Change};
 use crate::client::Method;
@@ -62,7 +61,7 @@ pub fn write(
                 };
                 out::print(format!("left alone {}: {why}\n", quote(&change.key)));
                 refused.push(change.clone());
-                if kubernetes::is_object(change.earlier_value()) || change.removes_object() {
+                if change.is_object() {
                     let current = get(context, &change.key)?.unwrap_or_default().value;
                     refusals.add(change, &current);
                     if refusals.may_have_orphaned(change, &current) {
