@@ -19,20 +19,27 @@ impl Roots {
         memchr::memrchr_iter(b'/', &path).map(|at| at + 1).find(|len| {
             *self.0.entry(path[..*len].to_vec()).or_insert_with(|| {
                 get(context, &[&path[..*len], b"namespaces/default"].concat().into())
-                    .is_ok_and(|it| it.is_some())
+                    .is_ok_and(|it| it.is_some_and(|kv| !is_custom(&kv.value)))
             })
         })
     }
 
-    /// Sets the root of each object whose key alone suggests a wrong one. `--prefix` may lie above it.
-    pub fn complete(&mut self, context: &mut Context, changes: &mut [Change]) {
-        for it in changes.iter_mut().filter(|it| it.root.is_none() && it.is_object()) {
+    /// Corrects the root of each object. `--prefix` may lie above it, or above those of several API servers.
+    pub fn correct(&mut self, context: &mut Context, changes: &mut [Change]) {
+        for it in changes.iter_mut().filter(|it| it.is_object()) {
             // A resource and a name follow the root.
             let Some(end) = memchr::memrchr_iter(b'/', &it.key).nth(1) else { continue };
-            let guess = split_root(&it.key, None).map(|(root, _)| root.len());
-            it.root = self.find(context, &it.key[..end]).filter(|len| Some(*len) != guess);
+            let guess = split_root(&it.key, it.root).map(|(root, _)| root.len());
+            it.root =
+                self.find(context, &it.key[..end]).filter(|len| Some(*len) != guess).or(it.root);
         }
     }
+}
+
+/// A group may have a custom resource with the plural `namespaces`.
+fn is_custom(value: &[u8]) -> bool {
+    let object: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
+    object["apiVersion"].as_str().is_some_and(|it| it.contains('/'))
 }
 
 /// Fails unless one root fits all objects among `changes`. The checks of owners parse all keys with it.
@@ -43,5 +50,5 @@ pub fn expect_one(changes: &[&Change]) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::error("these objects belong to several API servers")
-        .with_hint("undo each by itself, with its --etcd-prefix and a final slash as --prefix"))
+        .with_hint("undo each by itself, with prefixes that match only its keys"))
 }
