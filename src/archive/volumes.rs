@@ -47,9 +47,7 @@ pub(super) fn is_volume(change: &Change) -> bool {
 
 /// Whether `change` may separate a volume from its claim.
 pub(crate) fn may_release(change: &Change) -> bool {
-    is_volume(change)
-        || (is_claim(change) && change.removes_object())
-        || (may_unbind(change) && !change.state.is_closed())
+    is_volume(change) || (is_claim(change) && change.removes_object()) || may_unbind(change)
 }
 
 /// Whether `change` overwrites a claim with one that is not known to be bound.
@@ -82,7 +80,8 @@ pub(crate) fn may_end_claims(change: &Change) -> bool {
     let is_passive = PASSIVE.contains(&resource_of(&change.key, change.root))
         && change.earlier_state() != Some(State::Terminating)
         && kubernetes::definition_of(&change.key, change.root).is_none()
-        && !may_unbind(change)
+        // Controllers cannot finish the deletion of a claim while its namespace is missing.
+        && (change.namespace().is_none() || change.seen != 0)
         && !change.changes_owners()
         && !change.hides_uid();
     change.removes_object() || (kubernetes::is_object(change.earlier_value()) && !is_passive)

@@ -186,14 +186,21 @@ fn only_passive_objects_change_near_a_volume_without_retain() {
 #[test]
 fn passive_kinds_that_can_release_a_volume_wait_for_retain_too() {
     let claim = "persistentvolumeclaims/n/claim";
-    let (cluster, revision) =
-        Cluster::with(&[(DEFINITION, &[]), ("a.io/services/n/custom", &[]), (claim, &[])]);
-    cluster.delete("a");
+    let (cluster, revision) = Cluster::with(&[
+        (DEFINITION, &[]),
+        ("a.io/services/n/custom", &[]),
+        ("namespaces/n", &[]),
+        (claim, &[]),
+    ]);
+    ["a", "n"].iter().for_each(|prefix| cluster.delete(prefix));
     cluster.put("namespaces/newer", &[]);
     let bound = json!({"kind": "K", "metadata": {"uid": "claim", "deletionTimestamp": "x"}, "spec": {"volumeName": "a"}});
     cluster.lab.put(&cluster.server, &format!("/registry/{claim}"), &format!("'{bound}'"));
     put_spec(&cluster, "persistentvolumes/a", json!({"persistentVolumeReclaimPolicy": "Delete"}));
-    cluster.refuses(revision, "--prefix /", "0 to create, 0 to update, 0 to delete");
+    let before = cluster.lab.dump(&cluster.server);
+    cluster.refuses(revision, "--prefix /", "namespaces/n\": it endangers");
+    assert_eq!(cluster.lab.dump(&cluster.server), before);
+    cluster.refuses(revision, "--prefix /registry/p", "claim\": a volume may lose its claim");
 }
 
 #[test]
@@ -206,9 +213,10 @@ fn objects_are_recognised_below_any_prefix_of_an_api_server() {
             r#"'{"kind":"K","metadata":{"uid":"1"}}'"#,
         )
     };
-    let revision = ["a/namespaces/default", "ab/namespaces/default"].map(put)[1];
+    let revision =
+        ["namespaces/default", "a/namespaces/default", "ab/namespaces/default"].map(put)[2];
     put("ab/persistentvolumeclaims/n/data");
-    for flags in ["--prefix /", "--prefix /clusters/a"] {
+    for flags in ["--prefix /", "--prefix /clusters/", "--prefix /clusters/a"] {
         cluster.refuses(revision, flags, "a volume may lose its claim");
     }
     _ = ["a/teams/new", "ab/teams/new"].map(put);
