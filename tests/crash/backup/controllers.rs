@@ -222,3 +222,14 @@ fn objects_are_recognised_below_any_prefix_of_an_api_server() {
     _ = ["a/teams/new", "ab/teams/new"].map(put);
     cluster.refuses(revision, "--prefix /", "several API servers");
 }
+
+#[test]
+fn other_keys_are_not_taken_for_a_second_api_server() {
+    let keys =
+        ["namespaces/default", "namespaces/namespaces", "serviceaccounts/namespaces/default"];
+    let (cluster, _) = Cluster::with(&keys.map(|key| (key, &[][..])));
+    let revision = cluster.lab.put(&cluster.server, "/app/a", r#"'{"kind":"K"}'"#);
+    cluster.lab.put(&cluster.server, "/app/a", "changed");
+    _ = ["secrets/n/new", "serviceaccounts/n/new"].map(|key| cluster.put(key, &[]));
+    cluster.undo(revision, "--prefix /registry/ --prefix /app/").expect("one API server");
+}

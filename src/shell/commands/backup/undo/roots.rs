@@ -17,10 +17,8 @@ impl Roots {
     pub fn find(&mut self, context: &mut Context, prefix: &[u8]) -> Option<usize> {
         let path = [prefix, b"/"].concat();
         memchr::memrchr_iter(b'/', &path).map(|at| at + 1).find(|len| {
-            *self.0.entry(path[..*len].to_vec()).or_insert_with(|| {
-                get(context, &[&path[..*len], b"namespaces/default"].concat().into())
-                    .is_ok_and(|it| it.is_some_and(|kv| !is_custom(&kv.value)))
-            })
+            let folder = &path[..*len];
+            *self.0.entry(folder.to_vec()).or_insert_with(|| is_root(context, folder))
         })
     }
 
@@ -36,17 +34,30 @@ impl Roots {
     }
 }
 
+fn is_root(context: &mut Context, folder: &[u8]) -> bool {
+    let mut has = |folder: &[u8], namespace: &str| {
+        get(context, &[folder, b"namespaces/", namespace.as_bytes()].concat().into())
+            .is_ok_and(|it| it.is_some_and(|kv| !is_custom(&kv.value)))
+    };
+    // An object called `default` in a namespace called `namespaces` has such a key too.
+    let parent = memchr::memrchr_iter(b'/', folder).nth(1).map(|at| &folder[..=at]);
+    has(folder, "default")
+        && (has(folder, "kube-system") || parent.is_none_or(|it| !has(it, "namespaces")))
+}
+
 /// A group may have a custom resource with the plural `namespaces`.
 fn is_custom(value: &[u8]) -> bool {
     let object: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
     object["apiVersion"].as_str().is_some_and(|it| it.contains('/'))
 }
 
-/// Fails unless one root fits all objects among `changes`. The checks of owners parse all keys with it.
+/// Fails unless one root fits all `changes` that concern owners. Their checks parse all keys with it.
 pub fn expect_one(changes: &[&Change]) -> Result<(), Failure> {
     let objects = || changes.iter().filter(|it| it.is_object());
     let root = objects().find_map(|it| it.root);
-    if objects().all(|it| split_root(&it.key, it.root) == split_root(&it.key, root)) {
+    let mut checked =
+        objects().filter(|it| it.removes_object() || it.hides_uid() || it.may_have_owners());
+    if checked.all(|it| split_root(&it.key, it.root) == split_root(&it.key, root)) {
         return Ok(());
     }
     Err(Failure::error("these objects belong to several API servers")
