@@ -41,8 +41,7 @@ pub(super) fn is_claim(change: &Change) -> bool {
 }
 
 pub(super) fn is_volume(change: &Change) -> bool {
-    resource_of(&change.key, change.root) == VOLUMES
-        && (change.removes_object() || kubernetes::is_object(change.earlier_value()))
+    resource_of(&change.key, change.root) == VOLUMES && change.is_object()
 }
 
 /// Whether `change` may separate a volume from its claim.
