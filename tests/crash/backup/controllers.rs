@@ -3,6 +3,7 @@
 use serde_json::json;
 
 use super::owners::Cluster;
+use super::stores::{Fault, Proxy};
 
 const DEFINITION: &str = "apiextensions.k8s.io/customresourcedefinitions/dbs.a.io";
 
@@ -232,4 +233,17 @@ fn other_keys_are_not_taken_for_a_second_api_server() {
     cluster.lab.put(&cluster.server, "/app/a", "changed");
     _ = ["secrets/n/new", "serviceaccounts/n/new"].map(|key| cluster.put(key, &[]));
     cluster.undo(revision, "--prefix /registry/ --prefix /app/").expect("one API server");
+}
+
+#[test]
+fn prefix_of_an_api_server_is_not_guessed_after_a_deletion_or_a_failed_read() {
+    let (cluster, revision) =
+        Cluster::with(&[("a/namespaces/default", &[]), ("a/persistentvolumes/volume", &[])]);
+    cluster.delete("");
+    cluster.refuses(revision, "--prefix /registry/a/p", "a volume may lose its claim");
+    let proxy = Proxy::start(cluster.server.client);
+    proxy.set(Fault::ClosesAt("a/namespaces/default"));
+    let flags = format!("--endpoints {} --to-revision {revision}", proxy.address);
+    cluster.lab.refuses(&format!("backup undo {flags} --prefix /registry/a/p --yes"), "Error");
+    assert_eq!(cluster.keys(), "");
 }

@@ -125,6 +125,8 @@ pub enum Fault {
     Hangs,
     /// Requests get this status and error code.
     Refuses(u16, &'static str),
+    /// A connection is closed when a request contains this text.
+    ClosesAt(&'static str),
 }
 
 /// A TCP proxy. Its threads end after it is dropped.
@@ -181,7 +183,10 @@ fn forward(
             std::thread::sleep(Duration::from_millis(20));
         }
         match current() {
-            Fault::None => server.write_all(&buffer[..read])?,
+            Fault::ClosesAt(text) if String::from_utf8_lossy(&buffer[..read]).contains(text) => {
+                break;
+            }
+            Fault::None | Fault::ClosesAt(_) => server.write_all(&buffer[..read])?,
             Fault::Refuses(status, code) => {
                 let body = format!("<Error><Code>{code}</Code></Error>");
                 write!(

@@ -301,11 +301,11 @@ pub fn compare(
         }
     }
     let text = arguments.containing.as_deref().unwrap_or_default().as_bytes();
-    let (mut changes, mut roots) = (difference.finish(), Roots::default());
+    let (mut changes, mut roots) = (difference.finish(), Roots::new(earlier));
     for prefix in &arguments.prefix {
         let root = match arguments.namespace {
             Some(_) => Some(prefix.len()),
-            None => roots.find(context, prefix.as_bytes()),
+            None => roots.find(context, prefix.as_bytes())?,
         };
         changes
             .iter_mut()
@@ -314,9 +314,7 @@ pub fn compare(
             .filter(|it| root.is_some_and(|len| it.key.get(len - 1) == Some(&b'/')))
             .for_each(|it| it.root = root);
     }
-    if arguments.namespace.is_none() {
-        roots.correct(context, &mut changes);
-    }
+    roots.correct(context, &mut changes)?;
     if let Some(name) = &arguments.namespace {
         let key = Bytes::from(namespace_key(&arguments.prefix[0], name));
         let value = earlier.value(context, key.clone())?;

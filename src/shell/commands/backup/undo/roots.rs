@@ -2,47 +2,80 @@
 
 use std::collections::BTreeMap;
 
-use super::write::get;
+use bytes::Bytes;
+
+use super::compare::Earlier;
+use super::write::{failure, get};
 use crate::archive::kubernetes::split_root;
 use crate::archive::undo::Change;
 use crate::ctl::failure::Failure;
 use crate::shell::commands::ctl::Context;
 
-/// For each folder that was looked up, whether it is the prefix of an API server.
-#[derive(Default)]
-pub struct Roots(BTreeMap<Vec<u8>, bool>);
+pub struct Roots<'a> {
+    earlier: &'a Earlier,
+    /// For each folder that was looked up, whether it is the prefix of an API server.
+    known: BTreeMap<Vec<u8>, bool>,
+}
 
-impl Roots {
+impl Roots<'_> {
+    pub fn new(earlier: &Earlier) -> Roots<'_> {
+        Roots { earlier, known: BTreeMap::new() }
+    }
+
     /// The length of the API server's prefix, if `prefix` is that or lies below it.
-    pub fn find(&mut self, context: &mut Context, prefix: &[u8]) -> Option<usize> {
+    pub fn find(&mut self, context: &mut Context, prefix: &[u8]) -> Result<Option<usize>, Failure> {
         let path = [prefix, b"/"].concat();
-        memchr::memrchr_iter(b'/', &path).map(|at| at + 1).find(|len| {
-            let folder = &path[..*len];
-            *self.0.entry(folder.to_vec()).or_insert_with(|| is_root(context, folder))
-        })
+        for folder in memchr::memrchr_iter(b'/', &path).map(|at| &path[..=at]) {
+            if !self.known.contains_key(folder) {
+                self.known.insert(folder.to_vec(), self.is_root(context, folder)?);
+            }
+            if self.known[folder] {
+                return Ok(Some(folder.len()));
+            }
+        }
+        Ok(None)
     }
 
     /// Corrects the root of each object. `--prefix` may lie above it, or above those of several API servers.
-    pub fn correct(&mut self, context: &mut Context, changes: &mut [Change]) {
+    pub fn correct(
+        &mut self,
+        context: &mut Context,
+        changes: &mut [Change],
+    ) -> Result<(), Failure> {
         for it in changes.iter_mut().filter(|it| it.is_object()) {
             // A resource and a name follow the root.
             let Some(end) = memchr::memrchr_iter(b'/', &it.key).nth(1) else { continue };
             let guess = split_root(&it.key, it.root).map(|(root, _)| root.len());
             it.root =
-                self.find(context, &it.key[..end]).filter(|len| Some(*len) != guess).or(it.root);
+                self.find(context, &it.key[..end])?.filter(|len| Some(*len) != guess).or(it.root);
         }
+        Ok(())
     }
-}
 
-fn is_root(context: &mut Context, folder: &[u8]) -> bool {
-    let mut has = |folder: &[u8], namespace: &str| {
-        get(context, &[folder, b"namespaces/", namespace.as_bytes()].concat().into())
-            .is_ok_and(|it| it.is_some_and(|kv| !is_custom(&kv.value)))
-    };
-    // An object called `default` in a namespace called `namespaces` has such a key too.
-    let parent = memchr::memrchr_iter(b'/', folder).nth(1).map(|at| &folder[..=at]);
-    has(folder, "default")
-        && (has(folder, "kube-system") || parent.is_none_or(|it| !has(it, "namespaces")))
+    fn is_root(&self, context: &mut Context, folder: &[u8]) -> Result<bool, Failure> {
+        let mut has = |folder: &[u8], name: &str| self.has_namespace(context, folder, name);
+        // An object called `default` in a namespace called `namespaces` has such a key too.
+        let parent = memchr::memrchr_iter(b'/', folder).nth(1).map(|at| &folder[..=at]);
+        Ok(has(folder, "default")?
+            && (has(folder, "kube-system")?
+                || !parent.map_or(Ok(false), |it| has(it, "namespaces"))?))
+    }
+
+    /// Whether the namespace exists, or existed at the earlier moment.
+    fn has_namespace(
+        &self,
+        context: &mut Context,
+        root: &[u8],
+        name: &str,
+    ) -> Result<bool, Failure> {
+        let key = Bytes::from([root, b"namespaces/", name.as_bytes()].concat());
+        let found = match get(context, &key) {
+            Ok(None) => self.earlier.get(context, key)?,
+            Err(error) if error.is_permission_denied() => None,
+            current => current.map_err(failure)?,
+        };
+        Ok(found.is_some_and(|kv| !is_custom(&kv.value)))
+    }
 }
 
 /// A group may have a custom resource with the plural `namespaces`.
