@@ -83,7 +83,10 @@ pub(crate) fn may_end_claims(change: &Change) -> bool {
         && (change.namespace().is_none() || change.seen != 0)
         && !change.changes_owners()
         && !change.hides_uid();
-    change.removes_object() || (kubernetes::is_object(change.earlier_value()) && !is_passive)
+    // The JSON of another application has no ID.
+    let writes_object = change.earlier_state() == Some(State::Encrypted)
+        || kubernetes::uid(change.earlier_value()).is_some();
+    change.removes_object() || (writes_object && !is_passive)
 }
 
 /// The key of the volume that the claim `value` is bound to. The claim is near `change`.

@@ -247,3 +247,25 @@ fn prefix_of_an_api_server_is_not_guessed_after_a_deletion_or_a_failed_read() {
     cluster.lab.refuses(&format!("backup undo {flags} --prefix /registry/a/p --yes"), "Error");
     assert_eq!(cluster.keys(), "");
 }
+
+#[test]
+fn claims_that_the_user_may_not_read_count_as_unprotected() {
+    let (cluster, _) = Cluster::with(&[("statefulsets/n/set", &[])]);
+    let revision = cluster.lab.put(&cluster.server, "/registry/settings", r#"'{"kind":"K"}'"#);
+    cluster.delete("");
+    for line in [
+        "user add root:pw",
+        "user grant-role root root",
+        "user add limited:pw",
+        "role add limited",
+        "role grant-permission limited --prefix readwrite /registry/s",
+        "user grant-role limited limited",
+        "auth enable",
+    ] {
+        cluster.lab.ctl(&cluster.server, line);
+    }
+    let flags = "--user limited:pw --prefix /registry/s";
+    cluster.undo(revision, &format!("{flags}ettings")).expect("no API server has written it");
+    cluster.refuses(revision, flags, "it endangers \"/registry/persistentvolumeclaims/n/");
+    cluster.undo(revision, &format!("{flags} --include-volumes")).expect("it is forced");
+}

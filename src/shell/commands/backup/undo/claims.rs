@@ -14,7 +14,7 @@ use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
 
-/// For each of the `changes` that could destroy data, finds the key of one such volume, or of its encrypted claim.
+/// For each of the `changes` that could destroy data, finds the key of one such volume, or of claims that cannot be read.
 pub fn endangered(
     context: &mut Context,
     changes: &[Change],
@@ -35,7 +35,10 @@ fn find_unprotected(
     change: &Change,
     prefix: &[u8],
 ) -> Result<Option<Bytes>, Failure> {
-    for claim in current_keys(context, prefix)? {
+    let Some(claims) = current_keys(context, prefix)? else {
+        return Ok(Some(Bytes::copy_from_slice(prefix)));
+    };
+    for claim in claims {
         if State::of(&claim.value) == State::Encrypted {
             return Ok(Some(claim.key));
         }
@@ -53,7 +56,7 @@ fn find_unprotected(
 pub fn expect_none(context: &mut Context, changes: &[Change]) -> Result<(), Failure> {
     let removed = changes.iter().filter(|it| it.removes_object() || it.hides_uid());
     for prefix in BTreeSet::from_iter(removed.filter_map(volumes::claims_near)) {
-        if let Some(claim) = current_keys(context, &prefix)?.first() {
+        if let Some(claim) = current_keys(context, &prefix)?.unwrap_or_default().first() {
             let why = format!(
                 "Kubernetes may delete {} with its owner, and then the data of its volume",
                 quote(&claim.key)
@@ -73,7 +76,7 @@ pub fn expect_all(
     let Some(prefix) = volumes::claims_near(volume) else { return Ok(()) };
     let mut difference = Difference::default();
     earlier.visit(context, &prefix, |kv| difference.add_earlier(vec![kv.clone()]))?;
-    difference.add_current(current_keys(context, &prefix)?);
+    difference.add_current(current_keys(context, &prefix)?.unwrap_or_default());
     let is_lost = |it: &Change| it.revives_object() || it.seen == 0;
     let Some(claim) = difference.finish().into_iter().find(is_lost) else { return Ok(()) };
     let why = format!(

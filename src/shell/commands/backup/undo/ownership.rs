@@ -72,14 +72,17 @@ pub fn check(
     }
 }
 
-/// The keys below `prefix` with their values. If the user may not read them, it warns and returns none.
-pub fn current_keys(context: &mut Context, prefix: &[u8]) -> Result<Vec<KeyValue>, Failure> {
+/// The keys below `prefix` with their values. If the user may not read them, it warns and returns `None`.
+pub fn current_keys(
+    context: &mut Context,
+    prefix: &[u8],
+) -> Result<Option<Vec<KeyValue>>, Failure> {
     let mut found = Vec::new();
-    Scan { prefixes: vec![prefix] }.run(context, false, &mut |_, kv| {
+    let is_allowed = Scan { prefixes: vec![prefix] }.run(context, false, &mut |_, kv| {
         found.push(kv);
         Ok(())
     })?;
-    Ok(found)
+    Ok(is_allowed.then_some(found))
 }
 
 /// Follows the chains of owners of the objects that `changes` write.

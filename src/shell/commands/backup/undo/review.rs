@@ -23,7 +23,8 @@ use crate::shell::commands::ctl::Context;
 const RELEASE: &str = "Kubernetes deletes the data of a volume that loses its claim; set the reclaim policy Retain, and add --include-volumes";
 const UNPROTECTED: &str = "a controller could delete a claim, and so the data of its volume. Give Retain to each volume of \
     these namespaces, at once if its claim is terminating: kubectl patch pv NAME -p '{\"spec\":{\"persistentVolumeReclaimPolicy\":\"Retain\"}}'. \
-    Then run this undo again. --include-volumes turns this check off, which cannot read encrypted volumes and claims";
+    Then run this undo again. --include-volumes turns this check off. It never passes with volumes or claims \
+    that are encrypted, or that this user may not read";
 
 #[derive(Default)]
 pub struct Reviewed {
