@@ -31,6 +31,9 @@ const PASSIVE: [&[u8]; 18] = [
     b"serviceaccounts",
     b"services",
 ];
+/// The passive kinds that can enable a controller.
+const PERMISSIONS: [&[u8]; 4] =
+    [b"clusterrolebindings", b"clusterroles", b"rolebindings", b"roles"];
 const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
 const RECLAIM_POLICY: [Field; 2] = [SPEC, (5, "persistentVolumeReclaimPolicy")];
@@ -74,8 +77,30 @@ pub(crate) fn claims_near(change: &Change) -> Option<Vec<u8>> {
     Some([root.as_bytes(), CLAIMS, b"/", namespace.as_bytes()].concat())
 }
 
+/// The claims near a change that it endangers.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Endangered {
+    All,
+    /// Their deletion may only wait for a controller that lacks a permission.
+    Terminating,
+}
+
+impl Endangered {
+    pub fn by(change: &Change) -> Option<Endangered> {
+        if may_end_claims(change) {
+            return Some(Endangered::All);
+        }
+        (change.is_object() && PERMISSIONS.contains(&resource_of(&change.key, change.root)))
+            .then_some(Endangered::Terminating)
+    }
+
+    pub fn includes(self, claim: &[u8]) -> bool {
+        self == Endangered::All || State::of(claim) != State::Live
+    }
+}
+
 /// Whether a controller may answer `change` by deleting a claim, or a pod that holds a terminating one.
-pub(crate) fn may_end_claims(change: &Change) -> bool {
+fn may_end_claims(change: &Change) -> bool {
     let is_passive = PASSIVE.contains(&resource_of(&change.key, change.root))
         && change.earlier_state() != Some(State::Terminating)
         && kubernetes::definition_of(&change.key, change.root).is_none()

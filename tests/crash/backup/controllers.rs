@@ -190,10 +190,11 @@ fn passive_kinds_that_can_release_a_volume_wait_for_retain_too() {
     let (cluster, revision) = Cluster::with(&[
         (DEFINITION, &[]),
         ("a.io/services/n/custom", &[]),
+        ("clusterrolebindings/controller", &[]),
         ("namespaces/n", &[]),
         (claim, &[]),
     ]);
-    ["a", "n"].iter().for_each(|prefix| cluster.delete(prefix));
+    ["a", "c", "n"].iter().for_each(|prefix| cluster.delete(prefix));
     cluster.put("namespaces/newer", &[]);
     let bound = json!({"kind": "K", "metadata": {"uid": "claim", "deletionTimestamp": "x"}, "spec": {"volumeName": "a"}});
     cluster.lab.put(&cluster.server, &format!("/registry/{claim}"), &format!("'{bound}'"));

@@ -9,7 +9,7 @@ use super::ownership::current_keys;
 use super::write::{failure, get};
 use crate::archive::kubernetes::State;
 use crate::archive::undo::{Change, Difference};
-use crate::archive::volumes;
+use crate::archive::volumes::{self, Endangered};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
@@ -19,13 +19,15 @@ pub fn endangered(
     context: &mut Context,
     changes: &[Change],
 ) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
-    let (mut by_prefix, mut found) = (BTreeMap::<Vec<u8>, Option<Bytes>>::new(), BTreeMap::new());
-    for change in changes.iter().filter(|it| volumes::may_end_claims(it)) {
-        let Some(prefix) = volumes::claims_near(change) else { continue };
-        if !by_prefix.contains_key(&prefix) {
-            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix)?);
+    let (mut known, mut found) = (BTreeMap::<_, Option<Bytes>>::new(), BTreeMap::new());
+    for change in changes {
+        let Some(claims) = Endangered::by(change).zip(volumes::claims_near(change)) else {
+            continue;
+        };
+        if !known.contains_key(&claims) {
+            known.insert(claims.clone(), find_unprotected(context, change, &claims)?);
         }
-        found.extend(by_prefix[&prefix].clone().map(|key| (change.key.clone(), key)));
+        found.extend(known[&claims].clone().map(|key| (change.key.clone(), key)));
     }
     Ok(found)
 }
@@ -33,12 +35,12 @@ pub fn endangered(
 fn find_unprotected(
     context: &mut Context,
     change: &Change,
-    prefix: &[u8],
+    (endangered, prefix): &(Endangered, Vec<u8>),
 ) -> Result<Option<Bytes>, Failure> {
     let Some(claims) = current_keys(context, prefix)? else {
         return Ok(Some(Bytes::copy_from_slice(prefix)));
     };
-    for claim in claims {
+    for claim in claims.into_iter().filter(|it| endangered.includes(&it.value)) {
         if State::of(&claim.value) == State::Encrypted {
             return Ok(Some(claim.key));
         }
