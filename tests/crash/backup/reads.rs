@@ -15,6 +15,9 @@ const THROTTLED_REQUESTS: usize = 5;
 #[derive(Default)]
 struct SlowBucket {
     objects: BTreeMap<String, Vec<u8>>,
+    /// The objects with this text in their names are deleted after the first listing.
+    pruned: Option<String>,
+    listings: AtomicUsize,
     requests: AtomicUsize,
     running: AtomicUsize,
     running_max: AtomicUsize,
@@ -32,6 +35,7 @@ impl SlowBucket {
             _ if self.requests.fetch_add(1, SeqCst) < THROTTLED_REQUESTS => {
                 (503, b"SlowDown".to_vec())
             }
+            Some(_) if self.is_pruned(name) => (404, b"NoSuchKey".to_vec()),
             Some(content) => (206, content.clone()),
             None => (200, self.listing().into_bytes()),
         };
@@ -41,28 +45,31 @@ impl SlowBucket {
         tcp.write_all(&body)
     }
 
+    fn is_pruned(&self, name: &str) -> bool {
+        self.pruned.as_ref().is_some_and(|it| name.contains(it))
+    }
+
     fn listing(&self) -> String {
         let date = "<LastModified>2026-01-01T00:00:00Z</LastModified>";
-        let rows = self.objects.iter().map(|(name, content)| {
+        let is_first = self.listings.fetch_add(1, SeqCst) == 0;
+        let listed = self.objects.iter().filter(|(name, _)| is_first || !self.is_pruned(name));
+        let rows = listed.map(|(name, content)| {
             format!("<Contents><Key>{name}</Key><Size>{}</Size>{date}</Contents>", content.len())
         });
         format!("<ListBucketResult>{}</ListBucketResult>", String::from_iter(rows))
     }
 }
 
-#[test]
-fn restore_outlasts_throttling_and_fetches_in_parallel() {
-    let mut lab = Lab::new();
-    let mut server = lab.server(&["--ringd-backup-interval=100ms"]);
-    (1..=20).for_each(|value| _ = lab.wait_for(lab.put(&server, "a", &value.to_string())));
-    server.stop();
+/// Makes `lab` read its archive from the mock.
+fn serve_archive(lab: &mut Lab, pruned: Option<String>) -> Arc<SlowBucket> {
     let objects =
         [lab.objects("snapshots"), lab.objects("entries")].concat().into_iter().map(|path| {
             let name =
                 path.strip_prefix(lab.path("archive")).expect("an object").display().to_string();
             (name, std::fs::read(path).expect("a file"))
         });
-    let bucket = Arc::new(SlowBucket { objects: objects.collect(), ..SlowBucket::default() });
+    let bucket =
+        Arc::new(SlowBucket { objects: objects.collect(), pruned, ..SlowBucket::default() });
     let (listener, weak) =
         (TcpListener::bind("127.0.0.1:0").expect("a port"), Arc::downgrade(&bucket));
     lab.url = format!("s3://backups?endpoint=http://{}", listener.local_addr().expect("bound"));
@@ -71,6 +78,31 @@ fn restore_outlasts_throttling_and_fetches_in_parallel() {
             std::thread::spawn(move || bucket.serve(tcp));
         }
     });
+    bucket
+}
+
+#[test]
+fn restore_outlasts_throttling_and_fetches_in_parallel() {
+    let mut lab = Lab::new();
+    let mut server = lab.server(&["--ringd-backup-interval=100ms"]);
+    (1..=20).for_each(|value| _ = lab.wait_for(lab.put(&server, "a", &value.to_string())));
+    server.stop();
+    let bucket = serve_archive(&mut lab, None);
     assert_eq!(lab.dump(&lab.restore("", &[])), "a 20");
     assert!(bucket.running_max.load(SeqCst) >= 4);
+}
+
+#[test]
+fn verify_tells_pruning_during_its_run_from_a_loss() {
+    let mut lab = Lab::new();
+    for writes in [1, 2] {
+        let mut server = lab.server(&[]);
+        (0..writes).for_each(|_| _ = lab.wait_for(lab.put(&server, "a", "1")));
+        server.stop();
+    }
+    let timeline = lab.timelines()[0]["id"].as_str().expect("an ID").to_owned();
+    let _bucket = serve_archive(&mut lab, Some(format!("{timeline}/snapshots")));
+    lab.refuses("backup verify URL", "FAILED");
+    let _bucket = serve_archive(&mut lab, Some(timeline));
+    assert!(!lab.run("backup verify URL").contains("FAILED"));
 }

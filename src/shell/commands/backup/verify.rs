@@ -10,8 +10,13 @@ use super::archive::{Archive, Place};
 use super::choose::{Access, now_ms, show};
 use crate::archive::losses::{Loss, losses_of};
 use crate::archive::selection::{describe_fork, describe_outlasting};
-use crate::archive::{Chain, Plan, activity, branches, clock_check, moment, outlasting};
+use crate::archive::{
+    Chain, Plan, SnapshotName, Timeline, activity, branches, clock_check, moment, outlasting,
+};
 use crate::shell::commands::out;
+
+/// How often the command starts again because objects were pruned during its run.
+const RESTARTS_MAX: usize = 3;
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -29,6 +34,10 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<String, String> {
+    verify_all(arguments, RESTARTS_MAX)
+}
+
+fn verify_all(arguments: &Arguments, restarts: usize) -> Result<String, String> {
     let listed_ms = now_ms();
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let mut failures = 0;
@@ -52,7 +61,14 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 all.filter(|(_, it)| seen.insert((it.snapshot, it.segments.last().copied()))),
             );
         }
-        plans.iter().for_each(|(chain, plan)| report(verify(&mut archive, chain, plan)));
+        for (chain, plan) in &plans {
+            let result = verify(&mut archive, chain, plan);
+            if result.is_err() && restarts > 0 && is_deleted(&mut archive, &plan.snapshot) {
+                eprintln!("a snapshot was deleted during this run; starting again");
+                return verify_all(arguments, restarts - 1);
+            }
+            report(result);
+        }
         let branches = archive.read(|source| branches::split(source, timeline));
         for other in branches.iter().skip(1) {
             let fork = describe_fork([&branches[0], other], &chains);
@@ -89,6 +105,13 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         0 => Ok("the archive is sound".to_owned()),
         _ => Err(format!("{failures} of the checks failed")),
     }
+}
+
+fn is_deleted(archive: &mut Archive, snapshot: &SnapshotName) -> bool {
+    archive.list().is_ok_and(|catalog| {
+        let mut chains = catalog.timelines().iter().flat_map(Timeline::chains);
+        !chains.any(|it| it.snapshots().contains(snapshot))
+    })
 }
 
 /// Restores from a snapshot up to the next one, or to the end of the chain.
