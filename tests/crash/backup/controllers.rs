@@ -270,3 +270,14 @@ fn claims_that_the_user_may_not_read_count_as_unprotected() {
     cluster.refuses(revision, flags, "it endangers \"/registry/persistentvolumeclaims/n/");
     cluster.undo(revision, &format!("{flags} --include-volumes")).expect("it is forced");
 }
+
+#[test]
+fn preview_says_that_skipped_changes_may_be_made() {
+    let (cluster, revision) = Cluster::with(&[("persistentvolumes/a", &[]), ("secrets/n/a", &[])]);
+    cluster.delete("");
+    let flags = format!("--endpoints {} --to-revision {revision}", cluster.server.endpoint());
+    for (prefix, has_skips) in [("/", true), ("/registry/s", false)] {
+        let report = cluster.lab.run(&format!("backup undo {flags} --prefix {prefix}"));
+        assert_eq!(report.contains("if its cause is gone"), has_skips, "{report}");
+    }
+}

@@ -157,6 +157,11 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
             );
         }
         if !arguments.yes && !reviewed.changes.is_empty() {
+            if reviewed.is_incomplete {
+                out::print(
+                    "The next run also makes a skipped change if its cause is gone by then.\n",
+                );
+            }
             out::print(format!(
                 "Nothing was changed. To apply exactly this, run it with: {flags}\n"
             ));
