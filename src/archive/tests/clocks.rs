@@ -259,3 +259,31 @@ fn unconfirmed_segment_claims_no_time_that_the_clock_has_jumped_back_over() {
     names.add(SegmentName { last_ms: 1_000, is_late: true, ..segment(20, 22, 1) });
     expect(names.add(annotation(22, 1, 22..22, Event::Jump(2_000))), &[(5, "NotYet")]);
 }
+
+#[test]
+fn skew_at_another_time_causes_a_warning() {
+    let mut names = Names::run(10, 90, 99);
+    names.add(annotation(70, 1, 60..70, Event::Skew(-9_000)));
+    expect(&mut names, &[(25, "index 30.the store's clock confirms this time, but")]);
+}
+
+#[test]
+fn time_is_contradicted_if_a_clock_must_have_passed_it_in_a_gap() {
+    let is_contradicted = |names: &Names| {
+        let timeline = names.timeline();
+        let chain = timeline.chains().into_iter().find(|it| it.root().at.index == 10).unwrap();
+        let plan = Plan::new(&chain, Target::Time(35_000)).unwrap();
+        contradictions::find(&timeline, &timeline, &chain, &plan).is_some()
+    };
+    let whole = || Names::run(10, 50, 99);
+    assert!(!is_contradicted(whole().add(snapshot(5)).add(snapshot(90))));
+    let ahead = SnapshotName { ms: 80_000, writer: 2, ..snapshot(10) };
+    for (names, beyond_gap) in [
+        (whole().add(shifted(segment(50, 60, 2), -40)), 90),
+        (whole().add(annotation(55, 1, 55..55, Event::Jump(20_000))), 90),
+        (Names::default().add(ahead).add(segment(10, 50, 1)), 5),
+    ] {
+        assert!(!is_contradicted(names), "{:?}", names.0);
+        assert!(is_contradicted(names.add(snapshot(beyond_gap))), "{:?}", names.0);
+    }
+}

@@ -230,9 +230,14 @@ fn other_keys_are_not_taken_for_a_second_api_server() {
     let keys =
         ["namespaces/default", "namespaces/namespaces", "serviceaccounts/namespaces/default"];
     let (cluster, _) = Cluster::with(&keys.map(|key| (key, &[][..])));
+    let custom = r#"'{"apiVersion":"a.io/v1"}'"#;
+    for name in ["default", "kube-system"] {
+        cluster.lab.put(&cluster.server, &format!("/registry/a.io/namespaces/{name}"), custom);
+    }
     let revision = cluster.lab.put(&cluster.server, "/app/a", r#"'{"kind":"K"}'"#);
     cluster.lab.put(&cluster.server, "/app/a", "changed");
-    _ = ["secrets/n/new", "serviceaccounts/n/new"].map(|key| cluster.put(key, &[]));
+    _ = ["a.io/dbs/n/new", "secrets/n/new", "serviceaccounts/n/new"]
+        .map(|key| cluster.put(key, &[]));
     cluster.undo(revision, "--prefix /registry/ --prefix /app/").expect("one API server");
 }
 
