@@ -101,8 +101,10 @@ fn verify_tells_pruning_during_its_run_from_a_loss() {
         server.stop();
     }
     let timeline = lab.timelines()[0]["id"].as_str().expect("an ID").to_owned();
-    let _bucket = serve_archive(&mut lab, Some(format!("{timeline}/snapshots")));
-    lab.refuses("backup verify URL", "FAILED");
+    for lost in [format!("{timeline}/snapshots"), "v1/".to_owned()] {
+        let _bucket = serve_archive(&mut lab, Some(lost));
+        lab.refuses("backup verify URL", "FAILED");
+    }
     let _bucket = serve_archive(&mut lab, Some(timeline));
     assert!(!lab.run("backup verify URL").contains("FAILED"));
 }

@@ -11,7 +11,8 @@ use super::choose::{Access, now_ms, show};
 use crate::archive::losses::{Loss, losses_of};
 use crate::archive::selection::{describe_fork, describe_outlasting};
 use crate::archive::{
-    Chain, Plan, SnapshotName, Timeline, activity, branches, clock_check, moment, outlasting,
+    Catalog, Chain, Plan, SnapshotName, Timeline, activity, branches, clock_check, moment,
+    outlasting,
 };
 use crate::shell::commands::out;
 
@@ -34,12 +35,17 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<String, String> {
-    verify_all(arguments, RESTARTS_MAX)
+    let listed_ms = now_ms();
+    let (archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
+    verify_all(arguments, archive, (listed_ms, catalog), RESTARTS_MAX)
 }
 
-fn verify_all(arguments: &Arguments, restarts: usize) -> Result<String, String> {
-    let listed_ms = now_ms();
-    let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
+fn verify_all(
+    arguments: &Arguments,
+    mut archive: Archive,
+    (listed_ms, catalog): (u64, Catalog),
+    restarts: usize,
+) -> Result<String, String> {
     let mut failures = 0;
     let timelines = arguments.access.timelines(&catalog)?;
     for timeline in &timelines {
@@ -63,9 +69,13 @@ fn verify_all(arguments: &Arguments, restarts: usize) -> Result<String, String> 
         }
         for (chain, plan) in &plans {
             let result = verify(&mut archive, chain, plan);
-            if result.is_err() && restarts > 0 && is_deleted(&mut archive, &plan.snapshot) {
+            if result.is_err()
+                && restarts > 0
+                && let (listed_ms, Ok(catalog)) = (now_ms(), archive.list())
+                && may_be_pruned(&catalog, &plan.snapshot)
+            {
                 eprintln!("a snapshot was deleted during this run; starting again");
-                return verify_all(arguments, restarts - 1);
+                return verify_all(arguments, archive, (listed_ms, catalog), restarts - 1);
             }
             report(result);
         }
@@ -107,11 +117,10 @@ fn verify_all(arguments: &Arguments, restarts: usize) -> Result<String, String> 
     }
 }
 
-fn is_deleted(archive: &mut Archive, snapshot: &SnapshotName) -> bool {
-    archive.list().is_ok_and(|catalog| {
-        let mut chains = catalog.timelines().iter().flat_map(Timeline::chains);
-        !chains.any(|it| it.snapshots().contains(snapshot))
-    })
+/// Whether `catalog` has other snapshots, but not this one.
+fn may_be_pruned(catalog: &Catalog, snapshot: &SnapshotName) -> bool {
+    let chains = Vec::from_iter(catalog.timelines().iter().flat_map(Timeline::chains));
+    !chains.is_empty() && chains.iter().all(|it| !it.snapshots().contains(snapshot))
 }
 
 /// Restores from a snapshot up to the next one, or to the end of the chain.
