@@ -62,6 +62,7 @@ pub(crate) mod orphans;
 mod others;
 pub(crate) mod outlasting;
 pub(crate) mod owners;
+pub(crate) mod pending;
 mod plan;
 pub(crate) mod prune;
 pub(crate) mod ranges;

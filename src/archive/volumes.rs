@@ -9,7 +9,7 @@ use super::kubernetes::{self, Field, State, resource_of, text_at};
 use super::undo::Change;
 
 pub(super) const CLAIMS: &[u8] = b"persistentvolumeclaims";
-const VOLUMES: &[u8] = b"persistentvolumes";
+pub(super) const VOLUMES: &[u8] = b"persistentvolumes";
 /// Kubernetes itself deletes no pod and no claim because of what one of these contains.
 const PASSIVE: [&[u8]; 18] = [
     CLAIMS,
@@ -31,10 +31,7 @@ const PASSIVE: [&[u8]; 18] = [
     b"serviceaccounts",
     b"services",
 ];
-/// The passive kinds that can enable a controller.
-const PERMISSIONS: [&[u8]; 4] =
-    [b"clusterrolebindings", b"clusterroles", b"rolebindings", b"roles"];
-const SPEC: Field = (2, "spec");
+pub(super) const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
 const RECLAIM_POLICY: [Field; 2] = [SPEC, (5, "persistentVolumeReclaimPolicy")];
 const RETAIN: &str = "Retain";
@@ -77,41 +74,24 @@ pub(crate) fn claims_near(change: &Change) -> Option<Vec<u8>> {
     Some([root.as_bytes(), CLAIMS, b"/", namespace.as_bytes()].concat())
 }
 
-/// The claims near a change that it endangers.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Endangered {
-    All,
-    /// Their deletion may only wait for a controller that lacks a permission.
-    Terminating,
-}
-
-impl Endangered {
-    pub fn by(change: &Change) -> Option<Endangered> {
-        if may_end_claims(change) {
-            return Some(Endangered::All);
-        }
-        (change.is_object() && PERMISSIONS.contains(&resource_of(&change.key, change.root)))
-            .then_some(Endangered::Terminating)
-    }
-
-    pub fn includes(self, claim: &[u8]) -> bool {
-        self == Endangered::All || State::of(claim) != State::Live
-    }
-}
-
 /// Whether a controller may answer `change` by deleting a claim, or a pod that holds a terminating one.
-fn may_end_claims(change: &Change) -> bool {
+pub(crate) fn may_end_claims(change: &Change) -> bool {
     let is_passive = PASSIVE.contains(&resource_of(&change.key, change.root))
         && change.earlier_state() != Some(State::Terminating)
         && kubernetes::definition_of(&change.key, change.root).is_none()
         // Controllers cannot finish the deletion of a claim while its namespace is missing.
         && (change.namespace().is_none() || change.seen != 0)
+        // Such a role or binding may enable a controller of Kubernetes to do all that it could not do meanwhile.
+        && !kubernetes::name_of(&change.key).starts_with(b"system:")
         && !change.changes_owners()
         && !change.hides_uid();
-    // The JSON of another application has no ID.
-    let writes_object = change.earlier_state() == Some(State::Encrypted)
-        || kubernetes::uid(change.earlier_value()).is_some();
-    change.removes_object() || (writes_object && !is_passive)
+    change.removes_object() || (writes_object(change) && !is_passive)
+}
+
+/// Whether an API server has written the earlier value. The JSON of another application has no ID.
+pub(super) fn writes_object(change: &Change) -> bool {
+    change.earlier_state() == Some(State::Encrypted)
+        || kubernetes::uid(change.earlier_value()).is_some()
 }
 
 /// The key of the volume that the claim `value` is bound to. The claim is near `change`.

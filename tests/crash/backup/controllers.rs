@@ -151,6 +151,7 @@ fn only_passive_objects_change_near_a_volume_without_retain() {
     let claim = "persistentvolumeclaims/n/claim";
     let active = [
         "a.io/dbs/n/db",
+        "clusterroles/system:controller",
         "deployments/n/app",
         "horizontalpodautoscalers/n/scaler",
         "statefulsets/n/set",
@@ -190,7 +191,7 @@ fn passive_kinds_that_can_release_a_volume_wait_for_retain_too() {
     let (cluster, revision) = Cluster::with(&[
         (DEFINITION, &[]),
         ("a.io/services/n/custom", &[]),
-        ("clusterrolebindings/controller", &[]),
+        ("clusterrolebindings/system:controller", &[]),
         ("namespaces/n", &[]),
         (claim, &[]),
     ]);
@@ -294,4 +295,66 @@ fn namespace_of_a_nested_api_server_is_left_alone() {
     ["a/secrets/", "namespaces/"].iter().for_each(|prefix| cluster.delete(prefix));
     cluster.undo(revision, "--namespace n").expect("no skip");
     assert_eq!(cluster.keys(), "default n");
+}
+
+#[test]
+fn other_objects_wait_while_a_volume_is_about_to_be_deleted() {
+    let (claim, namespace) = ("persistentvolumeclaims/n/claim", "namespaces/n");
+    let objects: [(&str, &[&str]); 7] = [
+        (DEFINITION, &[]),
+        (namespace, &["org"]),
+        (claim, &["team"]),
+        ("services/specs/far/webhook", &[]),
+        ("teams/n/parent", &[]),
+        ("teams/n/team", &["parent"]),
+        ("teams/org", &[]),
+    ];
+    let (cluster, revision) = Cluster::with(&objects);
+    let set_policy = |it: &str| {
+        let claim = json!({"namespace": "n", "name": "claim", "uid": "claim"});
+        put_spec(
+            &cluster,
+            "persistentvolumes/a",
+            json!({"persistentVolumeReclaimPolicy": it, "claimRef": claim}),
+        )
+    };
+    let waits = |flags: &str| {
+        let endpoint = cluster.server.endpoint();
+        let line = format!(
+            "backup undo --endpoints {endpoint} --to-revision {revision} --prefix /registry/s {flags}"
+        );
+        cluster
+            .lab
+            .attempt(&line)
+            .is_err_and(|it| it.contains("the deletion of \"/registry/persistentvolumes/a"))
+    };
+    let terminate = |key: &str| {
+        _ = cluster.write(key, json!({"uid": key.rsplit('/').next(), "deletionTimestamp": "x"}))
+    };
+    let released = r#"'{"kind":"K","status":{"phase":"Released"}}'"#;
+    let faults: [&dyn Fn(); 9] = [
+        &|| _ = cluster.lab.put(&cluster.server, "/registry/persistentvolumes/a", released),
+        &|| cluster.delete(claim),
+        &|| _ = cluster.replace(claim),
+        &|| _ = cluster.encrypt(claim, "1"),
+        &|| terminate(claim),
+        &|| cluster.delete("teams/n/parent"),
+        &|| cluster.delete("teams/org"),
+        &|| terminate(DEFINITION),
+        &|| terminate(namespace),
+    ];
+    for (number, fault) in faults.iter().enumerate() {
+        objects.iter().for_each(|(key, owners)| _ = cluster.put(key, owners));
+        cluster.delete("services/");
+        set_policy("Delete");
+        assert!(!waits(""), "before fault {number}");
+        fault();
+        assert!(waits("") && !waits("--ignore-pending-deletions"), "fault {number}");
+        set_policy("Retain");
+        assert!(!waits(""), "fault {number} with Retain");
+    }
+    set_policy("Delete");
+    cluster.delete(claim);
+    cluster.undo(revision, "--namespace n").expect("these changes rescue the volume");
+    cluster.undo(revision, "--prefix /registry/s").expect("no deletion is pending");
 }

@@ -91,6 +91,9 @@ pub struct Arguments {
     /// Also make changes after which a volume may lose its claim. Kubernetes then deletes its data, unless its policy is Retain
     #[arg(long)]
     include_volumes: bool,
+    /// Also change objects while Kubernetes is about to delete the data of a volume. That may unblock the deletion
+    #[arg(long)]
+    ignore_pending_deletions: bool,
     /// For how long the objects of a terminating namespace must stay. A webhook can hold up a deletion for 30 s
     #[arg(long, value_name = "DURATION", default_value = "35s", value_parser = moment::parse_length_ms)]
     wait: u64,

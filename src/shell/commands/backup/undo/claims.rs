@@ -1,17 +1,18 @@
-//! Looks up the claims of persistent volumes in the namespaces that an undo changes.
+//! Looks up the persistent volumes that an undo could destroy, and their claims.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::compare::Earlier;
-use super::ownership::current_keys;
+use super::ownership::{self, current_keys};
 use super::write::{failure, get};
 use crate::archive::kubernetes::State;
 use crate::archive::undo::{Change, Difference};
-use crate::archive::volumes::{self, Endangered};
+use crate::archive::{pending, volumes};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
+use crate::proto::mvccpb::KeyValue;
 use crate::shell::commands::ctl::Context;
 
 /// For each of the `changes` that could destroy data, finds the key of one such volume, or of claims that cannot be read.
@@ -19,15 +20,13 @@ pub fn endangered(
     context: &mut Context,
     changes: &[Change],
 ) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
-    let (mut known, mut found) = (BTreeMap::<_, Option<Bytes>>::new(), BTreeMap::new());
-    for change in changes {
-        let Some(claims) = Endangered::by(change).zip(volumes::claims_near(change)) else {
-            continue;
-        };
-        if !known.contains_key(&claims) {
-            known.insert(claims.clone(), find_unprotected(context, change, &claims)?);
+    let (mut by_prefix, mut found) = (BTreeMap::<Vec<u8>, Option<Bytes>>::new(), BTreeMap::new());
+    for change in changes.iter().filter(|it| volumes::may_end_claims(it)) {
+        let Some(prefix) = volumes::claims_near(change) else { continue };
+        if !by_prefix.contains_key(&prefix) {
+            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix)?);
         }
-        found.extend(known[&claims].clone().map(|key| (change.key.clone(), key)));
+        found.extend(by_prefix[&prefix].clone().map(|key| (change.key.clone(), key)));
     }
     Ok(found)
 }
@@ -35,12 +34,12 @@ pub fn endangered(
 fn find_unprotected(
     context: &mut Context,
     change: &Change,
-    (endangered, prefix): &(Endangered, Vec<u8>),
+    prefix: &[u8],
 ) -> Result<Option<Bytes>, Failure> {
     let Some(claims) = current_keys(context, prefix)? else {
         return Ok(Some(Bytes::copy_from_slice(prefix)));
     };
-    for claim in claims.into_iter().filter(|it| endangered.includes(&it.value)) {
+    for claim in claims {
         if State::of(&claim.value) == State::Encrypted {
             return Ok(Some(claim.key));
         }
@@ -52,6 +51,38 @@ fn find_unprotected(
         }
     }
     Ok(None)
+}
+
+struct Cluster<'a> {
+    context: &'a mut Context,
+    earlier: &'a Earlier,
+}
+
+impl pending::Cluster for Cluster<'_> {
+    type Error = Failure;
+
+    fn read(&mut self, prefix: &[u8]) -> Result<Option<Vec<KeyValue>>, Failure> {
+        current_keys(self.context, prefix)
+    }
+
+    fn orphans(&mut self, objects: &[Change]) -> Result<BTreeSet<Bytes>, Failure> {
+        let checked =
+            ownership::check(self.context, self.earlier, objects.iter().collect(), false)?;
+        Ok(checked.objections.into_keys().collect())
+    }
+}
+
+/// For each API server of `changes`, finds the key of one volume whose deletion is pending.
+pub fn pending_deletions(
+    context: &mut Context,
+    earlier: &Earlier,
+    changes: &[Change],
+) -> Result<BTreeMap<String, Bytes>, Failure> {
+    let (mut cluster, mut found) = (Cluster { context, earlier }, BTreeMap::new());
+    for root in BTreeSet::from_iter(changes.iter().filter_map(pending::awaited_root)) {
+        found.extend(pending::find(&mut cluster, root)?.map(|key| (root.to_owned(), key)));
+    }
+    Ok(found)
 }
 
 /// Fails if any claim is near enough to belong to an object that `changes` remove.

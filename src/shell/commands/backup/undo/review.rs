@@ -13,7 +13,7 @@ use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
-use crate::archive::volumes;
+use crate::archive::{pending, volumes};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
@@ -25,6 +25,9 @@ const UNPROTECTED: &str = "a controller could delete a claim, and so the data of
     these namespaces, at once if its claim is terminating: kubectl patch pv NAME -p '{\"spec\":{\"persistentVolumeReclaimPolicy\":\"Retain\"}}'. \
     Then run this undo again. --include-volumes turns this check off. It never passes with volumes or claims \
     that are encrypted, or that this user may not read";
+const PENDING: &str = "Kubernetes may be about to delete the data of that volume, and may only wait for these objects. Its claim, or the \
+    claim's namespace or owner, is gone, terminating or unreadable. To keep the data, give the volume the reclaim policy Retain at once, \
+    and run this undo again. --ignore-pending-deletions accepts the loss of all such volumes";
 
 #[derive(Default)]
 pub struct Reviewed {
@@ -52,6 +55,10 @@ impl Skip {
 
     fn endangering(volume: &Bytes) -> Skip {
         Skip::failure(&format!("it endangers {}", quote(volume)), UNPROTECTED)
+    }
+
+    fn unblocking(volume: &Bytes) -> Skip {
+        Skip::failure(&format!("it may unblock the deletion of {}", quote(volume)), PENDING)
     }
 
     fn of(objection: &Objection) -> Skip {
@@ -265,6 +272,10 @@ pub fn review(
         true => BTreeMap::new(),
         false => claims::endangered(context, &changes)?,
     };
+    let deletions = match arguments.include_volumes || arguments.ignore_pending_deletions {
+        true => BTreeMap::new(),
+        false => claims::pending_deletions(context, earlier, &changes)?,
+    };
     let (mut containers, lost) =
         (Containers::after(context, earlier, &changes)?, lost_leases(context, &changes)?);
     let (mut reviewed, mut lines) = (Reviewed::default(), Vec::new());
@@ -277,7 +288,8 @@ pub fn review(
         for (change, skip) in changes.iter_mut().filter(|(_, skip)| skip.is_none()) {
             *skip = reason_to_skip(arguments, change, &containers.terminating, &lost)
                 .or_else(|| risk(arguments, change))
-                .or_else(|| endangered.get(&change.key).map(Skip::endangering));
+                .or_else(|| endangered.get(&change.key).map(Skip::endangering))
+                .or_else(|| deletions.get(pending::awaited_root(change)?).map(Skip::unblocking));
         }
         let cascade = match arguments.ignore_owners {
             true => Vec::new(),
