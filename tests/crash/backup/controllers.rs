@@ -290,9 +290,9 @@ fn preview_says_that_skipped_changes_may_be_made() {
 
 #[test]
 fn namespace_of_a_nested_api_server_is_left_alone() {
-    let keys = ["a/namespaces/default", "a/secrets/n/revoked", "namespaces/n"];
+    let keys = ["a.io/namespaces/default", "a.io/secrets/n/revoked", "namespaces/n"];
     let (cluster, revision) = Cluster::with(&keys.map(|key| (key, &[][..])));
-    ["a/secrets/", "namespaces/"].iter().for_each(|prefix| cluster.delete(prefix));
+    ["a.io/secrets/", "namespaces/"].iter().for_each(|prefix| cluster.delete(prefix));
     cluster.undo(revision, "--namespace n").expect("no skip");
     assert_eq!(cluster.keys(), "default n");
 }

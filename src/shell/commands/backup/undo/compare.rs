@@ -314,8 +314,9 @@ pub fn compare(
             .filter(|it| root.is_some_and(|len| it.key.get(len - 1) == Some(&b'/')))
             .for_each(|it| it.root = root);
     }
-    if arguments.namespace.is_none() {
-        roots.correct(context, &mut changes)?;
+    match arguments.namespace {
+        Some(_) => changes = roots.without_nested(context, changes)?,
+        None => roots.correct(context, &mut changes)?,
     }
     if let Some(name) = &arguments.namespace {
         let key = Bytes::from(namespace_key(&arguments.prefix[0], name));

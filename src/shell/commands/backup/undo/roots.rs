@@ -43,13 +43,31 @@ impl Roots<'_> {
         changes: &mut [Change],
     ) -> Result<(), Failure> {
         for it in changes.iter_mut().filter(|it| it.is_object()) {
-            // A resource and a name follow the root.
-            let Some(end) = memchr::memrchr_iter(b'/', &it.key).nth(1) else { continue };
             let guess = split_root(&it.key, it.root).map(|(root, _)| root.len());
-            it.root =
-                self.find(context, &it.key[..end])?.filter(|len| Some(*len) != guess).or(it.root);
+            it.root = self.of(context, it)?.filter(|len| Some(*len) != guess).or(it.root);
         }
         Ok(())
+    }
+
+    /// Leaves out the objects of API servers whose prefixes lie below the root that `changes` have.
+    pub fn without_nested(
+        &mut self,
+        context: &mut Context,
+        changes: Vec<Change>,
+    ) -> Result<Vec<Change>, Failure> {
+        let mut own = Vec::new();
+        for it in changes {
+            if !it.is_object() || self.of(context, &it)? <= it.root {
+                own.push(it);
+            }
+        }
+        Ok(own)
+    }
+
+    fn of(&mut self, context: &mut Context, change: &Change) -> Result<Option<usize>, Failure> {
+        // A resource and a name follow the root.
+        let end = memchr::memrchr_iter(b'/', &change.key).nth(1);
+        end.map_or(Ok(None), |end| self.find(context, &change.key[..end]))
     }
 
     fn is_root(&self, context: &mut Context, folder: &[u8]) -> Result<bool, Failure> {
