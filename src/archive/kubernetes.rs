@@ -5,7 +5,6 @@ use prost::encoding::{self, decode_varint};
 use serde_json::Value;
 
 pub(crate) const ROOT: &str = "/registry/";
-pub(super) const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions";
 /// The field numbers that lead to `metadata.deletionTimestamp` in a stored protobuf object.
 const DELETION_TIMESTAMP: [u64; 3] = [2, 1, 9];
 
@@ -72,7 +71,7 @@ pub(super) fn definition_of(key: &[u8], root: Option<usize>) -> Option<Bytes> {
     let (root, rest) = split_root(key, root)?;
     let (group, rest) = rest.split_once('/').filter(|(group, _)| group.contains('.'))?;
     let (plural, _) = rest.split_once('/')?;
-    Some(format!("{root}{DEFINITIONS}/{plural}.{group}").into())
+    Some(format!("{root}apiextensions.k8s.io/customresourcedefinitions/{plural}.{group}").into())
 }
 
 pub(super) fn name_of(key: &[u8]) -> &[u8] {

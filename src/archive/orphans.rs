@@ -84,6 +84,11 @@ impl Orphans {
         !self.wanted.is_empty()
     }
 
+    /// The keys of the written objects, and of their readable owners at any level.
+    pub fn keys(&self) -> BTreeSet<Bytes> {
+        self.keys.values().cloned().collect()
+    }
+
     /// Whether the search needs the current value of `key`.
     pub fn wants(&self, key: &[u8]) -> bool {
         self.wanted.contains_key(name_of(key)) && !self.written.contains_key(key)

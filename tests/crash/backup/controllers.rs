@@ -307,7 +307,7 @@ fn other_objects_wait_while_a_volume_is_about_to_be_deleted() {
         ("services/specs/far/webhook", &[]),
         ("teams/n/parent", &[]),
         ("teams/n/team", &["parent"]),
-        ("teams/org", &[]),
+        ("a.io/dbs/org", &[]),
     ];
     let (cluster, revision) = Cluster::with(&objects);
     let set_policy = |it: &str| {
@@ -332,17 +332,19 @@ fn other_objects_wait_while_a_volume_is_about_to_be_deleted() {
         _ = cluster.write(key, json!({"uid": key.rsplit('/').next(), "deletionTimestamp": "x"}))
     };
     let released = r#"'{"kind":"K","status":{"phase":"Released"}}'"#;
-    let faults: [&dyn Fn(); 9] = [
+    let faults: [&dyn Fn(); 10] = [
         &|| _ = cluster.lab.put(&cluster.server, "/registry/persistentvolumes/a", released),
         &|| cluster.delete(claim),
         &|| _ = cluster.replace(claim),
         &|| _ = cluster.encrypt(claim, "1"),
         &|| terminate(claim),
         &|| cluster.delete("teams/n/parent"),
-        &|| cluster.delete("teams/org"),
+        &|| cluster.delete("a.io/dbs/org"),
+        &|| _ = cluster.encrypt("teams/n/parent", "1"),
         &|| terminate(DEFINITION),
         &|| terminate(namespace),
     ];
+    terminate(&DEFINITION.replace("dbs", "unrelated"));
     for (number, fault) in faults.iter().enumerate() {
         objects.iter().for_each(|(key, owners)| _ = cluster.put(key, owners));
         cluster.delete("services/");

@@ -8,6 +8,7 @@ use super::compare::Earlier;
 use super::ownership::{self, current_keys};
 use super::write::{failure, get};
 use crate::archive::kubernetes::State;
+use crate::archive::orphans::Orphans;
 use crate::archive::undo::{Change, Difference};
 use crate::archive::{pending, volumes};
 use crate::ctl::failure::Failure;
@@ -65,22 +66,20 @@ impl pending::Cluster for Cluster<'_> {
         current_keys(self.context, prefix)
     }
 
-    fn orphans(&mut self, objects: &[Change]) -> Result<BTreeSet<Bytes>, Failure> {
-        let checked =
-            ownership::check(self.context, self.earlier, objects.iter().collect(), false)?;
-        Ok(checked.objections.into_keys().collect())
+    fn owners(&mut self, root: &str, objects: &[&Change]) -> Result<Option<Orphans>, Failure> {
+        ownership::owners_of(self.context, self.earlier, root, objects)
     }
 }
 
-/// For each API server of `changes`, finds the key of one volume whose deletion is pending.
+/// Finds the volumes whose deletion is pending, in the API servers of `changes`.
 pub fn pending_deletions(
     context: &mut Context,
     earlier: &Earlier,
     changes: &[Change],
-) -> Result<BTreeMap<String, Bytes>, Failure> {
-    let (mut cluster, mut found) = (Cluster { context, earlier }, BTreeMap::new());
+) -> Result<BTreeSet<Bytes>, Failure> {
+    let (mut cluster, mut found) = (Cluster { context, earlier }, BTreeSet::new());
     for root in BTreeSet::from_iter(changes.iter().filter_map(pending::awaited_root)) {
-        found.extend(pending::find(&mut cluster, root)?.map(|key| (root.to_owned(), key)));
+        found.extend(pending::find(&mut cluster, root)?);
     }
     Ok(found)
 }

@@ -39,9 +39,8 @@ pub fn check(
     keeps_claims: bool,
 ) -> Result<Checked, Failure> {
     roots::expect_one(&changes)?;
-    // An owner may belong to another API server, but the user may be limited to the prefix of this one.
     let root = changes.iter().filter(|it| it.is_object()).find_map(|it| it.key.get(..it.root?));
-    let mut scan = Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() };
+    let mut scan = Scan::for_owners(root);
     let (mut checked, mut dependents) =
         (Checked::default(), Dependents::below(root.map(<[u8]>::len)));
     if changes.iter().any(|it| it.removes_object() || it.hides_uid()) {
@@ -85,6 +84,18 @@ pub fn current_keys(
     Ok(is_allowed.then_some(found))
 }
 
+/// Looks up the owners of `objects`, which are below `root`. `None` if the user may not do that.
+pub fn owners_of(
+    context: &mut Context,
+    earlier: &Earlier,
+    root: &str,
+    objects: &[&Change],
+) -> Result<Option<Orphans>, Failure> {
+    let mut scan = Scan::for_owners(Some(root.as_bytes()));
+    let found = find_owners(context, earlier, &mut scan, objects)?;
+    Ok(scan.prefixes.last().map(|_| found))
+}
+
 /// Follows the chains of owners of the objects that `changes` write.
 fn find_owners(
     context: &mut Context,
@@ -124,6 +135,11 @@ struct Scan<'a> {
 }
 
 impl Scan<'_> {
+    /// An owner may belong to another API server, but the user may be limited to the `root` of this one.
+    fn for_owners(root: Option<&[u8]>) -> Scan<'_> {
+        Scan { prefixes: root.into_iter().chain([&b""[..]]).collect() }
+    }
+
     /// Returns false if the user may read none of the prefixes.
     fn run(
         &mut self,

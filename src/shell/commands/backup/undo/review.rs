@@ -25,9 +25,9 @@ const UNPROTECTED: &str = "a controller could delete a claim, and so the data of
     these namespaces, at once if its claim is terminating: kubectl patch pv NAME -p '{\"spec\":{\"persistentVolumeReclaimPolicy\":\"Retain\"}}'. \
     Then run this undo again. --include-volumes turns this check off. It never passes with volumes or claims \
     that are encrypted, or that this user may not read";
-const PENDING: &str = "Kubernetes may be about to delete the data of that volume, and may only wait for these objects. Its claim, or the \
-    claim's namespace or owner, is gone, terminating or unreadable. To keep the data, give the volume the reclaim policy Retain at once, \
-    and run this undo again. --ignore-pending-deletions accepts the loss of all such volumes";
+const PENDING: &str = "Kubernetes may only wait for these objects to delete the data of the volumes above. Their claims, or the \
+    namespaces or owners of those, are gone, terminating or unreadable. To keep the data, give the volumes the reclaim policy Retain at \
+    once, and run this undo again. --ignore-pending-deletions accepts their loss";
 
 #[derive(Default)]
 pub struct Reviewed {
@@ -273,7 +273,7 @@ pub fn review(
         false => claims::endangered(context, &changes)?,
     };
     let deletions = match arguments.include_volumes || arguments.ignore_pending_deletions {
-        true => BTreeMap::new(),
+        true => BTreeSet::new(),
         false => claims::pending_deletions(context, earlier, &changes)?,
     };
     let (mut containers, lost) =
@@ -289,7 +289,9 @@ pub fn review(
             *skip = reason_to_skip(arguments, change, &containers.terminating, &lost)
                 .or_else(|| risk(arguments, change))
                 .or_else(|| endangered.get(&change.key).map(Skip::endangering))
-                .or_else(|| deletions.get(pending::awaited_root(change)?).map(Skip::unblocking));
+                .or_else(|| {
+                    pending::awaited_root(change).and(deletions.first()).map(Skip::unblocking)
+                });
         }
         let cascade = match arguments.ignore_owners {
             true => Vec::new(),
@@ -332,6 +334,9 @@ pub fn review(
     let [created, updated, deleted] = counts;
     lines.push(format!("{created} to create, {updated} to update, {deleted} to delete"));
     lines.extend(cascade);
+    lines.extend(
+        deletions.iter().map(|key| format!("the deletion of {} may be pending", quote(key))),
+    );
     lines.extend(containers.missing.iter().map(|key| {
         format!("{} is gone; its objects cannot be used until you undo it too", quote(key))
     }));
