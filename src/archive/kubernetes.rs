@@ -13,6 +13,8 @@ const UID: [u64; 3] = [2, 1, 5];
 /// The field of the metadata that has the references to the owners, and the fields of a reference.
 const OWNERS: u64 = 13;
 const OWNER_FIELDS: [(u64, &str); 3] = [(4, "uid"), (1, "kind"), (3, "name")];
+/// The fields of the metadata by which policies select objects.
+const LABELS: [Field; 2] = [(11, "labels"), (12, "annotations")];
 /// The field numbers that lead to the kind, and to the phase of a namespace.
 const KIND: [u64; 2] = [1, 2];
 const PHASE: [u64; 3] = [2, 3, 1];
@@ -166,6 +168,17 @@ pub(super) fn uid(value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
+/// Whether two objects are known to have the same labels and annotations.
+pub(super) fn have_same_labels(values: [&[u8]; 2]) -> bool {
+    let metadata =
+        values.map(|it| UID[..2].iter().copied().try_fold(it.strip_prefix(b"k8s\0")?, field));
+    if let [Some(a), Some(b)] = metadata {
+        return LABELS.iter().all(|(number, _)| fields(a, *number).eq(fields(b, *number)));
+    }
+    let [Ok(a), Ok(b)] = values.map(serde_json::from_slice::<Value>) else { return false };
+    LABELS.iter().all(|(_, name)| a["metadata"][name] == b["metadata"][name])
+}
+
 /// A reference to an owner. Kubernetes deletes an object once all of its owners are gone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
@@ -296,6 +309,14 @@ mod tests {
             .map(|[uid, kind, name]| Owner { uid, kind, name });
         assert_eq!([owners(protobuf), owners(json)], [wanted.clone(), wanted]);
         assert!((0..protobuf.len()).all(|len| owners(&protobuf[..len]).is_empty()));
+    }
+
+    #[test]
+    fn labels_and_annotations_are_compared_in_protobuf() {
+        let object = |tag: u8, text: u8| [&b"k8s\0\x12\x05\x0a\x03"[..], &[tag, 1, text]].concat();
+        let same =
+            [0x4a, 0x5a, 0x62].map(|tag| have_same_labels([&object(tag, 1), &object(tag, 2)]));
+        assert_eq!(same, [true, false, false]);
     }
 
     #[test]

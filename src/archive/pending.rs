@@ -27,14 +27,6 @@ pub(crate) trait Cluster {
     fn owners(&mut self, root: &str, objects: &[&Change]) -> Result<Option<Orphans>, Self::Error>;
 }
 
-/// The prefix of the API server whose pending deletions `change` must wait for. A change that can stop one does not wait.
-pub(crate) fn awaited_root(change: &Change) -> Option<&str> {
-    let reopens_namespace = change.namespace().is_some() && change.seen != 0 && change.is_deleted();
-    let rescues = reopens_namespace || (volumes::is_claim(change) && change.is_deleted());
-    let waits = change.removes_object() || (volumes::writes_object(change) && !rescues);
-    kubernetes::split_root(&change.key, change.root).filter(|_| waits).map(|(root, _)| root)
-}
-
 /// Returns the keys of such volumes below `root`. An object that cannot be read counts as terminating.
 pub(crate) fn find<C: Cluster>(cluster: &mut C, root: &str) -> Result<Vec<Bytes>, C::Error> {
     let key = |segments: &[&[u8]]| Bytes::from([root.as_bytes(), &segments.join(&b'/')].concat());

@@ -37,6 +37,8 @@ pub(crate) struct Change {
     /// The ID of the current value, if that is an object of Kubernetes.
     current_uid: Option<Vec<u8>>,
     current_owners: Vec<Owner>,
+    /// Whether the current object is terminating or frozen, and has the earlier labels and annotations.
+    is_only_closed: bool,
     /// The current value and lease, if that value is encrypted.
     encrypted: Option<(Bytes, i64)>,
     /// The current `create_revision`; 0 if the key does not exist.
@@ -100,6 +102,11 @@ impl Change {
     pub fn is_deleted(&self) -> bool {
         self.earlier_state().is_some_and(|it| !it.is_closed())
             && (self.seen == 0 || self.state != State::Live)
+    }
+
+    /// Whether this change ends the deletion of an object, and keeps the labels and annotations that may protect others.
+    pub fn only_stops_deletion(&self) -> bool {
+        self.is_only_closed && self.is_deleted() && !self.removes_object()
     }
 
     pub fn earlier_state(&self) -> Option<State> {
@@ -270,6 +277,10 @@ impl Difference {
             if earlier.as_ref().is_none_or(|kv| (&kv.value, kv.lease) != (&now.value, now.lease)) {
                 let (is_lock, state) =
                     (earlier.iter().chain([&now]).any(is_lock), State::of(&now.value));
+                let is_only_closed = state.is_closed()
+                    && earlier
+                        .as_ref()
+                        .is_some_and(|kv| kubernetes::have_same_labels([&kv.value, &now.value]));
                 // Copies let go of the page that the key and the value are part of.
                 let key = Bytes::copy_from_slice(&now.key);
                 let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));
@@ -284,6 +295,7 @@ impl Difference {
                         state,
                         current_uid: kubernetes::uid(&now.value),
                         current_owners: kubernetes::owners(&now.value),
+                        is_only_closed,
                         current_created: now.create_revision,
                         encrypted: (state == State::Encrypted)
                             .then(|| (Bytes::copy_from_slice(&now.value), now.lease)),
@@ -311,6 +323,7 @@ impl Difference {
                     state: State::Live,
                     current_uid: None,
                     current_owners: Vec::new(),
+                    is_only_closed: false,
                     current_created: 0,
                     encrypted: None,
                     root: None,

@@ -88,8 +88,15 @@ pub(crate) fn may_end_claims(change: &Change) -> bool {
     change.removes_object() || (writes_object(change) && !is_passive)
 }
 
+/// Whether `change` waits while any volume is in danger. A part of an undo may do harm that the whole would not.
+pub(crate) fn must_wait(change: &Change) -> bool {
+    let rescues =
+        (change.namespace().is_some() || is_claim(change)) && change.only_stops_deletion();
+    change.removes_object() || (writes_object(change) && !rescues)
+}
+
 /// Whether an API server has written the earlier value. The JSON of another application has no ID.
-pub(super) fn writes_object(change: &Change) -> bool {
+fn writes_object(change: &Change) -> bool {
     change.earlier_state() == Some(State::Encrypted)
         || kubernetes::uid(change.earlier_value()).is_some()
 }

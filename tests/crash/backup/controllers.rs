@@ -174,7 +174,12 @@ fn only_passive_objects_change_near_a_volume_without_retain() {
         .map(|it| format!("--prefix /registry/{it}"))
         .join(" ");
     set_policy("Delete");
-    cluster.refuses(revision, &flags, "3 to create, 1 to update, 1 to delete");
+    let report = cluster.undo(revision, &flags).expect_err("some objects are active");
+    assert!(report.contains("0 to create, 0 to update, 0 to delete"), "{report}");
+    let waiting = report.lines().filter(|it| it.ends_with("it waits for the other objects"));
+    let others = Vec::from_iter(waiting.filter_map(|it| it.split('"').nth(1))).join(" --prefix ");
+    let report = cluster.undo(revision, &format!("--prefix {others}")).expect("no skip");
+    assert!(report.contains("3 to create, 1 to update, 1 to delete"), "{report}");
     assert_eq!(cluster.keys(), "role map far node claim volume pod newer secret");
     for key in ["persistentvolumes/volume", claim] {
         cluster.encrypt(key, "1");
@@ -355,8 +360,41 @@ fn other_objects_wait_while_a_volume_is_about_to_be_deleted() {
         set_policy("Retain");
         assert!(!waits(""), "fault {number} with Retain");
     }
-    set_policy("Delete");
-    cluster.delete(claim);
-    cluster.undo(revision, "--namespace n").expect("these changes rescue the volume");
-    cluster.undo(revision, "--prefix /registry/s").expect("no deletion is pending");
+}
+
+#[test]
+fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
+    let (cluster, _) = Cluster::with(&[("namespaces/n", &[]), ("secrets/n/secret", &[])]);
+    let put_claim = |metadata: serde_json::Value| {
+        let value = json!({"kind": "K", "metadata": metadata, "spec": {"volumeName": "a"}});
+        cluster.lab.put(
+            &cluster.server,
+            "/registry/persistentvolumeclaims/n/claim",
+            &format!("'{value}'"),
+        )
+    };
+    let revision = put_claim(json!({"uid": "1"}));
+    put_spec(
+        &cluster,
+        "persistentvolumes/a",
+        json!({"claimRef": {"namespace": "n", "name": "claim", "uid": "1"}}),
+    );
+    put_claim(json!({"uid": "1", "deletionTimestamp": "x"}));
+    cluster.delete("secrets/");
+    for field in ["labels", "annotations"] {
+        cluster.write(
+            "namespaces/n",
+            json!({"uid": "n", "deletionTimestamp": "x", field: {"keep": "yes"}}),
+        );
+        cluster.refuses(revision, "--namespace n", "0 to create, 0 to update");
+    }
+    cluster.write("namespaces/n", json!({"uid": "n", "deletionTimestamp": "x"}));
+    cluster.refuses(revision, "--namespace n", "stays frozen");
+    let found = || {
+        let dump = cluster.lab.dump(&cluster.server);
+        ["deletionTimestamp", "Terminating", "secret"].map(|it| dump.contains(it))
+    };
+    assert_eq!(found(), [false, true, false]);
+    cluster.undo(revision, "--namespace n").expect("no deletion is pending");
+    assert_eq!(found(), [false, false, true]);
 }

@@ -173,20 +173,16 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         if !reviewed.changes.is_empty() {
             eprintln!("If this run is interrupted, continue it with: {flags}");
         }
-        let mut is_done =
-            apply(arguments, context, &mut earlier, reviewed.changes).map_err(|failure| {
-                failure.with_hint(format!(
-                    "some changes may be applied; for the rest, run it with: {flags}"
-                ))
-            })?;
+        let is_complete = !reviewed.is_incomplete;
+        let mut is_done = apply(arguments, context, &mut earlier, reviewed).map_err(|failure| {
+            failure.with_hint(format!(
+                "some changes may be applied; for the rest, run it with: {flags}"
+            ))
+        })?;
         if revives && arguments.namespace.is_none() {
             is_done &= have_others_stayed(arguments, context, &mut earlier, &shown);
         }
-        Ok(if is_done && !reviewed.is_incomplete {
-            ExitCode::SUCCESS
-        } else {
-            ExitCode::from(EXIT_ERROR)
-        })
+        Ok(if is_done && is_complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
     })
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use super::Arguments;
 use super::compare::{Earlier, compare};
-use super::freeze::freeze;
+use super::freeze::{freeze, leave_frozen};
+use super::review::Reviewed;
 use super::second_look::have_stayed;
 use super::watch::{ROUND, ROUNDS_MAX, Watch};
 use super::write::{STAGE_PAUSE, failure, write};
@@ -53,7 +54,7 @@ pub fn apply(
     arguments: &Arguments,
     context: &mut Context,
     earlier: &mut Earlier,
-    mut changes: Vec<Change>,
+    Reviewed { mut changes, waits, .. }: Reviewed,
 ) -> Result<bool, Failure> {
     let revived = || changes.iter().filter(|it| it.namespace().is_some() && it.earlier.is_some());
     let namespaces = names(revived().filter(|it| it.state != State::Live));
@@ -104,6 +105,10 @@ pub fn apply(
         refused.extend(
             write(context, &rest, arguments.put_large_values, &mut refusals).map_err(failure)?,
         );
+    }
+    if waits {
+        leave_frozen(frozen);
+        return Ok(false);
     }
     let namespaces =
         [namespaces, names(&frozen), Vec::from_iter(arguments.namespace.clone())].concat();

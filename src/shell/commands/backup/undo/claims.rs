@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::compare::Earlier;
 use super::ownership::{self, current_keys};
 use super::write::{failure, get};
-use crate::archive::kubernetes::State;
+use crate::archive::kubernetes::{State, split_root};
 use crate::archive::orphans::Orphans;
 use crate::archive::undo::{Change, Difference};
 use crate::archive::{pending, volumes};
@@ -78,7 +78,9 @@ pub fn pending_deletions(
     changes: &[Change],
 ) -> Result<BTreeSet<Bytes>, Failure> {
     let (mut cluster, mut found) = (Cluster { context, earlier }, BTreeSet::new());
-    for root in BTreeSet::from_iter(changes.iter().filter_map(pending::awaited_root)) {
+    let waiting = changes.iter().filter(|it| volumes::must_wait(it));
+    for root in BTreeSet::from_iter(waiting.filter_map(|it| Some(split_root(&it.key, it.root)?.0)))
+    {
         found.extend(pending::find(&mut cluster, root)?);
     }
     Ok(found)

@@ -13,7 +13,7 @@ use crate::archive::dependents::Cascade;
 use crate::archive::kubernetes::State;
 use crate::archive::orphans::Objection;
 use crate::archive::undo::{self, Change};
-use crate::archive::{pending, volumes};
+use crate::archive::volumes;
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
@@ -36,6 +36,8 @@ pub struct Reviewed {
     pub text: String,
     /// Whether something stays undone that was asked for.
     pub is_incomplete: bool,
+    /// Whether objects are skipped because a volume is in danger.
+    pub waits: bool,
 }
 
 /// The reason why a change is not made.
@@ -59,6 +61,14 @@ impl Skip {
 
     fn unblocking(volume: &Bytes) -> Skip {
         Skip::failure(&format!("it may unblock the deletion of {}", quote(volume)), PENDING)
+    }
+
+    fn waiting(volume: &Bytes) -> Skip {
+        let summary = format!(
+            "other objects endanger {}, and a part of the undo could too; give it the reclaim policy Retain",
+            quote(volume)
+        );
+        Skip::failure("it waits for the other objects", summary)
     }
 
     fn of(objection: &Objection) -> Skip {
@@ -283,15 +293,22 @@ pub fn review(
     changes.sort_by_key(|it| it.is_lock);
     let first_lock = changes.iter().position(|it| it.is_lock);
     let mut changes = Vec::from_iter(changes.into_iter().map(|change| (change, None)));
+    // Locks and keys without their leases are not asked for.
+    let is_asked = |it: &&Change| {
+        reason_to_skip(arguments, it, &containers.terminating, &lost).is_none_or(|it| it.is_failure)
+    };
+    reviewed.waits = changes.iter().map(|it| &it.0).filter(is_asked).any(|it| {
+        endangered.contains_key(&it.key) || (!deletions.is_empty() && volumes::must_wait(it))
+    });
     // A container that is skipped may stay terminating, which causes further skips.
     let cascade = loop {
         for (change, skip) in changes.iter_mut().filter(|(_, skip)| skip.is_none()) {
+            let waits = reviewed.waits && volumes::must_wait(change);
             *skip = reason_to_skip(arguments, change, &containers.terminating, &lost)
-                .or_else(|| risk(arguments, change))
                 .or_else(|| endangered.get(&change.key).map(Skip::endangering))
-                .or_else(|| {
-                    pending::awaited_root(change).and(deletions.first()).map(Skip::unblocking)
-                });
+                .or_else(|| risk(arguments, change))
+                .or_else(|| deletions.first().filter(|_| waits).map(Skip::unblocking))
+                .or_else(|| endangered.values().next().filter(|_| waits).map(Skip::waiting));
         }
         let cascade = match arguments.ignore_owners {
             true => Vec::new(),

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::{Earlier, compare_again};
-use super::freeze::{freeze, replace_closed};
+use super::freeze::{freeze, leave_frozen, replace_closed};
 use super::review::review;
 use super::write::{failure, write};
 use crate::archive::kubernetes::State;
@@ -52,6 +52,11 @@ impl Watch<'_> {
                     .partition(|it| self.is_lost(it));
             let mut again = review(self.arguments, context, self.earlier, lost)?;
             again.changes.retain(|it| self.frozen.iter().all(|frozen| frozen.key != it.key));
+            if again.changes.is_empty() && again.waits {
+                out::print(&again.text);
+                leave_frozen(std::mem::take(&mut self.frozen));
+                return Ok(false);
+            }
             if again.changes.is_empty() {
                 if self.frozen.is_empty() && quiet_since.elapsed() >= quiet {
                     if again.is_incomplete {
