@@ -12,6 +12,7 @@ mod ownership;
 mod review;
 mod roots;
 mod second_look;
+mod skips;
 mod watch;
 mod write;
 
