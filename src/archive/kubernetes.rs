@@ -149,6 +149,13 @@ fn phase_of_namespace(value: &[u8]) -> Option<Vec<u8>> {
     Some(object["status"]["phase"].as_str().unwrap_or_default().into())
 }
 
+/// Whether `value` is a namespace that can be read. A group may have a custom resource of that kind too.
+pub(crate) fn is_namespace(value: &[u8]) -> bool {
+    let object: Value = serde_json::from_slice(value).unwrap_or_default();
+    phase_of_namespace(value).is_some()
+        && object["apiVersion"].as_str().is_none_or(|it| !it.contains('/'))
+}
+
 /// Whether `value` is an object of Kubernetes, in any encoding.
 pub(crate) fn is_object(value: &[u8]) -> bool {
     let has = |field: &str| memchr::memmem::find(value, field.as_bytes()).is_some();

@@ -12,6 +12,12 @@ fn put_spec(cluster: &Cluster, key: &str, spec: serde_json::Value) -> i64 {
     cluster.lab.put(&cluster.server, &format!("/registry/{key}"), &format!("'{value}'"))
 }
 
+/// Writes the default namespace of an API server with the prefix `root`.
+fn put_root(cluster: &Cluster, root: &str) -> i64 {
+    let value = r#"'{"kind":"Namespace","metadata":{"uid":"1"}}'"#;
+    cluster.lab.put(&cluster.server, &format!("{root}/namespaces/default"), value)
+}
+
 #[test]
 fn object_that_was_already_terminating_is_not_written() {
     let (cluster, _) = Cluster::with(&[]);
@@ -221,8 +227,7 @@ fn objects_are_recognised_below_any_prefix_of_an_api_server() {
             r#"'{"kind":"K","metadata":{"uid":"1"}}'"#,
         )
     };
-    let revision =
-        ["namespaces/default", "a/namespaces/default", "ab/namespaces/default"].map(put)[2];
+    let revision = ["/clusters", "/clusters/a", "/clusters/ab"].map(|it| put_root(&cluster, it))[2];
     put("ab/persistentvolumeclaims/n/data");
     for flags in ["--prefix /", "--prefix /clusters/", "--prefix /clusters/a"] {
         cluster.refuses(revision, flags, "a volume may lose its claim");
@@ -236,7 +241,7 @@ fn other_keys_are_not_taken_for_a_second_api_server() {
     let keys =
         ["namespaces/default", "namespaces/namespaces", "serviceaccounts/namespaces/default"];
     let (cluster, _) = Cluster::with(&keys.map(|key| (key, &[][..])));
-    let custom = r#"'{"apiVersion":"a.io/v1"}'"#;
+    let custom = r#"'{"apiVersion":"a.io/v1","kind":"Namespace"}'"#;
     for name in ["default", "kube-system"] {
         cluster.lab.put(&cluster.server, &format!("/registry/a.io/namespaces/{name}"), custom);
     }
@@ -249,8 +254,8 @@ fn other_keys_are_not_taken_for_a_second_api_server() {
 
 #[test]
 fn prefix_of_an_api_server_is_not_guessed_after_a_deletion_or_a_failed_read() {
-    let (cluster, revision) =
-        Cluster::with(&[("a/namespaces/default", &[]), ("a/persistentvolumes/volume", &[])]);
+    let (cluster, _) = Cluster::with(&[("a/persistentvolumes/volume", &[])]);
+    let revision = put_root(&cluster, "/registry/a");
     cluster.delete("");
     cluster.refuses(revision, "--prefix /registry/a/p", "a volume may lose its claim");
     let proxy = Proxy::start(cluster.server.client);
@@ -295,11 +300,16 @@ fn preview_says_that_skipped_changes_may_be_made() {
 
 #[test]
 fn namespace_of_a_nested_api_server_is_left_alone() {
-    let keys = ["a.io/namespaces/default", "a.io/secrets/n/revoked", "namespaces/n"];
-    let (cluster, revision) = Cluster::with(&keys.map(|key| (key, &[][..])));
-    ["a.io/secrets/", "namespaces/"].iter().for_each(|prefix| cluster.delete(prefix));
+    let deleted =
+        ["a.io/secrets/n/revoked", "b.io/dbs/n/db", "namespaces/n", "services/specs/n/web"];
+    let (cluster, _) = Cluster::with(&deleted.map(|key| (key, &[][..])));
+    // These two only have the key of a default namespace.
+    cluster.put("services/specs/namespaces/default", &[]);
+    cluster.encrypt("b.io/namespaces/default", "1");
+    let revision = put_root(&cluster, "/registry/a.io");
+    deleted.iter().for_each(|key| cluster.delete(key));
     cluster.undo(revision, "--namespace n").expect("no skip");
-    assert_eq!(cluster.keys(), "default n");
+    assert_eq!(cluster.keys().replace("default", "-"), "- db - n web -");
 }
 
 #[test]

@@ -40,6 +40,12 @@ pub fn compare_settled(
         std::thread::sleep(ROUND / 2);
         found = compare(arguments, context, earlier, None)?;
     }
+    for prefix in &found.nested {
+        eprintln!(
+            "warning: {} seems to belong to another API server, and is left out",
+            quote(prefix)
+        );
+    }
     for key in &found.hidden {
         eprintln!(
             "warning: {} is gone and was encrypted; if the namespace has owned it, undo it with --prefix",

@@ -268,6 +268,8 @@ pub struct Compared {
     pub revision: i64,
     /// The deleted keys outside of `--namespace` that were encrypted, so that the namespace may have owned them.
     pub hidden: Vec<Bytes>,
+    /// The prefixes of other API servers, which `--namespace` leaves out.
+    pub nested: BTreeSet<Bytes>,
 }
 
 pub fn compare(
@@ -314,14 +316,14 @@ pub fn compare(
             .filter(|it| root.is_some_and(|len| it.key.get(len - 1) == Some(&b'/')))
             .for_each(|it| it.root = root);
     }
-    match arguments.namespace {
-        Some(_) => changes = roots.without_nested(context, changes)?,
-        None => roots.correct(context, &mut changes)?,
-    }
+    let mut nested = BTreeSet::new();
     if let Some(name) = &arguments.namespace {
+        nested = roots.remove_nested(context, &mut changes)?;
         let key = Bytes::from(namespace_key(&arguments.prefix[0], name));
         let value = earlier.value(context, key.clone())?;
         dependents.mark_owned(&mut changes, &key, &value.unwrap_or_default());
+    } else {
+        roots.correct(context, &mut changes)?;
     }
     let is_wanted = |it: &Change| {
         memchr::memmem::find(&it.key, text).is_some()
@@ -342,7 +344,7 @@ pub fn compare(
             && it.earlier_state() == Some(State::Encrypted)
     };
     let hidden = others.into_iter().filter(is_hidden).map(|it| it.key).collect();
-    Ok(Compared { changes, revision, hidden })
+    Ok(Compared { changes, revision, hidden, nested })
 }
 
 /// Compares with the current keys. The API server compacts every five minutes, but the archive keeps the earlier revision.

@@ -1,12 +1,12 @@
 //! Finds the prefix of an API server by its default namespace. The user may not be allowed to find out.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::compare::Earlier;
 use super::write::{failure, get};
-use crate::archive::kubernetes::split_root;
+use crate::archive::kubernetes::{State, is_namespace, split_root};
 use crate::archive::undo::Change;
 use crate::ctl::failure::Failure;
 use crate::shell::commands::ctl::Context;
@@ -49,19 +49,21 @@ impl Roots<'_> {
         Ok(())
     }
 
-    /// Leaves out the objects of API servers whose prefixes lie below the root that `changes` have.
-    pub fn without_nested(
+    /// Removes the objects of API servers whose prefixes lie below the root that `changes` have. Returns those prefixes.
+    pub fn remove_nested(
         &mut self,
         context: &mut Context,
-        changes: Vec<Change>,
-    ) -> Result<Vec<Change>, Failure> {
-        let mut own = Vec::new();
-        for it in changes {
-            if !it.is_object() || self.of(context, &it)? <= it.root {
-                own.push(it);
+        changes: &mut Vec<Change>,
+    ) -> Result<BTreeSet<Bytes>, Failure> {
+        let mut nested = BTreeSet::new();
+        for it in std::mem::take(changes) {
+            let root = if it.is_object() { self.of(context, &it)? } else { None };
+            match root.filter(|_| root > it.root) {
+                Some(len) => _ = nested.insert(it.key.slice(..len)),
+                None => changes.push(it),
             }
         }
-        Ok(own)
+        Ok(nested)
     }
 
     fn of(&mut self, context: &mut Context, change: &Change) -> Result<Option<usize>, Failure> {
@@ -71,35 +73,25 @@ impl Roots<'_> {
     }
 
     fn is_root(&self, context: &mut Context, folder: &[u8]) -> Result<bool, Failure> {
-        let mut has = |folder: &[u8], name: &str| self.has_namespace(context, folder, name);
-        // An object called `default` in a namespace called `namespaces` has such a key too.
-        let parent = memchr::memrchr_iter(b'/', folder).nth(1).map(|at| &folder[..=at]);
-        Ok(has(folder, "default")?
-            && (has(folder, "kube-system")?
-                || !parent.map_or(Ok(false), |it| has(it, "namespaces"))?))
+        // Other objects can have the key of a namespace too, and encryption hides their kind.
+        for name in ["default", "kube-system"] {
+            let key = [folder, b"namespaces/", name.as_bytes()].concat().into();
+            let value = self.value(context, key)?.unwrap_or_default();
+            if State::of(&value) != State::Encrypted {
+                return Ok(is_namespace(&value));
+            }
+        }
+        Ok(true)
     }
 
-    /// Whether the namespace exists, or existed at the earlier moment.
-    fn has_namespace(
-        &self,
-        context: &mut Context,
-        root: &[u8],
-        name: &str,
-    ) -> Result<bool, Failure> {
-        let key = Bytes::from([root, b"namespaces/", name.as_bytes()].concat());
-        let found = match get(context, &key) {
-            Ok(None) => self.earlier.get(context, key)?,
-            Err(error) if error.is_permission_denied() => None,
-            current => current.map_err(failure)?,
-        };
-        Ok(found.is_some_and(|kv| !is_custom(&kv.value)))
+    /// The current value of `key`, or else the earlier one.
+    fn value(&self, context: &mut Context, key: Bytes) -> Result<Option<Bytes>, Failure> {
+        match get(context, &key) {
+            Ok(None) => self.earlier.value(context, key),
+            Err(error) if error.is_permission_denied() => Ok(None),
+            current => Ok(current.map_err(failure)?.map(|kv| kv.value)),
+        }
     }
-}
-
-/// A group may have a custom resource with the plural `namespaces`.
-fn is_custom(value: &[u8]) -> bool {
-    let object: serde_json::Value = serde_json::from_slice(value).unwrap_or_default();
-    object["apiVersion"].as_str().is_some_and(|it| it.contains('/'))
 }
 
 /// Fails unless one root fits all `changes` that concern owners. Their checks parse all keys with it.
