@@ -15,6 +15,7 @@ const OWNERS: u64 = 13;
 const OWNER_FIELDS: [(u64, &str); 3] = [(4, "uid"), (1, "kind"), (3, "name")];
 /// The fields of the metadata by which policies select objects.
 const LABELS: [Field; 2] = [(11, "labels"), (12, "annotations")];
+const FINALIZERS: Field = (14, "finalizers");
 /// The field numbers that lead to the kind, and to the phase of a namespace.
 const KIND: [u64; 2] = [1, 2];
 const PHASE: [u64; 3] = [2, 3, 1];
@@ -175,15 +176,20 @@ pub(super) fn uid(value: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Whether two objects are known to have the same labels and annotations.
-pub(super) fn have_same_labels(values: [&[u8]; 2]) -> bool {
+/// Whether the object `earlier` is known to have the labels and annotations of `current`, and all its finalizers. Each of
+/// these may hold up a deletion.
+pub(crate) fn keeps_protection(earlier: &[u8], current: &[u8]) -> bool {
+    let values = [earlier, current];
     let metadata =
         values.map(|it| UID[..2].iter().copied().try_fold(it.strip_prefix(b"k8s\0")?, field));
     if let [Some(a), Some(b)] = metadata {
-        return LABELS.iter().all(|(number, _)| fields(a, *number).eq(fields(b, *number)));
+        return LABELS.iter().all(|(number, _)| fields(a, *number).eq(fields(b, *number)))
+            && fields(b, FINALIZERS.0).all(|it| fields(a, FINALIZERS.0).any(|kept| kept == it));
     }
     let [Ok(a), Ok(b)] = values.map(serde_json::from_slice::<Value>) else { return false };
-    LABELS.iter().all(|(_, name)| a["metadata"][name] == b["metadata"][name])
+    let [a, b] = [&a["metadata"], &b["metadata"]];
+    let [kept, all] = [a, b].map(|it| it[FINALIZERS.1].as_array().cloned().unwrap_or_default());
+    LABELS.iter().all(|(_, name)| a[name] == b[name]) && all.iter().all(|it| kept.contains(it))
 }
 
 /// A reference to an owner. Kubernetes deletes an object once all of its owners are gone.
@@ -319,11 +325,12 @@ mod tests {
     }
 
     #[test]
-    fn labels_and_annotations_are_compared_in_protobuf() {
+    fn labels_annotations_and_finalizers_are_compared_in_protobuf() {
         let object = |tag: u8, text: u8| [&b"k8s\0\x12\x05\x0a\x03"[..], &[tag, 1, text]].concat();
         let same =
-            [0x4a, 0x5a, 0x62].map(|tag| have_same_labels([&object(tag, 1), &object(tag, 2)]));
-        assert_eq!(same, [true, false, false]);
+            [0x4a, 0x5a, 0x62, 0x72].map(|tag| keeps_protection(&object(tag, 1), &object(tag, 2)));
+        assert_eq!(same, [true, false, false, false]);
+        assert!(keeps_protection(&object(0x72, 1), &object(0x4a, 1)));
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(crate) struct Change {
     /// The ID of the current value, if that is an object of Kubernetes.
     current_uid: Option<Vec<u8>>,
     current_owners: Vec<Owner>,
-    /// Whether the current object is terminating or frozen, and has the earlier labels and annotations.
+    /// Whether the current object is terminating or frozen, and the earlier one [keeps its protection](kubernetes::keeps_protection).
     is_only_closed: bool,
     /// The current value and lease, if that value is encrypted.
     encrypted: Option<(Bytes, i64)>,
@@ -104,7 +104,7 @@ impl Change {
             && (self.seen == 0 || self.state != State::Live)
     }
 
-    /// Whether this change ends the deletion of an object, and keeps the labels and annotations that may protect others.
+    /// Whether this change ends the deletion of an object, and keeps its labels, annotations and finalizers.
     pub fn only_stops_deletion(&self) -> bool {
         self.is_only_closed && self.is_deleted() && !self.removes_object()
     }
@@ -280,7 +280,7 @@ impl Difference {
                 let is_only_closed = state.is_closed()
                     && earlier
                         .as_ref()
-                        .is_some_and(|kv| kubernetes::have_same_labels([&kv.value, &now.value]));
+                        .is_some_and(|kv| kubernetes::keeps_protection(&kv.value, &now.value));
                 // Copies let go of the page that the key and the value are part of.
                 let key = Bytes::copy_from_slice(&now.key);
                 let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));

@@ -391,14 +391,20 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
     );
     put_claim(json!({"uid": "1", "deletionTimestamp": "x"}));
     cluster.delete("secrets/");
-    for field in ["labels", "annotations"] {
-        cluster.write(
-            "namespaces/n",
-            json!({"uid": "n", "deletionTimestamp": "x", field: {"keep": "yes"}}),
-        );
+    let terminate = |field: &str, value: serde_json::Value| {
+        cluster.write("namespaces/n", json!({"uid": "n", "deletionTimestamp": "x", field: value}))
+    };
+    let shown = terminate("name", json!("n"));
+    let keep = json!({"keep": "yes"});
+    for (field, value) in
+        [("finalizers", json!(["keep"])), ("labels", keep.clone()), ("annotations", keep)]
+    {
+        terminate(field, value);
         cluster.refuses(revision, "--namespace n", "0 to create, 0 to update");
     }
-    cluster.write("namespaces/n", json!({"uid": "n", "deletionTimestamp": "x"}));
+    cluster.refuses(revision, &format!("--namespace n --shown-at {shown}"), "changed since");
+    assert!(cluster.lab.dump(&cluster.server).contains("keep"));
+    terminate("name", json!("n"));
     cluster.refuses(revision, "--namespace n", "stays frozen");
     let found = || {
         let dump = cluster.lab.dump(&cluster.server);

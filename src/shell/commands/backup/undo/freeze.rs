@@ -25,7 +25,12 @@ pub fn replace_closed(
         let current = get(context, &change.key)?;
         let is_replaced = match &current {
             Some(kv) if kv.value == value => return Ok(true),
-            Some(kv) => State::of(&kv.value).is_closed() && change.is_same_object(&kv.value),
+            Some(kv) => {
+                State::of(&kv.value).is_closed()
+                    && change.is_same_object(&kv.value)
+                    && (!change.only_stops_deletion()
+                        || kubernetes::keeps_protection(value, &kv.value))
+            }
             None => true,
         };
         let mut next = change.clone();
