@@ -405,11 +405,16 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
     cluster.refuses(revision, &format!("--namespace n --shown-at {shown}"), "changed since");
     assert!(cluster.lab.dump(&cluster.server).contains("keep"));
     terminate("name", json!("n"));
-    cluster.refuses(revision, "--namespace n", "stays frozen");
     let found = || {
         let dump = cluster.lab.dump(&cluster.server);
         ["deletionTimestamp", "Terminating", "secret"].map(|it| dump.contains(it))
     };
+    std::thread::scope(|scope| {
+        scope.spawn(|| cluster.refuses(revision, "--namespace n", "stays frozen"));
+        // The namespace controller finishes its pass.
+        crate::eventually("the deletion has stopped", || (!found()[0]).then_some(()));
+        put_claim(json!({"uid": "1", "deletionTimestamp": "x"}));
+    });
     assert_eq!(found(), [false, true, false]);
     cluster.undo(revision, "--namespace n").expect("no deletion is pending");
     assert_eq!(found(), [false, false, true]);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Arguments;
 use super::compare::{Earlier, compare};
-use super::freeze::{freeze, leave_frozen};
+use super::freeze::freeze;
 use super::review::Reviewed;
 use super::second_look::have_stayed;
 use super::watch::{ROUND, ROUNDS_MAX, Watch};
@@ -112,8 +112,7 @@ pub fn apply(
             write(context, &rest, arguments.put_large_values, &mut refusals).map_err(failure)?,
         );
     }
-    if waits {
-        leave_frozen(frozen);
+    if waits && frozen.is_empty() && rest.len() == refused.len() {
         return Ok(false);
     }
     let namespaces =
@@ -133,8 +132,16 @@ pub fn apply(
         std::thread::sleep(ROUND);
         Ok(refused.is_empty())
     } else {
-        let mut watch =
-            Watch { arguments, earlier, namespaces, frozen, created, was_terminating, refused };
+        let mut watch = Watch {
+            arguments,
+            earlier,
+            namespaces,
+            frozen,
+            created,
+            was_terminating,
+            waits,
+            refused,
+        };
         let has_lasted = watch.run(context);
         // All objects have been written, so a failure must not leave their namespace closed.
         let opened = watch.open(context);

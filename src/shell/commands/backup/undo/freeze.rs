@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use super::write::{get, write_one};
 use crate::archive::kubernetes::{self, State};
-use crate::archive::undo::{Change, names};
+use crate::archive::undo::Change;
 use crate::shell::client::error::Error;
 use crate::shell::commands::ctl::Context;
 
@@ -49,13 +49,4 @@ pub fn freeze(context: &mut Context, change: &Change) -> Result<bool, Error> {
         change.revives_namespace().then(|| kubernetes::frozen(change.earlier_value())).flatten();
     let Some(frozen) = frozen else { return Ok(false) };
     replace_closed(context, change, &frozen)
-}
-
-/// Controllers must not replace the objects of these `namespaces` while the undo waits for its volumes.
-pub fn leave_frozen(namespaces: Vec<Change>) {
-    for name in names(&namespaces) {
-        eprintln!(
-            "warning: the namespace {name} stays frozen until you run this undo again, without --shown-at"
-        );
-    }
 }

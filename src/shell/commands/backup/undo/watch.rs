@@ -7,12 +7,13 @@ use bytes::Bytes;
 
 use super::Arguments;
 use super::compare::{Earlier, compare_again};
-use super::freeze::{freeze, leave_frozen, replace_closed};
+use super::freeze::{freeze, replace_closed};
 use super::review::review;
 use super::write::{failure, write};
 use crate::archive::kubernetes::State;
 use crate::archive::owners::{self, Refusals};
 use crate::archive::undo::{Change, names};
+use crate::archive::volumes;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::ctl::Context;
@@ -34,6 +35,8 @@ pub struct Watch<'a> {
     /// The objects outside of all namespaces that the undo has created, and that a namespace may own.
     pub created: BTreeSet<Bytes>,
     pub was_terminating: bool,
+    /// Whether a volume is in danger, so that only deletions are stopped.
+    pub waits: bool,
     pub refused: Vec<Change>,
 }
 
@@ -52,10 +55,15 @@ impl Watch<'_> {
                     .partition(|it| self.is_lost(it));
             let mut again = review(self.arguments, context, self.earlier, lost)?;
             again.changes.retain(|it| self.frozen.iter().all(|frozen| frozen.key != it.key));
-            if again.changes.is_empty() && again.waits {
+            if again.waits && !self.waits {
                 out::print(&again.text);
-                leave_frozen(std::mem::take(&mut self.frozen));
-                return Ok(false);
+                self.waits = true;
+            }
+            if again.changes.is_empty() && self.waits {
+                if quiet_since.elapsed() >= quiet {
+                    return Ok(false);
+                }
+                continue;
             }
             if again.changes.is_empty() {
                 if self.frozen.is_empty() && quiet_since.elapsed() >= quiet {
@@ -91,6 +99,14 @@ impl Watch<'_> {
 
     /// Opens the frozen namespaces. If that is refused for one, the next comparison shows it.
     pub fn open(&mut self, context: &mut Context) -> Result<(), Failure> {
+        // Controllers must not replace the objects that wait.
+        if self.waits {
+            for name in names(&std::mem::take(&mut self.frozen)) {
+                eprintln!(
+                    "warning: the namespace {name} stays frozen until you run this undo again, without --shown-at"
+                );
+            }
+        }
         while let Some(change) = self.frozen.pop() {
             let (value, _) = change.earlier.clone().unwrap_or_default();
             if replace_closed(context, &change, &value).map_err(failure)? {
@@ -113,6 +129,7 @@ impl Watch<'_> {
     fn is_lost(&self, it: &Change) -> bool {
         let may_be_reset = it.state == State::Live || it.namespace().is_some();
         self.is_watched(it)
+            && !(self.waits && volumes::must_wait(it))
             && (it.seen == 0
                 || it.state.is_closed()
                 || (self.was_terminating && !self.is_refused(it) && may_be_reset))
