@@ -90,8 +90,10 @@ pub(crate) fn may_end_claims(change: &Change) -> bool {
 
 /// Whether `change` waits while any volume is in danger. A part of an undo may do harm that the whole would not.
 pub(crate) fn must_wait(change: &Change) -> bool {
-    let rescues =
-        (change.namespace().is_some() || is_claim(change)) && change.only_stops_deletion();
+    let rescues = match change.seen {
+        0 => is_claim(change) && change.is_deleted(),
+        _ => (is_claim(change) || change.namespace().is_some()) && change.only_stops_deletion(),
+    };
     change.removes_object() || (writes_object(change) && !rescues)
 }
 

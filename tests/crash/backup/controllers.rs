@@ -418,4 +418,8 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
     assert_eq!(found(), [false, true, false]);
     cluster.undo(revision, "--namespace n").expect("no deletion is pending");
     assert_eq!(found(), [false, false, true]);
+    cluster.delete("persistentvolumeclaims/");
+    cluster
+        .undo(revision, "--prefix /registry/persistentvolumeclaims/")
+        .expect("it rescues its volume");
 }
