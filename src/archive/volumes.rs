@@ -98,7 +98,7 @@ pub(crate) fn must_wait(change: &Change) -> bool {
 }
 
 /// Whether an API server has written the earlier value. The JSON of another application has no ID.
-fn writes_object(change: &Change) -> bool {
+pub(crate) fn writes_object(change: &Change) -> bool {
     change.earlier_state() == Some(State::Encrypted)
         || kubernetes::uid(change.earlier_value()).is_some()
 }

@@ -419,7 +419,6 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
     cluster.undo(revision, "--namespace n").expect("no deletion is pending");
     assert_eq!(found(), [false, false, true]);
     cluster.delete("persistentvolumeclaims/");
-    cluster
-        .undo(revision, "--prefix /registry/persistentvolumeclaims/")
-        .expect("it rescues its volume");
+    let report = cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/");
+    assert!(report.expect("it may rescue its volume").contains("may be pending"));
 }

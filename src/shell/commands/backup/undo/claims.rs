@@ -78,8 +78,8 @@ pub fn pending_deletions(
     changes: &[Change],
 ) -> Result<BTreeSet<Bytes>, Failure> {
     let (mut cluster, mut found) = (Cluster { context, earlier }, BTreeSet::new());
-    let waiting = changes.iter().filter(|it| volumes::must_wait(it));
-    for root in BTreeSet::from_iter(waiting.filter_map(|it| Some(split_root(&it.key, it.root)?.0)))
+    let objects = changes.iter().filter(|it| it.removes_object() || volumes::writes_object(it));
+    for root in BTreeSet::from_iter(objects.filter_map(|it| Some(split_root(&it.key, it.root)?.0)))
     {
         found.extend(pending::find(&mut cluster, root)?);
     }

@@ -178,9 +178,12 @@ pub fn review(
     let [created, updated, deleted] = counts;
     lines.push(format!("{created} to create, {updated} to update, {deleted} to delete"));
     lines.extend(cascade);
-    lines.extend(
-        deletions.iter().map(|key| format!("the deletion of {} may be pending", quote(key))),
-    );
+    lines.extend(deletions.iter().map(|key| {
+        format!(
+            "the deletion of {} may be pending; the reclaim policy Retain keeps its data",
+            quote(key)
+        )
+    }));
     lines.extend(containers.missing.iter().map(|key| {
         format!("{} is gone; its objects cannot be used until you undo it too", quote(key))
     }));
