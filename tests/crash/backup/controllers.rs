@@ -258,6 +258,9 @@ fn prefix_of_an_api_server_is_not_guessed_after_a_deletion_or_a_failed_read() {
     let revision = put_root(&cluster, "/registry/a");
     cluster.delete("");
     cluster.refuses(revision, "--prefix /registry/a/p", "a volume may lose its claim");
+    cluster.lab.put(&cluster.server, "/registry/a/namespaces/default", "overwritten");
+    cluster.refuses(revision, "--prefix /registry/a/p", "a volume may lose its claim");
+    cluster.delete("");
     let proxy = Proxy::start(cluster.server.client);
     proxy.set(Fault::ClosesAt("a/namespaces/default"));
     let flags = format!("--endpoints {} --to-revision {revision}", proxy.address);

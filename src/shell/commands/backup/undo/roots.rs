@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::compare::Earlier;
 use super::write::{failure, get};
-use crate::archive::kubernetes::{State, is_namespace, split_root};
+use crate::archive::kubernetes::{State, is_namespace, is_object, split_root};
 use crate::archive::undo::Change;
 use crate::ctl::failure::Failure;
 use crate::shell::commands::ctl::Context;
@@ -84,12 +84,13 @@ impl Roots<'_> {
         Ok(true)
     }
 
-    /// The current value of `key`, or else the earlier one.
+    /// The current value of `key` if it is an object, or else the earlier one.
     fn value(&self, context: &mut Context, key: Bytes) -> Result<Option<Bytes>, Failure> {
         match get(context, &key) {
-            Ok(None) => self.earlier.value(context, key),
+            Ok(Some(kv)) if is_object(&kv.value) => Ok(Some(kv.value)),
+            Ok(_) => self.earlier.value(context, key),
             Err(error) if error.is_permission_denied() => Ok(None),
-            current => Ok(current.map_err(failure)?.map(|kv| kv.value)),
+            Err(error) => Err(failure(error)),
         }
     }
 }
