@@ -425,3 +425,12 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
     let report = cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/");
     assert!(report.expect("it may rescue its volume").contains("may be pending"));
 }
+
+#[test]
+fn volume_is_near_the_claim_that_the_undo_brings_back() {
+    let (cluster, _) =
+        Cluster::with(&[("persistentvolumes/free", &[]), ("statefulsets/n/set", &[])]);
+    let revision = put_spec(&cluster, "persistentvolumeclaims/n/a", json!({"volumeName": "free"}));
+    ["persistentvolumeclaims/", "s"].iter().for_each(|prefix| cluster.delete(prefix));
+    cluster.refuses(revision, "--prefix /", "set\": it endangers");
+}

@@ -25,26 +25,29 @@ pub fn endangered(
     for change in changes.iter().filter(|it| volumes::may_end_claims(it)) {
         let Some(prefix) = volumes::claims_near(change) else { continue };
         if !by_prefix.contains_key(&prefix) {
-            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix)?);
+            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix, changes)?);
         }
         found.extend(by_prefix[&prefix].clone().map(|key| (change.key.clone(), key)));
     }
     Ok(found)
 }
 
+/// Checks the current claims below `prefix`, and those that `changes` write there.
 fn find_unprotected(
     context: &mut Context,
     change: &Change,
     prefix: &[u8],
+    changes: &[Change],
 ) -> Result<Option<Bytes>, Failure> {
     let Some(claims) = current_keys(context, prefix)? else {
         return Ok(Some(Bytes::copy_from_slice(prefix)));
     };
-    for claim in claims {
-        if State::of(&claim.value) == State::Encrypted {
-            return Ok(Some(claim.key));
-        }
-        let Some(key) = volumes::volume_of(change, &claim.value) else { continue };
+    if let Some(claim) = claims.iter().find(|it| State::of(&it.value) == State::Encrypted) {
+        return Ok(Some(claim.key.clone()));
+    }
+    let written = changes.iter().filter(|it| it.key.starts_with(prefix)).map(Change::earlier_value);
+    for claim in claims.iter().map(|it| &it.value[..]).chain(written) {
+        let Some(key) = volumes::volume_of(change, claim) else { continue };
         match get(context, &key) {
             Ok(volume) if volume.as_ref().is_none_or(|it| volumes::keeps_data(&it.value)) => {}
             Err(error) if !error.is_permission_denied() => return Err(failure(error)),
