@@ -9,11 +9,9 @@ use bytes::Bytes;
 use super::kubernetes::{self, Field, State, text_at};
 use super::orphans::Orphans;
 use super::undo::{Change, Difference};
-use super::volumes::{self, CLAIMS, SPEC, VOLUMES};
+use super::volumes::{self, CLAIMS, VOLUMES};
 use crate::proto::mvccpb::KeyValue;
 
-const CLAIM_REFERENCE: Field = (4, "claimRef");
-const REFERENCE_FIELDS: [Field; 3] = [(2, "namespace"), (3, "name"), (4, "uid")];
 const PHASE: [Field; 2] = [(3, "status"), (1, "phase")];
 const NAMESPACES: &[u8] = b"namespaces";
 
@@ -49,12 +47,10 @@ pub(crate) fn find<C: Cluster>(cluster: &mut C, root: &str) -> Result<Vec<Bytes>
             found.push(volume.key);
             continue;
         }
-        let reference =
-            REFERENCE_FIELDS.map(|it| text_at(&volume.value, &[SPEC, CLAIM_REFERENCE, it]));
-        let [Some(namespace), Some(name), uid @ Some(_)] = reference else { continue };
+        let Some([namespace, name, uid]) = volumes::claim_of(&volume.value) else { continue };
         let claim = objects
             .get(&key(&[CLAIMS, &namespace, &name]))
-            .filter(|it| kubernetes::uid(&it.value) == uid);
+            .filter(|it| kubernetes::uid(&it.value).as_ref() == Some(&uid));
         let needed = claim.into_iter().chain(objects.get(&key(&[NAMESPACES, &namespace]))).copied();
         if claim.is_none() || needed.clone().any(may_be_terminating) {
             found.push(volume.key);

@@ -31,8 +31,9 @@ const PASSIVE: [&[u8]; 18] = [
     b"serviceaccounts",
     b"services",
 ];
-pub(super) const SPEC: Field = (2, "spec");
+const SPEC: Field = (2, "spec");
 const VOLUME_NAME: [Field; 2] = [SPEC, (3, "volumeName")];
+const CLAIM_REFERENCE: Field = (4, "claimRef");
 const RECLAIM_POLICY: [Field; 2] = [SPEC, (5, "persistentVolumeReclaimPolicy")];
 const RETAIN: &str = "Retain";
 
@@ -107,6 +108,19 @@ pub(crate) fn writes_object(change: &Change) -> bool {
 pub(crate) fn volume_of(change: &Change, value: &[u8]) -> Option<Bytes> {
     let (root, _) = kubernetes::split_root(&change.key, change.root)?;
     Some([root.as_bytes(), VOLUMES, b"/", &text_at(value, &VOLUME_NAME)?].concat().into())
+}
+
+/// The namespace, the name and the ID of the claim that the volume `value` is known to be bound to.
+pub(crate) fn claim_of(value: &[u8]) -> Option<[Vec<u8>; 3]> {
+    let text = |field: Field| text_at(value, &[SPEC, CLAIM_REFERENCE, field]);
+    Some([text((2, "namespace"))?, text((3, "name"))?, text((4, "uid"))?])
+}
+
+/// The prefix of the volumes, if `change` brings back a claim. Kubernetes may bind it to a free one, and then delete both.
+pub(crate) fn bindable_by(change: &Change) -> Option<Vec<u8>> {
+    let (root, _) = kubernetes::split_root(&change.key, change.root)?;
+    (is_claim(change) && change.seen == 0 && writes_object(change))
+        .then(|| [root.as_bytes(), VOLUMES, b"/"].concat())
 }
 
 /// Whether the volume `value` is known to keep its data without its claim.

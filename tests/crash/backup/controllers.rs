@@ -427,10 +427,26 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
 }
 
 #[test]
-fn volume_is_near_the_claim_that_the_undo_brings_back() {
-    let (cluster, _) =
-        Cluster::with(&[("persistentvolumes/free", &[]), ("statefulsets/n/set", &[])]);
-    let revision = put_spec(&cluster, "persistentvolumeclaims/n/a", json!({"volumeName": "free"}));
-    ["persistentvolumeclaims/", "s"].iter().for_each(|prefix| cluster.delete(prefix));
-    cluster.refuses(revision, "--prefix /", "set\": it endangers");
+fn claim_does_not_come_back_if_it_may_bind_a_free_volume_without_retain() {
+    let (cluster, _) = Cluster::with(&[
+        ("persistentvolumes/free", &[]),
+        ("persistentvolumeclaims/n/unbound", &[]),
+    ]);
+    for name in ["free", "other"] {
+        put_spec(
+            &cluster,
+            &format!("persistentvolumeclaims/n/of-{name}"),
+            json!({"volumeName": name}),
+        );
+    }
+    let revision = cluster.encrypt("persistentvolumeclaims/n/encrypted", "1");
+    cluster.delete("persistentvolumeclaims/");
+    cluster.refuses(revision, "--prefix /", "it endangers");
+    assert_eq!(cluster.keys(), "of-other free");
+    put_spec(
+        &cluster,
+        "persistentvolumes/free",
+        json!({"persistentVolumeReclaimPolicy": "Retain"}),
+    );
+    cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/").expect("the data stays");
 }

@@ -21,33 +21,50 @@ pub fn endangered(
     context: &mut Context,
     changes: &[Change],
 ) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
-    let (mut by_prefix, mut found) = (BTreeMap::<Vec<u8>, Option<Bytes>>::new(), BTreeMap::new());
+    let (mut by_prefix, mut found) =
+        (BTreeMap::<Vec<u8>, Option<Bytes>>::new(), find_free(context, changes)?);
     for change in changes.iter().filter(|it| volumes::may_end_claims(it)) {
         let Some(prefix) = volumes::claims_near(change) else { continue };
         if !by_prefix.contains_key(&prefix) {
-            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix, changes)?);
+            by_prefix.insert(prefix.clone(), find_unprotected(context, change, &prefix)?);
         }
         found.extend(by_prefix[&prefix].clone().map(|key| (change.key.clone(), key)));
     }
     Ok(found)
 }
 
-/// Checks the current claims below `prefix`, and those that `changes` write there.
+/// For each claim that `changes` bring back, finds a free volume without Retain that it may bind.
+fn find_free(context: &mut Context, changes: &[Change]) -> Result<BTreeMap<Bytes, Bytes>, Failure> {
+    let mut found = BTreeMap::new();
+    for prefix in BTreeSet::from_iter(changes.iter().filter_map(volumes::bindable_by)) {
+        let claims = changes.iter().filter(|it| volumes::bindable_by(it).as_ref() == Some(&prefix));
+        let Some(mut free) = current_keys(context, &prefix)? else {
+            found.extend(claims.map(|it| (it.key.clone(), prefix.clone().into())));
+            continue;
+        };
+        free.retain(|it| !volumes::keeps_data(&it.value) && volumes::claim_of(&it.value).is_none());
+        for claim in claims {
+            let named = volumes::volume_of(claim, claim.earlier_value());
+            let volume = free.iter().find(|it| named.as_ref().is_none_or(|key| *key == it.key));
+            found.extend(volume.map(|it| (claim.key.clone(), it.key.clone())));
+        }
+    }
+    Ok(found)
+}
+
 fn find_unprotected(
     context: &mut Context,
     change: &Change,
     prefix: &[u8],
-    changes: &[Change],
 ) -> Result<Option<Bytes>, Failure> {
     let Some(claims) = current_keys(context, prefix)? else {
         return Ok(Some(Bytes::copy_from_slice(prefix)));
     };
-    if let Some(claim) = claims.iter().find(|it| State::of(&it.value) == State::Encrypted) {
-        return Ok(Some(claim.key.clone()));
-    }
-    let written = changes.iter().filter(|it| it.key.starts_with(prefix)).map(Change::earlier_value);
-    for claim in claims.iter().map(|it| &it.value[..]).chain(written) {
-        let Some(key) = volumes::volume_of(change, claim) else { continue };
+    for claim in claims {
+        if State::of(&claim.value) == State::Encrypted {
+            return Ok(Some(claim.key));
+        }
+        let Some(key) = volumes::volume_of(change, &claim.value) else { continue };
         match get(context, &key) {
             Ok(volume) if volume.as_ref().is_none_or(|it| volumes::keeps_data(&it.value)) => {}
             Err(error) if !error.is_permission_denied() => return Err(failure(error)),
