@@ -406,7 +406,7 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
         cluster.refuses(revision, "--namespace n", "0 to create, 0 to update");
     }
     cluster.refuses(revision, &format!("--namespace n --shown-at {shown}"), "changed since");
-    assert!(cluster.lab.dump(&cluster.server).contains("keep"));
+    assert_eq!(cluster.lab.dump(&cluster.server).matches("deletionTimestamp").count(), 2);
     terminate("name", json!("n"));
     let found = || {
         let dump = cluster.lab.dump(&cluster.server);
@@ -449,4 +449,23 @@ fn claim_does_not_come_back_if_it_may_bind_a_free_volume_without_retain() {
         json!({"persistentVolumeReclaimPolicy": "Retain"}),
     );
     cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/").expect("the data stays");
+}
+
+#[test]
+fn watch_ends_if_the_namespace_cannot_be_frozen_again() {
+    let (cluster, revision) = Cluster::with(&[("namespaces/n", &[]), ("secrets/n/secret", &[])]);
+    let terminate = |labels: serde_json::Value| {
+        cluster
+            .write("namespaces/n", json!({"uid": "n", "deletionTimestamp": "x", "labels": labels}));
+        cluster.delete("secrets/");
+    };
+    terminate(json!(null));
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            cluster.refuses(revision, "--namespace n", "is terminating, and has changed")
+        });
+        crate::eventually("it is back", || cluster.keys().contains("secret").then_some(()));
+        terminate(json!({"keep": "yes"}));
+    });
+    assert_eq!(cluster.keys(), "n");
 }

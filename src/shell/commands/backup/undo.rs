@@ -176,6 +176,9 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         }
         let is_complete = !reviewed.is_incomplete;
         let mut is_done = apply(arguments, context, &mut earlier, reviewed).map_err(|failure| {
+            if failure.hint.as_deref() == Some(freeze::RUN_AGAIN) {
+                return failure;
+            }
             failure.with_hint(format!(
                 "some changes may be applied; for the rest, run it with: {flags}"
             ))

@@ -87,7 +87,7 @@ pub fn apply(
             if let Some(why) = refusals.objection(&change) {
                 return Err(Failure::error(format!("the namespace {name} is left alone: {why}")));
             }
-            if !freeze(context, &change).map_err(failure)? {
+            if !freeze(context, &change)? {
                 rest.push(change);
                 continue;
             }

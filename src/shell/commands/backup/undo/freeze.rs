@@ -6,13 +6,17 @@
 
 use bytes::Bytes;
 
-use super::write::{get, write_one};
+use super::write::{failure, get, write_one};
 use crate::archive::kubernetes::{self, State};
 use crate::archive::undo::Change;
+use crate::ctl::failure::Failure;
+use crate::ctl::quote::quote;
 use crate::shell::client::error::Error;
 use crate::shell::commands::ctl::Context;
 
 const ATTEMPTS_MAX: usize = 3;
+pub const RUN_AGAIN: &str =
+    "some changes may be applied; run this undo again now, without --shown-at";
 
 /// Gives the namespace of `change` the `value`, if it is closed. It may also be gone. Returns whether it has that value now.
 pub fn replace_closed(
@@ -43,10 +47,23 @@ pub fn replace_closed(
     Ok(false)
 }
 
-/// Freezes the namespace that `change` brings back, if it is gone or closed. Returns whether it is frozen now.
-pub fn freeze(context: &mut Context, change: &Change) -> Result<bool, Error> {
+/// Freezes the namespace that `change` brings back, if it is gone or closed. Returns whether it is frozen now. Fails if it
+/// stays terminating, because Kubernetes would delete all that is written into it.
+pub fn freeze(context: &mut Context, change: &Change) -> Result<bool, Failure> {
     let frozen =
         change.revives_namespace().then(|| kubernetes::frozen(change.earlier_value())).flatten();
     let Some(frozen) = frozen else { return Ok(false) };
-    replace_closed(context, change, &frozen)
+    if replace_closed(context, change, &frozen).map_err(failure)? {
+        return Ok(true);
+    }
+    match get(context, &change.key).map_err(failure)?.map(|kv| State::of(&kv.value)) {
+        Some(State::Terminating) => {
+            let why = format!(
+                "{} is terminating, and has changed since it was shown or cannot be written",
+                quote(&change.key)
+            );
+            Err(Failure::error(why).with_hint(RUN_AGAIN))
+        }
+        state => Ok(state == Some(State::Frozen)),
+    }
 }

@@ -48,7 +48,7 @@ impl Watch<'_> {
         loop {
             std::thread::sleep(ROUND);
             // The garbage collector may have deleted one again.
-            self.frozen.iter().try_for_each(|it| freeze(context, it).map(drop)).map_err(failure)?;
+            self.frozen.iter().try_for_each(|it| freeze(context, it).map(drop))?;
             let (lost, others): (Vec<_>, Vec<_>) =
                 compare_again(self.arguments, context, self.earlier)?
                     .into_iter()
@@ -99,15 +99,17 @@ impl Watch<'_> {
 
     /// Opens the frozen namespaces. If that is refused for one, the next comparison shows it.
     pub fn open(&mut self, context: &mut Context) -> Result<(), Failure> {
-        // Controllers must not replace the objects that wait.
-        if self.waits {
-            for name in names(&std::mem::take(&mut self.frozen)) {
-                eprintln!(
-                    "warning: the namespace {name} stays frozen until you run this undo again, without --shown-at"
-                );
-            }
-        }
         while let Some(change) = self.frozen.pop() {
+            // Controllers must not replace the objects that wait.
+            if self.waits {
+                if freeze(context, &change)? {
+                    eprintln!(
+                        "warning: {} stays frozen until you run this undo again, without --shown-at",
+                        quote(&change.key)
+                    );
+                }
+                continue;
+            }
             let (value, _) = change.earlier.clone().unwrap_or_default();
             if replace_closed(context, &change, &value).map_err(failure)? {
                 out::print(format!("opened {}\n", quote(&change.key)));
