@@ -392,7 +392,7 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
         "persistentvolumes/a",
         json!({"claimRef": {"namespace": "n", "name": "claim", "uid": "1"}}),
     );
-    put_claim(json!({"uid": "1", "deletionTimestamp": "x"}));
+    put_claim(json!({"uid": "1", "deletionTimestamp": "x", "finalizers": ["foregroundDeletion"]}));
     cluster.delete("secrets/");
     let terminate = |field: &str, value: serde_json::Value| {
         cluster.write("namespaces/n", json!({"uid": "n", "deletionTimestamp": "x", field: value}))
