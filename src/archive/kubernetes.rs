@@ -16,8 +16,6 @@ const OWNER_FIELDS: [(u64, &str); 3] = [(4, "uid"), (1, "kind"), (3, "name")];
 /// The fields of the metadata by which policies select objects.
 const LABELS: [Field; 2] = [(11, "labels"), (12, "annotations")];
 const FINALIZERS: Field = (14, "finalizers");
-/// The finalizers that a deletion itself adds.
-const DELETION_FINALIZERS: [&str; 2] = ["foregroundDeletion", "orphan"];
 /// The field numbers that lead to the kind, and to the phase of a namespace.
 const KIND: [u64; 2] = [1, 2];
 const PHASE: [u64; 3] = [2, 3, 1];
@@ -186,19 +184,12 @@ pub(crate) fn keeps_protection(earlier: &[u8], current: &[u8]) -> bool {
         values.map(|it| UID[..2].iter().copied().try_fold(it.strip_prefix(b"k8s\0")?, field));
     if let [Some(a), Some(b)] = metadata {
         return LABELS.iter().all(|(number, _)| fields(a, *number).eq(fields(b, *number)))
-            && fields(b, FINALIZERS.0).all(|it| {
-                fields(a, FINALIZERS.0)
-                    .chain(DELETION_FINALIZERS.map(str::as_bytes))
-                    .any(|kept| kept == it)
-            });
+            && fields(b, FINALIZERS.0).all(|it| fields(a, FINALIZERS.0).any(|kept| kept == it));
     }
     let [Ok(a), Ok(b)] = values.map(serde_json::from_slice::<Value>) else { return false };
     let [a, b] = [&a["metadata"], &b["metadata"]];
     let [kept, all] = [a, b].map(|it| it[FINALIZERS.1].as_array().cloned().unwrap_or_default());
-    LABELS.iter().all(|(_, name)| a[name] == b[name])
-        && all
-            .iter()
-            .all(|it| kept.contains(it) || DELETION_FINALIZERS.iter().any(|name| it == name))
+    LABELS.iter().all(|(_, name)| a[name] == b[name]) && all.iter().all(|it| kept.contains(it))
 }
 
 /// A reference to an owner. Kubernetes deletes an object once all of its owners are gone.

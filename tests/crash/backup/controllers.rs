@@ -392,16 +392,18 @@ fn waiting_undo_only_stops_deletions_and_leaves_the_namespace_frozen() {
         "persistentvolumes/a",
         json!({"claimRef": {"namespace": "n", "name": "claim", "uid": "1"}}),
     );
-    put_claim(json!({"uid": "1", "deletionTimestamp": "x", "finalizers": ["foregroundDeletion"]}));
+    put_claim(json!({"uid": "1", "deletionTimestamp": "x"}));
     cluster.delete("secrets/");
     let terminate = |field: &str, value: serde_json::Value| {
         cluster.write("namespaces/n", json!({"uid": "n", "deletionTimestamp": "x", field: value}))
     };
     let shown = terminate("name", json!("n"));
     let keep = json!({"keep": "yes"});
-    for (field, value) in
-        [("finalizers", json!(["keep"])), ("labels", keep.clone()), ("annotations", keep)]
-    {
+    for (field, value) in [
+        ("finalizers", json!(["foregroundDeletion", "orphan"])),
+        ("labels", keep.clone()),
+        ("annotations", keep),
+    ] {
         terminate(field, value);
         cluster.refuses(revision, "--namespace n", "0 to create, 0 to update");
     }
