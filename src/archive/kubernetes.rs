@@ -178,7 +178,7 @@ pub(super) fn uid(value: &[u8]) -> Option<Vec<u8>> {
 
 /// Whether the object `earlier` is known to have the labels and annotations of `current`, and all its finalizers. Each of
 /// these may hold up a deletion.
-pub(crate) fn keeps_protection(earlier: &[u8], current: &[u8]) -> bool {
+pub(super) fn keeps_protection(earlier: &[u8], current: &[u8]) -> bool {
     let values = [earlier, current];
     let metadata =
         values.map(|it| UID[..2].iter().copied().try_fold(it.strip_prefix(b"k8s\0")?, field));

@@ -37,8 +37,8 @@ pub(crate) struct Change {
     /// The ID of the current value, if that is an object of Kubernetes.
     current_uid: Option<Vec<u8>>,
     current_owners: Vec<Owner>,
-    /// Whether the current object is terminating or frozen, and the earlier one [keeps its protection](kubernetes::keeps_protection).
-    is_only_closed: bool,
+    /// The current value, if that object is terminating or frozen.
+    closed: Option<Bytes>,
     /// The current value and lease, if that value is encrypted.
     encrypted: Option<(Bytes, i64)>,
     /// The current `create_revision`; 0 if the key does not exist.
@@ -106,7 +106,17 @@ impl Change {
 
     /// Whether this change ends the deletion of an object, and keeps its labels, annotations and finalizers.
     pub fn only_stops_deletion(&self) -> bool {
-        self.is_only_closed && self.is_deleted() && !self.removes_object()
+        self.closed
+            .as_ref()
+            .is_some_and(|it| kubernetes::keeps_protection(self.earlier_value(), it))
+            && self.is_deleted()
+            && !self.removes_object()
+    }
+
+    /// Whether the labels, annotations and finalizers of `value` are the earlier ones, or those that this change replaces.
+    pub fn knows_metadata(&self, value: &[u8]) -> bool {
+        let mut known = self.closed.as_deref().into_iter().chain([self.earlier_value()]);
+        self.closed.is_none() || known.any(|it| kubernetes::keeps_protection(it, value))
     }
 
     pub fn earlier_state(&self) -> Option<State> {
@@ -277,10 +287,6 @@ impl Difference {
             if earlier.as_ref().is_none_or(|kv| (&kv.value, kv.lease) != (&now.value, now.lease)) {
                 let (is_lock, state) =
                     (earlier.iter().chain([&now]).any(is_lock), State::of(&now.value));
-                let is_only_closed = state.is_closed()
-                    && earlier
-                        .as_ref()
-                        .is_some_and(|kv| kubernetes::keeps_protection(&kv.value, &now.value));
                 // Copies let go of the page that the key and the value are part of.
                 let key = Bytes::copy_from_slice(&now.key);
                 let earlier = earlier.map(|kv| (Bytes::copy_from_slice(&kv.value), kv.lease));
@@ -295,7 +301,7 @@ impl Difference {
                         state,
                         current_uid: kubernetes::uid(&now.value),
                         current_owners: kubernetes::owners(&now.value),
-                        is_only_closed,
+                        closed: state.is_closed().then(|| Bytes::copy_from_slice(&now.value)),
                         current_created: now.create_revision,
                         encrypted: (state == State::Encrypted)
                             .then(|| (Bytes::copy_from_slice(&now.value), now.lease)),
@@ -323,7 +329,7 @@ impl Difference {
                     state: State::Live,
                     current_uid: None,
                     current_owners: Vec::new(),
-                    is_only_closed: false,
+                    closed: None,
                     current_created: 0,
                     encrypted: None,
                     root: None,

@@ -471,3 +471,16 @@ fn watch_ends_if_the_namespace_cannot_be_frozen_again() {
     });
     assert_eq!(cluster.keys(), "n");
 }
+
+#[test]
+fn freeze_overwrites_only_the_labels_that_were_shown() {
+    let (cluster, revision) = Cluster::with(&[("namespaces/n", &[])]);
+    let [first, second] = ["1", "2"].map(|it| {
+        cluster.write(
+            "namespaces/n",
+            json!({"uid": "n", "deletionTimestamp": "x", "labels": {"a": it}}),
+        )
+    });
+    cluster.refuses(revision, &format!("--namespace n --shown-at {first}"), "changed since");
+    cluster.undo(revision, &format!("--namespace n --shown-at {second}")).expect("it was shown");
+}

@@ -32,8 +32,7 @@ pub fn replace_closed(
             Some(kv) => {
                 State::of(&kv.value).is_closed()
                     && change.is_same_object(&kv.value)
-                    && (!change.only_stops_deletion()
-                        || kubernetes::keeps_protection(value, &kv.value))
+                    && change.knows_metadata(&kv.value)
             }
             None => true,
         };
