@@ -450,7 +450,8 @@ fn claim_does_not_come_back_if_it_may_bind_a_free_volume_without_retain() {
         "persistentvolumes/free",
         json!({"persistentVolumeReclaimPolicy": "Retain"}),
     );
-    cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/").expect("the data stays");
+    let report = cluster.undo(revision, "--prefix /registry/persistentvolumeclaims/");
+    assert!(report.expect("the data stays").contains("kubectl get pvc"));
 }
 
 #[test]

@@ -18,6 +18,8 @@ use crate::ctl::quote::quote;
 use crate::proto::etcdserverpb as pb;
 use crate::shell::commands::ctl::Context;
 
+const LOST: &str = "A claim comes back as Lost if its volume is gone, or has a claimRef without the claim's uid; check with kubectl get pvc";
+
 #[derive(Default)]
 pub struct Reviewed {
     /// The changes to make, in their order.
@@ -187,6 +189,7 @@ pub fn review(
     lines.extend(containers.missing.iter().map(|key| {
         format!("{} is gone; its objects cannot be used until you undo it too", quote(key))
     }));
+    lines.extend(reviewed.changes.iter().find_map(volumes::bindable_by).map(|_| LOST.to_owned()));
     let encrypted = reviewed
         .changes
         .iter()
