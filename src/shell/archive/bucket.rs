@@ -20,7 +20,6 @@ use super::staging;
 use crate::archive::dates::{DatedBucket, Visitor};
 use crate::archive::{Bucket, ROOT};
 
-const NEVER_WRITTEN: &str = "v1/probes/absent";
 /// The pauses between the attempts of a read while the store limits the rate of requests.
 const THROTTLED_PAUSES_S: [u64; 6] = [1, 2, 4, 8, 16, 32];
 
@@ -146,15 +145,6 @@ impl ObjectBucket {
         self.adapt((Demands { checksums: true, ..self.demands }, asks_for_checksum), work)
     }
 
-    /// Fails if the server has an object of any name. The client takes the page of a proxy for an empty listing.
-    fn expect_object_store(&mut self) -> io::Result<()> {
-        let path = self.path(NEVER_WRITTEN);
-        self.call(|Client { store, runtime, .. }| match runtime.block_on(store.get(&path)) {
-            Ok(_) => Err(io::Error::other("the server is no object store; check the endpoint")),
-            Err(_) => Ok(()),
-        })
-    }
-
     fn client(&mut self) -> io::Result<&mut Client> {
         let client = match self.client.take() {
             Some(client) => client,
@@ -180,7 +170,6 @@ impl DatedBucket for ObjectBucket {
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
         let (folder, offset) = (self.path(folder), (!after.is_empty()).then(|| self.path(after)));
         let root = self.location.folder.to_string();
-        let mut is_empty = true;
         self.call(|Client { store, runtime, .. }| {
             runtime.block_on(async {
                 let mut objects = match &offset {
@@ -191,16 +180,10 @@ impl DatedBucket for ObjectBucket {
                     let name = object.location.as_ref().strip_prefix(&root).unwrap_or_default();
                     let stored_ms = object.last_modified.timestamp_millis().try_into().ok();
                     visit(name.trim_start_matches('/'), object.size, stored_ms);
-                    is_empty = false;
                 }
                 Ok(())
             })
-        })?;
-        if is_empty && offset.is_none() && !self.writes {
-            self.expect_object_store()
-        } else {
-            Ok(())
-        }
+        })
     }
 }
 

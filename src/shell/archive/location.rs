@@ -17,6 +17,7 @@ use url::Url;
 
 use super::errors::describe;
 use super::options::{self, CA_BUNDLE, Demands, Key, Origin, Setting, check_endpoint};
+use super::pages::Connector;
 use super::trust::Trust;
 use crate::{archive, redact};
 
@@ -120,9 +121,7 @@ impl Location {
             ($settings:expr, $builder:expr) => {
                 build_with(&$settings, |settings| {
                     let mut builder = $builder.with_retry(retry.clone());
-                    if let Some(trust) = &trust {
-                        builder = builder.with_http_connector(trust.clone());
-                    }
+                    builder = builder.with_http_connector(Connector(trust.clone()));
                     for Setting { key, value, .. } in settings {
                         builder = builder.with_config(*key, value);
                     }

@@ -6,6 +6,7 @@
 //! trust.rs      trusted certificates from a file
 //! bucket.rs     blocking calls to the crate `object_store`
 //! prefetch.rs   reads the objects of a restore in parallel
+//! pages.rs      checks the pages of listings
 //! errors.rs     that crate's errors
 //! panics.rs     that crate's panics
 //! staging.rs    files that crashed uploads leave in a directory
@@ -16,6 +17,7 @@ mod bucket;
 mod errors;
 mod location;
 mod options;
+mod pages;
 mod panics;
 mod prefetch;
 mod staging;

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use super::Lab;
@@ -18,6 +18,8 @@ struct SlowBucket {
     /// The objects with this text in their names are deleted after the first listing.
     pruned: Option<String>,
     listings: AtomicUsize,
+    /// If set, each listing is continued by this page.
+    second_page: OnceLock<&'static str>,
     requests: AtomicUsize,
     running: AtomicUsize,
     running_max: AtomicUsize,
@@ -37,6 +39,9 @@ impl SlowBucket {
             }
             Some(_) if self.is_pruned(name) => (404, b"NoSuchKey".to_vec()),
             Some(content) => (206, content.clone()),
+            None if name.contains("continuation-token") => {
+                (200, self.second_page.wait().as_bytes().to_vec())
+            }
             None => (200, self.listing().into_bytes()),
         };
         let len = body.len();
@@ -56,7 +61,11 @@ impl SlowBucket {
         let rows = listed.map(|(name, content)| {
             format!("<Contents><Key>{name}</Key><Size>{}</Size>{date}</Contents>", content.len())
         });
-        format!("<ListBucketResult>{}</ListBucketResult>", String::from_iter(rows))
+        let token = self
+            .second_page
+            .get()
+            .map_or("", |_| "<NextContinuationToken>2</NextContinuationToken>");
+        format!("<ListBucketResult>{}{token}</ListBucketResult>", String::from_iter(rows))
     }
 }
 
@@ -107,4 +116,24 @@ fn verify_tells_pruning_during_its_run_from_a_loss() {
     }
     let _bucket = serve_archive(&mut lab, Some(timeline));
     assert!(!lab.run("backup verify URL").contains("FAILED"));
+}
+
+#[test]
+fn listing_ends_only_with_its_last_page() {
+    let mut lab = Lab::new();
+    let mut server = lab.server(&[]);
+    lab.wait_for(1);
+    server.stop();
+    for (page, is_last) in [
+        ("<ListBucketResult/>", true),
+        ("<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>", false),
+        ("<html><body>Maintenance</body></html>", false),
+        ("<Error><Code>InternalError</Code></Error>", false),
+    ] {
+        let bucket = serve_archive(&mut lab, None);
+        bucket.requests.store(THROTTLED_REQUESTS, SeqCst);
+        bucket.second_page.set(page).expect("a new mock");
+        let result = lab.attempt("backup list URL");
+        assert_eq!(result.is_ok(), is_last, "{page}: {result:?}");
+    }
 }
