@@ -348,3 +348,13 @@ fn undo_refuses_the_archive_of_another_cluster() {
     );
     lab.refuses(&undo, "no timeline of cluster");
 }
+
+#[test]
+fn empty_timeline_does_not_choose_the_archive_of_another_cluster() {
+    let lab = Lab::new();
+    let archived = lab.server(&[]);
+    lab.wait_for(lab.put(&archived, "a", "1"));
+    let other = Server::start(Kind::Ringd, &["--initial-cluster-token=other"]);
+    let flags = format!("--endpoints {} --prefix a --to-revision 2", other.endpoint());
+    lab.refuses(&format!("backup undo URL {flags} --timeline ''"), "no timeline of cluster");
+}

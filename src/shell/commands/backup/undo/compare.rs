@@ -89,9 +89,8 @@ fn timelines<'a>(
     cluster: u64,
 ) -> Result<Vec<&'a Timeline>, String> {
     let mut timelines = arguments.access.timelines(catalog)?;
-    timelines.retain(|it| {
-        arguments.access.timeline.is_some() || it.origin().is_some_and(|(id, _)| id == cluster)
-    });
+    let is_named = arguments.access.timeline.as_ref().is_some_and(|it| !it.is_empty());
+    timelines.retain(|it| is_named || it.origin().is_some_and(|(id, _)| id == cluster));
     if timelines.is_empty() {
         return Err(format!(
             "the archive has no timeline of cluster {cluster:x}; choose one with --timeline"
