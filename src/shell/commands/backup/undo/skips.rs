@@ -22,7 +22,7 @@ const PENDING: &str = "Kubernetes may only wait for these objects to delete the 
 
 /// The reason why a change is not made.
 pub struct Skip {
-    /// What follows the key in its line.
+    /// The output shows this text after the skipped key.
     pub why: String,
     /// The reason and its remedy, for all such keys.
     pub summary: String,
