@@ -1,6 +1,6 @@
 //! Finds the volumes whose data Kubernetes is about to delete.
 //!
-//! That deletion may only wait for something that an undo would repair, such as a webhook or a role in any namespace.
+//! That deletion may be waiting for something that an undo would repair, such as a webhook or a role in any namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 

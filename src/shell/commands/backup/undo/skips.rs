@@ -16,7 +16,7 @@ const UNPROTECTED: &str = "a controller could delete a claim, and so the data of
     these namespaces, at once if its claim is terminating: kubectl patch pv NAME -p '{\"spec\":{\"persistentVolumeReclaimPolicy\":\"Retain\"}}'. \
     Then run this undo again. --include-volumes turns this check off. It never passes with volumes or claims \
     that are encrypted, or that this user may not read";
-const PENDING: &str = "Kubernetes may only wait for these objects to delete the data of the volumes above. Their claims, or the \
+const PENDING: &str = "these objects may enable Kubernetes to delete the data of the volumes above. Their claims, or the \
     namespaces or owners of those, are gone, terminating or unreadable. To keep the data, give the volumes the reclaim policy Retain at \
     once, and run this undo again. --ignore-pending-deletions accepts their loss";
 
@@ -26,7 +26,7 @@ pub struct Skip {
     pub why: String,
     /// The reason and its remedy, for all such keys.
     pub summary: String,
-    /// Whether the exit code tells of it.
+    /// Whether this skip makes the command exit with 1.
     pub is_failure: bool,
 }
 
