@@ -197,7 +197,7 @@ impl Job {
 }
 
 fn probe(bucket: &mut dyn Bucket, name: String) -> io::Result<TaskResult> {
-    bucket.put(&name, PLACEHOLDER)?;
+    Writes::default().put(bucket, name.clone(), PLACEHOLDER)?;
     // The bucket may forbid this. Pruning reports that.
     let _ = bucket.delete(&[name]);
     Ok(TaskResult::Probed)

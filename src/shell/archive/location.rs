@@ -17,7 +17,7 @@ use url::Url;
 
 use super::errors::describe;
 use super::options::{self, CA_BUNDLE, Demands, Key, Origin, Setting, check_endpoint};
-use super::pages::Connector;
+use super::responses::Connector;
 use super::trust::Trust;
 use crate::{archive, redact};
 

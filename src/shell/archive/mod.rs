@@ -6,7 +6,7 @@
 //! trust.rs      trusted certificates from a file
 //! bucket.rs     blocking calls to the crate `object_store`
 //! prefetch.rs   reads the objects of a restore in parallel
-//! pages.rs      checks the pages of listings
+//! responses.rs      checks the pages of listings
 //! errors.rs     that crate's errors
 //! panics.rs     that crate's panics
 //! staging.rs    files that crashed uploads leave in a directory
@@ -17,9 +17,9 @@ mod bucket;
 mod errors;
 mod location;
 mod options;
-mod pages;
 mod panics;
 mod prefetch;
+mod responses;
 mod staging;
 mod threads;
 mod trust;

@@ -17,6 +17,8 @@ struct StrictBucket {
     sizes: BTreeMap<String, usize>,
     /// Whether uploads fail and leave half of their object.
     is_full: bool,
+    /// Whether a proxy answers all requests with its own page.
+    is_in_maintenance: bool,
     uploads: usize,
     deleted_snapshots: usize,
 }
@@ -30,6 +32,7 @@ impl StrictBucket {
         let error =
             |status: u16, text: &str| (status, format!("<Error><Message>{text}</Message></Error>"));
         match words[0] {
+            _ if self.is_in_maintenance => (200, "<html>Maintenance</html>".to_owned()),
             "GET" => {
                 let names = self.sizes.iter().filter(|(it, _)| {
                     it.starts_with(&*query("prefix")) && it.as_str() > &*query("start-after")
@@ -53,7 +56,8 @@ impl StrictBucket {
             "PUT" => {
                 self.sizes.insert(name.to_owned(), bytes);
                 self.uploads += 1;
-                (if self.uploads.is_multiple_of(3) { 503 } else { 200 }, String::new())
+                let (status, body) = [(503, ""), (200, ""), (200, "OK")][self.uploads % 3];
+                (status, body.to_owned())
             }
             "DELETE" => {
                 self.deleted_snapshots +=
@@ -159,4 +163,19 @@ fn strict_bucket_gets_a_backup_and_is_pruned_whatever_the_variables_say() {
     wait_for_line(&server, "cannot upload entries");
     bucket.lock().expect("no poison").is_full = false;
     eventually("the backup catches up", || (metric(&server, "age_seconds") == 0.0).then_some(()));
+}
+
+#[test]
+fn page_of_a_proxy_confirms_no_upload() {
+    let mut lab = Lab::new();
+    let bucket = start_bucket(&mut lab);
+    lab.url += &format!("&ca_bundle={}", lab.path("bundle").display());
+    let server = Server::start_prepared("http", &[&lab.flag()], Arc::new(stores::authorize));
+    eventually("entries are uploaded", || {
+        lab.put(&server, "a", "1");
+        (bucket.lock().expect("no poison").uploads > 4).then_some(())
+    });
+    bucket.lock().expect("no poison").is_in_maintenance = true;
+    lab.put(&server, "a", "2");
+    wait_for_line(&server, "cannot upload entries");
 }
