@@ -297,7 +297,7 @@ fn inventory(
     let wanted = timeline.snapshots.iter().filter(stays).map(Annotation::of_snapshot);
     // A full store must not hold up the inventory. The next one repeats this.
     let _ = (wanted.filter(|it| timeline.annotations.binary_search(it).is_err()))
-        .try_for_each(|it| bucket.put(&it.to_string(), PLACEHOLDER));
+        .try_for_each(|it| Writes::default().put(bucket, it.to_string(), PLACEHOLDER));
     let base = own.as_ref().map(|chain| {
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())

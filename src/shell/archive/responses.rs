@@ -16,6 +16,10 @@ const LIST_PARAMETERS: [&str; 2] = ["list-type=2", "comp=list"];
 /// A page has at least one of these elements. Stores name the outermost one differently.
 const LIST_ELEMENTS: [&str; 4] =
     ["<ListBucket", "<ListObjects", "<EnumerationResults", "<IsTruncated>"];
+/// The headers with which S3, Azure and GCS identify a request.
+const REQUEST_IDS: [&str; 3] = ["x-amz-request-id", "x-ms-request-id", "x-guploader-uploadid"];
+/// The MD5 of no bytes. No object of an archive is empty.
+const EMPTY_MD5: &str = "d41d8cd98f00b204e9800998ecf8427e";
 
 #[derive(Debug)]
 pub(super) struct Connector(pub Option<Trust>);
@@ -50,17 +54,32 @@ impl HttpService for CheckingClient {
             if !(is_listing || is_write) || !response.status().is_success() {
                 return Ok(response);
             }
+            let is_foreign = is_upload && !is_from_store(&response);
             let (head, body) = response.into_parts();
             let page = body.bytes().await?;
-            let check = if is_listing { check_listing } else { check_confirmation };
-            check(&page).map_err(|why| HttpError::new_boxed(HttpErrorKind::Decode, why.into()))?;
+            let checked = if is_listing {
+                check_listing(&page)
+            } else {
+                check_confirmation(&page, is_foreign)
+            };
+            checked.map_err(|why| HttpError::new_boxed(HttpErrorKind::Decode, why.into()))?;
             Ok(HttpResponse::from_parts(head, page.into()))
         })
     }
 }
 
-fn check_confirmation(body: &[u8]) -> Result<(), &'static str> {
-    if body.trim_ascii().is_empty() {
+/// Whether the response to an upload has a store's request ID, or a hash as its ETag.
+fn is_from_store(response: &HttpResponse) -> bool {
+    let headers = response.headers();
+    let etag =
+        headers.get("etag").and_then(|it| it.to_str().ok()).unwrap_or_default().trim_matches('"');
+    let is_hash = etag.len() >= EMPTY_MD5.len() && etag.bytes().all(|it| it.is_ascii_hexdigit());
+    etag != EMPTY_MD5 && (is_hash || REQUEST_IDS.iter().any(|it| headers.contains_key(*it)))
+}
+
+/// After an error the uploader lists the object, so a store with unusual responses works too.
+fn check_confirmation(body: &[u8], is_foreign: bool) -> Result<(), &'static str> {
+    if !is_foreign && body.trim_ascii().is_empty() {
         return Ok(());
     }
     Err(

@@ -17,8 +17,8 @@ struct StrictBucket {
     sizes: BTreeMap<String, usize>,
     /// Whether uploads fail and leave half of their object.
     is_full: bool,
-    /// Whether a proxy answers all requests with its own page.
-    is_in_maintenance: bool,
+    /// If set, a proxy answers all writes with this page.
+    proxy_page: Option<&'static str>,
     uploads: usize,
     deleted_snapshots: usize,
 }
@@ -32,7 +32,6 @@ impl StrictBucket {
         let error =
             |status: u16, text: &str| (status, format!("<Error><Message>{text}</Message></Error>"));
         match words[0] {
-            _ if self.is_in_maintenance => (200, "<html>Maintenance</html>".to_owned()),
             "GET" => {
                 let names = self.sizes.iter().filter(|(it, _)| {
                     it.starts_with(&*query("prefix")) && it.as_str() > &*query("start-after")
@@ -45,6 +44,7 @@ impl StrictBucket {
                     .collect();
                 (200, format!("<ListBucketResult>{rows}</ListBucketResult>"))
             }
+            _ if let Some(page) = self.proxy_page => (200, page.to_owned()),
             "PUT" if !head.contains("x-amz-checksum-") => error(400, "Content-MD5 is required"),
             "PUT" if !head.contains("kms-key-id: k1") || self.sizes.contains_key(name) => {
                 error(403, "denied")
@@ -165,8 +165,8 @@ fn strict_bucket_gets_a_backup_and_is_pruned_whatever_the_variables_say() {
     eventually("the backup catches up", || (metric(&server, "age_seconds") == 0.0).then_some(()));
 }
 
-#[test]
-fn page_of_a_proxy_confirms_no_upload() {
+/// Returns a member that has uploaded entries before a proxy began to answer with `page`.
+fn behind_proxy(page: &'static str) -> (Server, Lab, Arc<Mutex<StrictBucket>>) {
     let mut lab = Lab::new();
     let bucket = start_bucket(&mut lab);
     lab.url += &format!("&ca_bundle={}", lab.path("bundle").display());
@@ -175,7 +175,15 @@ fn page_of_a_proxy_confirms_no_upload() {
         lab.put(&server, "a", "1");
         (bucket.lock().expect("no poison").uploads > 4).then_some(())
     });
-    bucket.lock().expect("no poison").is_in_maintenance = true;
-    lab.put(&server, "a", "2");
-    wait_for_line(&server, "cannot upload entries");
+    bucket.lock().expect("no poison").proxy_page = Some(page);
+    (server, lab, bucket)
+}
+
+#[test]
+fn page_of_a_proxy_confirms_no_upload() {
+    for page in ["", "<html>Maintenance</html>"] {
+        let (server, lab, _bucket) = behind_proxy(page);
+        lab.put(&server, "a", "2");
+        wait_for_line(&server, "cannot upload entries");
+    }
 }
