@@ -1,5 +1,5 @@
 //! Checks that a response with the status 200 is the store's. The crate `object_store` takes the error page of a proxy for
-//! the last page of a listing, or for the confirmation of an upload or a deletion.
+//! the last page of a listing, or for the confirmation of an upload.
 
 use std::pin::Pin;
 
@@ -46,15 +46,14 @@ impl HttpService for CheckingClient {
         let is_listing = query.split('&').any(|it| LIST_PARAMETERS.contains(&it));
         // The last request of an upload in parts fails if a part is missing.
         let is_upload = request.method() == "PUT" && !query.contains("partNumber=");
-        let is_deletion = request.method() == "DELETE";
         Box::pin(async move {
             let response = self.0.execute(request).await?;
             // A request for credentials may be a PUT too, but its response has no ETag.
-            let is_write = is_deletion || (is_upload && response.headers().contains_key("etag"));
-            if !(is_listing || is_write) || !response.status().is_success() {
+            let is_upload = is_upload && response.headers().contains_key("etag");
+            if !(is_listing || is_upload) || !response.status().is_success() {
                 return Ok(response);
             }
-            let is_foreign = is_upload && !is_from_store(&response);
+            let is_foreign = !is_from_store(&response);
             let (head, body) = response.into_parts();
             let page = body.bytes().await?;
             let checked = if is_listing {

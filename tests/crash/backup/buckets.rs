@@ -62,7 +62,7 @@ impl StrictBucket {
             "DELETE" => {
                 self.deleted_snapshots +=
                     usize::from(self.sizes.remove(name).is_some() && name.contains("/snapshots/"));
-                (200, String::new())
+                (200, "OK".to_owned())
             }
             _ => error(400, "unknown operation"),
         }
@@ -186,4 +186,14 @@ fn page_of_a_proxy_confirms_no_upload() {
         lab.put(&server, "a", "2");
         wait_for_line(&server, "cannot upload entries");
     }
+}
+
+#[test]
+fn prune_fails_if_its_objects_remain() {
+    let (_server, lab, _bucket) = behind_proxy("");
+    let timeline = lab.timelines()[0]["id"].to_string();
+    lab.refuses(
+        &format!("backup prune URL --timeline {timeline} --yes --force --leave-nothing"),
+        "still lists",
+    );
 }

@@ -1,6 +1,7 @@
 //! `ringd backup prune`: deletes timelines, or one range, that a person names.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::PathBuf;
 
 use clap::Args;
@@ -10,7 +11,8 @@ use super::archive::Archive;
 use super::choose::{self, Access, now_ms};
 use super::list;
 use crate::archive::prune::Unneeded;
-use crate::archive::{Bucket, activity, branches};
+use crate::archive::{Bucket, ROOT, activity, branches};
+use crate::shell::archive::ObjectBucket;
 use crate::shell::commands::out;
 
 const MIXED: &str = "are in one object, and the first of them are also the past of another range; to give up these \
@@ -114,13 +116,28 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         ));
     }
     for names in batches {
-        archive
-            .bucket
-            .delete(&names)
+        delete(&mut archive.bucket, &names)
             .map_err(|error| format!("cannot delete all objects: {error}"))?;
     }
     archive.bucket.remove_staging_files();
     Ok(format!("deleted {objects} objects with {size}"))
+}
+
+/// A proxy may answer a deletion that the store has not seen, so only a listing proves it.
+fn delete(bucket: &mut ObjectBucket, names: &[String]) -> io::Result<()> {
+    bucket.delete(names)?;
+    let deleted: BTreeSet<&str> = names.iter().map(String::as_str).collect();
+    let left = bucket.while_throttled(|bucket| {
+        let mut left = 0;
+        bucket.list(ROOT, "", &mut |name, _| left += usize::from(deleted.contains(name)))?;
+        Ok(left)
+    })?;
+    if left > 0 {
+        return Err(io::Error::other(format!(
+            "the store still lists {left} of them; repeat the command"
+        )));
+    }
+    Ok(())
 }
 
 /// After an interruption, the rest of a range can still be named. The rest of a timeline must not pass for all of it.
