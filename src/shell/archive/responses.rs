@@ -13,9 +13,9 @@ use super::trust::Trust;
 
 /// The parameters that ask for a listing: that of S3 and GCS, and that of Azure.
 const LIST_PARAMETERS: [&str; 2] = ["list-type=2", "comp=list"];
-/// A page has at least one of these elements. Stores name the outermost one differently.
-const LIST_ELEMENTS: [&str; 4] =
-    ["<ListBucket", "<ListObjects", "<EnumerationResults", "<IsTruncated>"];
+/// A page has at least one of these elements. Stores name the outermost one differently, and may add a prefix.
+const LIST_ELEMENTS: [&str; 5] =
+    ["<ListBucket", ":ListBucketResult", "<ListObjects", "<EnumerationResults", "IsTruncated>"];
 /// The headers with which S3, Azure and GCS identify a request.
 const REQUEST_IDS: [&str; 3] = ["x-amz-request-id", "x-ms-request-id", "x-guploader-uploadid"];
 /// The MD5 of no bytes. No object of an archive is empty.
@@ -93,8 +93,10 @@ fn check_listing(page: &[u8]) -> Result<(), &'static str> {
             "the response is no listing, so the server has failed or is no object store; check the endpoint",
         );
     }
-    let has_token = has("<NextContinuationToken>") && !has("<NextContinuationToken></");
-    if has("<IsTruncated>true") && !has_token {
+    let token = b"NextContinuationToken>";
+    let has_token = memchr::memmem::find(page, token)
+        .is_some_and(|at| !page[at + token.len()..].starts_with(b"</"));
+    if has("IsTruncated>true") && !has_token {
         return Err(
             "the listing is truncated, and has no token to continue it; the store must support ListObjectsV2",
         );

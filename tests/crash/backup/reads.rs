@@ -125,6 +125,7 @@ fn listing_ends_only_with_its_last_page() {
     lab.wait_for(1);
     server.stop();
     for (page, is_last) in [
+        ("<s3:ListBucketResult xmlns:s3=\"s3\"/>", true),
         ("<ListBucketResult/>", true),
         ("<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>", false),
         ("<html><body>Maintenance</body></html>", false),
