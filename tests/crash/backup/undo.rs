@@ -355,6 +355,12 @@ fn empty_timeline_does_not_choose_the_archive_of_another_cluster() {
     let archived = lab.server(&[]);
     lab.wait_for(lab.put(&archived, "a", "1"));
     let other = Server::start(Kind::Ringd, &["--initial-cluster-token=other"]);
-    let flags = format!("--endpoints {} --prefix a --to-revision 2", other.endpoint());
-    lab.refuses(&format!("backup undo URL {flags} --timeline ''"), "no timeline of cluster");
+    let flags = format!("--endpoints {} --prefix a", other.endpoint());
+    lab.refuses(
+        &format!("backup undo URL {flags} --to-time now --timeline ''"),
+        "no timeline of cluster",
+    );
+    ["2", "3"].iter().for_each(|value| _ = lab.put(&other, "a", value));
+    lab.run(&format!("backup undo {flags} --to-revision 2 --timeline '' --yes"));
+    assert_eq!(lab.dump(&other), "a 2");
 }

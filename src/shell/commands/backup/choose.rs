@@ -69,6 +69,11 @@ pub fn time(flag: &str, text: &str) -> Result<u64, String> {
 }
 
 impl Access {
+    /// An unset shell variable gives an empty `--timeline`.
+    pub fn names_timeline(&self) -> bool {
+        self.timeline.as_ref().is_some_and(|it| !it.is_empty())
+    }
+
     /// The timelines that `--timeline` allows; at least one.
     pub fn timelines<'a>(&self, catalog: &'a Catalog) -> Result<Vec<&'a Timeline>, String> {
         let wanted = self.timeline.as_deref().unwrap_or_default().to_lowercase();

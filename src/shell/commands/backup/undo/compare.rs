@@ -46,7 +46,7 @@ pub fn earlier(
     let key = range_of(arguments.prefix[0].as_bytes()).0;
     let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
     // The cluster's own revisions may be those of another timeline or range.
-    let names_archive = arguments.access.timeline.is_some() || arguments.moment.names_range();
+    let names_archive = arguments.access.names_timeline() || arguments.moment.names_range();
     if let (Target::Revision(revision), false) = (target, names_archive) {
         probe.revision = revision;
         match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
@@ -89,7 +89,7 @@ fn timelines<'a>(
     cluster: u64,
 ) -> Result<Vec<&'a Timeline>, String> {
     let mut timelines = arguments.access.timelines(catalog)?;
-    let is_named = arguments.access.timeline.as_ref().is_some_and(|it| !it.is_empty());
+    let is_named = arguments.access.names_timeline();
     timelines.retain(|it| is_named || it.origin().is_some_and(|(id, _)| id == cluster));
     if timelines.is_empty() {
         return Err(format!(
