@@ -6,7 +6,7 @@
 //! trust.rs      trusted certificates from a file
 //! bucket.rs     blocking calls to the crate `object_store`
 //! prefetch.rs   reads the objects of a restore in parallel
-//! responses.rs      checks the pages of listings
+//! responses.rs  checks that a response comes from the store
 //! errors.rs     that crate's errors
 //! panics.rs     that crate's panics
 //! staging.rs    files that crashed uploads leave in a directory
