@@ -16,6 +16,7 @@ use super::location::Opened;
 use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
 use super::prefetch::{self, Prefetch};
+use super::responses::UNCONFIRMED;
 use super::staging;
 use crate::archive::dates::{DatedBucket, Visitor};
 use crate::archive::{Bucket, ROOT};
@@ -213,7 +214,15 @@ impl Bucket for ObjectBucket {
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
         let path = self.path(name);
         self.begin_upload(|Client { store, runtime, .. }| {
-            runtime.block_on(store.put(&path, content.clone().into())).map(drop).map_err(describe)
+            let is_stored = || {
+                runtime
+                    .block_on(store.get_range(&path, 0..content.len() as u64))
+                    .is_ok_and(|it| it == content)
+            };
+            match runtime.block_on(store.put(&path, content.clone().into())) {
+                Err(error) if error.to_string().contains(UNCONFIRMED) && is_stored() => Ok(()),
+                result => result.map(drop).map_err(describe),
+            }
         })
     }
 

@@ -16,6 +16,7 @@ const LIST_PARAMETERS: [&str; 2] = ["list-type=2", "comp=list"];
 /// A page has at least one of these elements. Stores name the outermost one differently, and may add a prefix.
 const LIST_ELEMENTS: [&str; 5] =
     ["<ListBucket", ":ListBucketResult", "<ListObjects", "<EnumerationResults", "IsTruncated>"];
+pub(super) const UNCONFIRMED: &str = "the response is a page instead of a confirmation, so the server has failed or is no object store; check the endpoint";
 /// The headers with which S3, Azure and GCS identify a request.
 const REQUEST_IDS: [&str; 3] = ["x-amz-request-id", "x-ms-request-id", "x-guploader-uploadid"];
 /// The MD5 of no bytes. No object of an archive is empty.
@@ -76,14 +77,12 @@ fn is_from_store(response: &HttpResponse) -> bool {
     etag != EMPTY_MD5 && (is_hash || REQUEST_IDS.iter().any(|it| headers.contains_key(*it)))
 }
 
-/// After an error the uploader lists the object, so a store with unusual responses works too.
+/// After an error the uploader reads or lists the object, so a store with unusual responses works too.
 fn check_confirmation(body: &[u8], is_foreign: bool) -> Result<(), &'static str> {
     if !is_foreign && body.trim_ascii().is_empty() {
         return Ok(());
     }
-    Err(
-        "the response is a page instead of a confirmation, so the server has failed or is no object store; check the endpoint",
-    )
+    Err(UNCONFIRMED)
 }
 
 fn check_listing(page: &[u8]) -> Result<(), &'static str> {

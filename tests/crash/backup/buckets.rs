@@ -20,6 +20,8 @@ struct StrictBucket {
     /// If set, a proxy answers all writes with this page.
     proxy_page: Option<&'static str>,
     uploads: usize,
+    /// If set, listings are empty, and uploads can be read from here.
+    unlisted: Option<BTreeMap<String, Vec<u8>>>,
     deleted_snapshots: usize,
 }
 
@@ -78,8 +80,30 @@ fn serve(mut stream: BufReader<impl Read + Write>, bucket: &Mutex<StrictBucket>)
             }
         }
         let length = head.lines().find_map(|it| it.strip_prefix("content-length: ")?.parse().ok());
-        stream.read_exact(&mut vec![0; length.unwrap_or(0)])?;
-        let (status, body) = bucket.lock().expect("no poison").respond(&head, length.unwrap_or(0));
+        let mut content = vec![0; length.unwrap_or(0)];
+        stream.read_exact(&mut content)?;
+        let mut bucket = bucket.lock().expect("no poison");
+        let path = head.split(' ').nth(1).unwrap_or_default();
+        let (status, body) = match &mut bucket.unlisted {
+            Some(objects) if head.starts_with("PUT") => {
+                objects.insert(path.to_owned(), content);
+                (200, String::new())
+            }
+            Some(objects)
+                if let Some(object) = objects.get(path)
+                    && head.starts_with("GET") =>
+            {
+                let len = object.len();
+                write!(
+                    stream.get_mut(),
+                    "HTTP/1.1 206 X\r\nContent-Length: {len}\r\nContent-Range: bytes 0-{}/{len}\r\n\r\n",
+                    len - 1
+                )?;
+                stream.get_mut().write_all(object)?;
+                continue;
+            }
+            _ => bucket.respond(&head, content.len()),
+        };
         let response = format!(
             "HTTP/1.1 {status} X\r\nETag: \"1\"\r\nContent-Length: {}\r\n\r\n{body}",
             body.len()
@@ -196,4 +220,16 @@ fn prune_fails_if_its_objects_remain() {
         &format!("backup prune URL --timeline {timeline} --yes --force --leave-nothing"),
         "still lists",
     );
+}
+
+#[test]
+fn reading_confirms_an_upload_that_is_not_listed_yet() {
+    let mut lab = Lab::new();
+    let bucket = start_bucket(&mut lab);
+    bucket.lock().expect("no poison").unlisted = Some(BTreeMap::new());
+    lab.url += &format!("&ca_bundle={}", lab.path("bundle").display());
+    let server = Server::start_prepared("http", &[&lab.flag()], Arc::new(stores::authorize));
+    eventually("a snapshot is uploaded", || {
+        (metric(&server, "snapshots_total") > 0.0).then_some(())
+    });
 }
