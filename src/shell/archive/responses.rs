@@ -8,6 +8,7 @@ use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
+use reqwest::StatusCode;
 
 use super::trust::Trust;
 
@@ -48,7 +49,13 @@ impl HttpService for CheckingClient {
         // The last request of an upload in parts fails if a part is missing.
         let is_upload = request.method() == "PUT" && !query.contains("partNumber=");
         Box::pin(async move {
-            let response = self.0.execute(request).await?;
+            let mut response = self.0.execute(request).await?;
+            // rclone sends a range with the status 200. The crate still checks that it is the requested one.
+            if response.status() == StatusCode::OK
+                && response.headers().contains_key("content-range")
+            {
+                *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+            }
             // A request for credentials may be a PUT too, but its response has no ETag.
             let is_upload = is_upload && response.headers().contains_key("etag");
             if !(is_listing || is_upload) || !response.status().is_success() {

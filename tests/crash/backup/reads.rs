@@ -38,6 +38,8 @@ impl SlowBucket {
                 (503, b"SlowDown".to_vec())
             }
             Some(_) if self.is_pruned(name) => (404, b"NoSuchKey".to_vec()),
+            // rclone answers so.
+            Some(content) if name.contains("/snapshots/") => (200, content.clone()),
             Some(content) => (206, content.clone()),
             None if name.contains("continuation-token") => {
                 (200, self.second_page.wait().as_bytes().to_vec())
