@@ -134,7 +134,7 @@ fn delete(bucket: &mut ObjectBucket, names: &[String]) -> io::Result<()> {
     })?;
     if left > 0 {
         return Err(io::Error::other(format!(
-            "the store still lists {left} of them; repeat the command"
+            "the store still lists {left} of them; `ringd backup list` shows what is left"
         )));
     }
     Ok(())
