@@ -116,12 +116,14 @@ impl Location {
         });
         let trust = trust.transpose()?;
         let trust = trust.or_else(|| Trust::read(&options::system_bundle(&variables)?).ok());
+        let option = self.options.iter().rfind(|(name, _)| name == options::TRUST_RESPONSES);
+        let trusts_responses = option.is_some_and(|(_, value)| options::is_true(value));
         // The three builders have the same methods, but no common trait.
         macro_rules! build {
             ($settings:expr, $builder:expr) => {
                 build_with(&$settings, |settings| {
                     let mut builder = $builder.with_retry(retry.clone());
-                    builder = builder.with_http_connector(Connector(trust.clone()));
+                    builder = builder.with_http_connector(Connector { trust: trust.clone(), trusts_responses });
                     for Setting { key, value, .. } in settings {
                         builder = builder.with_config(*key, value);
                     }
@@ -223,7 +225,11 @@ fn build_with<K: Key>(
 
 fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
     let is_known = match kind {
-        Kind::S3(_) | Kind::Google(_) | Kind::Azure(_) if name == CA_BUNDLE => true,
+        Kind::S3(_) | Kind::Google(_) | Kind::Azure(_)
+            if [CA_BUNDLE, options::TRUST_RESPONSES].contains(&name) =>
+        {
+            true
+        }
         Kind::S3(_) => name.parse::<AmazonS3ConfigKey>().is_ok(),
         Kind::Google(_) => name.parse::<GoogleConfigKey>().is_ok(),
         Kind::Azure(_) => name.parse::<AzureConfigKey>().is_ok(),

@@ -14,6 +14,8 @@ use url::{Host, Url};
 
 /// ringd's own option, which names a file with trusted certificates.
 pub(super) const CA_BUNDLE: &str = "ca_bundle";
+/// ringd's own option, which turns off the checks of `responses.rs`.
+pub(super) const TRUST_RESPONSES: &str = "trust_responses";
 
 /// The name and value of each option or variable.
 pub(super) type Pairs = [(String, String)];

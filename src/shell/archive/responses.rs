@@ -24,20 +24,26 @@ const REQUEST_IDS: [&str; 3] = ["x-amz-request-id", "x-ms-request-id", "x-guploa
 const EMPTY_MD5: &str = "d41d8cd98f00b204e9800998ecf8427e";
 
 #[derive(Debug)]
-pub(super) struct Connector(pub Option<Trust>);
+pub(super) struct Connector {
+    pub trust: Option<Trust>,
+    pub trusts_responses: bool,
+}
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
-        let client = match &self.0 {
+        let client = match &self.trust {
             Some(trust) => trust.connect(options)?,
             None => ReqwestConnector::default().connect(options)?,
         };
-        Ok(HttpClient::new(CheckingClient(client)))
+        Ok(HttpClient::new(CheckingClient { client, trusts_responses: self.trusts_responses }))
     }
 }
 
 #[derive(Debug)]
-struct CheckingClient(HttpClient);
+struct CheckingClient {
+    client: HttpClient,
+    trusts_responses: bool,
+}
 
 impl HttpService for CheckingClient {
     fn call<'a: 'b, 'b>(
@@ -49,7 +55,7 @@ impl HttpService for CheckingClient {
         // The last request of an upload in parts fails if a part is missing.
         let is_upload = request.method() == "PUT" && !query.contains("partNumber=");
         Box::pin(async move {
-            let mut response = self.0.execute(request).await?;
+            let mut response = self.client.execute(request).await?;
             // rclone sends a range with the status 200. The crate still checks that it is the requested one.
             if response.status() == StatusCode::OK
                 && response.headers().contains_key("content-range")
@@ -58,7 +64,10 @@ impl HttpService for CheckingClient {
             }
             // A request for credentials may be a PUT too, but its response has no ETag.
             let is_upload = is_upload && response.headers().contains_key("etag");
-            if !(is_listing || is_upload) || !response.status().is_success() {
+            if self.trusts_responses
+                || !(is_listing || is_upload)
+                || !response.status().is_success()
+            {
                 return Ok(response);
             }
             let is_foreign = !is_from_store(&response);

@@ -233,3 +233,15 @@ fn reading_confirms_an_upload_that_is_not_listed_yet() {
         (metric(&server, "snapshots_total") > 0.0).then_some(())
     });
 }
+
+#[test]
+fn trusted_response_confirms_an_upload() {
+    let mut lab = Lab::new();
+    let bucket = start_bucket(&mut lab);
+    bucket.lock().expect("no poison").proxy_page = Some("OK");
+    lab.url += &format!("&trust_responses=true&ca_bundle={}", lab.path("bundle").display());
+    let server = Server::start_prepared("http", &[&lab.flag()], Arc::new(stores::authorize));
+    eventually("a snapshot is uploaded", || {
+        (metric(&server, "snapshots_total") > 0.0).then_some(())
+    });
+}
