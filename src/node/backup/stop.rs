@@ -62,8 +62,17 @@ impl Backup {
             || matches!(&self.stage, Stage::Uploading(it) if it.is_unchecked())
     }
 
+    /// Whether this member has committed writes as leader that it has not applied. Other members may have acknowledged them.
+    fn has_unapplied_writes(&self, node: &Node) -> bool {
+        let mut entries = node.requests.committed.iter();
+        self.timeline != 0 && entries.any(|it| it.term == self.led_term && !it.data.is_empty())
+    }
+
     /// Whether the archive may lack a write that this member should upload.
     fn lacks_entries(&self, node: &Node) -> bool {
+        if self.has_unapplied_writes(node) {
+            return true;
+        }
         if self.is_in_charge(node) {
             return self.marks.oldest_ms().is_some();
         }

@@ -116,6 +116,35 @@ fn orderly_stop_of_all_members_uploads_every_write_or_says_that_it_has_not() {
 }
 
 #[test]
+fn stopping_leader_uploads_the_writes_that_wait_for_its_disk() {
+    let mut world = cluster(1, 3, 20_000_000);
+    world.run_until(3_000_000);
+    let leader = world.last_leader().expect("a leader");
+    world.params.store_op_us = (6_000_000, 6_000_000);
+    let revision = |world: &mut World, id: u64| {
+        world.process(id).server.node().applier.mvcc.current_revision()
+    };
+    while world.process(leader).server.node().unapplied() == 0
+        || revision(&mut world, leader) >= revision(&mut world, leader % 3 + 1)
+    {
+        assert!(world.now_us < 300_000_000, "no write has waited for a page");
+        world.members[&leader].store_disk.set_cached(0..u64::MAX, false);
+        world.run_until(world.now_us + 50 * STEP_US);
+    }
+    (world.clients_stop, world.params.store_op_us) = (true, (100, 100));
+    let signals_us = BTreeMap::from(
+        [1, 2, 3].map(|id| (id, world.now_us + u64::from(id == leader) * 1_200_000)),
+    );
+    let exits = stop_all(&mut world, signals_us, 0);
+    world.archive.now_ms = world.unix_ms() + 1_000;
+    assert_eq!(
+        world.archive.latest().map(|it| it.mvcc.current_revision()),
+        Ok(exits.revision),
+        "{exits:?}"
+    );
+}
+
+#[test]
 fn stopping_leader_first_makes_sure_that_its_entries_have_a_snapshot() {
     let mut world = cluster(1, 1, 200_000);
     world.run_until(3_000_000);
