@@ -14,7 +14,7 @@ use url::{Host, Url};
 
 /// ringd's own option, which names a file with trusted certificates.
 pub(super) const CA_BUNDLE: &str = "ca_bundle";
-/// ringd's own option, which turns off the checks of `responses.rs`.
+/// ringd's own option, which says that no response is the page of a proxy.
 pub(super) const TRUST_RESPONSES: &str = "trust_responses";
 
 /// The name and value of each option or variable.

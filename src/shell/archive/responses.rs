@@ -63,18 +63,16 @@ impl HttpService for CheckingClient {
                 *response.status_mut() = StatusCode::PARTIAL_CONTENT;
             }
             // A request for credentials may be a PUT too, but its response has no ETag.
-            let is_upload = is_upload && response.headers().contains_key("etag");
-            if self.trusts_responses
-                || !(is_listing || is_upload)
-                || !response.status().is_success()
-            {
+            let is_upload =
+                is_upload && !self.trusts_responses && response.headers().contains_key("etag");
+            if !(is_listing || is_upload) || !response.status().is_success() {
                 return Ok(response);
             }
             let is_foreign = !is_from_store(&response);
             let (head, body) = response.into_parts();
             let page = body.bytes().await?;
             let checked = if is_listing {
-                check_listing(&page)
+                check_listing(&page, self.trusts_responses)
             } else {
                 check_confirmation(&page, is_foreign)
             };
@@ -101,9 +99,9 @@ fn check_confirmation(body: &[u8], is_foreign: bool) -> Result<(), &'static str>
     Err(UNCONFIRMED)
 }
 
-fn check_listing(page: &[u8]) -> Result<(), &'static str> {
+fn check_listing(page: &[u8], is_trusted: bool) -> Result<(), &'static str> {
     let has = |text: &str| memchr::memmem::find(page, text.as_bytes()).is_some();
-    if !LIST_ELEMENTS.into_iter().any(has) {
+    if !is_trusted && !LIST_ELEMENTS.into_iter().any(has) {
         return Err(
             "the response is no listing, so the server has failed or is no object store; check the endpoint",
         );

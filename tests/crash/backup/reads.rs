@@ -138,5 +138,7 @@ fn listing_ends_only_with_its_last_page() {
         bucket.second_page.set(page).expect("a new mock");
         let result = lab.attempt("backup list URL");
         assert_eq!(result.is_ok(), is_last, "{page}: {result:?}");
+        lab.url += "&trust_responses=true";
+        assert_eq!(lab.attempt("backup list URL").is_err(), page.contains("IsTruncated"), "{page}");
     }
 }
