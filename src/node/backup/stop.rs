@@ -81,6 +81,11 @@ impl Backup {
 }
 
 impl Node {
+    /// Whether this member leads, has a backup, and does not stop.
+    pub(in crate::node) fn leads_backup(&self) -> bool {
+        self.raft.is_leader() && self.backup.as_ref().is_some_and(|it| it.stopping_ms.is_none())
+    }
+
     /// Uploads the remaining entries without delay, because the member stops.
     pub(in crate::node) fn flush_backup(&mut self) {
         self.with_backup(|backup, node| {

@@ -76,7 +76,10 @@ impl Node {
 
     /// Whether the next committed entry can be applied without waiting for the disk.
     pub(in crate::node) fn can_apply(&self) -> bool {
-        self.requests.committed.front().is_some_and(|entry| !self.requests.cold.holds(entry.index))
+        self.requests
+            .committed
+            .front()
+            .is_some_and(|entry| !self.entry_waits_for_pages(entry.index))
             && !self.holds_replay()
             && !self.is_store_final()
     }

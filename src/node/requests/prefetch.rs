@@ -61,13 +61,18 @@ struct Waiting {
 #[derive(Clone, Copy, Default)]
 pub struct PageWait(Option<(u64, u64)>);
 
-impl Cold {
-    pub(in crate::node) fn holds(&self, index: LogIndex) -> bool {
-        self.entries.contains_key(&index)
-    }
-}
-
 impl Node {
+    /// Whether the entry at `index` waits for its pages.
+    pub(in crate::node) fn entry_waits_for_pages(&self, index: LogIndex) -> bool {
+        // Followers acknowledge writes that the leader cannot upload until it has applied them. So after the timeout it
+        // reads the pages itself. If its disk hangs, another member is elected.
+        self.requests
+            .cold
+            .entries
+            .get(&index)
+            .is_some_and(|it| self.now_ms < it.since_ms + COLD_TIMEOUT_MS || !self.leads_backup())
+    }
+
     /// Checks whether a request needs store pages that are not in memory, and schedules their prefetch. Returns the
     /// number of the prefetch batch to wait for, or `None` if the request can be served now. `since_ms` is the time at
     /// which the request began to wait.

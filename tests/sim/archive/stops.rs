@@ -115,8 +115,8 @@ fn orderly_stop_of_all_members_uploads_every_write_or_says_that_it_has_not() {
     }
 }
 
-#[test]
-fn stopping_leader_uploads_the_writes_that_wait_for_its_disk() {
+/// Returns a leader that waits 6 s for a page, and the revision that a follower has applied meanwhile.
+fn leader_with_a_slow_read() -> (World, u64, i64) {
     let mut world = cluster(1, 3, 20_000_000);
     world.run_until(3_000_000);
     let leader = world.last_leader().expect("a leader");
@@ -132,16 +132,29 @@ fn stopping_leader_uploads_the_writes_that_wait_for_its_disk() {
         world.run_until(world.now_us + 50 * STEP_US);
     }
     (world.clients_stop, world.params.store_op_us) = (true, (100, 100));
-    let signals_us = BTreeMap::from(
-        [1, 2, 3].map(|id| (id, world.now_us + u64::from(id == leader) * 1_200_000)),
-    );
-    let exits = stop_all(&mut world, signals_us, 0);
+    let applied = revision(&mut world, leader % 3 + 1);
+    (world, leader, applied)
+}
+
+fn assert_restorable(world: &mut World, revision: i64) {
     world.archive.now_ms = world.unix_ms() + 1_000;
-    assert_eq!(
-        world.archive.latest().map(|it| it.mvcc.current_revision()),
-        Ok(exits.revision),
-        "{exits:?}"
-    );
+    assert_eq!(world.archive.latest().map(|it| it.mvcc.current_revision()), Ok(revision));
+}
+
+#[test]
+fn stopping_leader_uploads_the_writes_that_wait_for_its_disk() {
+    let (mut world, leader, revision) = leader_with_a_slow_read();
+    (1..=3).filter(|id| *id != leader).for_each(|id| world.stop(id));
+    let signals_us = BTreeMap::from([(leader, world.now_us)]);
+    stop_all(&mut world, signals_us, 0);
+    assert_restorable(&mut world, revision);
+}
+
+#[test]
+fn slow_read_of_the_leader_does_not_hold_up_the_backup() {
+    let (mut world, _, revision) = leader_with_a_slow_read();
+    world.run_until(world.now_us + 4_000_000);
+    assert_restorable(&mut world, revision);
 }
 
 #[test]
