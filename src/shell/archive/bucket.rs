@@ -16,7 +16,7 @@ use super::location::Opened;
 use super::options::{Demands, Origin};
 use super::panics::{self, Stops};
 use super::prefetch::{self, Prefetch};
-use super::responses::UNCONFIRMED;
+use super::responses::is_unconfirmed;
 use super::staging;
 use crate::archive::dates::{DatedBucket, Visitor};
 use crate::archive::{Bucket, ROOT};
@@ -220,7 +220,7 @@ impl Bucket for ObjectBucket {
                     .is_ok_and(|it| it == content)
             };
             match runtime.block_on(store.put(&path, content.clone().into())) {
-                Err(error) if error.to_string().contains(UNCONFIRMED) && is_stored() => Ok(()),
+                Err(error) if is_unconfirmed(&error) && is_stored() => Ok(()),
                 result => result.map(drop).map_err(describe),
             }
         })

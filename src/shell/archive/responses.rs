@@ -1,6 +1,7 @@
 //! Checks that a response with the status 200 is the store's. The crate `object_store` takes the error page of a proxy for
 //! the last page of a listing, or for the confirmation of an upload.
 
+use std::error::Error;
 use std::pin::Pin;
 
 use object_store::ClientOptions;
@@ -17,11 +18,21 @@ const LIST_PARAMETERS: [&str; 2] = ["list-type=2", "comp=list"];
 /// A page has at least one of these elements. Stores name the outermost one differently, and may add a prefix.
 const LIST_ELEMENTS: [&str; 5] =
     ["<ListBucket", ":ListBucketResult", "<ListObjects", "<EnumerationResults", "IsTruncated>"];
-pub(super) const UNCONFIRMED: &str = "the response is a page instead of a confirmation, so the server has failed or is no object store; check the endpoint";
 /// The headers with which S3, Azure and GCS identify a request.
 const REQUEST_IDS: [&str; 3] = ["x-amz-request-id", "x-ms-request-id", "x-guploader-uploadid"];
 /// The MD5 of no bytes. No object of an archive is empty.
 const EMPTY_MD5: &str = "d41d8cd98f00b204e9800998ecf8427e";
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the response is a page instead of a confirmation, so the server has failed or is no object store; check the endpoint"
+)]
+struct Unconfirmed;
+
+/// Whether an upload has failed only because its response may not be the store's.
+pub(super) fn is_unconfirmed(error: &object_store::Error) -> bool {
+    std::iter::successors(error.source(), |&it| it.source()).any(|it| it.is::<Unconfirmed>())
+}
 
 #[derive(Debug)]
 pub(super) struct Connector {
@@ -72,11 +83,11 @@ impl HttpService for CheckingClient {
             let (head, body) = response.into_parts();
             let page = body.bytes().await?;
             let checked = if is_listing {
-                check_listing(&page, self.trusts_responses)
+                check_listing(&page, self.trusts_responses).map_err(Box::from)
             } else {
-                check_confirmation(&page, is_foreign)
+                check_confirmation(&page, is_foreign).map_err(Box::from)
             };
-            checked.map_err(|why| HttpError::new_boxed(HttpErrorKind::Decode, why.into()))?;
+            checked.map_err(|why| HttpError::new_boxed(HttpErrorKind::Decode, why))?;
             Ok(HttpResponse::from_parts(head, page.into()))
         })
     }
@@ -92,11 +103,11 @@ fn is_from_store(response: &HttpResponse) -> bool {
 }
 
 /// After an error the uploader reads or lists the object, so a store with unusual responses works too.
-fn check_confirmation(body: &[u8], is_foreign: bool) -> Result<(), &'static str> {
+fn check_confirmation(body: &[u8], is_foreign: bool) -> Result<(), Unconfirmed> {
     if !is_foreign && body.trim_ascii().is_empty() {
         return Ok(());
     }
-    Err(UNCONFIRMED)
+    Err(Unconfirmed)
 }
 
 fn check_listing(page: &[u8], is_trusted: bool) -> Result<(), &'static str> {
