@@ -115,10 +115,11 @@ pub(super) struct Backup {
     stopping_ms: Option<u64>,
     steady_since_ms: u64,
     uploaded_ms: u64,
-    /// The last term in which this member has led.
+    /// The last term in which this member has led, and the last in which it has committed an entry.
     led_term: Term,
+    committed_term: Term,
     handover: Option<Handover>,
-    /// The applied index at which this stopping member has ended its uploads although the archive lacked a snapshot.
+    /// This stopping member has ended its uploads before this index was restorable, for lack of a snapshot or of store pages.
     abandoned: u64,
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
@@ -171,6 +172,9 @@ impl Backup {
         if self.stopping_ms.is_some() && self.broken_since_ms.is_some() {
             self.abandoned = node.applier.applied_index();
         }
+        if self.stopping_ms.is_some() && !node.can_apply() {
+            self.abandoned = self.abandoned.max(self.last_unapplied_write(node).unwrap_or(0));
+        }
         (self.stage, self.handover) = (Stage::Following { listed_ms: None }, None);
         (self.broken_since_ms, self.status.oldest_ms, self.status.age_ms) = (None, None, 0);
         self.hold_log(node, end);
@@ -194,6 +198,9 @@ impl Backup {
                 self.hand_over(node.unix_ms());
             }
         }
+        if node.raft.term_at(node.raft.commit_index()) == Some(self.led_term) {
+            self.committed_term = self.led_term;
+        }
         // A later term proves no time for the state at the handover.
         if self.handover.is_none() || !node.raft.is_leader() {
             self.leadership.observe(node);
@@ -206,9 +213,9 @@ impl Backup {
             self.timeline = timeline;
             self.follow(node);
         }
-        let is_in_charge = self.is_in_charge(node);
+        let (is_in_charge, own_term) = (self.is_in_charge(node), self.own_term(node));
         match &mut self.stage {
-            Stage::Following { .. } if is_in_charge && node.may_upload(self.led_term) => {
+            Stage::Following { .. } if is_in_charge && node.may_upload(own_term) => {
                 (self.stage, self.steady_since_ms) = (Stage::Listing, node.now_ms);
                 self.entries.hurry();
             }
@@ -390,6 +397,7 @@ impl Node {
             needs_probe: true,
             stopping_ms: None,
             led_term: Term(0),
+            committed_term: Term(0),
             handover: None,
             abandoned: 0,
             steady_since_ms: 0,

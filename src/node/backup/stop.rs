@@ -4,6 +4,7 @@
 
 use super::{Backup, Stage};
 use crate::node::Node;
+use crate::raft::Term;
 
 /// Maximum duration of a shutdown. It keeps ringd's promise to exit within 1.5 s of a signal.
 const STOP_GRACE_MS: u64 = 1_000;
@@ -48,10 +49,16 @@ impl Backup {
             }
     }
 
+    /// The term for which this member uploads. A term that it has lost without a commit does not count.
+    pub(super) fn own_term(&self, node: &Node) -> Term {
+        let is_last = node.raft.term_at(node.raft.commit_index()) == Some(self.committed_term);
+        if is_last && !node.raft.is_leader() { self.committed_term } else { self.led_term }
+    }
+
     /// Whether this member leads, or stops with writes of its own term after which no other leader has committed anything.
     pub(super) fn is_in_charge(&self, node: &Node) -> bool {
         let was_last = self.stopping_ms.is_some()
-            && node.applier.applied_term() == self.led_term.0
+            && node.applier.applied_term() == self.own_term(node).0
             && self.marks.oldest_ms().is_some();
         self.timeline != 0 && (node.raft.is_leader() || was_last)
     }
@@ -62,15 +69,19 @@ impl Backup {
             || matches!(&self.stage, Stage::Uploading(it) if it.is_unchecked())
     }
 
-    /// Whether this member has committed writes as leader that it has not applied. Other members may have acknowledged them.
-    fn has_unapplied_writes(&self, node: &Node) -> bool {
-        let mut entries = node.requests.committed.iter();
-        self.timeline != 0 && entries.any(|it| it.term == self.led_term && !it.data.is_empty())
+    /// The index of the last write that this member has committed as leader, if it has not applied it. Other members may
+    /// have acknowledged it. A leader commits the writes of earlier terms with its first entry.
+    pub(super) fn last_unapplied_write(&self, node: &Node) -> Option<u64> {
+        let entries = node.requests.committed.iter().rev();
+        let last = entries
+            .skip_while(|it| ![self.led_term, self.committed_term].contains(&it.term))
+            .find(|it| !it.data.is_empty());
+        last.filter(|_| self.timeline != 0).map(|it| it.index.0)
     }
 
     /// Whether the archive may lack a write that this member should upload.
     fn lacks_entries(&self, node: &Node) -> bool {
-        if self.has_unapplied_writes(node) {
+        if self.last_unapplied_write(node).is_some() {
             return true;
         }
         if self.is_in_charge(node) {
@@ -126,7 +137,14 @@ impl Node {
 
     /// Logs an error if this member exits before it has uploaded its writes.
     pub(crate) fn report_unfinished_backup(&self) {
-        if let Some(backup) = self.backup.as_ref().filter(|_| self.lacks_backup()) {
+        let Some(backup) = self.backup.as_ref().filter(|_| self.lacks_backup()) else { return };
+        if self.unapplied() > 0 {
+            // The revision of the last write is not known yet.
+            tracing::error!(
+                unapplied = self.unapplied(),
+                "the backup lacks the last writes; keep the data directory until a later leader has uploaded them"
+            );
+        } else {
             tracing::error!(
                 age_ms = backup.age_ms(self),
                 revision = self.applier.mvcc.current_revision(),

@@ -4,8 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use prost::Message;
+use ringd::apply::envelope::Kind;
 use ringd::archive::Target;
 use ringd::internals::{lacks_backup, stop_grace_ms};
+use ringd::proto::etcdserverpb::PutRequest;
 
 use crate::params::Params;
 use crate::random::Random;
@@ -148,6 +151,37 @@ fn stopping_leader_uploads_the_writes_that_wait_for_its_disk() {
     let signals_us = BTreeMap::from([(leader, world.now_us)]);
     stop_all(&mut world, signals_us, 0);
     assert_restorable(&mut world, revision);
+}
+
+#[test]
+fn stop_with_slow_reads_uploads_every_write_or_says_that_it_has_not() {
+    let mut waited = 0;
+    for seed in seeds(40) {
+        let random = &mut Random::new(seed);
+        let mut world = cluster(seed, 3, 200_000);
+        world.run_until(3_000_000);
+        world.clients_stop = true;
+        // Only pages that a checkpoint has written can be missing.
+        world.run_until(24_000_000);
+        let (fast, read_us) = (random.between(1, 3), random.pick(&[3_000_000, 20_000_000]));
+        world.params.store_op_us = (read_us, read_us);
+        let slow: Vec<u64> = (1..=3).filter(|id| *id != fast).collect();
+        slow.iter().for_each(|id| world.members[id].store_disk.set_cached(0..u64::MAX, false));
+        let put = PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        world.process(fast).server.node_mut().propose(Kind::Put, &put).unwrap();
+        world.wake_member(fast);
+        world.run_until(world.now_us + 100 * STEP_US);
+        waited += u64::from(slow.iter().all(|id| world.process(*id).server.node().unapplied() > 0));
+        world.params.store_op_us = (100, 100);
+        let signals_us = [1, 2, 3].map(|id| (id, world.now_us + random.below(300_000)));
+        let exits = stop_all(&mut world, signals_us.into(), 0);
+        world.archive.now_ms = world.unix_ms() + 1_000;
+        let restored = world.archive.latest().map(|it| it.mvcc.current_revision());
+        let is_excused = read_us > 3_000_000 && !exits.warned.is_empty();
+        let is_complete = restored.as_ref().is_ok_and(|it| *it >= exits.revision);
+        assert!(is_complete || is_excused, "seed {seed}: {restored:?} after {exits:?}");
+    }
+    assert!(waited > 0, "no write has waited for a page");
 }
 
 #[test]
