@@ -51,14 +51,13 @@ impl Backup {
 
     /// The term for which this member uploads. A term that it has lost without a commit does not count.
     pub(super) fn own_term(&self, node: &Node) -> Term {
-        let is_last = node.raft.term_at(node.raft.commit_index()) == Some(self.committed_term);
-        if is_last && !node.raft.is_leader() { self.committed_term } else { self.led_term }
+        if node.raft.is_leader() { self.led_term } else { self.committed_term }
     }
 
     /// Whether this member leads, or stops with writes of its own term after which no other leader has committed anything.
     pub(super) fn is_in_charge(&self, node: &Node) -> bool {
         let was_last = self.stopping_ms.is_some()
-            && node.applier.applied_term() == self.own_term(node).0
+            && node.raft.term_at(node.raft.commit_index()) == Some(self.committed_term)
             && self.marks.oldest_ms().is_some();
         self.timeline != 0 && (node.raft.is_leader() || was_last)
     }

@@ -8,7 +8,7 @@ use prost::Message;
 use ringd::apply::envelope::Kind;
 use ringd::archive::Target;
 use ringd::internals::{lacks_backup, stop_grace_ms};
-use ringd::proto::etcdserverpb::PutRequest;
+use ringd::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
 
 use crate::params::Params;
 use crate::random::Random;
@@ -153,26 +153,88 @@ fn stopping_leader_uploads_the_writes_that_wait_for_its_disk() {
     assert_restorable(&mut world, revision);
 }
 
+/// A cluster whose pages are all on disk, so that they can be missing in memory.
+fn idle_cluster(seed: u64) -> World {
+    let mut world = cluster(seed, 3, 200_000);
+    world.run_until(3_000_000);
+    world.clients_stop = true;
+    world.run_until(24_000_000);
+    world
+}
+
+/// Proposes a put at the member `at`. Returns whether all `slow` members wait for a page then.
+fn put_with_slow_reads(
+    world: &mut World,
+    at: u64,
+    value_bytes: usize,
+    slow: &[u64],
+    read_us: u64,
+) -> bool {
+    world.params.store_op_us = (read_us, read_us);
+    slow.iter().for_each(|id| world.members[id].store_disk.set_cached(0..u64::MAX, false));
+    let put =
+        PutRequest { key: "k".into(), value: vec![1; value_bytes].into(), ..Default::default() }
+            .encode_to_vec();
+    world.process(at).server.node_mut().propose(Kind::Put, &put).unwrap();
+    world.wake_member(at);
+    world.run_until(world.now_us + 100 * STEP_US);
+    world.params.store_op_us = (100, 100);
+    slow.iter().all(|id| world.process(*id).server.node().unapplied() > 0)
+}
+
+#[test]
+fn slow_leader_leaves_the_archive_to_its_successor() {
+    let mut world = idle_cluster(1);
+    let leader = world.last_leader().expect("a leader");
+    assert!(put_with_slow_reads(&mut world, leader % 3 + 1, 1, &[leader], 3_000_000));
+    // The second write waits longer than the first.
+    world.params.store_op_us = (6_000_000, 6_000_000);
+    let deletion = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };
+    world
+        .process(leader)
+        .server
+        .node_mut()
+        .propose(Kind::DeleteRange, &deletion.encode_to_vec())
+        .unwrap();
+    world.wake_member(leader);
+    world.run_until(world.now_us + 100 * STEP_US);
+    world.params.store_op_us = (100, 100);
+    begin_stop(&mut world, leader);
+    world.run_until(world.now_us + 10_000_000);
+    assert_eq!(world.archive.chains().len(), 1);
+}
+
+#[test]
+fn new_leader_does_not_exit_between_inherited_writes_and_its_first_entry() {
+    let mut world = idle_cluster(1);
+    let leader = world.last_leader().expect("a leader");
+    let slow: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+    world.archive.held = vec![leader];
+    // Such a large write ends a batch.
+    assert!(put_with_slow_reads(&mut world, leader, 300_000, &slow, 5_000_000));
+    let revision = world.process(leader).server.node().applier.mvcc.current_revision();
+    begin_stop(&mut world, leader);
+    world.run_until(world.now_us + 100 * STEP_US);
+    let successor = world.last_leader().expect("a leader");
+    (1..=3).filter(|id| *id != successor).for_each(|id| world.stop(id));
+    assert_restorable(&mut world, revision - 1);
+    begin_stop(&mut world, successor);
+    while !world.process(successor).server.node().is_stopped() {
+        assert!(world.now_us < 32_000_000, "the successor does not stop");
+        world.run_until(world.now_us + 20);
+    }
+    assert_restorable(&mut world, revision);
+}
+
 #[test]
 fn stop_with_slow_reads_uploads_every_write_or_says_that_it_has_not() {
     let mut waited = 0;
     for seed in seeds(40) {
         let random = &mut Random::new(seed);
-        let mut world = cluster(seed, 3, 200_000);
-        world.run_until(3_000_000);
-        world.clients_stop = true;
-        // Only pages that a checkpoint has written can be missing.
-        world.run_until(24_000_000);
+        let mut world = idle_cluster(seed);
         let (fast, read_us) = (random.between(1, 3), random.pick(&[3_000_000, 20_000_000]));
-        world.params.store_op_us = (read_us, read_us);
         let slow: Vec<u64> = (1..=3).filter(|id| *id != fast).collect();
-        slow.iter().for_each(|id| world.members[id].store_disk.set_cached(0..u64::MAX, false));
-        let put = PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
-        world.process(fast).server.node_mut().propose(Kind::Put, &put).unwrap();
-        world.wake_member(fast);
-        world.run_until(world.now_us + 100 * STEP_US);
-        waited += u64::from(slow.iter().all(|id| world.process(*id).server.node().unapplied() > 0));
-        world.params.store_op_us = (100, 100);
+        waited += u64::from(put_with_slow_reads(&mut world, fast, 1, &slow, read_us));
         let signals_us = [1, 2, 3].map(|id| (id, world.now_us + random.below(300_000)));
         let exits = stop_all(&mut world, signals_us.into(), 0);
         world.archive.now_ms = world.unix_ms() + 1_000;
