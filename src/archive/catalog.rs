@@ -330,6 +330,19 @@ impl Timeline {
         let mut chains: Vec<_> =
             self.ends().iter().filter_map(|end| self.chain_to(end.at)).collect();
         chains.sort_by_key(|chain| (chain.written_ms(), chain.last_index()));
+        // The time before a stop is unconfirmed. It must not outlast a successor that has ended meanwhile.
+        let ends: Vec<(u64, u64)> =
+            chains.iter().map(|it| (it.last_index(), it.last_ms())).collect();
+        for chain in &mut chains {
+            let end = chain.end();
+            chain.annotations.retain(|it| {
+                let outlasts = |(index, ms): &(u64, u64)| {
+                    *index > end.index
+                        && (1..=TOLERANCE_MS).contains(&it.until_ms.saturating_sub(*ms))
+                };
+                !(it.event == Event::Stop && it.at == end && ends.iter().any(outlasts))
+            });
+        }
         chains
     }
 

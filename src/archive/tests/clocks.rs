@@ -287,3 +287,12 @@ fn time_is_contradicted_if_a_clock_must_have_passed_it_in_a_gap() {
         assert!(is_contradicted(names.add(snapshot(beyond_gap))), "{:?}", names.0);
     }
 }
+
+#[test]
+fn stop_in_a_shorter_range_does_not_outlast_the_writes_of_a_successor() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(segment(20, 22, 1)).add(annotation(22, 1, 22..24, Event::Stop));
+    assert_eq!(names.timeline().chains()[0].last_ms(), 24_000);
+    let chains = names.add(segment(20, 23, 2)).timeline().chains();
+    assert_eq!(Vec::from_iter(chains.iter().map(|it| it.last_ms())), [22_000, 23_000]);
+}
