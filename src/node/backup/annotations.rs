@@ -70,7 +70,9 @@ impl Backup {
                 (proven_ms, node.now_ms + self.settings.idle_interval_ms());
         }
         pause.is_stopped = self.stopping_ms.is_some();
-        let end_ms = self.handover.map_or(node.unix_ms(), |it| it.unix_ms);
+        let stale_for_ms = self.stale_since_ms.map_or(0, |ms| node.now_ms - ms);
+        let current_ms = node.unix_ms().saturating_sub(stale_for_ms).max(pause.annotated_ms);
+        let end_ms = self.handover.map_or(node.unix_ms(), |it| it.unix_ms).min(current_ms);
         let unproven = (pause.annotated_ms, end_ms.min(proven_ms + STOP_TRUST_MS));
         if pause.is_stopped && unproven.0 <= unproven.1 {
             self.annotate(unproven, Event::Stop);

@@ -119,6 +119,8 @@ pub(super) struct Backup {
     led_term: Term,
     committed_term: Term,
     handover: Option<Handover>,
+    /// The monotonic time since which the applied state may not be the cluster's.
+    stale_since_ms: Option<u64>,
     /// This stopping member has ended its uploads before this index was restorable, for lack of a snapshot or of store pages.
     abandoned: u64,
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
@@ -201,6 +203,7 @@ impl Backup {
         if node.raft.term_at(node.raft.commit_index()) == Some(self.led_term) {
             self.committed_term = self.led_term;
         }
+        self.note_staleness(node);
         // A later term proves no time for the state at the handover.
         if self.handover.is_none() || !node.raft.is_leader() {
             self.leadership.observe(node);
@@ -399,6 +402,7 @@ impl Node {
             led_term: Term(0),
             committed_term: Term(0),
             handover: None,
+            stale_since_ms: None,
             abandoned: 0,
             steady_since_ms: 0,
             uploaded_ms: 0,

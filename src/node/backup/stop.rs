@@ -28,6 +28,14 @@ impl Backup {
         }
     }
 
+    /// Notes since when another member may have acknowledged writes that this one has not applied.
+    pub(super) fn note_staleness(&mut self, node: &Node) {
+        let may_be_stale = node.unapplied() > 0
+            || node.raft.transfer_target().is_some()
+            || node.raft.term() != self.led_term;
+        self.stale_since_ms = may_be_stale.then(|| self.stale_since_ms.unwrap_or(node.now_ms));
+    }
+
     /// The last index that this member may upload.
     pub(super) fn index_max(&self) -> u64 {
         self.handover.map_or(u64::MAX, |it| it.index)

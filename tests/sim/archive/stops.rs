@@ -204,6 +204,36 @@ fn slow_leader_leaves_the_archive_to_its_successor() {
     assert_eq!(world.archive.chains().len(), 1);
 }
 
+/// The others acknowledge a write and are destroyed, while the stopped leader waits for the store.
+#[test]
+fn stopped_leader_claims_no_time_after_a_write_that_it_lacks() {
+    for is_cut_off in [false, true] {
+        let mut world = idle_cluster(1);
+        let leader = world.last_leader().expect("a leader");
+        let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
+        world.archive.held = world.member_ids();
+        world.process(leader).server.node_mut().propose(Kind::Alarm, &[]).unwrap();
+        world.wake_member(leader);
+        world.run_until(world.now_us + 200 * STEP_US);
+        if is_cut_off {
+            begin_stop(&mut world, leader);
+            world.run_until(world.now_us + 50 * STEP_US);
+            others.iter().for_each(|id| world.net.cut.extend([(leader, *id), (*id, leader)]));
+        }
+        put_with_slow_reads(&mut world, others[0], 1, &[leader], 20_000_000);
+        let written_ms = super::wall_clock(leader, world.now_us);
+        others.iter().for_each(|id| world.stop(*id));
+        let now_us = world.now_us;
+        stop_all(&mut world, BTreeMap::from([(leader, now_us + 100_000)]), now_us + 600_000);
+        let last_ms = world.archive.chains().iter().map(|it| it.last_ms()).max().expect("a range");
+        assert!(
+            last_ms <= written_ms,
+            "cut off: {is_cut_off}; {} ms too long",
+            last_ms - written_ms
+        );
+    }
+}
+
 #[test]
 fn new_leader_does_not_exit_between_inherited_writes_and_its_first_entry() {
     let mut world = idle_cluster(1);
