@@ -239,6 +239,11 @@ impl Backup {
 
     /// Continues at the last of `ends` that this member's log has.
     fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
+        let is_replaced = self.stopping_ms.is_some() && !self.is_in_charge(node);
+        if is_replaced && ends.iter().any(|it| it.index > node.applier.applied_index()) {
+            // The successor has uploaded more than this member has applied, which is no gap.
+            return self.follow(node);
+        }
         while let Some(&end) = ends.last() {
             match self.log_has(node, end) {
                 Some(true) => return self.resume(node, end),

@@ -9,6 +9,7 @@ use ringd::apply::envelope::Kind;
 use ringd::archive::Target;
 use ringd::internals::{lacks_backup, stop_grace_ms};
 use ringd::proto::etcdserverpb::{DeleteRangeRequest, PutRequest};
+use ringd::raft::NodeId;
 
 use crate::params::Params;
 use crate::random::Random;
@@ -202,6 +203,24 @@ fn slow_leader_leaves_the_archive_to_its_successor() {
     begin_stop(&mut world, leader);
     world.run_until(world.now_us + 10_000_000);
     assert_eq!(world.archive.chains().len(), 1);
+}
+
+#[test]
+fn slow_leader_that_hands_over_during_its_listing_records_no_gap() {
+    let mut world = idle_cluster(1);
+    let old = world.last_leader().expect("a leader");
+    let new = old % 3 + 1;
+    world.archive.held = vec![new];
+    world.process(old).server.node_mut().propose(Kind::Alarm, &[]).unwrap();
+    world.process(old).server.node_mut().transfer_leadership(NodeId(new)).expect("it leads");
+    world.wake_member(old);
+    world.run_until(world.now_us + 100 * STEP_US);
+    assert!(put_with_slow_reads(&mut world, old, 1, &[new], 5_000_000));
+    begin_stop(&mut world, new);
+    world.run_until(world.now_us + 2_000_000);
+    world.archive.held.clear();
+    world.run_until(world.now_us + 8_000_000);
+    assert_eq!(world.process(new).server.node().backup_status().expect("it backs up").gaps, 0);
 }
 
 /// The others acknowledge a write and are destroyed, while the stopped leader waits for the store.
