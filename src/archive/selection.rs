@@ -6,12 +6,12 @@ use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
 
 use super::branches::{self, Branch};
-use super::catalog::{Chain, Timeline, newest};
+use super::catalog::{Chain, Timeline, annotations_at, newest};
 use super::choice::{self, Found};
 use super::clock_check::{self, Verdict};
 use super::losses;
 use super::moment::{show, unix_ms};
-use super::names::Annotation;
+use super::names::{Annotation, Event};
 use super::outlasting;
 use super::plan::{Plan, Target};
 use super::ranges::{self, RangeId};
@@ -51,7 +51,7 @@ pub struct Selected {
     pub plan: Plan,
     /// Says that a clock may have been wrong.
     pub warning: Option<String>,
-    /// Say that the result is from one of several branches, or may be that of a copy.
+    /// Say that the result is from one of several branches, may be that of a copy, or may lack a successor's writes.
     pub notes: Vec<String>,
 }
 
@@ -142,7 +142,8 @@ pub fn select(
     let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
     let idle = BTreeSet::from_iter(own.flat_map(|it| outlasting::find(&it.objects)));
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
-    let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone))).collect();
+    let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
+    let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone)).collect();
     Ok(Selected { chain, plan, warning, notes })
 }
 
@@ -175,6 +176,19 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
         show(idle.until_ms, zone),
         idle.at.index
     )
+}
+
+/// Warns if only the annotation of a stopping leader covers the wanted time. That leader may have been replaced without knowing it.
+fn describe_unconfirmed(chain: &Chain, plan: &Plan, zone: &TimeZone) -> Option<String> {
+    let Target::Time(ms) = plan.target else { return None };
+    let annotations = annotations_at(&chain.annotations, chain.end());
+    let stop = annotations
+        .iter()
+        .find(|it| it.event == Event::Stop && it.since_ms < ms && ms <= it.until_ms)?;
+    Some(format!(
+        "no majority has confirmed the stopping leader after {}; if other members have taken writes since then, this state lacks them",
+        show(stop.since_ms, zone)
+    ))
 }
 
 /// Fails if `branch` has writes after `chain` that lack an object.

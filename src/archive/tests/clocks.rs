@@ -47,7 +47,7 @@ fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u
         &now,
     ) {
         Ok(selection::Selected { plan, warning, notes, .. }) => {
-            let is_idle = |it: &String| it.contains("still idle");
+            let is_idle = |it: &String| it.contains("still idle") || it.contains("stopping leader");
             format!(
                 "index {}.{}",
                 plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index,
@@ -295,4 +295,14 @@ fn stop_in_a_shorter_range_does_not_outlast_the_writes_of_a_successor() {
     assert_eq!(names.timeline().chains()[0].last_ms(), 24_000);
     let chains = names.add(segment(20, 23, 2)).timeline().chains();
     assert_eq!(Vec::from_iter(chains.iter().map(|it| it.last_ms())), [22_000, 23_000]);
+}
+
+#[test]
+fn time_that_only_a_stop_covers_has_a_warning() {
+    let mut names = Names::run(10, 20, 99);
+    names.add(annotation(20, 1, 20..21, Event::Idle)).add(annotation(20, 1, 21..22, Event::Stop));
+    assert_eq!(restore(&mut names, Target::Time(21_000)), "index 20.");
+    expect(&mut names, &[(22, "stopping leader")]);
+    names.add(shifted(segment(20, 30, 2), 5));
+    assert_eq!(restore(&mut names, Target::Time(22_000)), "index 20.");
 }
