@@ -80,6 +80,13 @@ impl Backup {
         if has_advanced {
             self.annotate((since_ms, proven_ms), Event::Idle);
         }
+        // Without a majority these times are old, so the dates of their objects cannot confirm the clock.
+        if self.stopping_ms.is_some()
+            && node.raft.leader().is_none()
+            && proven_ms + STOP_TRUST_MS < node.unix_ms()
+        {
+            self.annotate_start(node);
+        }
     }
 
     pub(super) fn annotate_start(&mut self, node: &Node) {

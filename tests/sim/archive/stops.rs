@@ -254,6 +254,19 @@ fn stopped_leader_claims_no_time_after_a_write_that_it_lacks() {
 }
 
 #[test]
+fn idle_times_are_restorable_if_the_leader_stops_long_after_its_followers() {
+    for idle_us in [0, 3_000_000, 6_000_000] {
+        let mut world = idle_cluster(1);
+        world.run_until(world.now_us + idle_us);
+        let (leader, now_us) = (world.last_leader().expect("a leader"), world.now_us);
+        let ms = super::wall_clock(leader, now_us) - 100;
+        let signals_us = [1, 2, 3].map(|id| (id, now_us + u64::from(id == leader) * 10_000_000));
+        stop_all(&mut world, signals_us.into(), 0);
+        world.check_restore(Target::Time(ms)).expect("a restore");
+    }
+}
+
+#[test]
 fn new_leader_does_not_exit_between_inherited_writes_and_its_first_entry() {
     let mut world = idle_cluster(1);
     let leader = world.last_leader().expect("a leader");
