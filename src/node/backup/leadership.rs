@@ -78,6 +78,12 @@ impl Leadership {
         self.proven.ms.saturating_sub(ms)
     }
 
+    /// The age of the last proof at the monotonic time `now_ms`, if the next one is overdue. Otherwise 0.
+    pub fn overdue_ms(&self, now_ms: u64) -> u64 {
+        let age_ms = now_ms.saturating_sub(self.proven.ms);
+        if age_ms > IDLE_MS + 2 * BUSY_MS { age_ms } else { 0 }
+    }
+
     /// Whether the monotonic time `ms` is proven.
     pub fn proves(&self, ms: u64) -> bool {
         ms <= self.proven.ms

@@ -443,6 +443,15 @@ impl Node {
         let before = std::mem::replace(&mut self.unix_ms_at_zero, unix_ms_at_zero);
         let Some(backup) = &mut self.backup else { return };
         let [from_ms, to_ms] = [before, unix_ms_at_zero].map(|ms| ms.saturating_add(self.now_ms));
+        // The annotation of a jump claims the time up to it. A leader that may be replaced dates it back to its last proof.
+        let unproven_ms = match backup.stage {
+            Stage::Uploading(_) => backup
+                .leadership
+                .overdue_ms(self.now_ms)
+                .min(from_ms.saturating_sub(backup.marks.written_ms())),
+            _ => 0,
+        };
+        let [from_ms, to_ms] = [from_ms, to_ms].map(|ms| ms.saturating_sub(unproven_ms));
         let index = self.applier.applied_index();
         if from_ms.abs_diff(to_ms) > JUMP_MS {
             let by_ms = to_ms.wrapping_sub(from_ms) as i64;

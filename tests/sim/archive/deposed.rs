@@ -283,3 +283,21 @@ fn stopping_leader_uploads_its_writes_after_an_election_without_a_commit() {
     world.run_until(10 * SECOND_US);
     assert!(world.archive.latest().expect("a restore").mvcc.current_revision() >= written);
 }
+
+#[test]
+fn clock_jump_of_a_cut_off_leader_costs_no_time_of_its_successor() {
+    for jump_ms in [-1_000, 1_000] {
+        let (mut world, old) = cluster(&[]);
+        world.clients_stop = true;
+        world.run_until(8 * SECOND_US);
+        cut_off(&mut world, old);
+        (world.clients_stop, world.avoided_by_clients) = (false, Some(old));
+        world.restart_clients();
+        world.run_until(14 * SECOND_US);
+        let ms = world.unix_ms();
+        world.run_until(18 * SECOND_US);
+        world.member(old).wall_jump_ms = jump_ms;
+        world.run_until(22 * SECOND_US);
+        world.check_restore(Target::Time(ms)).expect("a restore");
+    }
+}
