@@ -74,7 +74,9 @@ impl Backup {
         let current_ms = node.unix_ms().saturating_sub(stale_for_ms).max(pause.annotated_ms);
         let end_ms = self.handover.map_or(node.unix_ms(), |it| it.unix_ms).min(current_ms);
         let unproven = (pause.annotated_ms, end_ms.min(proven_ms + STOP_TRUST_MS));
-        if pause.is_stopped && unproven.0 <= unproven.1 {
+        // A restore trusts the beginning of the annotation, so a write that was applied long after the proof gets none.
+        let is_trusted = unproven.0 <= self.leadership.successor_ms(node);
+        if pause.is_stopped && is_trusted && unproven.0 <= unproven.1 {
             self.annotate(unproven, Event::Stop);
         }
         if has_advanced {

@@ -267,6 +267,21 @@ fn idle_times_are_restorable_if_the_leader_stops_long_after_its_followers() {
 }
 
 #[test]
+fn late_write_of_a_lone_leader_does_not_extend_its_confirmed_time() {
+    let mut world = idle_cluster(1);
+    let leader = world.last_leader().expect("a leader");
+    world.process(leader).server.node_mut().propose(Kind::Alarm, &[]).unwrap();
+    world.wake_member(leader);
+    world.run_until(world.now_us + 110 * STEP_US);
+    assert!(put_with_slow_reads(&mut world, leader, 1, &[leader], 900_000));
+    (1..=3).filter(|id| *id != leader).for_each(|id| world.stop(id));
+    let now_us = world.now_us;
+    stop_all(&mut world, BTreeMap::from([(leader, now_us)]), 0);
+    let last_ms = world.archive.chains().iter().map(|it| it.last_ms()).max().expect("a range");
+    assert!(last_ms <= super::wall_clock(leader, now_us));
+}
+
+#[test]
 fn new_leader_does_not_exit_between_inherited_writes_and_its_first_entry() {
     let mut world = idle_cluster(1);
     let leader = world.last_leader().expect("a leader");
