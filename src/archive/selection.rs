@@ -186,7 +186,7 @@ fn describe_unconfirmed(chain: &Chain, plan: &Plan, zone: &TimeZone) -> Option<S
         .iter()
         .find(|it| it.event == Event::Stop && it.since_ms < ms && ms <= it.until_ms)?;
     Some(format!(
-        "no majority has confirmed the stopping leader after {}; if other members have taken writes since then, this state lacks them",
+        "no majority has confirmed the stopping leader after {}, so this state may lack later writes",
         show(stop.since_ms, zone)
     ))
 }
