@@ -203,6 +203,10 @@ fn slow_leader_leaves_the_archive_to_its_successor() {
     begin_stop(&mut world, leader);
     world.run_until(world.now_us + 10_000_000);
     assert_eq!(world.archive.chains().len(), 1);
+    assert!(
+        lacks_backup(world.process(leader).server.node()),
+        "it reports the writes that it left"
+    );
 }
 
 #[test]
