@@ -182,12 +182,14 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
 fn describe_unconfirmed(chain: &Chain, plan: &Plan, zone: &TimeZone) -> Option<String> {
     let Target::Time(ms) = plan.target else { return None };
     let annotations = annotations_at(&chain.annotations, chain.end());
-    let stop = annotations
-        .iter()
-        .find(|it| it.event == Event::Stop && it.since_ms < ms && ms <= it.until_ms)?;
+    let stop = annotations.iter().find(|it| it.event == Event::Stop && ms <= it.until_ms)?;
+    let idle = annotations.iter().filter(|it| it.event == Event::Idle).map(|it| it.until_ms);
+    // A higher time is from before a jump of the clock.
+    let times = idle.chain([chain.written_ms()]).filter(|ms| *ms <= stop.until_ms);
+    let confirmed_ms = Some(times.max().unwrap_or(stop.since_ms)).filter(|it| *it < ms)?;
     Some(format!(
         "no majority has confirmed the stopping leader after {}, so this state may lack later writes",
-        show(stop.since_ms, zone)
+        show(confirmed_ms, zone)
     ))
 }
 

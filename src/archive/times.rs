@@ -3,6 +3,8 @@
 //! Times come from the leader's clock, which can jump, and differs from the next leader's. So a chain can have a time once,
 //! several times, or never.
 
+use std::collections::BTreeSet;
+
 use super::IDLE_INTERVAL_MS;
 use super::catalog::{Chain, annotations_at};
 use super::names::{Annotation, Event, SegmentName};
@@ -162,6 +164,30 @@ fn begin_ms(segment: &SegmentName) -> u64 {
     if segment.is_late { segment.first_ms.min(segment.last_ms) } else { segment.first_ms }
 }
 
+/// Ends the times of stops and jumps before the `next` segment, if that is another leader's. No majority has confirmed them.
+fn yield_to(next: &SegmentName, annotations: &mut [Annotation]) {
+    let jumped =
+        BTreeSet::from_iter(annotations.iter().filter(|it| !it.is_idle()).map(|it| it.writer));
+    let own_jumps =
+        (1..).take_while(|back| jumped.contains(&next.writer.wrapping_sub(*back))).count();
+    // A much later time is that of a wrong clock, and must show as a repetition.
+    let limit = |ms: &mut u64| {
+        if ms.saturating_sub(begin_ms(next)) <= TOLERANCE_MS {
+            *ms = begin_ms(next).saturating_sub(1).min(*ms);
+        }
+    };
+    for it in annotations {
+        let is_own = next.writer.wrapping_sub(it.writer) as usize <= own_jumps;
+        match &mut it.event {
+            Event::Jump(to_ms) if !is_own => limit(to_ms),
+            Event::Stop => {}
+            _ => continue,
+        }
+        limit(&mut it.since_ms);
+        limit(&mut it.until_ms);
+    }
+}
+
 fn pause(
     chain: &Chain,
     previous: Option<&SegmentName>,
@@ -175,15 +201,7 @@ fn pause(
         });
     let mut annotations = annotations_at(&chain.annotations, at).to_vec();
     let next_ms = next.map_or(0, begin_ms);
-    // The unconfirmed time before a stop yields to the writes of a successor.
-    let limit_ms =
-        next.map_or(u64::MAX, |it| if it.is_late { 0 } else { next_ms.saturating_sub(1) });
-    for it in &mut annotations {
-        // A much earlier time is that of a wrong clock, and must show as a repetition.
-        if it.event == Event::Stop && it.until_ms.saturating_sub(next_ms) <= TOLERANCE_MS {
-            it.until_ms = it.until_ms.min(limit_ms).max(it.since_ms);
-        }
-    }
+    next.inspect(|next| yield_to(next, &mut annotations));
     // An unconfirmed segment may have got its last time after the clock was set back.
     let is_set_back = |it: &Annotation| {
         it.writer == writer
@@ -218,7 +236,7 @@ fn pause(
         revision,
         is_idle: annotations
             .iter()
-            .any(|it| it.is_idle() && (it.since_ms..=it.until_ms).contains(&ms)),
+            .any(|it| it.event == Event::Idle && (it.since_ms..=it.until_ms).contains(&ms)),
         is_after_jump: ms < since_ms,
         unobserved: unobserved.filter(|(from_ms, to_ms)| to_ms - from_ms > TOLERANCE_MS),
         readings: observer

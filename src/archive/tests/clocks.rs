@@ -306,3 +306,19 @@ fn time_that_only_a_stop_covers_has_a_warning() {
     names.add(shifted(segment(20, 30, 2), 5));
     assert_eq!(restore(&mut names, Target::Time(22_000)), "index 20.");
 }
+
+#[test]
+fn stop_that_begins_after_the_confirmed_time_confirms_nothing() {
+    let mut names = Names::run(10, 20, 99);
+    expect(names.add(annotation(20, 1, 22..22, Event::Stop)), &[(21, "stopping leader")]);
+    expect(names.add(segment(20, 30, 2)), &[(22, "index 30.")]);
+}
+
+#[test]
+fn time_before_a_jump_yields_only_to_another_leader() {
+    for (writer, wanted) in [(2, "index 20."), (7, "index 30.")] {
+        let mut names = Names::run(10, 20, 99);
+        names.add(annotation(20, 1, 20..22, Event::Jump(21_000))).add(segment(20, 30, writer));
+        expect(&mut names, &[(22, wanted)]);
+    }
+}
