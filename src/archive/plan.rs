@@ -59,7 +59,10 @@ impl Plan {
                 }
             }
         };
-        let snapshot = chain.snapshots().iter().rfind(|name| name.at.index <= start_max)?;
+        let usable = || chain.snapshots().iter().filter(|name| name.at.index <= start_max);
+        // An unconfirmed segment has writes from after its last time, so a snapshot from after the target may have them too.
+        let earlier = usable().rfind(|name| matches!(target, Target::Time(ms) if name.ms <= ms));
+        let snapshot = earlier.or(usable().next_back())?;
         Some(Plan { period, ..Plan::between(chain, snapshot, end, target) })
     }
 

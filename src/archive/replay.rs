@@ -218,7 +218,8 @@ impl Replay {
             // A deposed leader may have applied entries after the last time that its segment covers.
             let written_ms =
                 content.marks.iter().map(|mark| mark.ms).fold(planned.last_ms, u64::max);
-            let is_last = Some(planned) == plan.segments.last();
+            // That can concern several segments in a row. The times of another writer are not comparable.
+            let is_last_writer = plan.segments.last().is_some_and(|it| it.writer == planned.writer);
             let end = match plan.target {
                 Target::Index(index) => index,
                 Target::Time(ms) if is_repeated(&content.marks, ms) => {
@@ -227,7 +228,7 @@ impl Replay {
                          choose a revision from `ringd backup log`"
                     ));
                 }
-                Target::Time(ms) if is_last && ms < written_ms && !is_after_jump => {
+                Target::Time(ms) if is_last_writer && ms < written_ms && !is_after_jump => {
                     let earlier = content.marks.iter().take_while(|mark| mark.ms <= ms);
                     let end = earlier.last().map_or(0, |it| it.index);
                     if let Some(next) = content.marks.iter().find(|mark| mark.index > end) {
@@ -247,6 +248,9 @@ impl Replay {
             )?;
             self.last_good =
                 (self.applier.applied_index(), self.applier.mvcc.current_revision(), self.ms);
+            if end < planned.to.index {
+                break;
+            }
         }
         if let (Target::Time(ms), true) = (plan.target, is_after_jump) {
             self.ms = self.ms.min(ms.saturating_sub(1));
