@@ -52,7 +52,7 @@ pub struct SegmentName {
     pub from: Point,
     /// The revision at the last time mark. Entries after that mark may have raised it.
     pub revision: i64,
-    /// When the first and the last entry were applied, in Unix milliseconds.
+    /// When the first and the last entry were committed, in Unix milliseconds.
     pub first_ms: u64,
     pub last_ms: u64,
     /// Whether the first entry may be much older than `first_ms`; see `Mark::is_late`.

@@ -11,7 +11,7 @@ use super::times::{self, Occurs, Period};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     Latest,
-    /// After the last entry that was applied by this Unix time, in milliseconds.
+    /// After the last entry that was committed by this Unix time, in milliseconds.
     Time(u64),
     /// Right after the write that made this revision.
     Revision(i64),

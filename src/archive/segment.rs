@@ -1,4 +1,4 @@
-//! A segment: an object with consecutive applied entries, and marks that say when they were applied.
+//! A segment: an object with consecutive applied entries, and marks that say when they were committed.
 //!
 //! Its content is a sequence of records, so segments are merged by joining them.
 
@@ -24,7 +24,7 @@ const LARGE_BYTES: usize = 1 << 20;
 /// The event loop does not copy an entry of this size. The segment shares it with the log.
 const SHARED_BYTES_MIN: usize = 1 << 10;
 
-/// The state after the entry at `index`, and the Unix time by which the entry was applied.
+/// The state after the entry at `index`, and the Unix time by which the entry was committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Mark {
     pub index: u64,

@@ -6,6 +6,7 @@
 mod availability;
 mod clocks;
 mod deposed;
+mod exact_times;
 mod forks;
 mod stale;
 mod stops;
@@ -82,6 +83,8 @@ pub struct Archive {
     pub reported: u64,
     /// For each index at which a batch has ended, the time at which a member first had applied it.
     applied_ms: BTreeMap<u64, u64>,
+    /// The same for the first member that knew it to be committed.
+    committed_ms: BTreeMap<u64, u64>,
     is_write_once: bool,
     forbids_deletion: bool,
     /// The objects that a failed deletion has left.
@@ -113,6 +116,7 @@ impl Archive {
             refused: Vec::new(),
             reported: 0,
             applied_ms: BTreeMap::new(),
+            committed_ms: BTreeMap::new(),
             is_write_once: seed % 5 >= 3,
             forbids_deletion: seed % 10 == 9,
             undeleted: Vec::new(),
@@ -319,8 +323,12 @@ impl World {
             (self.io_time(id), self.unix_ms(), self.members[&id].incarnation);
         let applied = self.process(id).server.node().applier.applied_index();
         self.archive.reported = self.archive.reported.max(status.restorable_index);
-        if self.archive.applied_ms.last_key_value().is_none_or(|(last, _)| *last < applied) {
-            self.archive.applied_ms.insert(applied, unix_ms);
+        let committed = self.process(id).server.node().raft().commit_index().0;
+        let Archive { applied_ms, committed_ms, .. } = &mut self.archive;
+        for (times, index) in [(applied_ms, applied), (committed_ms, committed)] {
+            if times.last_key_value().is_none_or(|(last, _)| *last < index) {
+                times.insert(index, unix_ms);
+            }
         }
         while let Some(Work::Archive(job)) = self.process(id).server.poll_io(Queue::Archive, now) {
             let is_slow = !self.is_healed && self.archive.random.one_in(30);
@@ -483,7 +491,7 @@ impl World {
             .rev()
             .take_while(|it| history.summary(*it).map(archived).as_ref() == Some(&wanted));
         let since = same.last().unwrap_or(index);
-        let applied_ms = self.archive.applied_ms.range(since..).next().map_or(0, |(_, ms)| *ms);
+        let committed_ms = self.archive.committed_ms.range(since..).next().map_or(0, |(_, ms)| *ms);
         let is_right = match target {
             Target::Time(ms) => {
                 let error_ms = self.archive.clocks.unnoticed_ms;
@@ -492,7 +500,7 @@ impl World {
                 let due = due.map_or(0, |(index, _)| history.at(*index).current);
                 let is_doubted = replay.doubt(ms).is_some();
                 let is_complete = at.current >= due || ms == replay.ms() || is_doubted;
-                let is_true = applied_ms <= ms + SKEW_MS + error_ms && is_complete;
+                let is_true = committed_ms <= ms + SKEW_MS + error_ms && is_complete;
                 if is_true && !is_doubted {
                     self.archive.clocks.restored.insert(ms);
                 }
@@ -509,7 +517,7 @@ impl World {
             Ok(index)
         } else {
             Err(format!(
-                "index {index} is another moment: applied at {applied_ms}, dated {}",
+                "index {index} is another moment: committed at {committed_ms}, dated {}",
                 replay.ms()
             ))
         }

@@ -1,4 +1,4 @@
-//! The times at which this member applied the entries that the archive may still lack. Entries have no time of their own.
+//! The times of the applied entries that the archive may still lack. Entries have no time of their own.
 
 use std::collections::VecDeque;
 
@@ -6,21 +6,27 @@ use crate::apply::Applier;
 use crate::archive::Mark;
 use crate::raft::Body;
 
-/// Entries that are applied within the same slot of the wall clock share a mark.
+/// Entries that are committed within the same slot of the wall clock share a mark.
 const SLOT_MS: u64 = 100;
 /// Maximum number of marks: about two hours under load. Then every other one is dropped.
 const MARKS_MAX: usize = 1 << 16;
-/// A follower that has not heard from a leader for this long may have missed entries.
-const SILENCE_MS: u64 = 1_500;
+/// A follower that has not heard from a leader for this long may have missed entries, or their commit.
+const SILENCE_MS: u64 = 200;
 /// A follower is behind if it applies an entry this long after it has heard that the leader has.
 const LAG_MS: u64 = 500;
-/// After any sign that it was behind, a follower distrusts its times for this long.
+/// After any sign that it was behind, a follower distrusts its times for this long. After a shorter silence, it does
+/// so for the length of that.
 const DOUBT_MS: u64 = 2_000;
 
 /// A change of the wall clock by more than this is a jump.
 pub(super) const JUMP_MS: u64 = 500;
 /// Maximum number of jumps that wait for their upload. More leave a gap.
 const JUMPS_MAX: usize = 4_096;
+
+/// A whole second belongs to the slot that ends with it, so that a restore to that second is exact.
+pub(super) fn is_same_slot(one_ms: u64, other_ms: u64) -> bool {
+    one_ms.div_ceil(SLOT_MS) == other_ms.div_ceil(SLOT_MS)
+}
 
 /// A jump of the wall clock after the entry at `index`.
 #[derive(Clone, Copy)]
@@ -59,8 +65,11 @@ impl Marks {
             Body::Heartbeat { .. } => false,
             _ => return,
         };
-        if is_behind || self.is_silent(now_ms) {
+        if is_behind {
             self.behind_until_ms = now_ms + DOUBT_MS;
+        } else if self.is_silent(now_ms) {
+            let doubt_ms = self.heard_ms.map_or(DOUBT_MS, |ms| DOUBT_MS.min(now_ms - ms));
+            self.behind_until_ms = self.behind_until_ms.max(now_ms + doubt_ms);
         }
         self.heard_ms = Some(now_ms);
     }
@@ -125,12 +134,9 @@ impl Marks {
         now_ms < self.behind_until_ms || self.is_silent(now_ms)
     }
 
-    /// Notes that `applier` has applied the entry at `index` by the Unix time `ms`, and nothing with an effect after it.
+    /// Notes that `applier` has applied the entry at `index`, whose Unix time is `ms`, and nothing with an effect after it.
     pub fn add(&mut self, index: u64, ms: u64, is_late: bool, applier: &Applier) {
-        // A whole second belongs to the slot that ends with it, so that a restore to that second is exact.
-        let is_open = |last: &mut Mark| {
-            last.index > self.sealed && last.ms.div_ceil(SLOT_MS) == ms.div_ceil(SLOT_MS)
-        };
+        let is_open = |last: &mut Mark| last.index > self.sealed && is_same_slot(last.ms, ms);
         let is_late = self.marks.pop_back_if(is_open).is_some_and(|open| open.is_late) || is_late;
         if self.marks.len() >= MARKS_MAX {
             let mut keeps = false;

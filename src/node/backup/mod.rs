@@ -9,6 +9,7 @@
 
 mod annotations;
 mod clock;
+mod commits;
 mod copies;
 mod drift;
 mod leadership;
@@ -25,6 +26,7 @@ use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult
 use crate::node::Node;
 use crate::node::log::consumers::{Compacted, ConsumerId};
 use crate::raft::{self, LogIndex, Term};
+use commits::{Commit, Commits};
 use drift::Drift;
 use leadership::Leadership;
 use marks::{JUMP_MS, Jump, Marks};
@@ -88,6 +90,7 @@ pub(super) struct Backup {
     stage: Stage,
     /// Holds back the log, and reads it while this member leads.
     consumer: Option<(ConsumerId, u64)>,
+    commits: Commits,
     marks: Marks,
     drift: Drift,
     /// Bytes of the entries that were applied since this member last listed the archive as a follower.
@@ -389,6 +392,7 @@ impl Node {
             timeline: 0,
             stage: Stage::Following { listed_ms: None },
             consumer: None,
+            commits: Commits::default(),
             marks: Marks::default(),
             drift: Drift::default(),
             unlisted_bytes: 0,
@@ -460,11 +464,13 @@ impl Node {
                 "the clock has jumped; the backup refuses times that it skips or repeats"
             );
             backup.marks.jumped(Jump { index, from_ms, to_ms });
+            backup.commits.jumped(to_ms + unproven_ms);
             backup.drift.reset();
             backup.status.clock_jumps += 1;
             backup.steady_since_ms = self.now_ms;
         } else if backup.drift.exceeds_limit(unix_ms_at_zero, self.now_ms) {
             backup.marks.jumped(Jump { index, from_ms, to_ms: from_ms });
+            backup.commits.jumped(from_ms + unproven_ms);
         }
     }
 
@@ -505,6 +511,21 @@ impl Node {
         Some(result)
     }
 
+    /// Notes the time of newly committed entries. Returns the last index that the next batch may have, which gets one time.
+    pub(super) fn date_commits(&mut self) -> Option<LogIndex> {
+        let (index, ms) = (self.raft.commit_index().0, self.unix_ms());
+        let backup = self.backup.as_mut()?;
+        backup.commits.add(Commit {
+            index,
+            ms,
+            is_late: backup.marks.may_be_behind(self.now_ms) && !self.raft.is_leader(),
+        });
+        // A sole voter acknowledges all writes itself, so they count from when it applies them.
+        let is_alone = self.raft.configuration().is_sole_voter(self.raft.id());
+        backup.commits.drop_to(if is_alone { index } else { self.applier.applied_index() });
+        backup.commits.oldest().map(|it| LogIndex(it.index))
+    }
+
     /// Notes the time of a batch of `bytes` bytes that was just applied. Its first request has the term `term`, and its
     /// last one the index `last`.
     pub(super) fn mark_backup_time(&mut self, (term, last): (Term, LogIndex), bytes: usize) {
@@ -515,7 +536,9 @@ impl Node {
             }
             backup.marks.applied(self.applier.applied_index(), self.now_ms);
             let is_late = !is_own && backup.marks.may_be_behind(self.now_ms);
-            backup.marks.add(last.0, unix_ms, is_late, &self.applier);
+            let commit = backup.commits.oldest();
+            let is_late = is_late || commit.is_some_and(|it| it.is_late);
+            backup.marks.add(last.0, commit.map_or(unix_ms, |it| it.ms), is_late, &self.applier);
             backup.unlisted_bytes += bytes as u64;
         }
     }
@@ -533,6 +556,7 @@ impl Node {
     }
 
     pub(super) fn continue_backup(&mut self) {
+        self.date_commits();
         if self.with_backup(Backup::turn) == Some(true) {
             self.advance_raft();
         }

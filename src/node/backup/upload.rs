@@ -329,7 +329,7 @@ impl Backup {
                     if !self.leadership.proves(ms) {
                         // The clock may have jumped since the proven time, so that is no time of this writer.
                         (name.ms, name.writer) =
-                            (proven_ms, mix(name.writer.into(), proven_ms) as u32);
+                            (proven_ms.min(name.ms), mix(name.writer.into(), proven_ms) as u32);
                         writer.name.writer = name.writer;
                     }
                     let ms = name.ms;
@@ -456,7 +456,7 @@ impl Backup {
             let name = SnapshotName {
                 at: upload.cut,
                 revision: node.applier.mvcc.current_revision(),
-                ms: node.unix_ms(),
+                ms: self.commits.oldest().map_or(node.unix_ms(), |it| it.ms),
                 cluster: node.options.metadata.cluster_id,
                 parent,
                 retention_s: self.settings.retention_s(),

@@ -20,13 +20,15 @@ impl Node {
         let (mut is_changed, mut requests) = (false, None);
         // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
         self.applier.mvcc.set_compression(self.may_compress());
+        let dated_to = self.date_commits();
         while !is_changed
             && self.can_apply()
             && let Some(entry) = self.requests.committed.pop_front()
         {
             // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
             let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
-            if is_enough || (applied > 0 && envelope::is_compaction(&entry.data)) {
+            let is_later = dated_to.is_some_and(|last| entry.index > last);
+            if is_enough || (applied > 0 && (is_later || envelope::is_compaction(&entry.data))) {
                 self.requests.committed.push_front(entry);
                 break;
             }

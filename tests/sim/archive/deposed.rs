@@ -20,7 +20,7 @@ fn cluster(held: &[u64]) -> (World, u64) {
     (world, leader)
 }
 
-fn cut_off(world: &mut World, id: u64) {
+pub(super) fn cut_off(world: &mut World, id: u64) {
     for other in world.member_ids().into_iter().filter(|other| *other != id) {
         world.net.cut.extend([(id, other), (other, id)]);
     }
