@@ -74,7 +74,7 @@ impl Backup {
         let current_ms = node.unix_ms().saturating_sub(stale_for_ms).max(pause.annotated_ms);
         let end_ms = self.handover.map_or(node.unix_ms(), |it| it.unix_ms).min(current_ms);
         let unproven = (pause.annotated_ms, end_ms.min(proven_ms + STOP_TRUST_MS));
-        // A restore trusts the beginning of the annotation, so a write that was applied long after the proof gets none.
+        // A write from long after the proof must not extend the range.
         let is_trusted = unproven.0 <= self.leadership.successor_ms(node);
         if pause.is_stopped && is_trusted && unproven.0 <= unproven.1 {
             self.annotate(unproven, Event::Stop);
@@ -83,8 +83,8 @@ impl Backup {
             self.annotate((since_ms, proven_ms), Event::Idle);
         }
         // Without a majority these times are old, so the dates of their objects cannot confirm the clock.
-        if self.stopping_ms.is_some()
-            && node.raft.leader().is_none()
+        if (has_advanced || self.stopping_ms.is_some())
+            && (node.raft.leader().is_none() || node.raft.is_leader())
             && proven_ms + STOP_TRUST_MS < node.unix_ms()
         {
             self.annotate_start(node);
@@ -117,11 +117,12 @@ impl Backup {
         }
     }
 
-    /// Whether a stopping member need not wait for its last annotation, nor for its last look for a copy.
+    /// Whether a stopping member need not wait for its last annotation, the measurement of its clock, or its last look for a copy.
     pub(super) fn is_stop_annotated(&self, node: &Node) -> bool {
         self.stopping_ms.is_none_or(|ms| node.now_ms >= ms.max(self.uploaded_ms) + STOP_UPLOAD_MS)
             || matches!(&self.stage, Stage::Uploading(it)
-                if it.pause.is_stopped && it.queue.is_empty() && it.copies.may_stop(it.uploaded, node))
+                if it.pause.is_stopped && it.queue.is_empty() && !it.clock.awaits_first()
+                    && it.copies.may_stop(it.uploaded, node))
     }
 
     pub(super) fn annotate(&mut self, (since_ms, until_ms): (u64, u64), event: Event) {

@@ -45,6 +45,12 @@ pub(super) struct Clock {
 }
 
 impl Clock {
+    /// Whether the first measurement is due or under way. Without it, no time of this writer is confirmed.
+    pub fn awaits_first(&self) -> bool {
+        self.state == State::Unknown
+            && (self.pending.is_some() || (self.next.is_some() && self.due_ms == 0))
+    }
+
     /// Returns the times and the event of an annotation, if the state has changed.
     fn measure(&mut self, sample: &Sample, date_ms: u64) -> Option<((u64, u64), Event)> {
         let lowest_ms = date_ms.wrapping_sub(sample.acknowledged_ms) as i64;

@@ -414,3 +414,33 @@ fn restore_waits_for_the_present_although_an_old_range_ends_in_the_future() {
     }
     assert!(overlaps > 0);
 }
+
+#[test]
+fn idle_times_are_restorable_after_the_leader_is_cut_off() {
+    let mut world = idle_cluster(1);
+    let leader = world.last_leader().expect("a leader");
+    let ms = world.unix_ms();
+    world.run_until(world.now_us + 1_500_000);
+    (1..=3).filter(|id| *id != leader).for_each(|id| world.stop(id));
+    // With a longer retention, the next annotation is due that much later.
+    world.process(leader).paused_until_us = world.now_us + 8_000_000;
+    world.run_until(world.now_us + 12_000_000);
+    let last_ms = world.archive.chains().pop().expect("a range").last_ms();
+    assert!(last_ms >= ms);
+    world.check_restore(Target::Time(last_ms)).expect("a restore");
+}
+
+#[test]
+fn leader_that_stops_at_once_still_measures_its_clock() {
+    for seed in seeds(300) {
+        let mut world = cluster(seed, 1, 200_000);
+        world.run_until(1_000_000);
+        world.clients_stop = true;
+        world.stop(1);
+        world.start(1);
+        stop_all(&mut world, BTreeMap::from([(1, 1_000_000 + seed % 20 * 5_000)]), 0);
+        let last_ms = world.archive.chains().pop().expect("a range").last_ms();
+        let restored = world.check_restore(Target::Time(last_ms));
+        assert!(restored.is_ok(), "seed {seed}: {restored:?}");
+    }
+}
