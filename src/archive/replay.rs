@@ -5,10 +5,10 @@
 use std::io::{self, Write};
 
 use super::Bucket;
-
+use super::catalog::{Chain, annotations_at};
 use super::codec::{self, Identities};
 use super::listing::Listing;
-use super::names::{SegmentName, SnapshotName};
+use super::names::{Event, SegmentName, SnapshotName};
 use super::plan::{Plan, Target};
 use super::segment::{Content, Mark};
 use super::snapshot::Manifest;
@@ -26,6 +26,9 @@ const BATCH: usize = 256;
 
 /// Changed pages are written to the disk when they take this much memory.
 const SPILL_BYTES: u64 = 64 << 20;
+
+/// Maximum number of segments that are read to explain a refusal.
+const SEARCHED_MAX: usize = 256;
 
 /// The archive that a restore reads.
 pub struct Source<'a> {
@@ -83,6 +86,25 @@ impl Source<'_> {
         }
     }
 
+    /// The time at which the late marks after `index` end. `None` if the chain ends among them, or cannot be read.
+    pub(crate) fn end_of_late_marks(&mut self, chain: &Chain, index: u64) -> Option<u64> {
+        let mut last_ms = None;
+        for name in chain.segments.iter().filter(|it| it.to.index > index).take(SEARCHED_MAX) {
+            let (_, content) = self.segment_or_merged(*name).ok()?;
+            for mark in content.marks.iter().filter(|it| it.index > index) {
+                if !mark.is_late {
+                    return last_ms.or(Some(mark.ms));
+                }
+                last_ms = Some(mark.ms);
+            }
+            if annotations_at(&chain.annotations, name.to).iter().any(|it| it.event == Event::Idle)
+            {
+                return last_ms;
+            }
+        }
+        None
+    }
+
     fn read<T>(
         &mut self,
         name: &str,
@@ -121,6 +143,9 @@ pub struct Replay {
     ms: u64,
     /// The time of the next mark, if that mark is late.
     late_ms: Option<u64>,
+    /// Whether `ms` is the time of a late mark, and the last time that is not.
+    is_late: bool,
+    pub(crate) exact_ms: u64,
     /// Whether the state is that of a snapshot whose last write was applied after the time in its name.
     is_ahead: bool,
     /// The index, revision and time after the last object that was applied without an error.
@@ -176,6 +201,8 @@ impl Replay {
             applier,
             ms,
             late_ms: None,
+            is_late: false,
+            exact_ms: ms,
             is_ahead,
             last_good: (name.at.index, name.revision, ms),
         })
@@ -187,9 +214,10 @@ impl Replay {
     }
 
     /// Whether the state at the Unix time `ms` may have had other entries than this one, because their times are unknown.
-    /// If so, returns the next time whose state is known.
+    /// If so, returns the next time whose state may be known.
     pub fn doubt(&self, ms: u64) -> Option<u64> {
-        self.late_ms.filter(|_| ms > self.ms).or((self.is_ahead && ms < self.ms).then_some(self.ms))
+        let is_open = |late_ms: &u64| ms > self.ms || ms >= *late_ms || self.is_late;
+        self.late_ms.filter(is_open).or((self.is_ahead && ms < self.ms).then_some(self.ms))
     }
 
     /// Applies the segments of `plan` up to its target.
@@ -252,6 +280,15 @@ impl Replay {
                 break;
             }
         }
+        // A member that catches up gives a mark a time at which the cluster may have had more entries.
+        if plan.target == Target::Time(self.ms)
+            && self.is_late
+            && !is_idle
+            && plan.segments.last().is_some_and(|it| it.to.index == self.applier.applied_index())
+            && plan.next.is_none_or(|next| next.first_ms <= self.ms)
+        {
+            self.late_ms = Some(self.ms);
+        }
         if let (Target::Time(ms), true) = (plan.target, is_after_jump) {
             self.ms = self.ms.min(ms.saturating_sub(1));
         }
@@ -290,13 +327,13 @@ impl Replay {
             let applied = self.applier.replay(index, *term, data);
             applied.map_err(|error| format!("entry {index} in the object {name}: {error}"))?;
             self.ms = marks.peek().map_or(name.last_ms, |mark| mark.ms);
+            self.is_late = marks.peek().map_or(name.is_late || self.is_late, |mark| mark.is_late);
+            if marks.peek().is_some_and(|mark| !mark.is_late) {
+                self.exact_ms = self.ms;
+            }
             self.is_ahead = false;
             if self.applier.mvcc.current_revision() != revision {
-                observer(
-                    &self.applier,
-                    self.ms,
-                    marks.peek().map_or(name.is_late, |mark| mark.is_late),
-                )?;
+                observer(&self.applier, self.ms, self.is_late)?;
             }
             while let Some(mark) = marks.next_if(|mark| mark.index == index) {
                 self.pass(mark).map_err(|what| {

@@ -445,6 +445,39 @@ fn time_among_writes_whose_times_are_lost_is_refused() {
 }
 
 #[test]
+fn times_that_a_refusal_names_have_none_or_all_of_the_writes_without_a_time() {
+    let lab = Lab::new();
+    let start = |flags: &[&str]| Server::start_at(Kind::Ringd, flags, &lab.path("data"));
+    let mut server = start(&[&lab.flag()]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    // The first write is in the store at the last start, and the second only in the log. So each gets a mark.
+    let mut server = start(&[]);
+    lab.put(&server, "a", "2");
+    server.stop();
+    let mut server = start(&[]);
+    lab.put(&server, "a", "3");
+    let lost = moment();
+    server.kill();
+    let server = start(&[&lab.flag()]);
+    moment();
+    lab.wait_for(lab.put(&server, "a", "4"));
+    let error = lab.attempt(&format!("backup restore URL --to-time {lost}")).expect_err(&lost);
+    let words = Vec::from_iter(error.split_once("between ").expect(&error).1.split(' '));
+    for (time, wanted) in [(words[0], "a 1"), (words[2], "a 3")] {
+        assert_eq!(lab.dump(&lab.restore(&format!("--to-time {time}"), &[])), wanted);
+    }
+    let log = lab.run("backup log URL --prefix a");
+    let first = log.split_once(" or earlier").and_then(|it| it.0.split_whitespace().last());
+    match lab
+        .attempt(&format!("backup restore URL --output first.db --to-time {}", first.expect(&log)))
+    {
+        Ok(output) => assert!(output.contains("revision 4."), "{output}"),
+        Err(error) => assert!(error.contains("are unknown"), "{error}"),
+    }
+}
+
+#[test]
 fn restored_store_keeps_its_data_if_one_meta_page_is_damaged() {
     let lab = Lab::new();
     let server = lab.server(&[]);

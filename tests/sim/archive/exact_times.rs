@@ -129,7 +129,10 @@ impl Run {
             ..=self.revision_at(committed_ms, ms + 1);
         match replay.doubt(ms) {
             None if !wanted.contains(&found) => Err(format!("revision {found}, not {wanted:?}")),
-            doubt => Ok(doubt.is_none()),
+            None => Ok(true),
+            // The time of a mark is a special case, and messages show it.
+            Some(next_ms) if next_ms > ms => self.check(next_ms).map(|_| false),
+            Some(_) => Ok(false),
         }
     }
 }
@@ -187,7 +190,9 @@ fn time_near_a_write_is_restored_exactly_or_not_at_all() {
             let writes = Vec::from_iter(applied.values().copied().filter(|ms| {
                 *ms >= begin_ms && run.revision_at(applied, *ms) > run.revision_at(applied, ms - 1)
             }));
-            for ms in writes.iter().flat_map(|ms| [ms - 2, ms + PRECISION_MS, ms + 700]) {
+            let ends = Vec::from_iter(run.world.archive.chains().iter().map(|it| it.last_ms()));
+            for ms in writes.iter().flat_map(|ms| [ms - 2, ms + PRECISION_MS, ms + 700]).chain(ends)
+            {
                 let result = run.check(ms).map_err(|why| {
                     format!("seed {seed}: {why} at {ms}, after {steps:?} with the leader {first}")
                 });

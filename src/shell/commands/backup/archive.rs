@@ -216,9 +216,9 @@ impl Archive {
             format!("{error}\nIf that object is lost, the last good moment is {} at revision {revision}: use --to-index {index}.", show(ms))
         })?;
         if let Target::Time(ms) = plan.target
-            && let Some(known_ms) = replay.doubt(ms)
+            && let Some(next_ms) = replay.doubt(ms)
         {
-            let (before, after) = (show(replay.ms()), show(known_ms));
+            let (before, after) = (show(replay.exact_ms), show(next_ms));
             let revision = replay.applier.mvcc.current_revision();
             if replay.ms() > ms {
                 return Err(format!(
@@ -226,9 +226,16 @@ impl Archive {
                      uploaded them; choose revision {revision}, which has these writes, or another time"
                 ));
             }
+            let index = replay.applier.applied_index();
+            let (span, choice) = match self.read(|source| source.end_of_late_marks(chain, index)) {
+                Some(ms) => {
+                    (format!("between {before} and {}", show(ms)), "one of these two times")
+                }
+                None => (format!("after {before}"), "that time"),
+            };
             return Err(format!(
-                "the times of the writes between {before} and {after} are unknown, because a member that was down or \
-                 behind has uploaded them; choose one of these two times, or a revision above {revision}"
+                "the times of the writes {span} are unknown, because a member that was down or behind has uploaded \
+                 them; choose {choice}, or a revision from `ringd backup log`"
             ));
         }
         Ok((replay, output))
