@@ -105,6 +105,17 @@ impl Plan {
         }
     }
 
+    /// The number of segments that cannot have a write from after the target. Several unconfirmed ones in a row can have such writes.
+    pub(super) fn whole_segments(&self) -> usize {
+        let passes = |pair: &&[SegmentName]| {
+            pair[0].writer == pair[1].writer
+                && matches!(self.target, Target::Time(ms) if (pair[0].last_ms..pair[1].first_ms).contains(&ms))
+        };
+        self.segments
+            .len()
+            .saturating_sub(1 + self.segments.windows(2).rev().take_while(passes).count())
+    }
+
     /// Whether the target is a time by which some entries of the next segment may have been applied.
     pub(super) fn precedes_late_entries(&self) -> bool {
         self.period.is_some_and(|it| it.first == it.last && !it.is_idle)

@@ -241,13 +241,12 @@ impl Replay {
         let is_idle = plan.period.is_some_and(|it| it.is_idle);
         let is_after_jump = plan.period.is_some_and(|it| it.is_after_jump);
         self.late_ms = plan.next.filter(|next| next.is_late && !is_idle).map(|next| next.first_ms);
-        for planned in &plan.segments {
+        let whole = plan.whole_segments();
+        for (at, planned) in plan.segments.iter().enumerate() {
             let (name, content) = source.segment_or_merged(*planned)?;
             // A deposed leader may have applied entries after the last time that its segment covers.
             let written_ms =
                 content.marks.iter().map(|mark| mark.ms).fold(planned.last_ms, u64::max);
-            // That can concern several segments in a row. The times of another writer are not comparable.
-            let is_last_writer = plan.segments.last().is_some_and(|it| it.writer == planned.writer);
             let end = match plan.target {
                 Target::Index(index) => index,
                 Target::Time(ms) if is_repeated(&content.marks, ms) => {
@@ -256,7 +255,7 @@ impl Replay {
                          choose a revision from `ringd backup log`"
                     ));
                 }
-                Target::Time(ms) if is_last_writer && ms < written_ms && !is_after_jump => {
+                Target::Time(ms) if at >= whole && ms < written_ms && !is_after_jump => {
                     let earlier = content.marks.iter().take_while(|mark| mark.ms <= ms);
                     let end = earlier.last().map_or(0, |it| it.index);
                     if let Some(next) = content.marks.iter().find(|mark| mark.index > end) {

@@ -322,3 +322,17 @@ fn time_before_a_jump_yields_only_to_another_leader() {
         expect(&mut names, &[(22, wanted)]);
     }
 }
+
+#[test]
+fn only_unconfirmed_segments_at_the_end_of_a_plan_are_cut() {
+    let whole = |segments: [SegmentName; 2], ms: u64| {
+        let mut names = Names::run(10, 20, 99);
+        names.add(segments[0]).add(segments[1]).add(segment(40, 50, 1));
+        let chain = names.timeline().chains().remove(0);
+        Plan::between(&chain, chain.root(), 40, Target::Time(ms)).whole_segments()
+    };
+    let [first, second] = [segment(20, 30, 1), segment(30, 40, 1)];
+    assert_eq!(whole([first, second].map(|it| SegmentName { last_ms: 20_000, ..it }), 25_000), 1);
+    // Release 0.3.0 keeps its writer when a clock that is ahead gets corrected.
+    assert_eq!(whole([shifted(first, 3_600), second], 35_000), 2);
+}
