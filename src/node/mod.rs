@@ -355,6 +355,8 @@ impl Node {
         self.tick(now_ms);
         self.continue_failover();
         self.advance_raft();
+        // These messages may announce a commit, and the process can stall after it has sent them.
+        self.date_commits();
         messages.append(&mut self.messages);
         messages.append(&mut self.cluster.interop.relayed);
     }
