@@ -317,19 +317,23 @@ impl World {
         }
     }
 
-    pub fn start_archive_jobs(&mut self, id: u64) {
-        let Some(status) = self.process(id).server.node().backup_status() else { return };
-        let (now, unix_ms, incarnation) =
-            (self.io_time(id), self.unix_ms(), self.members[&id].incarnation);
-        let applied = self.process(id).server.node().applier.applied_index();
-        self.archive.reported = self.archive.reported.max(status.restorable_index);
-        let committed = self.process(id).server.node().raft().commit_index().0;
+    /// Records the entries that member `id` is the first to commit or to apply.
+    pub fn date_entries(&mut self, id: u64) {
+        let (unix_ms, node) = (self.unix_ms(), self.process(id).server.node());
+        let (applied, committed) = (node.applier.applied_index(), node.raft().commit_index().0);
         let Archive { applied_ms, committed_ms, .. } = &mut self.archive;
         for (times, index) in [(applied_ms, applied), (committed_ms, committed)] {
             if times.last_key_value().is_none_or(|(last, _)| *last < index) {
                 times.insert(index, unix_ms);
             }
         }
+    }
+
+    pub fn start_archive_jobs(&mut self, id: u64) {
+        let Some(status) = self.process(id).server.node().backup_status() else { return };
+        let (now, incarnation) = (self.io_time(id), self.members[&id].incarnation);
+        self.archive.reported = self.archive.reported.max(status.restorable_index);
+        self.date_entries(id);
         while let Some(Work::Archive(job)) = self.process(id).server.poll_io(Queue::Archive, now) {
             let is_slow = !self.is_healed && self.archive.random.one_in(30);
             let delay_us = self.archive.random.below(if is_slow { 3_000_000 } else { 20_000 });

@@ -78,6 +78,8 @@ pub struct Process {
     /// Time of the next scheduled event-loop iteration.
     pub turn_at_us: Option<u64>,
     pub paused_until_us: u64,
+    /// A pause of this length follows the next messages that are sent in the middle of a turn.
+    pub pause_after_send_us: Option<u64>,
     /// The member's applied index when its state was last compared with the reference model.
     checked: u64,
     revision: i64,
@@ -395,6 +397,7 @@ impl Member {
             write_ahead: None,
             turn_at_us: None,
             paused_until_us: 0,
+            pause_after_send_us: None,
             checked: 0,
             revision,
             digest: Digest::EMPTY,

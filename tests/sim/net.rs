@@ -58,6 +58,8 @@ pub struct Net {
     next: SocketId,
     /// Directed links (from, to) that drop all packets.
     pub cut: BTreeSet<(u64, u64)>,
+    /// A directed link, and the time that it adds to each packet.
+    pub slow: Option<((u64, u64), u64)>,
     /// Directed links on which a firewall refuses new connections.
     pub firewalled: BTreeSet<(u64, u64)>,
     /// All new connections between members are refused until this time, because a simulated proxy between them is
@@ -102,7 +104,8 @@ impl World {
         if delay.0 != self.now_us {
             *delay = (self.now_us, self.network.between(least, most));
         }
-        let mut at_us = self.now_us + delay.1;
+        let slow = self.net.slow.filter(|(link, _)| *link == (socket.remote, socket.host));
+        let mut at_us = self.now_us + delay.1 + slow.map_or(0, |(_, us)| us);
         if !self.is_healed && self.network.permille(late) {
             *self.counts.entry("packets late").or_default() += 1;
             at_us += self.network.around(2_000_000);

@@ -442,6 +442,11 @@ impl World {
             self.check_invariants(id);
             self.start_disk_ops(id);
             self.send_messages(id);
+            if let Some(pause_us) = self.process(id).pause_after_send_us.take() {
+                self.process(id).paused_until_us = self.now_us + pause_us;
+                self.date_entries(id);
+                return self.wake_member(id);
+            }
         }
         let process = self.process(id);
         if let Err(corruption) = process.server.turn(now_ms) {

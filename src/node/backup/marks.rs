@@ -12,8 +12,8 @@ const SLOT_MS: u64 = 100;
 const MARKS_MAX: usize = 1 << 16;
 /// A follower that has not heard from a leader for this long may have missed entries, or their commit.
 const SILENCE_MS: u64 = 200;
-/// A follower is behind if it applies an entry this long after it has heard that the leader has.
-const LAG_MS: u64 = 500;
+/// A follower is behind if it applies an entry this long after it has heard that the leader has, or if a read takes this long.
+pub(super) const LAG_MS: u64 = 200;
 /// After any sign that it was behind, a follower distrusts its times for this long. After a shorter silence, it does
 /// so for the length of that.
 const DOUBT_MS: u64 = 2_000;
@@ -154,6 +154,17 @@ impl Marks {
     /// Notes that another member may have led since the Unix time `ms`.
     pub fn doubt_after(&mut self, ms: u64) {
         self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > ms);
+    }
+
+    /// Notes that this follower may have got the entries after `index` late, and those that are on their way.
+    pub fn lagged_after(&mut self, index: u64, now_ms: u64) {
+        let later = self.marks.iter_mut().rev().take_while(|mark| mark.index > index);
+        later.for_each(|mark| mark.is_late = true);
+        self.behind_until_ms = self.behind_until_ms.max(now_ms + LAG_MS);
+    }
+
+    pub fn has_any_after(&self, index: u64) -> bool {
+        self.marks.back().is_some_and(|mark| mark.index > index)
     }
 
     /// The time of the last mark or jump, even if it was dropped.

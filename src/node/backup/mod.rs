@@ -13,6 +13,7 @@ mod commits;
 mod copies;
 mod drift;
 mod leadership;
+mod link;
 mod marks;
 mod retry;
 mod stop;
@@ -29,6 +30,7 @@ use crate::raft::{self, LogIndex, Term};
 use commits::{Commit, Commits};
 use drift::Drift;
 use leadership::Leadership;
+use link::Link;
 use marks::{JUMP_MS, Jump, Marks};
 use retry::Retry;
 use stop::Handover;
@@ -129,6 +131,7 @@ pub(super) struct Backup {
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
     leadership: Leadership,
+    link: Link,
     status: BackupStatus,
 }
 
@@ -237,7 +240,8 @@ impl Backup {
             self.waiting = self.behind_since_ms().map(|ms| (node.now_ms, ms));
         }
         let waits = self.date_objects(node);
-        self.handover.is_none() && self.leadership.renew(node, waits)
+        let reads = timeline != 0 && self.link.check(node, &mut self.marks);
+        (self.handover.is_none() && self.leadership.renew(node, waits)) || reads
     }
 
     /// Continues at the last of `ends` that this member's log has.
@@ -417,6 +421,7 @@ impl Node {
             uploaded_ms: 0,
             waiting: None,
             leadership: Leadership::default(),
+            link: Link::default(),
             status: BackupStatus::default(),
         });
         if let Some(index) = self.raft.last_applied_request() {
@@ -575,12 +580,13 @@ impl Node {
 
     /// Returns false if the backup has not requested this read.
     pub(super) fn backup_read_done(&mut self, read: u64, is_confirmed: bool) -> bool {
-        let leadership = self.backup.as_mut().map(|backup| &mut backup.leadership);
-        let is_own = leadership.is_some_and(|it| it.read_done(read, is_confirmed));
-        if is_own {
-            self.with_backup(|backup, node| backup.date_objects(node));
-        }
-        is_own
+        self.with_backup(|backup, node| {
+            let is_proof = backup.leadership.read_done(read, is_confirmed);
+            if is_proof {
+                backup.date_objects(node);
+            }
+            is_proof || backup.link.read_done(node, &mut backup.marks, read, is_confirmed)
+        }) == Some(true)
     }
 
     pub(super) fn handle_archive(&mut self, outcome: Outcome) {

@@ -34,6 +34,9 @@ enum Step {
     Stop,
     Crash,
     Pause(u64),
+    PauseAfterSend(u64),
+    /// The delay from the leader grows to this, without a silence.
+    SlowLink(u64),
     SlowRead(u64),
     StallDisk(u64),
     /// The member's packets to this one are lost.
@@ -105,6 +108,16 @@ impl Run {
                 world.process(id).server.node_mut().transfer_leadership(NodeId(id % 3 + 1)).ok();
                 world.wake_member(id);
             }
+            (Step::PauseAfterSend(ms), _) => {
+                world.process(id).pause_after_send_us = Some(ms * 1_000)
+            }
+            (Step::SlowLink(max_ms), _) => {
+                let leader = world.last_leader().expect("a leader");
+                for ms in (0..max_ms).step_by(50) {
+                    self.world.net.slow = Some(((leader, leader % 3 + 1), ms * 1_000));
+                    self.wait(100);
+                }
+            }
             (Step::HoldUploads, _) => world.archive.held.push(id),
             (Step::ReleaseUploads, _) => world.archive.held.clear(),
             _ => self.put(),
@@ -150,6 +163,8 @@ fn random_step(random: &mut Random) -> Step {
         Step::Stop,
         Step::Crash,
         Step::Pause(ms),
+        Step::PauseAfterSend(ms),
+        Step::SlowLink(ms / 2),
         Step::SlowRead(ms),
         Step::StallDisk(ms),
         Step::CutLink(ms % 3 + 1),

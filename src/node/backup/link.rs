@@ -1,0 +1,63 @@
+//! A follower checks that it learns of commits promptly, because it may have to upload their times.
+//!
+//! A link with a steady delay has no silence. So the follower times a linearizable read after its writes.
+
+use super::marks::{LAG_MS, Marks};
+use crate::node::Node;
+
+/// The minimum time between two reads.
+const INTERVAL_MS: u64 = 100;
+
+#[derive(Default)]
+pub(super) struct Link {
+    read: Option<u64>,
+    /// The monotonic time of the last read, and the applied index at that time.
+    requested_ms: u64,
+    requested: u64,
+    /// The marks up to this index are judged.
+    checked: u64,
+}
+
+impl Link {
+    /// Requests a read if one is due. Returns whether it has.
+    pub fn check(&mut self, node: &mut Node, marks: &mut Marks) -> bool {
+        let applied = node.applier.applied_index();
+        if self.read.is_some() {
+            if node.now_ms > self.requested_ms + LAG_MS {
+                self.doubt(node, marks);
+            }
+        } else if node.raft.is_leader() {
+            self.checked = applied;
+        } else if node.raft.leader().is_some()
+            && marks.has_any_after(self.checked)
+            && node.now_ms >= self.requested_ms + INTERVAL_MS
+        {
+            (self.read, self.requested_ms, self.requested) =
+                (Some(node.read()), node.now_ms, applied);
+            return true;
+        }
+        false
+    }
+
+    /// Takes the result of a linearizable read. Returns false if another part has requested it.
+    pub fn read_done(
+        &mut self,
+        node: &Node,
+        marks: &mut Marks,
+        read: u64,
+        is_confirmed: bool,
+    ) -> bool {
+        let is_own = self.read.take_if(|own| *own == read).is_some();
+        match (is_own, is_confirmed) {
+            (true, true) => self.checked = self.checked.max(self.requested),
+            (true, false) => self.doubt(node, marks),
+            _ => {}
+        }
+        is_own
+    }
+
+    fn doubt(&mut self, node: &Node, marks: &mut Marks) {
+        marks.lagged_after(self.checked, node.now_ms);
+        self.checked = node.applier.applied_index();
+    }
+}
