@@ -27,6 +27,9 @@ const BATCH: usize = 256;
 /// Changed pages are written to the disk when they take this much memory.
 const SPILL_BYTES: u64 = 64 << 20;
 
+/// A state may lack the writes of this last period, so their times need not be known.
+const PRECISION_MS: u64 = 100;
+
 /// Maximum number of segments that are read to explain a refusal.
 const SEARCHED_MAX: usize = 256;
 
@@ -202,7 +205,7 @@ impl Replay {
             ms,
             late_ms: None,
             is_late: false,
-            exact_ms: ms,
+            exact_ms: name.ms,
             is_ahead,
             last_good: (name.at.index, name.revision, ms),
         })
@@ -216,7 +219,9 @@ impl Replay {
     /// Whether the state at the Unix time `ms` may have had other entries than this one, because their times are unknown.
     /// If so, returns the next time whose state may be known.
     pub fn doubt(&self, ms: u64) -> Option<u64> {
-        let is_open = |late_ms: &u64| ms > self.ms || ms >= *late_ms || self.is_late;
+        let is_near =
+            ms.checked_sub(self.exact_ms).is_some_and(|since_ms| since_ms <= PRECISION_MS);
+        let is_open = |late_ms: &u64| !is_near && (ms > self.ms || ms >= *late_ms || self.is_late);
         self.late_ms.filter(is_open).or((self.is_ahead && ms < self.ms).then_some(self.ms))
     }
 
