@@ -4,6 +4,7 @@
 
 use super::marks::{LAG_MS, Marks};
 use crate::node::Node;
+use crate::raft::Term;
 
 /// The minimum time between two reads.
 const INTERVAL_MS: u64 = 100;
@@ -16,18 +17,25 @@ pub(super) struct Link {
     requested: u64,
     /// The marks up to this index are judged.
     checked: u64,
+    term: Term,
 }
 
 impl Link {
     /// Requests a read if one is due. Returns whether it has.
     pub fn check(&mut self, node: &mut Node, marks: &mut Marks) -> bool {
         let applied = node.applier.applied_index();
+        // A read says nothing about the link to an earlier leader.
+        if std::mem::replace(&mut self.term, node.raft.term()) != node.raft.term()
+            && marks.has_any_after(self.checked)
+        {
+            self.doubt(node, marks);
+        }
         if self.read.is_some() {
             if node.now_ms > self.requested_ms + LAG_MS {
                 self.doubt(node, marks);
             }
         } else if node.raft.is_leader() {
-            self.checked = applied;
+            self.checked = node.raft.commit_index().0;
         } else if node.raft.leader().is_some()
             && marks.has_any_after(self.checked)
             && node.now_ms >= self.requested_ms + INTERVAL_MS
@@ -58,6 +66,6 @@ impl Link {
 
     fn doubt(&mut self, node: &Node, marks: &mut Marks) {
         marks.lagged_after(self.checked, node.now_ms);
-        self.checked = node.applier.applied_index();
+        self.checked = self.checked.max(node.applier.applied_index());
     }
 }

@@ -540,7 +540,9 @@ impl Node {
                 backup.hand_over(unix_ms);
             }
             backup.marks.applied(self.applier.applied_index(), self.now_ms);
-            let is_late = !is_own && backup.marks.may_be_behind(self.now_ms);
+            // An earlier leader may have committed the entry without telling this member, unless this member was that leader.
+            let is_inherited = self.raft.term().0 > term.0 + u64::from(term == backup.led_term);
+            let is_late = is_inherited || (!is_own && backup.marks.may_be_behind(self.now_ms));
             let commit = backup.commits.oldest();
             let is_late = is_late || commit.is_some_and(|it| it.is_late);
             backup.marks.add(last.0, commit.map_or(unix_ms, |it| it.ms), is_late, &self.applier);

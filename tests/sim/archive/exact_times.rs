@@ -52,6 +52,16 @@ struct Run {
 }
 
 impl Run {
+    /// A cluster with equal clocks, whose clients have stopped `ms` ago.
+    fn idle(seed: u64, ms: u64) -> Run {
+        let mut run = Run { world: cluster(seed, 3, 1_000_000), cut_off: None };
+        (1..=3).for_each(|id| run.set_clock(id, 0));
+        run.wait(3_000);
+        run.world.clients_stop = true;
+        run.wait(ms);
+        run
+    }
+
     fn set_clock(&mut self, id: u64, error_ms: i64) {
         self.world.member(id).wall_jump_ms = error_ms - (wall_clock(id, 0) - EPOCH_MS) as i64;
     }
@@ -179,12 +189,8 @@ fn time_near_a_write_is_restored_exactly_or_not_at_all() {
     let (mut tried, mut restored) = (0, 0);
     for seed in seeds(400) {
         let random = &mut Random::new(seed);
-        let mut run = Run { world: cluster(seed, 3, 1_000_000), cut_off: None };
-        (1..=3).for_each(|id| run.set_clock(id, 0));
-        run.wait(3_000);
-        run.world.clients_stop = true;
         // Pages can be missing in memory only after a checkpoint.
-        run.wait(random.between(21_000, 24_000));
+        let mut run = Run::idle(seed, random.between(21_000, 24_000));
         let (begin_ms, mut steps) = (run.world.unix_ms(), Vec::new());
         let first = run.world.last_leader().expect("a leader");
         for _ in 0..random.between(2, 14) {
@@ -217,4 +223,27 @@ fn time_near_a_write_is_restored_exactly_or_not_at_all() {
         }
     }
     assert!(tried < 100 || restored > tried / 2, "only {restored} of {tried} times are restored");
+}
+
+#[test]
+fn write_that_a_slow_link_still_carries_at_a_leader_change_gets_no_exact_time() {
+    for (seed, wait_ms) in (0..).zip([700, 1_400, 1_460, 1_500]) {
+        let mut run = Run::idle(seed, 3_000);
+        let old = run.world.last_leader().expect("a leader");
+        let (slow, next) = (old % 3 + 1, (old + 1) % 3 + 1);
+        run.take(Step::SlowLink(1_500), old);
+        run.wait(4_000);
+        run.world.archive.held = vec![old, next];
+        run.put();
+        let ms = run.world.unix_ms() + 500;
+        for (from, to) in [(old, next), (next, slow)] {
+            run.wait(wait_ms);
+            let node = run.world.process(from).server.node_mut();
+            node.transfer_leadership(NodeId(to)).expect("it leads");
+            run.world.wake_member(from);
+        }
+        run.wait(4_000);
+        assert_eq!(run.check(ms), Ok(false), "seed {seed}");
+        assert_eq!(run.check(ms + 2_000), Ok(true), "seed {seed}");
+    }
 }
