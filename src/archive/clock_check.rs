@@ -10,6 +10,9 @@ use super::names::{Annotation, Event};
 use super::times::{TOLERANCE_MS, has_wrong_clock};
 use super::{IDLE_INTERVAL_MS, MERGE_INTERVAL_MS, idle_interval_ms};
 
+/// A merged segment can be this late.
+const MERGED_LATE_MS: i64 = 2 * MERGE_INTERVAL_MS as i64;
+
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Right,
@@ -50,11 +53,19 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
     }
     // A clock that has fallen behind stays behind: if it catches up, a new writer begins.
     if uploads.agreed_ms >= Some(ms) {
-        return Verdict::Right;
+        // Release 0.3.0 keeps its writer, so an object that seems late may be from a clock that was behind.
+        let late = uploads
+            .late_ms
+            .filter(|(first_ms, last_ms, _)| !was_measured && (*first_ms..=*last_ms).contains(&ms));
+        return match late {
+            None => Verdict::Right,
+            Some((.., ..=MERGED_LATE_MS)) => Verdict::Unmeasured,
+            Some(_) => Verdict::Unconfirmed,
+        };
     }
     let is_copy = clock.first_ms() > Some(ms) && !uploads.keeps_pace();
     // The last objects of release 0.3.0 are often merged segments, which are minutes late.
-    let may_be_merged = uploads.lowest_offset_ms <= 2 * MERGE_INTERVAL_MS as i64;
+    let may_be_merged = uploads.lowest_offset_ms <= MERGED_LATE_MS;
     match (was_measured, is_copy) {
         (true, true) => Verdict::Copied,
         (false, _) if is_copy || may_be_merged => Verdict::Unmeasured,

@@ -25,6 +25,8 @@ pub(super) struct Uploads {
     pub agreed_ms: Option<u64>,
     /// The first and the last time that is ahead of its date.
     pub ahead_ms: Option<(u64, u64)>,
+    /// The first time and the last date of the objects that are late, and their highest offset.
+    pub late_ms: Option<(u64, u64, i64)>,
 }
 
 impl Uploads {
@@ -69,6 +71,7 @@ impl StoreClock {
             lowest_offset_ms: offset_ms,
             agreed_ms: None,
             ahead_ms: None,
+            late_ms: None,
         });
         it.times = (it.times.0.min(ms), it.times.1.max(ms));
         it.dates = (it.dates.0.min(stored_ms), it.dates.1.max(stored_ms));
@@ -78,6 +81,10 @@ impl StoreClock {
         } else if offset_ms < 0 {
             let (first_ms, last_ms) = it.ahead_ms.unwrap_or((ms, ms));
             it.ahead_ms = Some((first_ms.min(ms), last_ms.max(ms)));
+        } else {
+            let (first_ms, last_ms, highest_ms) = it.late_ms.unwrap_or((ms, stored_ms, offset_ms));
+            it.late_ms =
+                Some((first_ms.min(ms), last_ms.max(stored_ms), highest_ms.max(offset_ms)));
         }
     }
 

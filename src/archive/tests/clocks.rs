@@ -336,3 +336,15 @@ fn only_unconfirmed_segments_at_the_end_of_a_plan_are_cut() {
     // Release 0.3.0 keeps its writer when a clock that is ahead gets corrected.
     assert_eq!(whole([shifted(first, 3_600), second], 35_000), 2);
 }
+
+#[test]
+fn corrected_clock_of_release_0_3_does_not_confirm_the_times_that_it_has_skipped() {
+    for (behind_s, wanted) in [(20, "index 20.release 0.3.0"), (3_600, "do not confirm")] {
+        let mut names = Names::run(10, 20, 99);
+        names.add(shifted(segment(20, 30, 1), behind_s));
+        let behind_ms = behind_s as u64 * 1_000;
+        let date = |_, ms: u64| if ms <= 20_000 { ms + behind_ms } else { ms };
+        let found = restore_dated(&mut names, Target::Time(15_000 + behind_ms), &date);
+        assert!(found.contains(wanted) && found.contains("index") == (behind_s == 20), "{found}");
+    }
+}
