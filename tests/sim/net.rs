@@ -116,6 +116,16 @@ impl World {
         }
     }
 
+    /// Ends the delay of the slow link, also for the packets in transit.
+    pub fn speed_up_link(&mut self) {
+        let link = self.net.slow.take().map(|(link, _)| link);
+        for id in self.sockets_where(|it| link == Some((it.remote, it.host))) {
+            let socket = self.net.sockets.get_mut(&id).expect("it was listed");
+            socket.coming.iter_mut().for_each(|(at_us, _)| *at_us = self.now_us);
+            self.arrive(id);
+        }
+    }
+
     pub fn arrive(&mut self, id: SocketId) {
         while let Some(socket) = self.net.sockets.get_mut(&id)
             && let Some(&(at_us, _)) = socket.coming.front()

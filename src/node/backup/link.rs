@@ -1,13 +1,15 @@
 //! A follower checks that it learns of commits promptly, because it may have to upload their times.
 //!
-//! A link with a steady delay has no silence. So the follower times a linearizable read after its writes.
+//! A link with a steady delay has no silence. So the follower times linearizable reads. It does that before a write too,
+//! because the link may recover while it carries the write. An entry that a read lacks was committed after that read began.
 
 use super::marks::{LAG_MS, Marks};
 use crate::node::Node;
 use crate::raft::Term;
 
-/// The minimum time between two reads.
-const INTERVAL_MS: u64 = 100;
+/// The time between two reads after a write, and without one.
+const BUSY_MS: u64 = 100;
+const IDLE_MS: u64 = 500;
 
 #[derive(Default)]
 pub(super) struct Link {
@@ -30,16 +32,14 @@ impl Link {
         {
             self.doubt(node, marks);
         }
+        let interval_ms = if marks.has_any_after(self.checked) { BUSY_MS } else { IDLE_MS };
         if self.read.is_some() {
             if node.now_ms > self.requested_ms + LAG_MS {
                 self.doubt(node, marks);
             }
         } else if node.raft.is_leader() {
             self.checked = node.raft.commit_index().0;
-        } else if node.raft.leader().is_some()
-            && marks.has_any_after(self.checked)
-            && node.now_ms >= self.requested_ms + INTERVAL_MS
-        {
+        } else if node.raft.leader().is_some() && node.now_ms >= self.requested_ms + interval_ms {
             (self.read, self.requested_ms, self.requested) =
                 (Some(node.read()), node.now_ms, applied);
             return true;
@@ -65,7 +65,7 @@ impl Link {
     }
 
     fn doubt(&mut self, node: &Node, marks: &mut Marks) {
-        marks.lagged_after(self.checked, node.now_ms);
+        marks.lagged_after(self.checked, node.now_ms + IDLE_MS + LAG_MS);
         self.checked = self.checked.max(node.applier.applied_index());
     }
 }

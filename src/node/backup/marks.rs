@@ -156,11 +156,11 @@ impl Marks {
         self.marks.iter_mut().for_each(|mark| mark.is_late |= mark.ms > ms);
     }
 
-    /// Notes that this follower may have got the entries after `index` late, and those that are on their way.
-    pub fn lagged_after(&mut self, index: u64, now_ms: u64) {
+    /// Notes that this follower may have got the entries after `index` late, and those up to the monotonic time `until_ms`.
+    pub fn lagged_after(&mut self, index: u64, until_ms: u64) {
         let later = self.marks.iter_mut().rev().take_while(|mark| mark.index > index);
         later.for_each(|mark| mark.is_late = true);
-        self.behind_until_ms = self.behind_until_ms.max(now_ms + LAG_MS);
+        self.behind_until_ms = self.behind_until_ms.max(until_ms);
     }
 
     pub fn has_any_after(&self, index: u64) -> bool {

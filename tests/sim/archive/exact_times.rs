@@ -226,8 +226,8 @@ fn time_near_a_write_is_restored_exactly_or_not_at_all() {
 }
 
 #[test]
-fn write_that_a_slow_link_still_carries_at_a_leader_change_gets_no_exact_time() {
-    for (seed, wait_ms) in (0..).zip([700, 1_400, 1_460, 1_500]) {
+fn write_that_a_slow_link_still_carries_at_its_recovery_or_a_leader_change_gets_no_exact_time() {
+    for (seed, (wait_ms, recovers)) in (0..).zip([(700, false), (1_460, false), (1_300, true)]) {
         let mut run = Run::idle(seed, 3_000);
         let old = run.world.last_leader().expect("a leader");
         let (slow, next) = (old % 3 + 1, (old + 1) % 3 + 1);
@@ -238,6 +238,10 @@ fn write_that_a_slow_link_still_carries_at_a_leader_change_gets_no_exact_time() 
         let ms = run.world.unix_ms() + 500;
         for (from, to) in [(old, next), (next, slow)] {
             run.wait(wait_ms);
+            if recovers {
+                run.world.speed_up_link();
+                run.wait(1_000);
+            }
             let node = run.world.process(from).server.node_mut();
             node.transfer_leadership(NodeId(to)).expect("it leads");
             run.world.wake_member(from);
