@@ -7,11 +7,9 @@ use std::collections::BTreeMap;
 
 use super::catalog::Timeline;
 use super::names::{Annotation, Event};
+use super::store_clock::MERGED_LATE_MS;
 use super::times::{TOLERANCE_MS, has_wrong_clock};
-use super::{IDLE_INTERVAL_MS, MERGE_INTERVAL_MS, idle_interval_ms};
-
-/// A merged segment can be this late.
-const MERGED_LATE_MS: i64 = 2 * MERGE_INTERVAL_MS as i64;
+use super::{IDLE_INTERVAL_MS, idle_interval_ms};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -53,19 +51,13 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
     }
     // A clock that has fallen behind stays behind: if it catches up, a new writer begins.
     if uploads.agreed_ms >= Some(ms) {
-        // Release 0.3.0 keeps its writer, so an object that seems late may be from a clock that was behind.
-        let late = uploads
-            .late_ms
-            .filter(|(first_ms, last_ms, _)| !was_measured && (*first_ms..=*last_ms).contains(&ms));
-        return match late {
-            None => Verdict::Right,
-            Some((.., ..=MERGED_LATE_MS)) => Verdict::Unmeasured,
-            Some(_) => Verdict::Unconfirmed,
-        };
+        // Release 0.3.0 keeps its writer, so a segment that seems late may be from a clock that was behind.
+        let is_skipped = !was_measured && uploads.late_ms.iter().any(|it| it.contains(&ms));
+        return if is_skipped { Verdict::Unconfirmed } else { Verdict::Right };
     }
     let is_copy = clock.first_ms() > Some(ms) && !uploads.keeps_pace();
     // The last objects of release 0.3.0 are often merged segments, which are minutes late.
-    let may_be_merged = uploads.lowest_offset_ms <= MERGED_LATE_MS;
+    let may_be_merged = uploads.lowest_offset_ms <= MERGED_LATE_MS as i64;
     match (was_measured, is_copy) {
         (true, true) => Verdict::Copied,
         (false, _) if is_copy || may_be_merged => Verdict::Unmeasured,
@@ -124,7 +116,8 @@ pub(super) fn has_jump(timeline: &Timeline) -> bool {
     timeline.annotations.iter().any(is_large)
 }
 
-fn measures(timeline: &Timeline, writer: u32) -> bool {
+/// Whether `writer` is of a release after 0.3.0, and so measures its clock and records jumps.
+pub(super) fn measures(timeline: &Timeline, writer: u32) -> bool {
     timeline.annotations.iter().any(|it| match it.event {
         // Any leader annotates the snapshots of others.
         Event::Snapshot => false,

@@ -259,7 +259,9 @@ fn check_clock(
     );
     for (writer, ms) in period.readings {
         match clock_check::judge(timeline, writer, ms) {
-            Verdict::Right => {}
+            Verdict::Right if clock_check::measures(timeline, writer) => {}
+            // A merged segment can hide a jump of the clock.
+            Verdict::Right => warning = warning.or(Some(UNMEASURED)),
             Verdict::Copied => warning = warning.or(Some(COPIED)),
             Verdict::Unmeasured if has_wrong_clock => {
                 return doubt(

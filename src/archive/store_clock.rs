@@ -4,7 +4,9 @@
 //! at most, or how far it was ahead at least.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
+use super::MERGE_INTERVAL_MS;
 use super::names::{Event, Name};
 use super::times::TOLERANCE_MS;
 
@@ -13,6 +15,8 @@ pub(crate) const DATE_STEP_MS: u64 = 1_000;
 /// The offsets at which a date agrees with a time. An object takes up to two seconds to get its proof and its upload.
 pub(crate) const AGREEING_MS: std::ops::RangeInclusive<i64> =
     -((TOLERANCE_MS + DATE_STEP_MS) as i64)..=TOLERANCE_MS as i64 + 2_000;
+/// A merged segment can be this late.
+pub(super) const MERGED_LATE_MS: u64 = 2 * MERGE_INTERVAL_MS;
 
 /// The times and dates of one writer's objects. An offset is a date minus a time.
 #[derive(Clone)]
@@ -25,8 +29,8 @@ pub(super) struct Uploads {
     pub agreed_ms: Option<u64>,
     /// The first and the last time that is ahead of its date.
     pub ahead_ms: Option<(u64, u64)>,
-    /// The first time and the last date of the objects that are late, and their highest offset.
-    pub late_ms: Option<(u64, u64, i64)>,
+    /// The periods from the time to the date of segments that are later than a merged one.
+    pub late_ms: Vec<Range<u64>>,
 }
 
 impl Uploads {
@@ -56,6 +60,13 @@ impl StoreClock {
             self.advances |= *self.snapshot_ms.get_or_insert(stored_ms) != stored_ms;
         }
         self.add_reading(writer, ms, stored_ms);
+        if matches!(name, Name::Segment(_))
+            && stored_ms.saturating_sub(ms) > MERGED_LATE_MS
+            && let Some(Uploads { late_ms, .. }) = self.writers.get_mut(&writer)
+        {
+            let open = late_ms.pop_if(|it| it.contains(&ms)).unwrap_or(ms..stored_ms);
+            late_ms.push(open.start..open.end.max(stored_ms));
+        }
         if let Name::Annotation(it) = name
             && let Event::Jump(to_ms) = it.event
         {
@@ -71,7 +82,7 @@ impl StoreClock {
             lowest_offset_ms: offset_ms,
             agreed_ms: None,
             ahead_ms: None,
-            late_ms: None,
+            late_ms: Vec::new(),
         });
         it.times = (it.times.0.min(ms), it.times.1.max(ms));
         it.dates = (it.dates.0.min(stored_ms), it.dates.1.max(stored_ms));
@@ -81,10 +92,6 @@ impl StoreClock {
         } else if offset_ms < 0 {
             let (first_ms, last_ms) = it.ahead_ms.unwrap_or((ms, ms));
             it.ahead_ms = Some((first_ms.min(ms), last_ms.max(ms)));
-        } else {
-            let (first_ms, last_ms, highest_ms) = it.late_ms.unwrap_or((ms, stored_ms, offset_ms));
-            it.late_ms =
-                Some((first_ms.min(ms), last_ms.max(stored_ms), highest_ms.max(offset_ms)));
         }
     }
 

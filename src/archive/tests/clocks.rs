@@ -348,3 +348,13 @@ fn corrected_clock_of_release_0_3_does_not_confirm_the_times_that_it_has_skipped
         assert!(found.contains(wanted) && found.contains("index") == (behind_s == 20), "{found}");
     }
 }
+
+#[test]
+fn time_of_release_0_3_has_a_warning_and_stays_restorable_after_an_upgrade() {
+    let mut names = Names::run(10, 30, 99);
+    // The first upgraded leader annotates the old snapshot, a day later.
+    names.add(annotation(10, 1, 9..9, Event::Snapshot));
+    let date = |_, ms: u64| if ms == 9_000 { 86_400_000 } else { ms };
+    let found = restore_dated(&mut names, Target::Time(15_000), &date);
+    assert!(found.starts_with("index 20.release 0.3.0"), "{found}");
+}
