@@ -333,3 +333,13 @@ fn leader_from_an_old_disk_finds_its_base_below_many_other_segments() {
     names.add(snapshot(10)).add(segment(10, 20, 2));
     assert!(names.prune(point(20, 0), 5_000_000, HOUR_MS).base.is_some());
 }
+
+#[test]
+fn lock_with_a_negative_lease_is_recognised() {
+    for (key, lease, wanted) in
+        [("/job/-4d", -77, true), ("/job/ffffffffffffffb3", -77, true), ("/job/-4d", 77, false)]
+    {
+        let kv = crate::proto::mvccpb::KeyValue { key: key.into(), lease, ..Default::default() };
+        assert_eq!(undo::is_lock(&kv), wanted, "{key} with the lease {lease}");
+    }
+}

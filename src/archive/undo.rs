@@ -59,9 +59,11 @@ pub(super) fn is_lock(kv: &KeyValue) -> bool {
             kubernetes::is_object(&kv.value)
                 && kv.key.rsplit(|it| *it == b'/').nth(2) == Some(b"leases")
         }
-        // etcd's locks and elections name the key after its lease.
+        // etcd's locks and elections name the key after its lease. Go writes a negative ID with a sign, and Java does not.
         lease => {
             kv.key.ends_with(format!("/{lease:x}").as_bytes())
+                || (lease < 0
+                    && kv.key.ends_with(format!("/-{:x}", lease.unsigned_abs()).as_bytes()))
                 || kv.key.split(|it| !it.is_ascii_alphanumeric()).any(is_word)
         }
     }
