@@ -4,7 +4,7 @@
 use super::branches::{self, Branch};
 use super::catalog::{Chain, Timeline};
 use super::contradictions;
-use super::names::Point;
+use super::names::{Point, SegmentName};
 use super::plan::{Plan, Target};
 use super::replay::Source;
 use super::times::{self, Occurs};
@@ -75,10 +75,12 @@ fn find_in_shared_past(
             Target::Index(_) => Some(last.map_or(plan.snapshot.at, |it| it.to)),
             // Without a segment, the snapshot may have later leases and users.
             Target::Revision(_) => last.map(|it| it.to),
-            // A branch has had the state up to its next write.
+            // A branch has had the state up to its next write. But a copy gives its own times to the entries that it replays,
+            // and to an empty entry that the original has too.
             Target::Time(ms) => last
                 .filter(|it| (it.first_ms..it.last_ms).contains(&ms))
                 .or(plan.next.as_ref())
+                .filter(|it| has_timed_write(&plan, it))
                 .map(|it| it.to),
         }?;
         let mut others = branches.iter().filter(|it| it.tip != own.tip);
@@ -89,6 +91,12 @@ fn find_in_shared_past(
         });
         is_shared.then_some(Found::One(at, plan))
     })
+}
+
+/// Whether the uploader of `segment`, which ends or follows `plan`, has seen one of its writes happen.
+pub(super) fn has_timed_write(plan: &Plan, segment: &SegmentName) -> bool {
+    let earlier = plan.segments.iter().filter(|it| it.to < segment.to).map(|it| it.revision);
+    !segment.is_late && segment.revision > earlier.fold(plan.snapshot.revision, i64::max)
 }
 
 fn find_in_all(

@@ -207,3 +207,11 @@ fn past_of_the_original_is_shared_although_its_next_segment_is_missing() {
     let shared = branches::shared(&mut source, &timeline, &timeline.chains()[0]);
     assert_eq!(shared.map(|it| it.last), Ok(Some(point(20, 0))));
 }
+
+#[test]
+fn empty_or_replayed_entries_of_a_copy_prove_no_shared_time() {
+    let chain = Names::run(10, 20, 99).timeline().chains().remove(0);
+    let (plan, next) = (Plan::new(&chain, Target::Latest).unwrap(), segment(20, 21, 2));
+    let all = [next, SegmentName { revision: 20, ..next }, SegmentName { is_late: true, ..next }];
+    assert_eq!(all.map(|it| choice::has_timed_write(&plan, &it)), [true, false, false]);
+}
