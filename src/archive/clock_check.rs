@@ -49,13 +49,14 @@ pub(super) fn judge(timeline: &Timeline, writer: u32, ms: u64) -> Verdict {
     if !was_measured && measures(timeline, writer) {
         return Verdict::Unconfirmed;
     }
+    let is_copy = clock.first_ms() > Some(ms) && !uploads.keeps_pace();
     // A clock that has fallen behind stays behind: if it catches up, a new writer begins.
     if uploads.agreed_ms >= Some(ms) {
         // Release 0.3.0 keeps its writer, so a segment that seems late may be from a clock that was behind.
-        let is_skipped = !was_measured && uploads.late_ms.iter().any(|it| it.contains(&ms));
+        let is_skipped =
+            !was_measured && !is_copy && uploads.late_ms.iter().any(|it| it.contains(&ms));
         return if is_skipped { Verdict::Unconfirmed } else { Verdict::Right };
     }
-    let is_copy = clock.first_ms() > Some(ms) && !uploads.keeps_pace();
     // The last objects of release 0.3.0 are often merged segments, which are minutes late.
     let may_be_merged = uploads.lowest_offset_ms <= MERGED_LATE_MS as i64;
     match (was_measured, is_copy) {
