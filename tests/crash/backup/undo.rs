@@ -119,6 +119,15 @@ fn repeated_undo_to_a_relative_time_does_not_revert_the_first() {
     let ago = deleted.elapsed().as_millis() - 200;
     lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "an earlier undo");
     assert_eq!(lab.dump(&server), "a 1");
+    // The archive has none of the writes of another cluster.
+    let other = Server::start(Kind::Ringd, &[]);
+    let listed = lab.run("backup list URL");
+    let (timeline, endpoint) = (listed.split(' ').nth(1).expect("an ID"), other.endpoint());
+    let undo =
+        format!("backup undo URL --timeline {timeline} --endpoints {endpoint} --prefix a --yes");
+    lab.run(&format!("{undo} --to-time {before}"));
+    let ago = deleted.elapsed().as_millis() - 200;
+    lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "ahead of this cluster");
 }
 
 #[test]

@@ -140,7 +140,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         let flags = format!("{time}--shown-at {shown_at} --yes");
         let is_relative = arguments.moment.to_time.as_deref().is_some_and(moment::is_relative);
         if is_relative && arguments.yes && !reviewed.changes.is_empty() {
-            earlier.expect_no_earlier_undo(&reviewed.changes, shown_at).map_err(|why| {
+            earlier.expect_no_earlier_undo(context, &reviewed.changes, shown_at).map_err(|why| {
                 let hint = "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
                 Failure::error(why).with_hint(hint)
             })?;

@@ -205,6 +205,7 @@ impl Earlier {
     /// Fails unless the archive shows that `changes`, which are based on `revision`, revert no earlier undo.
     pub fn expect_no_earlier_undo(
         &mut self,
+        context: &mut Context,
         changes: &[Change],
         revision: i64,
     ) -> Result<(), String> {
@@ -222,8 +223,15 @@ impl Earlier {
             }
             std::thread::sleep(POLL_INTERVAL);
         };
-        if archived < revision {
+        if !chains.iter().any(|it| it.root().at.index <= after && it.last_revision() >= revision) {
             return Err("the archive lacks the cluster's last writes, which may be those of an earlier undo".to_owned());
+        }
+        let Some(key) = changes.first().map(|it| it.key.clone()) else { return Ok(()) };
+        let request = pb::RangeRequest { key, count_only: true, ..Default::default() };
+        let header = read(context, &request).ok().and_then(|it| it.header);
+        if header.ok_or("cannot read the cluster's revision")?.revision < archived {
+            return Err("the archive is ahead of this cluster, so it cannot show an earlier undo"
+                .to_owned());
         }
         let later = chains
             .iter()
