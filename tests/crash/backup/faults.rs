@@ -101,6 +101,8 @@ fn stopping_leader_waits_for_its_uploads_or_says_that_they_are_missing() {
 fn emptied_archive_is_noticed_and_gets_a_new_snapshot() {
     let lab = Lab::new();
     let server = lab.server(&["--ringd-backup-retention=7s"]);
+    // The first snapshot is never the last one, so it must not have the last revision.
+    lab.wait_for(lab.put(&server, "a", "0"));
     let revision = lab.put(&server, "a", "1");
     lab.wait_for(revision);
     // A snapshot that is still due would refill the archive before the member looks.
