@@ -351,7 +351,9 @@ impl Backup {
             if upload.merging.as_ref().is_some_and(|(_, due_ms)| node.now_ms >= *due_ms) {
                 upload.end_merging();
             }
-            if let Some(segment) = upload.merged.take() {
+            // After a long pause, a successor may have pruned the parts. The merged segment would then look like a branch.
+            let is_confirmed = self.leadership.overdue_ms(node.now_ms) == 0;
+            if let Some(segment) = upload.merged.take_if(|_| is_confirmed) {
                 return Some(Task::Merge(segment));
             }
         }
