@@ -32,6 +32,7 @@
 //! changes.rs    when keys were changed, for `ringd backup log`
 //! moment.rs     times as people type and read them
 //! undo.rs       the writes that return keys to an earlier state
+//! same_history.rs whether an archive has the history of a cluster
 //! owners.rs     the order of owners and their dependents in an undo
 //! orphans.rs    which objects would have no owner after an undo
 //! kubernetes.rs the namespaces and the deletion marks of Kubernetes
@@ -68,6 +69,7 @@ pub(crate) mod prune;
 pub(crate) mod ranges;
 mod replay;
 mod retention;
+pub(crate) mod same_history;
 mod segment;
 pub(crate) mod selection;
 mod snapshot;

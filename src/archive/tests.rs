@@ -85,6 +85,16 @@ fn short_branch_is_a_range_of_its_own() {
 }
 
 #[test]
+fn earlier_undo_is_searched_from_where_two_ranges_part_and_never_across_a_gap() {
+    let segments = [segment(10, 20, 1), segment(20, 25, 1), segment(20, 30, 2), segment(40, 50, 2)];
+    let found = timeline(&[snapshot(10), snapshot(40)], &segments);
+    assert_eq!([15, 22, 35].map(|it| same_history::plans(&found, it).len()), [1, 2, 0]);
+    let chains = found.chains();
+    let after = |own: &Chain| same_history::entries_after(own, &chains[0], 23).map(|it| it.1);
+    assert_eq!(Vec::from_iter(chains.iter().map(after)), [Some(23), Some(20), None]);
+}
+
+#[test]
 fn promised_retention_holds_until_it_has_passed() {
     for (end, first) in [(110, 10), (130, 120)] {
         let mut names = Names::run(20, end, 10);

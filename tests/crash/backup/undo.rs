@@ -127,7 +127,37 @@ fn repeated_undo_to_a_relative_time_does_not_revert_the_first() {
         format!("backup undo URL --timeline {timeline} --endpoints {endpoint} --prefix a --yes");
     lab.run(&format!("{undo} --to-time {before}"));
     let ago = deleted.elapsed().as_millis() - 200;
-    lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "ahead of this cluster");
+    lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "an earlier undo");
+}
+
+#[test]
+fn undo_takes_no_other_history_for_that_of_the_archive() {
+    let lab = Lab::new();
+    let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
+    lab.wait_for(1);
+    let (revision, before) = (lab.put(&server, "a", "1"), moment());
+    lab.ctl(&server, "del a");
+    let deleted = std::time::Instant::now();
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    let undo = |server: &Server, flags: &str| {
+        format!("backup undo URL --endpoints {} --prefix a {flags} --yes", server.endpoint())
+    };
+    let relative = || format!("--to-time '{}ms ago'", deleted.elapsed().as_millis() - 200);
+    lab.put(&server, "another", "1");
+    lab.run(&undo(&server, &relative()));
+    assert_eq!(lab.dump(&server), "");
+    server.stop();
+    // The new cluster has the same ID, and reaches the same revision. Its backup goes elsewhere.
+    std::fs::remove_dir_all(lab.path("data")).expect("the data is lost");
+    std::fs::rename(lab.path("archive"), lab.path("first")).expect("the archive is moved");
+    let lab = Lab { url: format!("file://{}", lab.path("first").display()), ..lab };
+    server.run().expect("it starts again");
+    assert_eq!(["1", "2", "3"].map(|value| lab.put(&server, "b", value))[2], 4);
+    lab.run(&undo(&server, &format!("--to-time {before}")));
+    for flags in [relative(), format!("--to-revision {revision}")] {
+        lab.refuses(&undo(&server, &flags), "other keys than this cluster");
+    }
+    assert_eq!(lab.dump(&server), "a 1 b 3");
 }
 
 #[test]

@@ -8,6 +8,7 @@ mod claims;
 mod compare;
 mod containers;
 mod freeze;
+mod history;
 mod ownership;
 mod review;
 mod roots;
@@ -18,8 +19,10 @@ mod write;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
+use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
+use bytes::Bytes;
 use clap::builder::ArgPredicate;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgGroup, Args, CommandFactory};
@@ -113,6 +116,13 @@ pub struct Arguments {
     _client: Global,
 }
 
+impl Arguments {
+    /// A key that the user may read.
+    fn first_key(&self) -> Bytes {
+        compare::range_of(self.prefix[0].as_bytes()).0
+    }
+}
+
 /// Runs the command. `args` are all arguments after `backup`.
 pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
     // The prefix of one API server must not match that of another, as /a would match /ab.
@@ -140,10 +150,8 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         let flags = format!("{time}--shown-at {shown_at} --yes");
         let is_relative = arguments.moment.to_time.as_deref().is_some_and(moment::is_relative);
         if is_relative && arguments.yes && !reviewed.changes.is_empty() {
-            earlier.expect_no_earlier_undo(context, &reviewed.changes, shown_at).map_err(|why| {
-                let hint = "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
-                Failure::error(why).with_hint(hint)
-            })?;
+            let based_on = (&reviewed.changes[..], shown_at);
+            history::expect_no_earlier_undo(arguments, context, &mut earlier, based_on)?;
         }
         out::print(&reviewed.text);
         // The watch of a namespace may write more than was shown.

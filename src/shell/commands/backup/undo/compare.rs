@@ -3,39 +3,40 @@
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
-use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::Arguments;
 use super::roots::Roots;
+use super::{Arguments, history};
 use crate::apply::Applier;
 use crate::archive::dependents::Dependents;
 use crate::archive::kubernetes::State;
 use crate::archive::selection::RENUMBERED;
-use crate::archive::undo::{self, Change, Difference};
-use crate::archive::{Catalog, Target, Timeline, ranges};
+use crate::archive::undo::{Change, Difference};
+use crate::archive::{Catalog, Chain, Target, Timeline, ranges};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
-use crate::ctl::quote::quote;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::{etcdserverpb as pb, prefix_end};
 use crate::shell::commands::backup::archive::{Archive, Place};
-use crate::shell::commands::backup::choose::{self, POLL_INTERVAL, show};
+use crate::shell::commands::backup::choose::{self, show};
 use crate::shell::commands::backup::list;
 use crate::shell::commands::ctl::{self, Context};
 
 /// Keys in one response. With the largest values, that is 300 MB.
 pub const PAGE_KEYS: i64 = 200;
-/// The time in which the archive should get the cluster's last writes.
-const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where the earlier keys come from.
 pub enum Earlier {
     History(i64),
-    /// The state, and the archive and the timeline that it is from.
-    Restored(Box<Applier>, Box<Archive>, u64),
+    /// A state that equals the cluster's own has no origin.
+    Restored(Box<Applier>, Option<Box<Origin>>),
+}
+
+pub struct Origin {
+    pub archive: Archive,
+    pub chain: Chain,
 }
 
 pub fn earlier(
@@ -43,7 +44,7 @@ pub fn earlier(
     context: &mut Context,
     target: Target,
 ) -> Result<Earlier, Failure> {
-    let key = range_of(arguments.prefix[0].as_bytes()).0;
+    let key = arguments.first_key();
     let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
     // The cluster's own revisions may be those of another timeline or range.
     let names_archive = arguments.access.names_timeline() || arguments.moment.names_range();
@@ -51,19 +52,13 @@ pub fn earlier(
         probe.revision = revision;
         match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
             Ok(response) => {
-                // The revision is probably from the log of that archive. The undo does not need a store that works.
-                match arguments.url.as_deref().map(Archive::try_list) {
-                    Some(Some(catalog)) => {
-                        let cluster = response.header.unwrap_or_default().cluster_id;
-                        timelines(arguments, &catalog, cluster).map_err(Failure::error)?;
-                    }
-                    Some(None) => eprintln!(
-                        "warning: cannot list a backup at that URL, so it may be that of another cluster"
-                    ),
-                    None => {}
-                }
+                let cluster = response.header.unwrap_or_default().cluster_id;
+                let own = match &arguments.url {
+                    Some(url) => history::own_state(arguments, context, url, (cluster, revision))?,
+                    None => Earlier::History(revision),
+                };
                 eprintln!("using revision {revision} of the cluster's own history");
-                return Ok(Earlier::History(revision));
+                return Ok(own);
             }
             Err(error) if error.is_compacted() => probe.revision = 0,
             Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
@@ -83,7 +78,7 @@ pub fn earlier(
 }
 
 /// The timelines that `--timeline` names, or else those of `cluster`; at least one.
-fn timelines<'a>(
+pub fn timelines<'a>(
     arguments: &Arguments,
     catalog: &'a Catalog,
     cluster: u64,
@@ -119,7 +114,10 @@ fn restore(
     let (replay, _) = archive.restore(&plan, Place::Temporary(None), true)?;
     let (id, revision) = (timeline.id(), replay.applier.mvcc.current_revision());
     eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
-    Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), id))
+    Ok(Earlier::Restored(
+        Box::new(replay.applier),
+        Some(Box::new(Origin { archive, chain: plan.0 })),
+    ))
 }
 
 fn namespace_key(root: &OsString, name: &str) -> String {
@@ -200,52 +198,6 @@ impl Earlier {
         };
         let hint = format!("`ringd backup log URL --prefix {key}` shows when its deletion began");
         Err(Failure::error(format!("{key} {why} at that moment")).with_hint(hint))
-    }
-
-    /// Fails unless the archive shows that `changes`, which are based on `revision`, revert no earlier undo.
-    pub fn expect_no_earlier_undo(
-        &mut self,
-        context: &mut Context,
-        changes: &[Change],
-        revision: i64,
-    ) -> Result<(), String> {
-        let Earlier::Restored(applier, archive, id) = self else { return Ok(()) };
-        let (after, deadline) = (applier.applied_index(), Instant::now() + UPLOAD_TIMEOUT);
-        let (chains, archived) = loop {
-            let catalog = archive.list()?;
-            let timeline = catalog
-                .timelines()
-                .iter()
-                .find(|it| it.id() == *id)
-                .ok_or("the timeline is gone")?;
-            if timeline.revision() >= revision || Instant::now() >= deadline {
-                break (timeline.chains(), timeline.revision());
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        };
-        if !chains.iter().any(|it| it.root().at.index <= after && it.last_revision() >= revision) {
-            return Err("the archive lacks the cluster's last writes, which may be those of an earlier undo".to_owned());
-        }
-        let Some(key) = changes.first().map(|it| it.key.clone()) else { return Ok(()) };
-        let request = pb::RangeRequest { key, count_only: true, ..Default::default() };
-        let header = read(context, &request).ok().and_then(|it| it.header);
-        if header.ok_or("cannot read the cluster's revision")?.revision < archived {
-            return Err("the archive is ahead of this cluster, so it cannot show an earlier undo"
-                .to_owned());
-        }
-        let later = chains
-            .iter()
-            .flat_map(|it| it.segments_after(it.root()))
-            .filter(|it| it.to.index > after);
-        let segments = Vec::from_iter(later.copied().collect::<BTreeSet<_>>());
-        archive.expect(&segments);
-        match archive.read(|source| undo::find_earlier_undo(source, (&segments, after), changes))? {
-            Some(key) => Err(format!(
-                "this would revert what an earlier undo has written to {}",
-                quote(&key)
-            )),
-            None => Ok(()),
-        }
     }
 
     fn page(
