@@ -3,7 +3,7 @@
 //! There are two kinds of evidence. The writer measures its clock against that of the store, and records the results as
 //! annotations. These survive a copy of the archive. The store's dates cover the time after the last measurement.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::catalog::Timeline;
 use super::names::{Annotation, Event};
@@ -104,7 +104,9 @@ pub(crate) fn doubted_ends(timeline: &Timeline) -> Vec<u64> {
 
 /// Whether any time of `timeline` may be wrong. `now_ms` is the Unix time on this machine.
 pub(crate) fn has_doubted_times(timeline: &Timeline, now_ms: u64) -> bool {
+    let writers = BTreeSet::from_iter(timeline.segments.iter().map(|it| it.writer));
     has_skew(timeline)
+        || writers.into_iter().any(|it| !measures(timeline, it))
         || has_jump(timeline)
         || timeline.chains().iter().any(|it| has_wrong_clock(it, now_ms))
         || !doubted_ends(timeline).is_empty()

@@ -56,6 +56,10 @@ impl StoreClock {
     pub fn add(&mut self, name: &Name, stored_ms: u64) {
         let (writer, ms) = name.reading();
         self.last_ms = self.last_ms.max(stored_ms);
+        // Any later leader may have uploaded this one.
+        if matches!(name, Name::Annotation(it) if it.event == Event::Snapshot) {
+            return;
+        }
         if matches!(name, Name::Snapshot(_)) {
             self.advances |= *self.snapshot_ms.get_or_insert(stored_ms) != stored_ms;
         }

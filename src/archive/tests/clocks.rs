@@ -31,12 +31,17 @@ fn behind(seconds: [i64; 2]) -> impl Fn(u32, u64) -> u64 {
 }
 
 /// `date` gets the writer and the time of an object, and returns its date.
-fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u64) -> String {
+fn dated(names: &mut Names, date: &dyn Fn(u32, u64) -> u64) -> Timeline {
     let mut timeline = names.timeline();
     for name in names.0.iter().filter_map(|text| Name::parse(text, 1)) {
         let (writer, ms) = name.reading();
         timeline.store_clock.add(&name, date(writer, ms));
     }
+    timeline
+}
+
+fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u64) -> String {
+    let timeline = dated(names, date);
     let now = jiff::Timestamp::from_second(100).unwrap().to_zoned_datetime(jiff::tz::TimeZone::UTC);
     let mut source =
         Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
@@ -365,4 +370,21 @@ fn copy_of_a_running_archive_of_release_0_3_stays_restorable() {
     names.add(shifted(segment(20, 30, 1), 3_600));
     let found = restore_dated(&mut names, Target::Time(15_000), &|_, _| 3_630_000);
     assert!(found.starts_with("index 20."), "{found}");
+}
+
+#[test]
+fn moved_archive_of_release_0_3_stays_restorable_after_an_upgrade() {
+    let mut names = Names::run(10, 30, 99);
+    names.add(annotation(10, 1, 9..9, Event::Snapshot));
+    let date = |_, ms: u64| if ms == 9_000 { 2 * HOUR_MS } else { HOUR_MS };
+    let found = restore_dated(&mut names, Target::Time(15_000), &date);
+    assert!(found.starts_with("index 20.release 0.3.0"), "{found}");
+}
+
+#[test]
+fn log_doubts_all_times_of_release_0_3() {
+    let names = Names::run(10, 30, 99);
+    let doubts = [measured(&names), names]
+        .map(|mut it| clock_check::has_doubted_times(&dated(&mut it, &|_, ms| ms), HOUR_MS));
+    assert_eq!(doubts, [false, true]);
 }
