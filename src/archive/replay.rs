@@ -262,9 +262,13 @@ impl Replay {
                 }
                 Target::Time(ms) if at >= whole && ms < written_ms && !is_after_jump => {
                     let earlier = content.marks.iter().take_while(|mark| mark.ms <= ms);
-                    let end = earlier.last().map_or(0, |it| it.index);
+                    let (end, is_exact) =
+                        earlier.last().map_or((0, false), |it| (it.index, !it.is_late));
                     if let Some(next) = content.marks.iter().find(|mark| mark.index > end) {
                         self.late_ms = next.is_late.then_some(next.ms);
+                    } else if is_exact && end == planned.to.index {
+                        // The segment also covers the time after its last write.
+                        self.late_ms = None;
                     }
                     end
                 }

@@ -478,6 +478,20 @@ fn times_that_a_refusal_names_have_none_or_all_of_the_writes_without_a_time() {
 }
 
 #[test]
+fn time_that_a_segment_covers_stays_restorable_after_a_crash() {
+    let lab = Lab::new();
+    let mut server = lab.server(&["--ringd-backup-interval=6s"]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    let (revision, covered) = (lab.put(&server, "a", "2"), moment());
+    lab.wait_for(revision);
+    let revision = lab.put(&server, "a", "3");
+    server.kill();
+    server.run().expect("it starts again");
+    lab.wait_for(revision);
+    assert_eq!(lab.dump(&lab.restore(&format!("--to-time {covered}"), &[])), "a 2");
+}
+
+#[test]
 fn restored_store_keeps_its_data_if_one_meta_page_is_damaged() {
     let lab = Lab::new();
     let server = lab.server(&[]);
