@@ -1,5 +1,6 @@
 //! The work that a member does with the object store. It blocks, so the driver runs it on other threads.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::{Arc, OnceLock};
 
@@ -119,6 +120,8 @@ pub(crate) struct Inventory {
     pub has_more: bool,
     /// Whether the timeline is encrypted, and this member would not encrypt.
     pub lacks_recipients: bool,
+    /// The writers that have recorded a measurement of their clock.
+    pub measured: BTreeSet<u32>,
     pub pruned: io::Result<usize>,
 }
 
@@ -302,6 +305,7 @@ fn inventory(
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
     });
+    let measurements = timeline.annotations.iter().filter(|it| it.is_measurement());
     TaskResult::Inventory(Inventory {
         end,
         base,
@@ -310,6 +314,7 @@ fn inventory(
         is_partial: !listing.oldest.is_empty(),
         has_more: pruned.is_ok() && unneeded.segments.len() == BATCH_MAX,
         lacks_recipients: listing.has_encrypted && settings.lacks_recipients(),
+        measured: measurements.map(|it| it.writer).collect(),
         pruned,
     })
 }

@@ -132,6 +132,10 @@ impl Annotation {
         matches!(self.event, Event::Start | Event::Skew(_) | Event::Sync)
     }
 
+    pub(crate) fn is_measurement(&self) -> bool {
+        matches!(self.event, Event::Skew(_) | Event::Sync)
+    }
+
     pub(super) fn jumped_to(&self) -> Option<u64> {
         if let Event::Jump(ms) = self.event { Some(ms) } else { None }
     }

@@ -3,6 +3,7 @@
 //! The store has dated an object after the time in its name, and before it has acknowledged the upload. That bounds the
 //! difference of the clocks from both sides, however late the upload was.
 
+use super::upload::Queued;
 use super::{Backup, Stage};
 use crate::archive::store_clock::{AGREEING_MS, DATE_STEP_MS};
 use crate::archive::times::TOLERANCE_MS;
@@ -42,6 +43,8 @@ pub(super) struct Clock {
     pub error_ms: Option<i64>,
     /// The number of measurements in a row that were too slow to prove anything.
     slow: u32,
+    /// Whether the last inventory has lacked the measurement, which may have been on its way.
+    was_missed: bool,
 }
 
 impl Clock {
@@ -108,6 +111,25 @@ impl Backup {
         let share = if clock.state == State::Unknown { 10 } else { 1 };
         clock.due_ms = node.now_ms + self.settings.idle_interval_ms() / share;
         Some(Task::Date(clock.pending.insert(sample).object.clone()))
+    }
+
+    /// Records the last measurement again if the archive has lost it. No time of this writer could be restored without it.
+    pub(super) fn keep_measurement(&mut self, node: &Node, is_listed: bool) {
+        let is_current = self.is_current(self.writer);
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        let clock = &mut upload.clock;
+        let is_missed = !is_listed && clock.state != State::Unknown;
+        let was_missed = std::mem::replace(&mut clock.was_missed, is_missed);
+        let is_queued = upload
+            .queue
+            .iter()
+            .any(|it| matches!(it, Queued::Annotation(it) if it.is_measurement()));
+        match (clock.state, clock.error_ms) {
+            _ if !(is_missed && was_missed && is_current) || is_queued => {}
+            (State::Right(ms), _) => self.annotate((ms, ms), Event::Sync),
+            (State::Wrong, Some(ms)) => self.annotate((0, node.unix_ms()), Event::Skew(ms)),
+            _ => {}
+        }
     }
 
     pub(super) fn date_found(&mut self, date_ms: Option<u64>) {

@@ -589,6 +589,7 @@ impl Backup {
                 tracing::warn!(%error, "the backup cannot delete old objects; the archive keeps growing");
             }
         }
+        self.keep_measurement(node, inventory.measured.contains(&self.writer));
         let timeline = self.timeline_name();
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // The inventory may be from before a gap or a leader change.

@@ -119,6 +119,7 @@ fn emptied_archive_is_noticed_and_gets_a_new_snapshot() {
     eventually("the gap is counted", || (metric(&server, "gaps_total") > 0.0).then_some(()));
     lab.wait_for(revision);
     assert_eq!(lab.dump(&lab.restore("", &[])), "a 1");
+    assert_eq!(lab.dump(&lab.restore("--to-time now", &[])), "a 1");
     assert_eq!(lab.path("archive/v1").metadata().expect("a folder").mode() & 0o077, 0);
 }
 
