@@ -9,6 +9,7 @@ use object_store::{ClientConfigKey as Key, ClientOptions};
 use rustls::ClientConfig;
 
 use super::options::is_true;
+use crate::archive::moment;
 use crate::tls::{Content, Contents, Material, Policy, Rules};
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
@@ -38,8 +39,8 @@ impl Trust {
     fn client(&self, options: &ClientOptions) -> Result<reqwest::Client, Failure> {
         let get = |key| options.get_config_value(&key);
         let duration = |key| -> Result<Option<Duration>, Failure> {
-            let parsed = get(key).map(|text| text.parse::<jiff::SignedDuration>()).transpose()?;
-            Ok(parsed.map(|it| it.unsigned_abs()))
+            let parsed = get(key).map(|text| moment::parse_length_ms(&text)).transpose()?;
+            Ok(parsed.map(Duration::from_millis))
         };
         let mut builder = reqwest::Client::builder()
             .tls_backend_preconfigured(

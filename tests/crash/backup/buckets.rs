@@ -239,7 +239,8 @@ fn trusted_response_confirms_an_upload() {
     let mut lab = Lab::new();
     let bucket = start_bucket(&mut lab);
     bucket.lock().expect("no poison").proxy_page = Some("OK");
-    lab.url += &format!("&trust_responses=true&ca_bundle={}", lab.path("bundle").display());
+    lab.url +=
+        &format!("&trust_responses=true&timeout=1d&ca_bundle={}", lab.path("bundle").display());
     let server = Server::start_prepared("http", &[&lab.flag()], Arc::new(stores::authorize));
     eventually("a snapshot is uploaded", || {
         (metric(&server, "snapshots_total") > 0.0).then_some(())
