@@ -103,6 +103,8 @@ fn moment_and_scheduled_verification_leave_the_pod_template_unchanged() {
         "--set=backup.restore=latest,backup.verify.schedule=@daily,backup.verify.identitySecret=k",
     ]);
     assert_eq!(objects["StatefulSet/ringd"], helm.render(&[ALL_VALUES])["StatefulSet/ringd"]);
+    let plain = "--set=backup.url=x,backup.recipients=null,backup.verify.schedule=@daily";
+    assert!(helm.render(&[plain]).contains_key("CronJob/ringd-verify"));
     assert_eq!(
         objects["ConfigMap/ringd-cluster"]["data"]["ETCD_RINGD_RESTORE_TO_REVISION"],
         "1000000005"

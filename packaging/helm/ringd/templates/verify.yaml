@@ -4,7 +4,7 @@
 {{- if not .Values.backup.url }}
 {{- fail "backup.verify.schedule needs backup.url" }}
 {{- end }}
-{{- if and (without .Values.backup.recipients "none") (not $verify.identitySecret) }}
+{{- if and (without (default list .Values.backup.recipients) "none") (not $verify.identitySecret) }}
 {{- fail "an encrypted backup needs backup.verify.identitySecret" }}
 {{- end }}
 apiVersion: batch/v1
