@@ -12,7 +12,7 @@ use super::retention::Cutoff;
 pub(crate) struct Unneeded {
     pub(super) snapshots: Vec<SnapshotName>,
     pub(super) segments: Vec<SegmentName>,
-    pub(super) annotations: Vec<Annotation>,
+    pub annotations: Vec<Annotation>,
 }
 
 impl Unneeded {

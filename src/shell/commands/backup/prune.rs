@@ -106,21 +106,19 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         .flat_map(|it| in_order(it, end_ms.is_some()))
         .filter(|it| !it.is_empty())
         .collect();
-    let (objects, size) = (
-        batches.iter().map(Vec::len).sum::<usize>(),
-        HumanBytes(all.iter().map(Unneeded::bytes).sum()),
-    );
+    let annotations: usize = all.iter().map(|it| it.annotations.len()).sum();
+    let objects = batches.iter().map(Vec::len).sum::<usize>() - annotations;
+    let size = HumanBytes(all.iter().map(Unneeded::bytes).sum());
+    let what = format!("{objects} objects with {size}, and {annotations} annotations");
     if !arguments.yes {
-        return Ok(format!(
-            "Nothing was deleted. To delete {objects} objects with {size}, add --yes."
-        ));
+        return Ok(format!("Nothing was deleted. To delete {what}, add --yes."));
     }
     for names in batches {
         delete(&mut archive.bucket, &names)
             .map_err(|error| format!("cannot delete all objects: {error}"))?;
     }
     archive.bucket.remove_staging_files();
-    Ok(format!("deleted {objects} objects with {size}"))
+    Ok(format!("deleted {what}"))
 }
 
 /// A proxy may answer a deletion that the store has not seen, so only a listing proves it.
