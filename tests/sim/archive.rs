@@ -503,7 +503,7 @@ impl World {
                 let due = earlier.rfind(|(_, at_ms)| **at_ms + LATE_MS + error_ms < ms);
                 let due = due.map_or(0, |(index, _)| history.at(*index).current);
                 let is_doubted = replay.doubt(ms).is_some();
-                let is_complete = at.current >= due || ms == replay.ms() || is_doubted;
+                let is_complete = at.current >= due || is_doubted;
                 let is_true = committed_ms <= ms + SKEW_MS + error_ms && is_complete;
                 if is_true && !is_doubted {
                     self.archive.clocks.restored.insert(ms);
