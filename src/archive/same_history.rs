@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use super::losses::losses;
 use super::{Chain, Plan, SegmentName, Target, Timeline};
 use crate::proto::mvccpb::KeyValue;
 
@@ -32,6 +33,12 @@ pub(crate) fn plans(timeline: &Timeline, revision: i64) -> Vec<(Chain, Plan)> {
         ends.insert(end).then_some((chain, plan))
     };
     timeline.chains().into_iter().rev().filter_map(plan_of).collect()
+}
+
+/// Whether `timeline` may have had a state at `revision` that [`plans`] cannot find.
+pub(crate) fn may_have_lost(timeline: &Timeline, revision: i64) -> bool {
+    losses(timeline).iter().any(|it| !it.is_expected)
+        || (timeline.revision() >= revision && plans(timeline, revision).is_empty())
 }
 
 /// Finds the entries of `own` that the state of `earlier` at `index` may lack: their segments, and the index before the first.

@@ -65,6 +65,11 @@ impl Lab {
     /// Runs ringd with the words of `line`, in which `URL` stands for the archive. Returns its standard output, or all its
     /// output if it fails.
     fn attempt(&self, line: &str) -> Result<String, String> {
+        self.outputs(line).map(|(out, _)| out)
+    }
+
+    /// The same with the standard error output.
+    fn outputs(&self, line: &str) -> Result<(String, String), String> {
         let words = shlex::split(line).expect("balanced quotes");
         let mut command = Command::new(Kind::Ringd.binary().expect("the binary"));
         command.args(words.iter().map(|word| if word == "URL" { &self.url } else { word }));
@@ -73,7 +78,7 @@ impl Lab {
         let [out, err] =
             [&output.stdout, &output.stderr].map(|it| String::from_utf8_lossy(it).into_owned());
         assert!(output.status.code().is_some() && !err.contains("panicked"), "{line}: {err}");
-        if output.status.success() { Ok(out) } else { Err(out + &err) }
+        if output.status.success() { Ok((out, err)) } else { Err(out + &err) }
     }
 
     #[track_caller]

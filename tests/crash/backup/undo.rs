@@ -403,3 +403,27 @@ fn empty_timeline_does_not_choose_the_archive_of_another_cluster() {
     lab.run(&format!("backup undo {flags} --to-revision 2 --timeline '' --yes"));
     assert_eq!(lab.dump(&other), "a 2");
 }
+
+#[test]
+fn undo_to_a_revision_says_if_that_may_be_from_another_history() {
+    let lab = Lab::new();
+    let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
+    lab.wait_for(1);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    let undo =
+        format!("backup undo URL --endpoints {} --prefix a --to-revision 2", server.endpoint());
+    let messages = || lab.outputs(&undo).expect(&undo).1;
+    assert!(!messages().contains("warning"));
+    server.stop();
+    let first_segments = lab.objects("entries");
+    std::fs::remove_dir_all(lab.path("data")).expect("the data is lost");
+    server.run().expect("it starts again");
+    lab.wait_for(1);
+    lab.wait_for(["2", "3"].map(|value| lab.put(&server, "a", value))[1]);
+    lab.refuses(&undo, "other keys than this cluster");
+    first_segments.iter().for_each(|it| std::fs::remove_file(it).expect("it is lost"));
+    assert!(messages().contains("warning: the archive lacks"));
+    let _other = lab.server(&["--initial-cluster-token=other"]);
+    crate::eventually("it has a timeline", || (lab.timelines().len() == 3).then_some(()));
+    assert!(messages().contains("timelines of other clusters"));
+}

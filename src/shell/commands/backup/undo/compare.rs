@@ -91,6 +91,11 @@ pub fn timelines<'a>(
             "the archive has no timeline of cluster {cluster:x}; choose one with --timeline"
         ));
     }
+    if !is_named && timelines.len() < catalog.timelines().len() {
+        eprintln!(
+            "warning: the archive has timelines of other clusters too; a moment from one of them needs --timeline"
+        );
+    }
     Ok(timelines)
 }
 

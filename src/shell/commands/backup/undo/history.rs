@@ -7,7 +7,7 @@ use super::Arguments;
 use super::compare::{Earlier, Origin, timelines};
 use crate::archive::same_history::{self, Fingerprint};
 use crate::archive::undo::{self, Change};
-use crate::archive::{Chain, Plan};
+use crate::archive::{Chain, Plan, Timeline};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::backup::archive::{Archive, Place};
@@ -17,7 +17,7 @@ use crate::shell::commands::ctl::Context;
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-const UNCOMPARED: &str = "so the archive may have another history than this cluster";
+const UNCOMPARED: &str = "so a revision from its log may mean other keys in this cluster";
 const CHOOSE: &str = "add --timeline for the keys of the archive, or leave out the URL for those of the cluster's own history";
 const EXACT_TIME: &str =
     "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
@@ -55,29 +55,29 @@ pub fn own_state(
     let (mut archive, catalog) = match Archive::open_once(url, &arguments.access.identity) {
         Ok(opened) => opened,
         Err(error) => {
-            eprintln!("warning: cannot list a backup at that URL, {UNCOMPARED}: {error}");
+            eprintln!("warning: cannot list the archive, {UNCOMPARED}: {error}");
             return Ok(own);
         }
     };
     let timelines = timelines(arguments, &catalog, cluster).map_err(Failure::error)?;
-    eprintln!("comparing revision {revision} with the archive");
-    let (wanted, mut same, mut differs) = (fingerprint(arguments, context, &own)?, None, false);
-    for plan in timelines.into_iter().flat_map(|it| same_history::plans(it, revision)) {
+    let is_lost = |it: &&Timeline| same_history::may_have_lost(it, revision);
+    let has_doubt = timelines.iter().any(is_lost);
+    let plans = timelines.into_iter().flat_map(|it| same_history::plans(it, revision));
+    let plans = Vec::from_iter(plans);
+    if plans.is_empty() || has_doubt {
+        eprintln!("warning: the archive lacks revision {revision} or objects, {UNCOMPARED}");
+    }
+    let (wanted, mut same) = (fingerprint(arguments, context, &own)?, None);
+    for plan in plans {
+        eprintln!("comparing revision {revision} with timeline {:016x}", plan.0.root().timeline);
         match restore(&mut archive, &plan) {
             Ok(state) if fingerprint(arguments, context, &state)? == wanted => same = Some(state),
-            Ok(_) => differs = true,
+            Ok(_) => return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE)),
             Err(error) => {
                 let cause = error.lines().next().unwrap_or_default();
-                eprintln!("warning: cannot restore that revision, {UNCOMPARED}: {cause}");
+                eprintln!("warning: cannot read the archive, {UNCOMPARED}: {cause}");
             }
         }
-    }
-    match (&same, differs) {
-        (None, true) => return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE)),
-        (_, true) => eprintln!(
-            "warning: another timeline or range has other keys at that revision; --timeline and --range-id choose it"
-        ),
-        _ => {}
     }
     // The cluster may have compacted the revision meanwhile.
     Ok(same.filter(|_| own.get(context, arguments.first_key()).is_err()).unwrap_or(own))
