@@ -422,8 +422,20 @@ fn undo_to_a_revision_says_if_that_may_be_from_another_history() {
     lab.wait_for(["2", "3"].map(|value| lab.put(&server, "a", value))[1]);
     lab.refuses(&undo, "other keys than this cluster");
     first_segments.iter().for_each(|it| std::fs::remove_file(it).expect("it is lost"));
-    assert!(messages().contains("warning: the archive lacks"));
+    assert!(messages().contains("the archive lacks"));
     let _other = lab.server(&["--initial-cluster-token=other"]);
     crate::eventually("it has a timeline", || (lab.timelines().len() == 3).then_some(()));
     assert!(messages().contains("timelines of other clusters"));
+}
+
+#[test]
+fn undo_from_the_own_history_gives_up_on_a_store_that_hangs() {
+    let (mut lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    lab.url = format!("s3://backups?endpoint=http://{}", silent.local_addr().expect("bound"));
+    let [revision, _] = ["1", "2"].map(|value| lab.put(&server, "a", value));
+    let flags = format!("--endpoints {} --prefix a --to-revision {revision}", server.endpoint());
+    let (_, messages) = lab.outputs(&format!("backup undo URL {flags} --yes")).expect("an undo");
+    assert!(messages.contains("the comparison takes too long"), "{messages}");
+    assert_eq!(lab.dump(&server), "a 1");
 }

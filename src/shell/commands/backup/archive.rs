@@ -105,21 +105,6 @@ impl Downloaded {
 impl Archive {
     /// Lists the archive at `url`. `identities` are files with secret keys.
     pub fn open(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
-        Archive::open_with(url, identities, Archive::list)
-    }
-
-    /// Like [`Archive::open`], but does not wait for a store that throttles.
-    pub fn open_once(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
-        Archive::open_with(url, identities, |it| {
-            Catalog::list(&mut it.bucket).map_err(|error| error.to_string())
-        })
-    }
-
-    fn open_with(
-        url: &str,
-        identities: &[PathBuf],
-        list: fn(&mut Archive) -> Result<Catalog, String>,
-    ) -> Result<(Archive, Catalog), String> {
         let location = Location::parse(url).map_err(|error| format!("URL: {error}"))?;
         let bucket = ObjectBucket::for_reading(&location);
         let mut archive =
@@ -134,7 +119,7 @@ impl Archive {
             let added = archive.identities.add(&file);
             added.map_err(|error| format!("{}: {error}", path.display()))?;
         }
-        let catalog = list(&mut archive)?;
+        let catalog = archive.list()?;
         if catalog.timelines().is_empty() {
             return Err(format!(
                 "{location} has no backup; the URL must be that of --ringd-backup-url"

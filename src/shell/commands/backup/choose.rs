@@ -17,7 +17,7 @@ use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, m
 const HANDOVER_MS: u64 = 5_000;
 pub const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub struct Access {
     /// File with the age secret key, if the archive is encrypted; may be repeated
     #[arg(long, short = 'i', value_name = "FILE")]

@@ -19,10 +19,8 @@ mod write;
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
-use std::os::unix::ffi::OsStrExt;
 use std::process::ExitCode;
 
-use bytes::Bytes;
 use clap::builder::ArgPredicate;
 use clap::parser::ValueSource;
 use clap::{ArgAction, ArgGroup, Args, CommandFactory};
@@ -114,13 +112,6 @@ pub struct Arguments {
     access: Access,
     #[command(flatten)]
     _client: Global,
-}
-
-impl Arguments {
-    /// A key that the user may read.
-    fn first_key(&self) -> Bytes {
-        compare::range_of(self.prefix[0].as_bytes()).0
-    }
 }
 
 /// Runs the command. `args` are all arguments after `backup`.

@@ -20,7 +20,7 @@ use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::{etcdserverpb as pb, prefix_end};
 use crate::shell::commands::backup::archive::{Archive, Place};
-use crate::shell::commands::backup::choose::{self, show};
+use crate::shell::commands::backup::choose::{self, Access, show};
 use crate::shell::commands::backup::list;
 use crate::shell::commands::ctl::{self, Context};
 
@@ -30,35 +30,35 @@ pub const PAGE_KEYS: i64 = 200;
 /// Where the earlier keys come from.
 pub enum Earlier {
     History(i64),
-    /// A state that equals the cluster's own has no origin.
-    Restored(Box<Applier>, Option<Box<Origin>>),
+    /// The state, and the archive and the range that it is from.
+    Restored(Box<Applier>, Box<Archive>, Chain),
 }
 
-pub struct Origin {
-    pub archive: Archive,
-    pub chain: Chain,
-}
+/// Reads the first page of the keys between two keys.
+pub type PageReader<'a> = &'a mut dyn FnMut(Bytes, &Bytes) -> Result<pb::RangeResponse, Failure>;
 
 pub fn earlier(
     arguments: &Arguments,
     context: &mut Context,
     target: Target,
 ) -> Result<Earlier, Failure> {
-    let key = arguments.first_key();
+    let key = range_of(arguments.prefix[0].as_bytes()).0;
     let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
     // The cluster's own revisions may be those of another timeline or range.
     let names_archive = arguments.access.names_timeline() || arguments.moment.names_range();
     if let (Target::Revision(revision), false) = (target, names_archive) {
         probe.revision = revision;
-        match context.try_call::<pb::RangeResponse>(Method::Range, &probe) {
-            Ok(response) => {
-                let cluster = response.header.unwrap_or_default().cluster_id;
-                let own = match &arguments.url {
-                    Some(url) => history::own_state(arguments, context, url, (cluster, revision))?,
-                    None => Earlier::History(revision),
-                };
+        let mut probed = context.try_call::<pb::RangeResponse>(Method::Range, &probe);
+        if let (Ok(response), Some(url)) = (&probed, &arguments.url) {
+            let cluster = response.header.unwrap_or_default().cluster_id;
+            history::expect_same_keys(arguments, context, url, (cluster, revision))?;
+            // The cluster may have compacted the revision meanwhile.
+            probed = context.try_call(Method::Range, &probe);
+        }
+        match probed {
+            Ok(_) => {
                 eprintln!("using revision {revision} of the cluster's own history");
-                return Ok(own);
+                return Ok(Earlier::History(revision));
             }
             Err(error) if error.is_compacted() => probe.revision = 0,
             Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
@@ -79,12 +79,12 @@ pub fn earlier(
 
 /// The timelines that `--timeline` names, or else those of `cluster`; at least one.
 pub fn timelines<'a>(
-    arguments: &Arguments,
+    access: &Access,
     catalog: &'a Catalog,
     cluster: u64,
 ) -> Result<Vec<&'a Timeline>, String> {
-    let mut timelines = arguments.access.timelines(catalog)?;
-    let is_named = arguments.access.names_timeline();
+    let mut timelines = access.timelines(catalog)?;
+    let is_named = access.names_timeline();
     timelines.retain(|it| is_named || it.origin().is_some_and(|(id, _)| id == cluster));
     if timelines.is_empty() {
         return Err(format!(
@@ -107,7 +107,7 @@ fn restore(
 ) -> Result<Earlier, String> {
     let (mut archive, catalog) = Archive::open(url, &arguments.access.identity)?;
     // A restored copy has the same cluster ID, so that alone cannot choose among several.
-    let timeline = choose::only(&timelines(arguments, &catalog, cluster)?)?;
+    let timeline = choose::only(&timelines(&arguments.access, &catalog, cluster)?)?;
     let has_number = arguments.moment.range.is_some() && arguments.moment.range_id.is_none();
     if has_number
         && arguments.yes
@@ -119,10 +119,7 @@ fn restore(
     let (replay, _) = archive.restore(&plan, Place::Temporary(None), true)?;
     let (id, revision) = (timeline.id(), replay.applier.mvcc.current_revision());
     eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
-    Ok(Earlier::Restored(
-        Box::new(replay.applier),
-        Some(Box::new(Origin { archive, chain: plan.0 })),
-    ))
+    Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), plan.0))
 }
 
 fn namespace_key(root: &OsString, name: &str) -> String {
@@ -175,16 +172,9 @@ impl Earlier {
         &self,
         context: &mut Context,
         prefix: &[u8],
-        mut visit: impl FnMut(&KeyValue),
+        visit: impl FnMut(&KeyValue),
     ) -> Result<(), Failure> {
-        let (first, end) = range_of(prefix);
-        let mut next = Some(first);
-        while let Some(key) = next {
-            let page = self.page(context, key, &end)?;
-            page.kvs.iter().for_each(&mut visit);
-            next = next_key(&page);
-        }
-        Ok(())
+        visit_pages(&mut |key, end| self.page(context, key, end), prefix, visit)
     }
 
     /// Fails unless the namespace `name` was there, and was not terminating yet.
@@ -205,25 +195,45 @@ impl Earlier {
         Err(Failure::error(format!("{key} {why} at that moment")).with_hint(hint))
     }
 
-    fn page(
+    pub fn page(
         &self,
         context: &mut Context,
         key: Bytes,
         end: &Bytes,
     ) -> Result<pb::RangeResponse, Failure> {
-        let applier = match self {
-            Earlier::History(revision) => {
-                return read(context, &page_request(key, end, *revision));
-            }
-            Earlier::Restored(applier, ..) => applier,
-        };
-        let mut body = Vec::new();
-        let read = applier.mvcc.range(applier.store.view(), &page_request(key, end, 0), &mut body);
-        let more = read.map_err(|error| Failure::error(error.to_string()))?.more;
-        // The body has only the keys.
-        let page = pb::RangeResponse::decode(Bytes::from(body));
-        Ok(pb::RangeResponse { more, ..page.map_err(|error| Failure::error(error.to_string()))? })
+        match self {
+            Earlier::History(revision) => read(context, &page_request(key, end, *revision)),
+            Earlier::Restored(applier, ..) => restored_page(applier, key, end),
+        }
     }
+}
+
+pub fn visit_pages(
+    read: PageReader<'_>,
+    prefix: &[u8],
+    mut visit: impl FnMut(&KeyValue),
+) -> Result<(), Failure> {
+    let (first, end) = range_of(prefix);
+    let mut next = Some(first);
+    while let Some(key) = next {
+        let page = read(key, &end)?;
+        page.kvs.iter().for_each(&mut visit);
+        next = next_key(&page);
+    }
+    Ok(())
+}
+
+pub fn restored_page(
+    applier: &Applier,
+    key: Bytes,
+    end: &Bytes,
+) -> Result<pb::RangeResponse, Failure> {
+    let mut body = Vec::new();
+    let read = applier.mvcc.range(applier.store.view(), &page_request(key, end, 0), &mut body);
+    let more = read.map_err(|error| Failure::error(error.to_string()))?.more;
+    // The body has only the keys.
+    let page = pb::RangeResponse::decode(Bytes::from(body));
+    Ok(pb::RangeResponse { more, ..page.map_err(|error| Failure::error(error.to_string()))? })
 }
 
 pub struct Compared {

@@ -1,86 +1,121 @@
 //! Checks that the archive has the history of the running cluster, wherever an undo relies on that.
 
+use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
+use std::sync::mpsc::{self, RecvTimeoutError, SendError, SyncSender};
 use std::time::{Duration, Instant};
 
 use super::Arguments;
-use super::compare::{Earlier, Origin, timelines};
+use super::compare::{Earlier, PageReader, restored_page, timelines, visit_pages};
 use crate::archive::same_history::{self, Fingerprint};
 use crate::archive::undo::{self, Change};
-use crate::archive::{Chain, Plan, Timeline};
+use crate::archive::{Chain, Plan};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::backup::archive::{Archive, Place};
-use crate::shell::commands::backup::choose::POLL_INTERVAL;
+use crate::shell::commands::backup::choose::{Access, POLL_INTERVAL};
 use crate::shell::commands::ctl::Context;
 
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest delay of an undo that has its keys from the cluster's own history.
+const COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
 
-const UNCOMPARED: &str = "so a revision from its log may mean other keys in this cluster";
+const UNCOMPARED: &str = "a revision from `ringd backup log` may mean other keys in this cluster";
 const CHOOSE: &str = "add --timeline for the keys of the archive, or leave out the URL for those of the cluster's own history";
 const EXACT_TIME: &str =
     "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
 
-fn fingerprint(
-    arguments: &Arguments,
-    context: &mut Context,
-    state: &Earlier,
-) -> Result<u64, Failure> {
+/// What the archive has at a revision.
+enum Finding {
+    Fingerprint(u64),
+    Doubt(String),
+    Refusal(String),
+}
+
+fn fingerprint(prefixes: &[OsString], read: PageReader<'_>) -> Result<u64, Failure> {
     let mut all = Fingerprint::default();
-    for prefix in &arguments.prefix {
-        state.visit(context, prefix.as_bytes(), |kv| all.add(kv))?;
+    for prefix in prefixes {
+        visit_pages(read, prefix.as_bytes(), |kv| all.add(kv))?;
     }
     Ok(all.finish())
 }
 
-fn restore(archive: &mut Archive, plan: &(Chain, Plan)) -> Result<Earlier, String> {
-    let (replay, _) = archive.restore(plan, Place::Temporary(None), true)?;
-    Ok(Earlier::Restored(Box::new(replay.applier), None))
+fn of_cluster(prefixes: &[OsString], context: &mut Context, revision: i64) -> Result<u64, Failure> {
+    fingerprint(prefixes, &mut |key, end| Earlier::History(revision).page(context, key, end))
+}
+
+fn of_archive(
+    prefixes: &[OsString],
+    archive: &mut Archive,
+    plan: &(Chain, Plan),
+) -> Result<u64, String> {
+    // The other lines of an error advise on a restore.
+    let first_line = |error: String| error.lines().next().unwrap_or_default().to_owned();
+    let (replay, _) = archive.restore(plan, Place::Temporary(None), true).map_err(first_line)?;
+    fingerprint(prefixes, &mut |key, end| restored_page(&replay.applier, key, end))
+        .map_err(|it| it.text)
 }
 
 fn describe_difference(revision: i64) -> String {
     format!("at revision {revision}, the archive has other keys than this cluster")
 }
 
-/// Returns the cluster's own state at `revision`. That number is probably from the log of the archive at `url`, so this
-/// fails if it means other keys there. It does not need a store that works.
-pub fn own_state(
+/// Fails if `revision` means other keys in the archive at `url` than in the cluster. That number is probably from its log.
+pub fn expect_same_keys(
     arguments: &Arguments,
     context: &mut Context,
     url: &str,
     (cluster, revision): (u64, i64),
-) -> Result<Earlier, Failure> {
-    let own = Earlier::History(revision);
-    let (mut archive, catalog) = match Archive::open_once(url, &arguments.access.identity) {
-        Ok(opened) => opened,
-        Err(error) => {
-            eprintln!("warning: cannot list the archive, {UNCOMPARED}: {error}");
-            return Ok(own);
-        }
-    };
-    let timelines = timelines(arguments, &catalog, cluster).map_err(Failure::error)?;
-    let is_lost = |it: &&Timeline| same_history::may_have_lost(it, revision);
-    let has_doubt = timelines.iter().any(is_lost);
-    let plans = timelines.into_iter().flat_map(|it| same_history::plans(it, revision));
-    let plans = Vec::from_iter(plans);
-    if plans.is_empty() || has_doubt {
-        eprintln!("warning: the archive lacks revision {revision} or objects, {UNCOMPARED}");
-    }
-    let (wanted, mut same) = (fingerprint(arguments, context, &own)?, None);
-    for plan in plans {
-        eprintln!("comparing revision {revision} with timeline {:016x}", plan.0.root().timeline);
-        match restore(&mut archive, &plan) {
-            Ok(state) if fingerprint(arguments, context, &state)? == wanted => same = Some(state),
-            Ok(_) => return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE)),
-            Err(error) => {
-                let cause = error.lines().next().unwrap_or_default();
-                eprintln!("warning: cannot read the archive, {UNCOMPARED}: {cause}");
+) -> Result<(), Failure> {
+    let wanted = of_cluster(&arguments.prefix, context, revision)?;
+    let (url, access, prefixes) =
+        (url.to_owned(), arguments.access.clone(), arguments.prefix.clone());
+    let ((sender, findings), deadline) = (mpsc::sync_channel(0), Instant::now() + COMPARE_TIMEOUT);
+    // The undo does not need the store, so it leaves this thread behind if that hangs.
+    let work = move || examine((&url, &access, &prefixes), (cluster, revision), &sender);
+    std::thread::Builder::new().spawn(work).map_err(|error| Failure::error(error.to_string()))?;
+    loop {
+        match findings.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+            Ok(Finding::Fingerprint(found)) if found == wanted => {}
+            Ok(Finding::Fingerprint(_)) => {
+                return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE));
             }
+            Ok(Finding::Doubt(why)) => eprintln!("warning: {UNCOMPARED}: {why}"),
+            Ok(Finding::Refusal(why)) => return Err(Failure::error(why)),
+            Err(RecvTimeoutError::Timeout) => {
+                eprintln!("warning: {UNCOMPARED}: the comparison takes too long");
+                return Ok(());
+            }
+            Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
     }
-    // The cluster may have compacted the revision meanwhile.
-    Ok(same.filter(|_| own.get(context, arguments.first_key()).is_err()).unwrap_or(own))
+}
+
+fn examine(
+    (url, access, prefixes): (&str, &Access, &[OsString]),
+    (cluster, revision): (u64, i64),
+    findings: &SyncSender<Finding>,
+) -> Result<(), SendError<Finding>> {
+    let (mut archive, catalog) = match Archive::open(url, &access.identity) {
+        Ok(opened) => opened,
+        Err(error) => return findings.send(Finding::Doubt(error)),
+    };
+    let timelines = match timelines(access, &catalog, cluster) {
+        Ok(timelines) => timelines,
+        Err(why) => return findings.send(Finding::Refusal(why)),
+    };
+    let plans = Vec::from_iter(timelines.iter().flat_map(|it| same_history::plans(it, revision)));
+    if plans.is_empty() || timelines.iter().any(|it| same_history::may_have_lost(it, revision)) {
+        findings.send(Finding::Doubt(format!(
+            "the archive lacks revision {revision} or some objects"
+        )))?;
+    }
+    plans.iter().try_for_each(|plan| {
+        eprintln!("comparing revision {revision} with timeline {:016x}", plan.0.root().timeline);
+        let found = of_archive(prefixes, &mut archive, plan);
+        findings.send(found.map_or_else(Finding::Doubt, Finding::Fingerprint))
+    })
 }
 
 /// Fails unless the archive shows that `changes`, which are based on `revision`, revert no earlier undo.
@@ -90,21 +125,20 @@ pub fn expect_no_earlier_undo(
     earlier: &mut Earlier,
     (changes, revision): (&[Change], i64),
 ) -> Result<(), Failure> {
-    let Earlier::Restored(applier, Some(origin)) = earlier else { return Ok(()) };
-    let Origin { archive, chain } = &mut **origin;
+    let Earlier::Restored(applier, archive, chain) = earlier else { return Ok(()) };
     let refuse = |why: String| Failure::error(why).with_hint(EXACT_TIME);
     let cannot_show = |why: &str| refuse(format!("{why}, so it cannot show an earlier undo"));
     if applier.mvcc.current_revision() > revision {
         return Err(cannot_show("the archive is ahead of this cluster"));
     }
-    let wanted = fingerprint(arguments, context, &Earlier::History(revision))?;
+    let wanted = of_cluster(&arguments.prefix, context, revision)?;
     let mut why = "the archive lacks some of the cluster's last writes".to_owned();
     for plan in wait_for(archive, chain.root().timeline, revision).map_err(refuse)? {
         let Some(later) = same_history::entries_after(&plan.0, chain, applier.applied_index())
         else {
             continue;
         };
-        if fingerprint(arguments, context, &restore(archive, &plan).map_err(refuse)?)? != wanted {
+        if of_archive(&arguments.prefix, archive, &plan).map_err(refuse)? != wanted {
             why = describe_difference(revision);
             continue;
         }
