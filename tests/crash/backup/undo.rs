@@ -157,7 +157,12 @@ fn undo_takes_no_other_history_for_that_of_the_archive() {
     for flags in [relative(), format!("--to-revision {revision}")] {
         lab.refuses(&undo(&server, &flags), "other keys than this cluster");
     }
+    let compacted = undo(&server, "--to-revision 3").replace("--prefix a", "--prefix another");
+    lab.ctl(&server, "compaction 4");
+    lab.refuses(&compacted, "other keys than this cluster");
     assert_eq!(lab.dump(&server), "a 1 b 3");
+    lab.ctl(&server, &format!("compaction {}", lab.put(&server, "b", "4")));
+    assert!(lab.outputs(&compacted).expect(&compacted).1.contains("may mean other keys"));
 }
 
 #[test]

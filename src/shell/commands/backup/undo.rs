@@ -114,6 +114,13 @@ pub struct Arguments {
     _client: Global,
 }
 
+impl Arguments {
+    /// Whether a person has chosen a history, which need not be the cluster's own.
+    fn names_archive(&self) -> bool {
+        self.access.names_timeline() || self.moment.names_range()
+    }
+}
+
 /// Runs the command. `args` are all arguments after `backup`.
 pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
     // The prefix of one API server must not match that of another, as /a would match /ab.
@@ -126,6 +133,9 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
     ctl::with_client(client_options(args), |context| {
         let target = arguments.moment.target().map_err(Failure::error)?;
         let mut earlier = compare::earlier(arguments, context, target)?;
+        if matches!(target, Target::Revision(_)) && !arguments.names_archive() {
+            history::expect_same_end(arguments, context, &earlier)?;
+        }
         if let Some(name) = &arguments.namespace {
             earlier.expect_namespace(context, &arguments.prefix[0], name)?;
         }

@@ -37,21 +37,25 @@ pub enum Earlier {
 /// Reads the first page of the keys between two keys.
 pub type PageReader<'a> = &'a mut dyn FnMut(Bytes, &Bytes) -> Result<pb::RangeResponse, Failure>;
 
+/// A small read that the user is allowed to make.
+pub fn probe(arguments: &Arguments) -> pb::RangeRequest {
+    let key = range_of(arguments.prefix[0].as_bytes()).0;
+    pb::RangeRequest { key, count_only: true, ..Default::default() }
+}
+
 pub fn earlier(
     arguments: &Arguments,
     context: &mut Context,
     target: Target,
 ) -> Result<Earlier, Failure> {
-    let key = range_of(arguments.prefix[0].as_bytes()).0;
-    let mut probe = pb::RangeRequest { key, count_only: true, ..Default::default() };
-    // The cluster's own revisions may be those of another timeline or range.
-    let names_archive = arguments.access.names_timeline() || arguments.moment.names_range();
+    let (mut probe, names_archive) = (probe(arguments), arguments.names_archive());
     if let (Target::Revision(revision), false) = (target, names_archive) {
         probe.revision = revision;
         let mut probed = context.try_call::<pb::RangeResponse>(Method::Range, &probe);
         if let (Ok(response), Some(url)) = (&probed, &arguments.url) {
             let cluster = response.header.unwrap_or_default().cluster_id;
-            history::expect_same_keys(arguments, context, url, (cluster, revision))?;
+            let archived = (url.as_str(), &arguments.access, &arguments.prefix[..]);
+            history::expect_same_keys(context, archived, (cluster, revision))?;
             // The cluster may have compacted the revision meanwhile.
             probed = context.try_call(Method::Range, &probe);
         }

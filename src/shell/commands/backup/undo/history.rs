@@ -6,23 +6,25 @@ use std::sync::mpsc::{self, RecvTimeoutError, SendError, SyncSender};
 use std::time::{Duration, Instant};
 
 use super::Arguments;
-use super::compare::{Earlier, PageReader, restored_page, timelines, visit_pages};
+use super::compare::{Earlier, PageReader, probe, restored_page, timelines, visit_pages};
 use crate::archive::same_history::{self, Fingerprint};
 use crate::archive::undo::{self, Change};
 use crate::archive::{Chain, Plan};
+use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
+use crate::proto::etcdserverpb::RangeResponse;
 use crate::shell::commands::backup::archive::{Archive, Place};
 use crate::shell::commands::backup::choose::{Access, POLL_INTERVAL};
 use crate::shell::commands::ctl::Context;
 
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest delay of an undo that has its keys from the cluster's own history.
+/// The longest time for which a comparison holds up an undo to a revision.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
 
-const UNCOMPARED: &str = "a revision from `ringd backup log` may mean other keys in this cluster";
-const CHOOSE: &str = "add --timeline for the keys of the archive, or leave out the URL for those of the cluster's own history";
+const TOO_SLOW: &str = "the comparison takes too long";
+const CHOOSE: &str = "for the keys of this archive, add --timeline; for the cluster's own, give the URL of its archive or none";
 const EXACT_TIME: &str =
     "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
 
@@ -41,10 +43,6 @@ fn fingerprint(prefixes: &[OsString], read: PageReader<'_>) -> Result<u64, Failu
     Ok(all.finish())
 }
 
-fn of_cluster(prefixes: &[OsString], context: &mut Context, revision: i64) -> Result<u64, Failure> {
-    fingerprint(prefixes, &mut |key, end| Earlier::History(revision).page(context, key, end))
-}
-
 fn of_archive(
     prefixes: &[OsString],
     archive: &mut Archive,
@@ -57,21 +55,28 @@ fn of_archive(
         .map_err(|it| it.text)
 }
 
+fn warn(why: &str) {
+    eprintln!("warning: a revision may mean other keys in the archive than in this cluster: {why}");
+}
+
 fn describe_difference(revision: i64) -> String {
     format!("at revision {revision}, the archive has other keys than this cluster")
 }
 
 /// Fails if `revision` means other keys in the archive at `url` than in the cluster. That number is probably from its log.
 pub fn expect_same_keys(
-    arguments: &Arguments,
     context: &mut Context,
-    url: &str,
+    (url, access, prefixes): (&str, &Access, &[OsString]),
     (cluster, revision): (u64, i64),
 ) -> Result<(), Failure> {
-    let wanted = of_cluster(&arguments.prefix, context, revision)?;
-    let (url, access, prefixes) =
-        (url.to_owned(), arguments.access.clone(), arguments.prefix.clone());
-    let ((sender, findings), deadline) = (mpsc::sync_channel(0), Instant::now() + COMPARE_TIMEOUT);
+    let deadline = Instant::now() + COMPARE_TIMEOUT;
+    let own = fingerprint(prefixes, &mut |key, end| match Instant::now() < deadline {
+        true => Earlier::History(revision).page(context, key, end),
+        false => Err(Failure::error(TOO_SLOW)),
+    });
+    let Ok(wanted) = own.inspect_err(|it| warn(&it.text)) else { return Ok(()) };
+    let (url, access, prefixes) = (url.to_owned(), access.clone(), prefixes.to_vec());
+    let (sender, findings) = mpsc::sync_channel(0);
     // The undo does not need the store, so it leaves this thread behind if that hangs.
     let work = move || examine((&url, &access, &prefixes), (cluster, revision), &sender);
     std::thread::Builder::new().spawn(work).map_err(|error| Failure::error(error.to_string()))?;
@@ -81,15 +86,31 @@ pub fn expect_same_keys(
             Ok(Finding::Fingerprint(_)) => {
                 return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE));
             }
-            Ok(Finding::Doubt(why)) => eprintln!("warning: {UNCOMPARED}: {why}"),
+            Ok(Finding::Doubt(why)) => warn(&why),
             Ok(Finding::Refusal(why)) => return Err(Failure::error(why)),
             Err(RecvTimeoutError::Timeout) => {
-                eprintln!("warning: {UNCOMPARED}: the comparison takes too long");
+                warn(TOO_SLOW);
                 return Ok(());
             }
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
     }
+}
+
+/// The same for a revision that the cluster has compacted: compares all keys at the last one that it shares with the range of `earlier`.
+pub fn expect_same_end(
+    arguments: &Arguments,
+    context: &mut Context,
+    earlier: &Earlier,
+) -> Result<(), Failure> {
+    let (Earlier::Restored(_, _, chain), Some(url)) = (earlier, &arguments.url) else {
+        return Ok(());
+    };
+    let response = context.call::<RangeResponse>(Method::Range, &probe(arguments))?;
+    let header = response.header.unwrap_or_default();
+    let last = (header.cluster_id, header.revision.min(chain.last_revision()));
+    // By then, the prefix may be empty in two different histories.
+    expect_same_keys(context, (url, &arguments.access, &[OsString::new()]), last)
 }
 
 fn examine(
@@ -131,7 +152,9 @@ pub fn expect_no_earlier_undo(
     if applier.mvcc.current_revision() > revision {
         return Err(cannot_show("the archive is ahead of this cluster"));
     }
-    let wanted = of_cluster(&arguments.prefix, context, revision)?;
+    let wanted = fingerprint(&arguments.prefix, &mut |key, end| {
+        Earlier::History(revision).page(context, key, end)
+    })?;
     let mut why = "the archive lacks some of the cluster's last writes".to_owned();
     for plan in wait_for(archive, chain.root().timeline, revision).map_err(refuse)? {
         let Some(later) = same_history::entries_after(&plan.0, chain, applier.applied_index())
