@@ -127,7 +127,7 @@ fn repeated_undo_to_a_relative_time_does_not_revert_the_first() {
         format!("backup undo URL --timeline {timeline} --endpoints {endpoint} --prefix a --yes");
     lab.run(&format!("{undo} --to-time {before}"));
     let ago = deleted.elapsed().as_millis() - 200;
-    lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "an earlier undo");
+    lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "ahead of this cluster");
 }
 
 #[test]
