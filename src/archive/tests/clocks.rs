@@ -368,7 +368,7 @@ fn time_of_release_0_3_has_a_warning_and_stays_restorable_after_an_upgrade() {
 fn copy_of_a_running_archive_of_release_0_3_stays_restorable() {
     let mut names = Names::run(10, 20, 99);
     names.add(shifted(segment(20, 30, 1), 3_600));
-    let found = restore_dated(&mut names, Target::Time(15_000), &|_, _| 3_630_000);
+    let found = restore_dated(&mut names, Target::Time(25_000), &|_, _| 3_630_000);
     assert!(found.starts_with("index 20."), "{found}");
 }
 
