@@ -1,7 +1,9 @@
 //! Opens an archive, and restores a state from it into a store file.
 
-use std::io::{BufWriter, Write};
+use std::collections::BTreeMap;
+use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError};
 
 use indicatif::ProgressBar;
 use tempfile::NamedTempFile;
@@ -102,6 +104,18 @@ impl Downloaded {
     }
 }
 
+/// An undo may open its archive twice, but a pipe can be read only once.
+fn read_identity(path: &Path) -> io::Result<Vec<u8>> {
+    static PIPES: Mutex<BTreeMap<PathBuf, Vec<u8>>> = Mutex::new(BTreeMap::new());
+    if path.is_file() {
+        return std::fs::read(path);
+    }
+    let mut pipes = PIPES.lock().unwrap_or_else(PoisonError::into_inner);
+    let content = pipes.get(path).cloned().map_or_else(|| std::fs::read(path), Ok)?;
+    pipes.insert(path.to_owned(), content.clone());
+    Ok(content)
+}
+
 impl Archive {
     /// Lists the archive at `url`. `identities` are files with secret keys.
     pub fn open(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
@@ -113,7 +127,7 @@ impl Archive {
             if path.to_string_lossy().contains("AGE-SECRET-KEY") {
                 return Err("--identity takes the name of a file, not the key itself".to_owned());
             }
-            let file = std::fs::read(path).map_err(|error| {
+            let file = read_identity(path).map_err(|error| {
                 format!("identity file {}: {error}", crate::redact::secret_path(path))
             })?;
             let added = archive.identities.add(&file);
