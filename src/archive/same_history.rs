@@ -1,14 +1,73 @@
 //! Helps an undo to find out whether an archive has the history of a running cluster.
 //!
 //! No ID shows that: a restored cluster keeps its cluster ID, and a copy of a data directory its timeline too. So the undo
-//! restores a revision that the cluster still has, and compares the keys.
+//! compares the keys at a revision that the cluster still has, or looks for a request of its own in the archive.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
+use bytes::Bytes;
+
+use super::listing::Listing;
 use super::losses::losses;
-use super::{Chain, Plan, SegmentName, Target, Timeline};
+use super::{Chain, Plan, SegmentName, Source, Target, Timeline};
+use crate::apply::envelope;
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::proto::etcdserverpb::{self as pb, request_op::Request};
 use crate::proto::mvccpb::KeyValue;
+
+/// Maximum number of segments in which a marker is searched. Another cluster's archive may have any number.
+const SEARCHED_MAX: usize = 64;
+
+/// A transaction without any effect that no other log has. It requires a random, negative revision of its key.
+pub(crate) struct Marker {
+    pub txn: pb::TxnRequest,
+    searched: BTreeSet<SegmentName>,
+}
+
+impl Marker {
+    pub fn new(key: Bytes, random: u64) -> Marker {
+        let compare = vec![pb::Compare {
+            result: CompareResult::Equal as i32,
+            target: CompareTarget::Mod as i32,
+            key: key.clone(),
+            target_union: Some(TargetUnion::ModRevision(random as i64 | i64::MIN)),
+            ..Default::default()
+        }];
+        // A transaction that only reads does not get into the log.
+        let delete =
+            Request::RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
+        let success = vec![pb::RequestOp { request: Some(delete) }];
+        Marker {
+            txn: pb::TxnRequest { compare, success, ..Default::default() },
+            searched: BTreeSet::new(),
+        }
+    }
+
+    /// Whether the timeline of `chain` has this marker after that chain. The cluster has applied it at `revision`.
+    pub fn is_archived(
+        &mut self,
+        source: &mut Source<'_>,
+        chain: &Chain,
+        revision: i64,
+    ) -> Result<bool, String> {
+        let listed = Listing::from(source.bucket, chain.root().timeline, chain.last_index() + 1);
+        let segments = listed.map_err(|error| error.to_string())?.timeline.segments;
+        for name in segments.into_iter().filter(|it| it.revision >= revision).take(SEARCHED_MAX) {
+            if !self.searched.insert(name) {
+                continue;
+            }
+            for (_, data) in source.segment_or_merged(name)?.1.entries {
+                if let Ok(envelope::Request::Txn(txn)) = envelope::unwrap(data).map(|it| it.request)
+                    && txn.compare == self.txn.compare
+                {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
 
 /// A hash of keys with their values, leases and revisions.
 #[derive(Default)]

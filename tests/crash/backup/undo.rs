@@ -144,7 +144,8 @@ fn undo_takes_no_other_history_for_that_of_the_archive() {
     };
     let relative = || format!("--to-time '{}ms ago'", deleted.elapsed().as_millis() - 200);
     lab.put(&server, "another", "1");
-    lab.run(&undo(&server, &relative()));
+    let warns = |lab: &Lab, line: &str| lab.outputs(line).expect(line).1.contains("a predecessor");
+    assert!(!warns(&lab, &undo(&server, &relative())));
     assert_eq!(lab.dump(&server), "");
     server.stop();
     // The new cluster has the same ID, and reaches the same revision. Its backup goes elsewhere.
@@ -153,16 +154,16 @@ fn undo_takes_no_other_history_for_that_of_the_archive() {
     let lab = Lab { url: format!("file://{}", lab.path("first").display()), ..lab };
     server.run().expect("it starts again");
     assert_eq!(["1", "2", "3"].map(|value| lab.put(&server, "b", value))[2], 4);
-    lab.run(&undo(&server, &format!("--to-time {before}")));
+    assert!(warns(&lab, &undo(&server, &format!("--to-time {before}"))));
     for flags in [relative(), format!("--to-revision {revision}")] {
         lab.refuses(&undo(&server, &flags), "other keys than this cluster");
     }
-    let compacted = undo(&server, "--to-revision 3").replace("--prefix a", "--prefix another");
+    let compacted = undo(&server, "--to-revision 3");
     lab.ctl(&server, "compaction 4");
     lab.refuses(&compacted, "other keys than this cluster");
     assert_eq!(lab.dump(&server), "a 1 b 3");
-    lab.ctl(&server, &format!("compaction {}", lab.put(&server, "b", "4")));
-    assert!(lab.outputs(&compacted).expect(&compacted).1.contains("may mean other keys"));
+    // This prefix is empty in both histories.
+    assert!(warns(&lab, &compacted.replace("--prefix a", "--prefix another")));
 }
 
 #[test]
@@ -425,12 +426,14 @@ fn undo_to_a_revision_says_if_that_may_be_from_another_history() {
     server.run().expect("it starts again");
     lab.wait_for(1);
     lab.wait_for(["2", "3"].map(|value| lab.put(&server, "a", value))[1]);
-    lab.refuses(&undo, "other keys than this cluster");
+    assert!(messages().contains("another timeline or range has other keys"));
     first_segments.iter().for_each(|it| std::fs::remove_file(it).expect("it is lost"));
     assert!(messages().contains("the archive lacks"));
     let _other = lab.server(&["--initial-cluster-token=other"]);
     crate::eventually("it has a timeline", || (lab.timelines().len() == 3).then_some(()));
     assert!(messages().contains("timelines of other clusters"));
+    lab.objects("snapshots").iter().for_each(|it| _ = std::fs::remove_file(it));
+    assert!(messages().contains("the archive lacks"));
 }
 
 #[test]
@@ -438,9 +441,15 @@ fn undo_from_the_own_history_gives_up_on_a_store_that_hangs() {
     let (mut lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
     let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     lab.url = format!("s3://backups?endpoint=http://{}", silent.local_addr().expect("bound"));
-    let [revision, _] = ["1", "2"].map(|value| lab.put(&server, "a", value));
+    let [revision, last] = ["1", "2"].map(|value| lab.put(&server, "a", value));
     let flags = format!("--endpoints {} --prefix a --to-revision {revision}", server.endpoint());
-    let (_, messages) = lab.outputs(&format!("backup undo URL {flags} --yes")).expect("an undo");
+    silent.set_nonblocking(true).expect("a socket");
+    let (_, messages) = std::thread::scope(|scope| {
+        let undo = scope.spawn(|| lab.outputs(&format!("backup undo URL {flags} --yes")));
+        let _request = crate::eventually("the undo lists the archive", || silent.accept().ok());
+        lab.ctl(&server, &format!("compaction {last}"));
+        undo.join().expect("no panic").expect("an undo")
+    });
     assert!(messages.contains("the comparison takes too long"), "{messages}");
     assert_eq!(lab.dump(&server), "a 1");
 }

@@ -32,9 +32,10 @@ use crate::archive::undo::Change;
 use crate::archive::{Target, moment};
 use crate::ctl::args::Global;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
-use crate::shell::commands::ctl;
+use crate::shell::commands::ctl::{self, Context};
 use crate::shell::commands::out;
 use apply::{apply, compare_settled};
+use compare::Earlier;
 use review::review;
 use second_look::have_others_stayed;
 
@@ -132,14 +133,7 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
     let arguments = &arguments;
     ctl::with_client(client_options(args), |context| {
         let target = arguments.moment.target().map_err(Failure::error)?;
-        let mut earlier = compare::earlier(arguments, context, target)?;
-        if matches!(target, Target::Revision(_)) && !arguments.names_archive() {
-            history::expect_same_end(arguments, context, &earlier)?;
-        }
-        if let Some(name) = &arguments.namespace {
-            earlier.expect_namespace(context, &arguments.prefix[0], name)?;
-        }
-        let (changes, shown_at) = compare_settled(arguments, context, &earlier)?;
+        let (mut earlier, (changes, shown_at)) = find_changes(arguments, context, target)?;
         let shown = BTreeSet::from_iter(changes.iter().map(|it| it.key.clone()));
         let reviewed = review(arguments, context, &earlier, changes)?;
         // A time such as "10m ago" would mean another moment in the next run.
@@ -197,6 +191,35 @@ pub fn run(mut arguments: Arguments, args: &[OsString]) -> ExitCode {
         }
         Ok(if is_done && is_complete { ExitCode::SUCCESS } else { ExitCode::from(EXIT_ERROR) })
     })
+}
+
+/// Returns the earlier state, the changes that lead to it, and the revision that they are based on.
+fn find_changes(
+    arguments: &Arguments,
+    context: &mut Context,
+    target: Target,
+) -> Result<(Earlier, (Vec<Change>, i64)), Failure> {
+    let mut earlier = compare::earlier(arguments, context, target)?;
+    if let (&Earlier::History(revision), Some(url)) = (&earlier, &arguments.url) {
+        // The cluster may compact the revision during the check. Only objects of Kubernetes need it once their changes are known.
+        let known =
+            arguments.namespace.is_none().then(|| compare_settled(arguments, context, &earlier));
+        let known = known.and_then(Result::ok).filter(|it| !it.0.iter().any(Change::is_object));
+        history::expect_same_keys(arguments, context, url, revision)?;
+        match (compare::is_compacted(arguments, context, revision)?, known) {
+            (true, Some(known)) => return Ok((earlier, known)),
+            (true, None) => earlier = compare::earlier(arguments, context, target)?,
+            (false, _) => {}
+        }
+    }
+    if !arguments.names_archive() {
+        history::expect_own_archive(arguments, context, &mut earlier, target)?;
+    }
+    if let Some(name) = &arguments.namespace {
+        earlier.expect_namespace(context, &arguments.prefix[0], name)?;
+    }
+    let found = compare_settled(arguments, context, &earlier)?;
+    Ok((earlier, found))
 }
 
 /// Picks the options of `ringd ctl` from the arguments, so that its parser can add those of the environment.

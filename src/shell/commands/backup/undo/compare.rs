@@ -7,8 +7,8 @@ use std::os::unix::ffi::OsStrExt;
 use bytes::Bytes;
 use prost::Message;
 
+use super::Arguments;
 use super::roots::Roots;
-use super::{Arguments, history};
 use crate::apply::Applier;
 use crate::archive::dependents::Dependents;
 use crate::archive::kubernetes::State;
@@ -43,30 +43,34 @@ pub fn probe(arguments: &Arguments) -> pb::RangeRequest {
     pb::RangeRequest { key, count_only: true, ..Default::default() }
 }
 
+pub fn header(arguments: &Arguments, context: &mut Context) -> Result<pb::ResponseHeader, Failure> {
+    let response = context.call::<pb::RangeResponse>(Method::Range, &probe(arguments))?;
+    Ok(response.header.unwrap_or_default())
+}
+
+pub fn is_compacted(
+    arguments: &Arguments,
+    context: &mut Context,
+    revision: i64,
+) -> Result<bool, Failure> {
+    let request = pb::RangeRequest { revision, ..probe(arguments) };
+    match context.try_call::<pb::RangeResponse>(Method::Range, &request) {
+        Err(error) if !error.is_compacted() => Err(ctl::failure(EXIT_ERROR, &error)),
+        result => Ok(result.is_err()),
+    }
+}
+
 pub fn earlier(
     arguments: &Arguments,
     context: &mut Context,
     target: Target,
 ) -> Result<Earlier, Failure> {
-    let (mut probe, names_archive) = (probe(arguments), arguments.names_archive());
-    if let (Target::Revision(revision), false) = (target, names_archive) {
-        probe.revision = revision;
-        let mut probed = context.try_call::<pb::RangeResponse>(Method::Range, &probe);
-        if let (Ok(response), Some(url)) = (&probed, &arguments.url) {
-            let cluster = response.header.unwrap_or_default().cluster_id;
-            let archived = (url.as_str(), &arguments.access, &arguments.prefix[..]);
-            history::expect_same_keys(context, archived, (cluster, revision))?;
-            // The cluster may have compacted the revision meanwhile.
-            probed = context.try_call(Method::Range, &probe);
-        }
-        match probed {
-            Ok(_) => {
-                eprintln!("using revision {revision} of the cluster's own history");
-                return Ok(Earlier::History(revision));
-            }
-            Err(error) if error.is_compacted() => probe.revision = 0,
-            Err(error) => return Err(ctl::failure(EXIT_ERROR, &error)),
-        }
+    let names_archive = arguments.names_archive();
+    if let (Target::Revision(revision), false) = (target, names_archive)
+        && !is_compacted(arguments, context, revision)?
+    {
+        eprintln!("using revision {revision} of the cluster's own history");
+        return Ok(Earlier::History(revision));
     }
     let Some(url) = &arguments.url else {
         let why = match target {
@@ -77,8 +81,7 @@ pub fn earlier(
         };
         return Err(Failure::error(format!("{why}, so the URL of an archive is needed")));
     };
-    let header = context.call::<pb::RangeResponse>(Method::Range, &probe)?.header;
-    restore(arguments, url, target, header.unwrap_or_default().cluster_id).map_err(Failure::error)
+    restore(arguments, url, target, header(arguments, context)?.cluster_id).map_err(Failure::error)
 }
 
 /// The timelines that `--timeline` names, or else those of `cluster`; at least one.

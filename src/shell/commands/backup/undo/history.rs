@@ -6,24 +6,26 @@ use std::sync::mpsc::{self, RecvTimeoutError, SendError, SyncSender};
 use std::time::{Duration, Instant};
 
 use super::Arguments;
-use super::compare::{Earlier, PageReader, probe, restored_page, timelines, visit_pages};
-use crate::archive::same_history::{self, Fingerprint};
+use super::compare::{Earlier, PageReader, header, probe, restored_page, timelines, visit_pages};
+use crate::archive::same_history::{self, Fingerprint, Marker};
 use crate::archive::undo::{self, Change};
-use crate::archive::{Chain, Plan};
+use crate::archive::{Chain, Plan, Target};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
-use crate::proto::etcdserverpb::RangeResponse;
+use crate::proto::etcdserverpb::TxnResponse;
 use crate::shell::commands::backup::archive::{Archive, Place};
 use crate::shell::commands::backup::choose::{Access, POLL_INTERVAL};
 use crate::shell::commands::ctl::Context;
+use crate::shell::disk::files;
 
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+/// The same for a marker, which only decides about a warning.
+const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a comparison holds up an undo to a revision.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
 
-const TOO_SLOW: &str = "the comparison takes too long";
 const CHOOSE: &str = "for the keys of this archive, add --timeline; for the cluster's own, give the URL of its archive or none";
 const EXACT_TIME: &str =
     "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
@@ -41,6 +43,10 @@ fn fingerprint(prefixes: &[OsString], read: PageReader<'_>) -> Result<u64, Failu
         visit_pages(read, prefix.as_bytes(), |kv| all.add(kv))?;
     }
     Ok(all.finish())
+}
+
+fn of_cluster(prefixes: &[OsString], context: &mut Context, revision: i64) -> Result<u64, Failure> {
+    fingerprint(prefixes, &mut |key, end| Earlier::History(revision).page(context, key, end))
 }
 
 fn of_archive(
@@ -63,54 +69,88 @@ fn describe_difference(revision: i64) -> String {
     format!("at revision {revision}, the archive has other keys than this cluster")
 }
 
-/// Fails if `revision` means other keys in the archive at `url` than in the cluster. That number is probably from its log.
+/// Fails if `revision` only means other keys in the archive at `url` than in the cluster. That number is probably from its log.
 pub fn expect_same_keys(
+    arguments: &Arguments,
     context: &mut Context,
-    (url, access, prefixes): (&str, &Access, &[OsString]),
-    (cluster, revision): (u64, i64),
+    url: &str,
+    revision: i64,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + COMPARE_TIMEOUT;
-    let own = fingerprint(prefixes, &mut |key, end| match Instant::now() < deadline {
-        true => Earlier::History(revision).page(context, key, end),
-        false => Err(Failure::error(TOO_SLOW)),
-    });
+    let own = of_cluster(&arguments.prefix, context, revision);
     let Ok(wanted) = own.inspect_err(|it| warn(&it.text)) else { return Ok(()) };
-    let (url, access, prefixes) = (url.to_owned(), access.clone(), prefixes.to_vec());
-    let (sender, findings) = mpsc::sync_channel(0);
+    let cluster = header(arguments, context)?.cluster_id;
+    let (url, access, prefixes) =
+        (url.to_owned(), arguments.access.clone(), arguments.prefix.clone());
+    let ((sender, findings), deadline) = (mpsc::sync_channel(0), Instant::now() + COMPARE_TIMEOUT);
     // The undo does not need the store, so it leaves this thread behind if that hangs.
     let work = move || examine((&url, &access, &prefixes), (cluster, revision), &sender);
     std::thread::Builder::new().spawn(work).map_err(|error| Failure::error(error.to_string()))?;
+    let mut found = Vec::new();
     loop {
         match findings.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
-            Ok(Finding::Fingerprint(found)) if found == wanted => {}
-            Ok(Finding::Fingerprint(_)) => {
-                return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE));
-            }
+            Ok(Finding::Fingerprint(it)) => found.push(it),
             Ok(Finding::Doubt(why)) => warn(&why),
             Ok(Finding::Refusal(why)) => return Err(Failure::error(why)),
             Err(RecvTimeoutError::Timeout) => {
-                warn(TOO_SLOW);
-                return Ok(());
+                warn("the comparison takes too long");
+                break;
             }
-            Err(RecvTimeoutError::Disconnected) => return Ok(()),
+            Err(RecvTimeoutError::Disconnected) => break,
         }
     }
+    if found.iter().any(|it| *it != wanted) {
+        if !found.contains(&wanted) {
+            return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE));
+        }
+        warn("another timeline or range has other keys; --timeline and --range-id choose it");
+    }
+    Ok(())
 }
 
-/// The same for a revision that the cluster has compacted: compares all keys at the last one that it shares with the range of `earlier`.
-pub fn expect_same_end(
+/// Warns unless the cluster backs up to the timeline of `earlier`. A revision has a meaning in the cluster too, so it is
+/// then refused if the two are found to differ.
+pub fn expect_own_archive(
     arguments: &Arguments,
     context: &mut Context,
-    earlier: &Earlier,
+    earlier: &mut Earlier,
+    target: Target,
 ) -> Result<(), Failure> {
-    let (Earlier::Restored(_, _, chain), Some(url)) = (earlier, &arguments.url) else {
-        return Ok(());
-    };
-    let response = context.call::<RangeResponse>(Method::Range, &probe(arguments))?;
-    let header = response.header.unwrap_or_default();
-    let last = (header.cluster_id, header.revision.min(chain.last_revision()));
-    // By then, the prefix may be empty in two different histories.
-    expect_same_keys(context, (url, &arguments.access, &[OsString::new()]), last)
+    let Earlier::Restored(_, archive, chain) = earlier else { return Ok(()) };
+    let Err(why) = trace_marker(arguments, context, archive, chain) else { return Ok(()) };
+    eprintln!(
+        "warning: this archive may be that of a copy or a predecessor of this cluster: {why}; --timeline states that it is the right one"
+    );
+    let last = header(arguments, context)?.revision.min(chain.last_revision());
+    if matches!(target, Target::Revision(_))
+        && let Some(plan) = Plan::new(chain, Target::Revision(last))
+        && let Ok(own) = of_cluster(&arguments.prefix, context, last)
+        && of_archive(&arguments.prefix, archive, &(chain.clone(), plan)).is_ok_and(|it| it != own)
+    {
+        return Err(Failure::error(describe_difference(last)).with_hint(CHOOSE));
+    }
+    Ok(())
+}
+
+/// Sends a marker through the cluster's log, and fails unless it arrives in the timeline of `chain`.
+fn trace_marker(
+    arguments: &Arguments,
+    context: &mut Context,
+    archive: &mut Archive,
+    chain: &Chain,
+) -> Result<(), String> {
+    let random = u64::from_be_bytes(files::random().map_err(|error| error.to_string())?);
+    let mut marker = Marker::new(probe(arguments).key, random);
+    let response = context.call::<TxnResponse>(Method::Txn, &marker.txn);
+    let header = response.map_err(|it| format!("a test request has failed: {}", it.text))?.header;
+    let (revision, deadline) =
+        (header.unwrap_or_default().revision, Instant::now() + MARKER_TIMEOUT);
+    while !archive.read(|source| marker.is_archived(source, chain, revision))? {
+        if Instant::now() >= deadline {
+            return Err("a test request has not reached it in time".to_owned());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 fn examine(
@@ -124,6 +164,8 @@ fn examine(
     };
     let timelines = match timelines(access, &catalog, cluster) {
         Ok(timelines) => timelines,
+        // Only a snapshot names its cluster.
+        Err(_) if catalog.timelines().iter().any(|it| it.origin().is_none()) => Vec::new(),
         Err(why) => return findings.send(Finding::Refusal(why)),
     };
     let plans = Vec::from_iter(timelines.iter().flat_map(|it| same_history::plans(it, revision)));
@@ -152,9 +194,7 @@ pub fn expect_no_earlier_undo(
     if applier.mvcc.current_revision() > revision {
         return Err(cannot_show("the archive is ahead of this cluster"));
     }
-    let wanted = fingerprint(&arguments.prefix, &mut |key, end| {
-        Earlier::History(revision).page(context, key, end)
-    })?;
+    let wanted = of_cluster(&arguments.prefix, context, revision)?;
     let mut why = "the archive lacks some of the cluster's last writes".to_owned();
     for plan in wait_for(archive, chain.root().timeline, revision).map_err(refuse)? {
         let Some(later) = same_history::entries_after(&plan.0, chain, applier.applied_index())
