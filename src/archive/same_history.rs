@@ -44,7 +44,7 @@ impl Marker {
         }
     }
 
-    /// Whether the timeline of `chain` has this marker after that chain. The cluster has applied it at `revision`.
+    /// Whether this marker follows `chain` without a gap. The cluster has applied it at `revision`.
     pub fn is_archived(
         &mut self,
         source: &mut Source<'_>,
@@ -53,7 +53,9 @@ impl Marker {
     ) -> Result<bool, String> {
         let listed = Listing::from(source.bucket, chain.root().timeline, chain.last_index() + 1);
         let segments = listed.map_err(|error| error.to_string())?.timeline.segments;
-        for name in segments.into_iter().filter(|it| it.revision >= revision).take(SEARCHED_MAX) {
+        for name in
+            following(chain, segments).filter(|it| it.revision >= revision).take(SEARCHED_MAX)
+        {
             if !self.searched.insert(name) {
                 continue;
             }
@@ -67,6 +69,19 @@ impl Marker {
         }
         Ok(false)
     }
+}
+
+/// Those of the sorted `segments` that continue `chain`. A disk that was rolled back writes to the same timeline.
+fn following(chain: &Chain, segments: Vec<SegmentName>) -> impl Iterator<Item = SegmentName> {
+    let (mut points, writer) =
+        (BTreeSet::from([chain.end()]), chain.segments.last().map(|it| it.writer));
+    segments.into_iter().filter(move |it| {
+        // A merged segment may pass over the end.
+        let follows =
+            points.contains(&it.from) || (Some(it.writer) == writer && chain.has(it.from));
+        points.extend(follows.then_some(it.to));
+        follows
+    })
 }
 
 /// A hash of keys with their values, leases and revisions.

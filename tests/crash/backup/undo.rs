@@ -451,5 +451,21 @@ fn undo_from_the_own_history_gives_up_on_a_store_that_hangs() {
         undo.join().expect("no panic").expect("an undo")
     });
     assert!(messages.contains("the comparison takes too long"), "{messages}");
+    assert!(messages.contains(&format!("writes after revision {last} stay")), "{messages}");
     assert_eq!(lab.dump(&server), "a 1");
+}
+
+#[test]
+fn marker_beyond_a_gap_does_not_prove_the_range_before_it() {
+    let lab = Lab::new();
+    let server = lab.server(&[]);
+    lab.wait_for(1);
+    ["1", "2", "3"].iter().for_each(|value| _ = lab.wait_for(lab.put(&server, "a", value)));
+    lab.ctl(&server, "compaction 4");
+    let undo =
+        format!("backup undo URL --endpoints {} --prefix a --to-revision 2", server.endpoint());
+    let warns = || lab.outputs(&undo).expect(&undo).1.contains("has not reached this range");
+    assert!(!warns());
+    std::fs::remove_file(lab.objects("entries").last().expect("a segment")).expect("it is lost");
+    assert!(warns());
 }

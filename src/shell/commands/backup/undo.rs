@@ -207,7 +207,13 @@ fn find_changes(
         let known = known.and_then(Result::ok).filter(|it| !it.0.iter().any(Change::is_object));
         history::expect_same_keys(arguments, context, url, revision)?;
         match (compare::is_compacted(arguments, context, revision)?, known) {
-            (true, Some(known)) => return Ok((earlier, known)),
+            (true, Some(known)) => {
+                eprintln!(
+                    "warning: the cluster has compacted that revision meanwhile; writes after revision {} stay",
+                    known.1
+                );
+                return Ok((earlier, known));
+            }
             (true, None) => earlier = compare::earlier(arguments, context, target)?,
             (false, _) => {}
         }

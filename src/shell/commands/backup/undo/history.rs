@@ -107,7 +107,7 @@ pub fn expect_same_keys(
     Ok(())
 }
 
-/// Warns unless the cluster backs up to the timeline of `earlier`. A revision has a meaning in the cluster too, so it is
+/// Warns unless the cluster backs up to the range of `earlier`. A revision has a meaning in the cluster too, so it is
 /// then refused if the two are found to differ.
 pub fn expect_own_archive(
     arguments: &Arguments,
@@ -131,7 +131,7 @@ pub fn expect_own_archive(
     Ok(())
 }
 
-/// Sends a marker through the cluster's log, and fails unless it arrives in the timeline of `chain`.
+/// Sends a marker through the cluster's log, and fails unless it arrives at the end of `chain`.
 fn trace_marker(
     arguments: &Arguments,
     context: &mut Context,
@@ -146,7 +146,7 @@ fn trace_marker(
         (header.unwrap_or_default().revision, Instant::now() + MARKER_TIMEOUT);
     while !archive.read(|source| marker.is_archived(source, chain, revision))? {
         if Instant::now() >= deadline {
-            return Err("a test request has not reached it in time".to_owned());
+            return Err("a test request has not reached this range in time".to_owned());
         }
         std::thread::sleep(POLL_INTERVAL);
     }
