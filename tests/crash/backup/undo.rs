@@ -1,5 +1,7 @@
 //! `ringd backup undo`, from a cluster's own history and from an archive.
 
+use std::io::{BufRead, BufReader};
+
 use super::{Lab, moment};
 use crate::server::{Kind, Server, kinds};
 
@@ -468,4 +470,52 @@ fn marker_beyond_a_gap_does_not_prove_the_range_before_it() {
     assert!(!warns());
     std::fs::remove_file(lab.objects("entries").last().expect("a segment")).expect("it is lost");
     assert!(warns());
+}
+
+#[test]
+fn undo_stops_if_the_range_of_its_cluster_appears_beside_the_one_that_it_has_read() {
+    let lab = Lab::new();
+    let copy = |from: &str, to: &str| {
+        let mut cp = std::process::Command::new("cp");
+        assert!(cp.arg("-aT").args([lab.path(from), lab.path(to)]).status().expect("cp").success());
+    };
+    let write = |dir: &str, value: &str| {
+        let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path(dir));
+        let revision = lab.put(&server, "a", value);
+        lab.wait_for(revision);
+        let time = moment();
+        server.stop();
+        time
+    };
+    write("data", "shared");
+    copy("data", "clone");
+    copy("archive", "shared");
+    write("data", "own");
+    // These uploads seem to be on their way.
+    for (from, to) in [("archive", "late"), ("shared", "archive")] {
+        std::fs::rename(lab.path(from), lab.path(to)).expect("it is moved");
+    }
+    let time = write("clone", "foreign");
+    let server = Server::start_at(Kind::Ringd, &[], &lab.path("data"));
+    let endpoint = server.endpoint();
+    let mut undo = std::process::Command::new(Kind::Ringd.binary().expect("the binary"));
+    undo.args([
+        "backup",
+        "undo",
+        &lab.url,
+        "--endpoints",
+        &endpoint,
+        "--prefix=a",
+        "--to-time",
+        &time,
+        "--yes",
+    ]);
+    let mut undo = undo.stderr(std::process::Stdio::piped()).spawn().expect("a process");
+    let mut lines =
+        BufReader::new(undo.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
+    let has_read = lines.any(|it| it.starts_with("using timeline"));
+    copy("late", "archive");
+    let (rest, status) = (String::from_iter(lines), undo.wait().expect("it ends"));
+    assert!(has_read && !status.success() && rest.contains("--range-id"), "{rest}");
+    assert_eq!(lab.dump(&server), "a own");
 }

@@ -120,6 +120,11 @@ pub fn expect_own_archive(
     eprintln!(
         "warning: this archive may be that of a copy or a predecessor of this cluster: {why}; --timeline states that it is the right one"
     );
+    // The cluster's own range may have appeared beside this one meanwhile.
+    let catalog = archive.list().unwrap_or_default();
+    if let Some(timeline) = catalog.timelines().iter().find(|it| it.id() == chain.root().timeline) {
+        arguments.moment.plan(archive, timeline, target).map_err(Failure::error)?;
+    }
     let last = header(arguments, context)?.revision.min(chain.last_revision());
     if matches!(target, Target::Revision(_))
         && let Some(plan) = Plan::new(chain, Target::Revision(last))
