@@ -24,6 +24,8 @@ const COPIED: &str =
     "this copy of the archive has lost the store's dates, so only the leader has checked its clock";
 const UNMEASURED: &str = "release 0.3.0 has recorded this time by the leader's clock, and the store's dates do not confirm it";
 const SKEWED: &str = "the store's clock confirms this time, but it has differed from a leader's clock at other times";
+const UNTIMED: &str = "the next leader's first writes have no times; if it has run on a copy of a data directory at this \
+    time, this state may lack some of its earlier writes";
 const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -143,7 +145,8 @@ pub fn select(
     let idle = BTreeSet::from_iter(own.flat_map(|it| outlasting::find(&it.objects)));
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
     let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
-    let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone)).collect();
+    let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
+    let notes = notes.chain(may_overlap_a_copy(&plan).then(|| UNTIMED.to_owned())).collect();
     Ok(Selected { chain, plan, warning, notes })
 }
 
@@ -176,6 +179,13 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
         show(idle.until_ms, zone),
         idle.at.index
     )
+}
+
+/// Whether one leader covers the wanted time, and the next one has no times that would show an overlap.
+fn may_overlap_a_copy(plan: &Plan) -> bool {
+    plan.period.zip(plan.next).is_some_and(|(period, next)| {
+        next.is_late && period.readings.iter().all(|(writer, _)| *writer != next.writer)
+    })
 }
 
 /// Warns if only the annotation of a stopping leader covers the wanted time. That leader may have been replaced without knowing it.

@@ -52,7 +52,9 @@ fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u
         &now,
     ) {
         Ok(selection::Selected { plan, warning, notes, .. }) => {
-            let is_idle = |it: &String| it.contains("still idle") || it.contains("stopping leader");
+            let is_idle = |it: &String| {
+                ["still idle", "stopping leader", "no times"].iter().any(|text| it.contains(text))
+            };
             format!(
                 "index {}.{}",
                 plan.segments.last().map_or(plan.snapshot.at, |it| it.to).index,
@@ -387,4 +389,15 @@ fn log_doubts_all_times_of_release_0_3() {
     let doubts = [measured(&names), names]
         .map(|mut it| clock_check::has_doubted_times(&dated(&mut it, &|_, ms| ms), HOUR_MS));
     assert_eq!(doubts, [false, true]);
+}
+
+#[test]
+fn idle_time_before_another_leaders_untimed_writes_has_a_warning() {
+    for (writer, is_late, warns) in [(2, true, true), (2, false, false), (1, true, false)] {
+        let mut names = Names::run(10, 20, 99);
+        names.add(annotation(20, 1, 20..40, Event::Idle));
+        names.add(SegmentName { is_late, ..shifted(segment(20, 30, writer), 30) });
+        let found = restore(&mut names, Target::Time(30_000));
+        assert!(found.starts_with("index 20.") && found.contains("no times") == warns, "{found}");
+    }
 }

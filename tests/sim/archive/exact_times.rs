@@ -144,7 +144,11 @@ impl Run {
     fn check(&mut self, ms: u64) -> Result<bool, String> {
         self.world.archive.now_ms = self.world.unix_ms();
         let chosen = self.world.archive.choose(Target::Time(ms)).ok();
-        let Some(chosen) = chosen.filter(|it| it.notes.is_empty()) else { return Ok(false) };
+        // These runs have no copies, so a warning about one excuses nothing.
+        let is_about_copy = |note: &String| note.contains("if it has run on a copy");
+        let Some(chosen) = chosen.filter(|it| it.notes.iter().all(is_about_copy)) else {
+            return Ok(false);
+        };
         let replay = self.world.archive.reliably(|it| it.restore(&chosen.plan))?;
         let found = replay.applier.mvcc.current_revision();
         let Archive { applied_ms, committed_ms, .. } = &self.world.archive;
