@@ -510,6 +510,8 @@ fn undo_stops_if_the_range_of_its_cluster_appears_beside_the_one_that_it_has_rea
         &time,
         "--yes",
     ]);
+    // A timeline does not name one of its ranges.
+    undo.args(["--timeline", lab.timelines()[0]["id"].as_str().expect("an ID")]);
     let mut undo = undo.stderr(std::process::Stdio::piped()).spawn().expect("a process");
     let mut lines =
         BufReader::new(undo.stderr.take().expect("a pipe")).lines().map_while(Result::ok);

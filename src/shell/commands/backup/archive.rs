@@ -1,6 +1,6 @@
 //! Opens an archive, and restores a state from it into a store file.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -25,6 +25,8 @@ pub struct Archive {
     pub bucket: ObjectBucket,
     identities: Identities,
     location: Location,
+    /// The warnings that were printed. An undo selects its moment twice.
+    pub warned: BTreeSet<String>,
 }
 
 /// The file of the store that a restore fills.
@@ -121,8 +123,12 @@ impl Archive {
     pub fn open(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
         let location = Location::parse(url).map_err(|error| format!("URL: {error}"))?;
         let bucket = ObjectBucket::for_reading(&location);
-        let mut archive =
-            Archive { bucket, identities: Identities::default(), location: location.clone() };
+        let mut archive = Archive {
+            bucket,
+            identities: Identities::default(),
+            location: location.clone(),
+            warned: BTreeSet::new(),
+        };
         for path in identities {
             if path.to_string_lossy().contains("AGE-SECRET-KEY") {
                 return Err("--identity takes the name of a file, not the key itself".to_owned());

@@ -148,7 +148,11 @@ impl Moment {
             };
             match archive.read(|source| select(source, timeline, request, &ZonedDateTime::now())) {
                 Ok(Selected { chain, plan, warning, notes }) => {
-                    warning.iter().chain(&notes).for_each(|it| eprintln!("warning: {it}"));
+                    let new = warning
+                        .into_iter()
+                        .chain(notes)
+                        .filter(|it| archive.warned.insert(it.clone()));
+                    new.for_each(|it| eprintln!("warning: {it}"));
                     return Ok((chain, plan));
                 }
                 // The numbers of the ranges can change with a new listing.

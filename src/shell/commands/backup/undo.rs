@@ -218,9 +218,7 @@ fn find_changes(
             (false, _) => {}
         }
     }
-    if !arguments.names_archive() {
-        history::expect_own_archive(arguments, context, &mut earlier, target)?;
-    }
+    history::expect_own_archive(arguments, context, &mut earlier, target)?;
     if let Some(name) = &arguments.namespace {
         earlier.expect_namespace(context, &arguments.prefix[0], name)?;
     }

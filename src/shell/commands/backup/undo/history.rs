@@ -9,7 +9,7 @@ use super::Arguments;
 use super::compare::{Earlier, PageReader, header, probe, restored_page, timelines, visit_pages};
 use crate::archive::same_history::{self, Fingerprint, Marker};
 use crate::archive::undo::{self, Change};
-use crate::archive::{Chain, Plan, Target};
+use crate::archive::{Catalog, Chain, Plan, Target};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
@@ -115,18 +115,32 @@ pub fn expect_own_archive(
     earlier: &mut Earlier,
     target: Target,
 ) -> Result<(), Failure> {
-    let Earlier::Restored(_, archive, chain) = earlier else { return Ok(()) };
-    let Err(why) = trace_marker(arguments, context, archive, chain) else { return Ok(()) };
-    eprintln!(
-        "warning: this archive may be that of a copy or a predecessor of this cluster: {why}; --timeline states that it is the right one"
-    );
-    // The cluster's own range may have appeared beside this one meanwhile.
-    let catalog = archive.list().unwrap_or_default();
-    if let Some(timeline) = catalog.timelines().iter().find(|it| it.id() == chain.root().timeline) {
+    let Earlier::Restored(applier, archive, chain) = earlier else { return Ok(()) };
+    // A person has then chosen this history.
+    if arguments.moment.names_range()
+        || chain.root().cluster != header(arguments, context)?.cluster_id
+    {
+        return Ok(());
+    }
+    let traced = trace_marker(arguments, context, archive, chain).inspect_err(|why| {
+        eprintln!(
+            "warning: this archive may be that of a copy or a predecessor of this cluster: {why}"
+        )
+    });
+    // The cluster's latest uploads may contradict the restored state. That it was pruned meanwhile does no harm.
+    let catalog = Catalog::list_dated(&mut archive.bucket).unwrap_or_else(|error| {
+        eprintln!("warning: cannot check the restored state against the latest uploads: {error}");
+        Catalog::default()
+    });
+    if let Some(timeline) = catalog.timelines().iter().find(|it| it.id() == chain.root().timeline)
+        && timeline.chains().iter().any(|it| it.root().at.index <= applier.applied_index())
+    {
         arguments.moment.plan(archive, timeline, target).map_err(Failure::error)?;
     }
     let last = header(arguments, context)?.revision.min(chain.last_revision());
-    if matches!(target, Target::Revision(_))
+    if traced.is_err()
+        && !arguments.names_archive()
+        && matches!(target, Target::Revision(_))
         && let Some(plan) = Plan::new(chain, Target::Revision(last))
         && let Ok(own) = of_cluster(&arguments.prefix, context, last)
         && of_archive(&arguments.prefix, archive, &(chain.clone(), plan)).is_ok_and(|it| it != own)
