@@ -100,8 +100,12 @@ impl ObjectBucket {
     /// Runs `work` with the client. Code of `object_store` runs only within this call.
     fn call<T>(&mut self, work: impl FnOnce(&mut Client) -> io::Result<T>) -> io::Result<T> {
         if self.writes {
-            self.location.prepare()?;
+            return self.location.clone().write_privately(|| self.run(work));
         }
+        self.run(work)
+    }
+
+    fn run<T>(&mut self, work: impl FnOnce(&mut Client) -> io::Result<T>) -> io::Result<T> {
         // Only the threads of a running member write.
         let stops = if self.writes { Stops::Thread } else { Stops::Process };
         let result = panics::guard(stops, || {

@@ -1,7 +1,7 @@
 //! The URL of an archive, and the client for it. Errors never quote the URL, which may hold a secret by mistake.
 
-use std::fs::DirBuilder;
-use std::os::unix::fs::DirBuilderExt;
+use std::fs::{DirBuilder, File, Permissions};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -182,7 +182,7 @@ impl Location {
 
     /// Creates the folders of an archive in a directory so that only their owner can enter. The client would make them
     /// readable for all. A missing parent is a typing error, or a volume that is not mounted.
-    pub(super) fn prepare(&self) -> io::Result<()> {
+    fn prepare(&self) -> io::Result<()> {
         let Kind::Directory(path) = &self.kind else { return Ok(()) };
         [path.clone(), path.join(archive::ROOT)].iter().try_for_each(|dir| {
             match DirBuilder::new().mode(0o700).create(dir) {
@@ -192,6 +192,23 @@ impl Location {
                 _ => Ok(()),
             }
         })
+    }
+
+    /// Runs `write` in prepared folders. If they are removed meanwhile, the client creates them, and this closes them again.
+    pub(super) fn write_privately<T>(
+        &self,
+        write: impl FnOnce() -> io::Result<T>,
+    ) -> io::Result<T> {
+        let Kind::Directory(path) = &self.kind else { return write() };
+        self.prepare()?;
+        let root = path.join(archive::ROOT);
+        // No new folder gets the number of an open one.
+        let before = File::open(&root)?;
+        let (number, result) = (before.metadata()?.ino(), write());
+        if root.metadata().is_ok_and(|it| it.ino() != number) {
+            std::fs::set_permissions(root, Permissions::from_mode(0o700))?;
+        }
+        result
     }
 }
 
@@ -254,6 +271,21 @@ fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn folder_that_is_removed_during_a_write_stays_private() {
+        let dir = tempfile::tempdir().unwrap();
+        let location = Location::parse(&format!("file://{}", dir.path().display())).unwrap();
+        let root = dir.path().join(archive::ROOT);
+        let open = || std::fs::set_permissions(&root, Permissions::from_mode(0o755));
+        let mode = || root.metadata().unwrap().mode() & 0o777;
+        // A person may open it.
+        location.write_privately(open).unwrap();
+        assert_eq!(mode(), 0o755);
+        let replace = || std::fs::remove_dir(&root).and(std::fs::create_dir(&root)).and(open());
+        location.write_privately(replace).unwrap();
+        assert_eq!(mode(), 0o700);
+    }
 
     #[test]
     fn url_names_a_store_and_a_folder() {
