@@ -19,7 +19,7 @@ use crate::proto::mvccpb::KeyValue;
 /// Maximum number of segments in which a marker is searched. Another cluster's archive may have any number.
 const SEARCHED_MAX: usize = 64;
 
-/// A transaction without any effect that no other log has. It requires a random, negative revision of its key.
+/// A unique no-op transaction. It compares its key with a random negative revision, which never matches.
 pub(crate) struct Marker {
     pub txn: pb::TxnRequest,
     searched: BTreeSet<SegmentName>,

@@ -194,7 +194,7 @@ impl Location {
         })
     }
 
-    /// Runs `write` in prepared folders. If they are removed meanwhile, the client creates them, and this closes them again.
+    /// Creates the folders and runs `write`. Resets the root folder to mode 0700 if the client has recreated it meanwhile.
     pub(super) fn write_privately<T>(
         &self,
         write: impl FnOnce() -> io::Result<T>,
@@ -202,7 +202,7 @@ impl Location {
         let Kind::Directory(path) = &self.kind else { return write() };
         self.prepare()?;
         let root = path.join(archive::ROOT);
-        // No new folder gets the number of an open one.
+        // The open descriptor prevents the reuse of the inode number.
         let before = File::open(&root)?;
         let (number, result) = (before.metadata()?.ino(), write());
         if root.metadata().is_ok_and(|it| it.ino() != number) {
@@ -279,7 +279,7 @@ mod tests {
         let root = dir.path().join(archive::ROOT);
         let open = || std::fs::set_permissions(&root, Permissions::from_mode(0o755));
         let mode = || root.metadata().unwrap().mode() & 0o777;
-        // A person may open it.
+        // A mode that the operator has set stays.
         location.write_privately(open).unwrap();
         assert_eq!(mode(), 0o755);
         let replace = || std::fs::remove_dir(&root).and(std::fs::create_dir(&root)).and(open());

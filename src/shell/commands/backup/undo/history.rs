@@ -21,7 +21,7 @@ use crate::shell::disk::files;
 
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a marker, which only decides about a warning.
+/// The timeout for a marker's upload.
 const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a comparison holds up an undo to a revision.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,7 +30,7 @@ const CHOOSE: &str = "for the keys of this archive, add --timeline; for the clus
 const EXACT_TIME: &str =
     "nothing was changed; give an exact time, such as the one that an interrupted run has printed";
 
-/// What the archive has at a revision.
+/// A result from the thread that reads the archive.
 enum Finding {
     Fingerprint(u64),
     Doubt(String),
@@ -69,7 +69,7 @@ fn describe_difference(revision: i64) -> String {
     format!("at revision {revision}, the archive has other keys than this cluster")
 }
 
-/// Fails if `revision` only means other keys in the archive at `url` than in the cluster. That number is probably from its log.
+/// Compares the cluster's keys at `revision` with each range at `url` that has it. Fails if all compared ranges differ.
 pub fn expect_same_keys(
     arguments: &Arguments,
     context: &mut Context,
@@ -107,8 +107,8 @@ pub fn expect_same_keys(
     Ok(())
 }
 
-/// Warns unless the cluster backs up to the range of `earlier`. A revision has a meaning in the cluster too, so it is
-/// then refused if the two are found to differ.
+/// Warns unless the cluster backs up to the range of `earlier`. Fails if new uploads contradict that state, or if
+/// the target is a revision and the archive's keys differ from the cluster's.
 pub fn expect_own_archive(
     arguments: &Arguments,
     context: &mut Context,
@@ -116,7 +116,7 @@ pub fn expect_own_archive(
     target: Target,
 ) -> Result<(), Failure> {
     let Earlier::Restored(applier, archive, chain) = earlier else { return Ok(()) };
-    // A person has then chosen this history.
+    // The user has chosen this range or this other cluster explicitly.
     if arguments.moment.names_range()
         || chain.root().cluster != header(arguments, context)?.cluster_id
     {
@@ -127,7 +127,7 @@ pub fn expect_own_archive(
             "warning: this archive may be that of a copy or a predecessor of this cluster: {why}"
         )
     });
-    // The cluster's latest uploads may contradict the restored state. That it was pruned meanwhile does no harm.
+    // The cluster's latest uploads may contradict the restored state. A state that was only pruned stays valid.
     let catalog = Catalog::list_dated(&mut archive.bucket).unwrap_or_else(|error| {
         eprintln!("warning: cannot check the restored state against the latest uploads: {error}");
         Catalog::default()
