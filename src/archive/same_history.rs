@@ -44,13 +44,13 @@ impl Marker {
         }
     }
 
-    /// Whether this marker follows `chain` without a gap. The cluster has applied it at `revision`.
-    pub fn is_archived(
+    /// Finds the segment with this marker, if it follows `chain` without a gap. The cluster has applied the marker at `revision`.
+    pub fn find(
         &mut self,
         source: &mut Source<'_>,
         chain: &Chain,
         revision: i64,
-    ) -> Result<bool, String> {
+    ) -> Result<Option<SegmentName>, String> {
         let listed = Listing::from(source.bucket, chain.root().timeline, chain.last_index() + 1);
         let segments = listed.map_err(|error| error.to_string())?.timeline.segments;
         for name in
@@ -63,11 +63,11 @@ impl Marker {
                 if let Ok(envelope::Request::Txn(txn)) = envelope::unwrap(data).map(|it| it.request)
                     && txn.compare == self.txn.compare
                 {
-                    return Ok(true);
+                    return Ok(Some(name));
                 }
             }
         }
-        Ok(false)
+        Ok(None)
     }
 }
 
@@ -82,6 +82,13 @@ fn following(chain: &Chain, segments: Vec<SegmentName>) -> impl Iterator<Item = 
         points.extend(follows.then_some(it.to));
         follows
     })
+}
+
+/// Whether `chain` has the last entry of `segment`, which may have been merged meanwhile.
+pub(crate) fn includes(chain: &Chain, segment: &SegmentName) -> bool {
+    let covers = |it: &SegmentName| (it.from.index..it.to.index).contains(&segment.to.index);
+    chain.has(segment.to)
+        || chain.segments.iter().any(|it| it.writer == segment.writer && covers(it))
 }
 
 /// A hash of keys with their values, leases and revisions.

@@ -85,6 +85,13 @@ fn short_branch_is_a_range_of_its_own() {
 }
 
 #[test]
+fn marker_counts_in_a_merged_segment_only_if_that_has_its_writer() {
+    let chain = timeline(&[snapshot(10)], &[segment(10, 30, 1)]).chains().remove(0);
+    let markers = [segment(20, 25, 1), segment(20, 30, 2), segment(20, 25, 2), segment(30, 35, 1)];
+    assert_eq!(markers.map(|it| same_history::includes(&chain, &it)), [true, true, false, false]);
+}
+
+#[test]
 fn earlier_undo_is_searched_from_where_two_ranges_part_and_never_across_a_gap() {
     let segments = [segment(10, 20, 1), segment(20, 25, 1), segment(20, 30, 2), segment(40, 50, 2)];
     let found = timeline(&[snapshot(10), snapshot(40)], &segments);

@@ -4,6 +4,7 @@
 
 mod buckets;
 mod controllers;
+mod copies;
 mod emergencies;
 mod faults;
 mod formats;

@@ -1,7 +1,5 @@
 //! `ringd backup undo`, from a cluster's own history and from an archive.
 
-use std::io::{BufRead, BufReader};
-
 use super::{Lab, moment};
 use crate::server::{Kind, Server, kinds};
 
@@ -130,42 +128,6 @@ fn repeated_undo_to_a_relative_time_does_not_revert_the_first() {
     lab.run(&format!("{undo} --to-time {before}"));
     let ago = deleted.elapsed().as_millis() - 200;
     lab.refuses(&format!("{undo} --to-time '{ago}ms ago'"), "ahead of this cluster");
-}
-
-#[test]
-fn undo_takes_no_other_history_for_that_of_the_archive() {
-    let lab = Lab::new();
-    let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
-    lab.wait_for(1);
-    let (revision, before) = (lab.put(&server, "a", "1"), moment());
-    lab.ctl(&server, "del a");
-    let deleted = std::time::Instant::now();
-    std::thread::sleep(std::time::Duration::from_secs(4));
-    let undo = |server: &Server, flags: &str| {
-        format!("backup undo URL --endpoints {} --prefix a {flags} --yes", server.endpoint())
-    };
-    let relative = || format!("--to-time '{}ms ago'", deleted.elapsed().as_millis() - 200);
-    lab.put(&server, "another", "1");
-    let warns = |lab: &Lab, line: &str| lab.outputs(line).expect(line).1.contains("a predecessor");
-    assert!(!warns(&lab, &undo(&server, &relative())));
-    assert_eq!(lab.dump(&server), "");
-    server.stop();
-    // The new cluster has the same ID, and reaches the same revision. Its backup goes elsewhere.
-    std::fs::remove_dir_all(lab.path("data")).expect("the data is lost");
-    std::fs::rename(lab.path("archive"), lab.path("first")).expect("the archive is moved");
-    let lab = Lab { url: format!("file://{}", lab.path("first").display()), ..lab };
-    server.run().expect("it starts again");
-    assert_eq!(["1", "2", "3"].map(|value| lab.put(&server, "b", value))[2], 4);
-    assert!(warns(&lab, &undo(&server, &format!("--to-time {before}"))));
-    for flags in [relative(), format!("--to-revision {revision}")] {
-        lab.refuses(&undo(&server, &flags), "other keys than this cluster");
-    }
-    let compacted = undo(&server, "--to-revision 3");
-    lab.ctl(&server, "compaction 4");
-    lab.refuses(&compacted, "other keys than this cluster");
-    assert_eq!(lab.dump(&server), "a 1 b 3");
-    // This prefix is empty in both histories.
-    assert!(warns(&lab, &compacted.replace("--prefix a", "--prefix another")));
 }
 
 #[test]
@@ -410,114 +372,4 @@ fn empty_timeline_does_not_choose_the_archive_of_another_cluster() {
     ["2", "3"].iter().for_each(|value| _ = lab.put(&other, "a", value));
     lab.run(&format!("backup undo {flags} --to-revision 2 --timeline '' --yes"));
     assert_eq!(lab.dump(&other), "a 2");
-}
-
-#[test]
-fn undo_to_a_revision_says_if_that_may_be_from_another_history() {
-    let lab = Lab::new();
-    let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
-    lab.wait_for(1);
-    lab.wait_for(lab.put(&server, "a", "1"));
-    let undo =
-        format!("backup undo URL --endpoints {} --prefix a --to-revision 2", server.endpoint());
-    let messages = || lab.outputs(&undo).expect(&undo).1;
-    assert!(!messages().contains("warning"));
-    server.stop();
-    let first_segments = lab.objects("entries");
-    std::fs::remove_dir_all(lab.path("data")).expect("the data is lost");
-    server.run().expect("it starts again");
-    lab.wait_for(1);
-    lab.wait_for(["2", "3"].map(|value| lab.put(&server, "a", value))[1]);
-    assert!(messages().contains("another timeline or range has other keys"));
-    first_segments.iter().for_each(|it| std::fs::remove_file(it).expect("it is lost"));
-    assert!(messages().contains("the archive lacks"));
-    let _other = lab.server(&["--initial-cluster-token=other"]);
-    crate::eventually("it has a timeline", || (lab.timelines().len() == 3).then_some(()));
-    assert!(messages().contains("timelines of other clusters"));
-    lab.objects("snapshots").iter().for_each(|it| _ = std::fs::remove_file(it));
-    assert!(messages().contains("the archive lacks"));
-}
-
-#[test]
-fn undo_from_the_own_history_gives_up_on_a_store_that_hangs() {
-    let (mut lab, server) = (Lab::new(), Server::start(Kind::Ringd, &[]));
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    lab.url = format!("s3://backups?endpoint=http://{}", silent.local_addr().expect("bound"));
-    let [revision, last] = ["1", "2"].map(|value| lab.put(&server, "a", value));
-    let flags = format!("--endpoints {} --prefix a --to-revision {revision}", server.endpoint());
-    silent.set_nonblocking(true).expect("a socket");
-    let (_, messages) = std::thread::scope(|scope| {
-        let undo = scope.spawn(|| lab.outputs(&format!("backup undo URL {flags} --yes")));
-        let _request = crate::eventually("the undo lists the archive", || silent.accept().ok());
-        lab.ctl(&server, &format!("compaction {last}"));
-        undo.join().expect("no panic").expect("an undo")
-    });
-    assert!(messages.contains("the comparison takes too long"), "{messages}");
-    assert!(messages.contains(&format!("writes after revision {last} stay")), "{messages}");
-    assert_eq!(lab.dump(&server), "a 1");
-}
-
-#[test]
-fn marker_beyond_a_gap_does_not_prove_the_range_before_it() {
-    let lab = Lab::new();
-    let server = lab.server(&[]);
-    lab.wait_for(1);
-    ["1", "2", "3"].iter().for_each(|value| _ = lab.wait_for(lab.put(&server, "a", value)));
-    lab.ctl(&server, "compaction 4");
-    let undo =
-        format!("backup undo URL --endpoints {} --prefix a --to-revision 2", server.endpoint());
-    let warns = || lab.outputs(&undo).expect(&undo).1.contains("has not reached this range");
-    assert!(!warns());
-    std::fs::remove_file(lab.objects("entries").last().expect("a segment")).expect("it is lost");
-    assert!(warns());
-}
-
-#[test]
-fn undo_stops_if_the_range_of_its_cluster_appears_beside_the_one_that_it_has_read() {
-    let lab = Lab::new();
-    let copy = |from: &str, to: &str| {
-        let mut cp = std::process::Command::new("cp");
-        assert!(cp.arg("-aT").args([lab.path(from), lab.path(to)]).status().expect("cp").success());
-    };
-    let write = |dir: &str, value: &str| {
-        let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path(dir));
-        let revision = lab.put(&server, "a", value);
-        lab.wait_for(revision);
-        let time = moment();
-        server.stop();
-        time
-    };
-    write("data", "shared");
-    copy("data", "clone");
-    copy("archive", "shared");
-    write("data", "own");
-    // These uploads seem to be on their way.
-    for (from, to) in [("archive", "late"), ("shared", "archive")] {
-        std::fs::rename(lab.path(from), lab.path(to)).expect("it is moved");
-    }
-    let time = write("clone", "foreign");
-    let server = Server::start_at(Kind::Ringd, &[], &lab.path("data"));
-    let endpoint = server.endpoint();
-    let mut undo = std::process::Command::new(Kind::Ringd.binary().expect("the binary"));
-    undo.args([
-        "backup",
-        "undo",
-        &lab.url,
-        "--endpoints",
-        &endpoint,
-        "--prefix=a",
-        "--to-time",
-        &time,
-        "--yes",
-    ]);
-    // A timeline does not name one of its ranges.
-    undo.args(["--timeline", lab.timelines()[0]["id"].as_str().expect("an ID")]);
-    let mut undo = undo.stderr(std::process::Stdio::piped()).spawn().expect("a process");
-    let mut lines =
-        BufReader::new(undo.stderr.take().expect("a pipe")).lines().map_while(Result::ok);
-    let has_read = lines.any(|it| it.starts_with("using timeline"));
-    copy("late", "archive");
-    let (rest, status) = (String::from_iter(lines), undo.wait().expect("it ends"));
-    assert!(has_read && !status.success() && rest.contains("--range-id"), "{rest}");
-    assert_eq!(lab.dump(&server), "a own");
 }

@@ -26,7 +26,7 @@ pub struct Archive {
     identities: Identities,
     location: Location,
     /// The warnings that were printed. An undo selects its moment twice.
-    pub warned: BTreeSet<String>,
+    warned: BTreeSet<String>,
 }
 
 /// The file of the store that a restore fills.
@@ -146,6 +146,13 @@ impl Archive {
             ));
         }
         Ok((archive, catalog))
+    }
+
+    /// Prints a warning, unless it was printed before.
+    pub fn warn(&mut self, text: &str) {
+        if self.warned.insert(text.to_owned()) {
+            eprintln!("warning: {text}");
+        }
     }
 
     pub fn list(&mut self) -> Result<Catalog, String> {

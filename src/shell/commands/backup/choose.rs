@@ -106,6 +106,11 @@ impl Moment {
         self.range.is_some() || self.range_id.is_some()
     }
 
+    /// Whether only its number names the range.
+    pub fn numbers_range(&self) -> bool {
+        self.range.is_some() && self.range_id.is_none()
+    }
+
     /// Returns the target, and prints how a time was understood.
     pub fn target(&self) -> Result<Target, String> {
         match (&self.to_time, self.to_index) {
@@ -148,17 +153,11 @@ impl Moment {
             };
             match archive.read(|source| select(source, timeline, request, &ZonedDateTime::now())) {
                 Ok(Selected { chain, plan, warning, notes }) => {
-                    let new = warning
-                        .into_iter()
-                        .chain(notes)
-                        .filter(|it| archive.warned.insert(it.clone()));
-                    new.for_each(|it| eprintln!("warning: {it}"));
+                    warning.iter().chain(&notes).for_each(|it| archive.warn(it));
                     return Ok((chain, plan));
                 }
                 // The numbers of the ranges can change with a new listing.
-                Err(Refusal::NotYet(_))
-                    if (self.range.is_none() || self.range_id.is_some()) && may_wait() =>
-                {
+                Err(Refusal::NotYet(_)) if !self.numbers_range() && may_wait() => {
                     std::thread::sleep(POLL_INTERVAL)
                 }
                 Err(Refusal::NotYet(why) | Refusal::Ranges(why)) => {

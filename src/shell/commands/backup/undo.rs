@@ -9,6 +9,7 @@ mod compare;
 mod containers;
 mod freeze;
 mod history;
+mod own_archive;
 mod ownership;
 mod review;
 mod roots;
@@ -218,7 +219,6 @@ fn find_changes(
             (false, _) => {}
         }
     }
-    history::expect_own_archive(arguments, context, &mut earlier, target)?;
     if let Some(name) = &arguments.namespace {
         earlier.expect_namespace(context, &arguments.prefix[0], name)?;
     }

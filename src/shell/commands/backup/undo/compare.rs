@@ -7,21 +7,19 @@ use std::os::unix::ffi::OsStrExt;
 use bytes::Bytes;
 use prost::Message;
 
-use super::Arguments;
 use super::roots::Roots;
+use super::{Arguments, own_archive};
 use crate::apply::Applier;
 use crate::archive::dependents::Dependents;
 use crate::archive::kubernetes::State;
-use crate::archive::selection::RENUMBERED;
 use crate::archive::undo::{Change, Difference};
-use crate::archive::{Catalog, Chain, Target, Timeline, ranges};
+use crate::archive::{Catalog, Chain, Target, Timeline};
 use crate::client::Method;
 use crate::ctl::failure::{EXIT_ERROR, Failure};
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::{etcdserverpb as pb, prefix_end};
-use crate::shell::commands::backup::archive::{Archive, Place};
-use crate::shell::commands::backup::choose::{self, Access, show};
-use crate::shell::commands::backup::list;
+use crate::shell::commands::backup::archive::Archive;
+use crate::shell::commands::backup::choose::Access;
 use crate::shell::commands::ctl::{self, Context};
 
 /// Keys in one response. With the largest values, that is 300 MB.
@@ -81,12 +79,13 @@ pub fn earlier(
         };
         return Err(Failure::error(format!("{why}, so the URL of an archive is needed")));
     };
-    restore(arguments, url, target, header(arguments, context)?.cluster_id).map_err(Failure::error)
+    own_archive::restore(arguments, context, url, target)
 }
 
 /// The timelines that `--timeline` names, or else those of `cluster`; at least one.
 pub fn timelines<'a>(
     access: &Access,
+    archive: &mut Archive,
     catalog: &'a Catalog,
     cluster: u64,
 ) -> Result<Vec<&'a Timeline>, String> {
@@ -99,34 +98,11 @@ pub fn timelines<'a>(
         ));
     }
     if !is_named && timelines.len() < catalog.timelines().len() {
-        eprintln!(
-            "warning: the archive has timelines of other clusters too; a moment from one of them needs --timeline"
+        archive.warn(
+            "the archive has timelines of other clusters too; a moment from one of them needs --timeline"
         );
     }
     Ok(timelines)
-}
-
-fn restore(
-    arguments: &Arguments,
-    url: &str,
-    target: Target,
-    cluster: u64,
-) -> Result<Earlier, String> {
-    let (mut archive, catalog) = Archive::open(url, &arguments.access.identity)?;
-    // A restored copy has the same cluster ID, so that alone cannot choose among several.
-    let timeline = choose::only(&timelines(&arguments.access, &catalog, cluster)?)?;
-    let has_number = arguments.moment.range.is_some() && arguments.moment.range_id.is_none();
-    if has_number
-        && arguments.yes
-        && ranges::may_be_renumbered(&timeline.chains(), choose::now_ms())
-    {
-        return Err(format!("{RENUMBERED}\n{}", list::text([timeline])));
-    }
-    let plan = arguments.moment.plan(&mut archive, timeline, target)?;
-    let (replay, _) = archive.restore(&plan, Place::Temporary(None), true)?;
-    let (id, revision) = (timeline.id(), replay.applier.mvcc.current_revision());
-    eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
-    Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), plan.0))
 }
 
 fn namespace_key(root: &OsString, name: &str) -> String {

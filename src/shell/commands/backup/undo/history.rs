@@ -1,4 +1,4 @@
-//! Checks that the archive has the history of the running cluster, wherever an undo relies on that.
+//! Compares the keys of the running cluster with those of the archive, to show that both have the same history.
 
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -6,23 +6,20 @@ use std::sync::mpsc::{self, RecvTimeoutError, SendError, SyncSender};
 use std::time::{Duration, Instant};
 
 use super::Arguments;
-use super::compare::{Earlier, PageReader, header, probe, restored_page, timelines, visit_pages};
-use crate::archive::same_history::{self, Fingerprint, Marker};
+use super::compare::{
+    Earlier, PageReader, header, is_compacted, restored_page, timelines, visit_pages,
+};
+use crate::archive::same_history::{self, Fingerprint};
 use crate::archive::undo::{self, Change};
-use crate::archive::{Catalog, Chain, Plan, Target};
-use crate::client::Method;
+use crate::archive::{Chain, Plan, Target};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
-use crate::proto::etcdserverpb::TxnResponse;
 use crate::shell::commands::backup::archive::{Archive, Place};
 use crate::shell::commands::backup::choose::{Access, POLL_INTERVAL};
 use crate::shell::commands::ctl::Context;
-use crate::shell::disk::files;
 
 /// The time in which the archive should get the cluster's last writes.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout for a marker's upload.
-const MARKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest time for which a comparison holds up an undo to a revision.
 const COMPARE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -107,67 +104,26 @@ pub fn expect_same_keys(
     Ok(())
 }
 
-/// Warns unless the cluster backs up to the range of `earlier`. Fails if new uploads contradict that state, or if
-/// the target is a revision and the archive's keys differ from the cluster's.
-pub fn expect_own_archive(
+/// Fails if `chain` has other keys than the cluster, at the first revision after the compacted one that both have.
+pub fn expect_same_later_keys(
     arguments: &Arguments,
     context: &mut Context,
-    earlier: &mut Earlier,
-    target: Target,
+    (archive, chain): (&mut Archive, &Chain),
+    mut compacted: i64,
 ) -> Result<(), Failure> {
-    let Earlier::Restored(applier, archive, chain) = earlier else { return Ok(()) };
-    // The user has chosen this range or this other cluster explicitly.
-    if arguments.moment.names_range()
-        || chain.root().cluster != header(arguments, context)?.cluster_id
-    {
-        return Ok(());
+    let mut first = header(arguments, context)?.revision.min(chain.last_revision());
+    while first - compacted > 1 {
+        let middle = compacted.midpoint(first);
+        match is_compacted(arguments, context, middle)? {
+            true => compacted = middle,
+            false => first = middle,
+        }
     }
-    let traced = trace_marker(arguments, context, archive, chain).inspect_err(|why| {
-        eprintln!(
-            "warning: this archive may be that of a copy or a predecessor of this cluster: {why}"
-        )
-    });
-    // The cluster's latest uploads may contradict the restored state. A state that was only pruned stays valid.
-    let catalog = Catalog::list_dated(&mut archive.bucket).unwrap_or_else(|error| {
-        eprintln!("warning: cannot check the restored state against the latest uploads: {error}");
-        Catalog::default()
-    });
-    if let Some(timeline) = catalog.timelines().iter().find(|it| it.id() == chain.root().timeline)
-        && timeline.chains().iter().any(|it| it.root().at.index <= applier.applied_index())
-    {
-        arguments.moment.plan(archive, timeline, target).map_err(Failure::error)?;
-    }
-    let last = header(arguments, context)?.revision.min(chain.last_revision());
-    if traced.is_err()
-        && !arguments.names_archive()
-        && matches!(target, Target::Revision(_))
-        && let Some(plan) = Plan::new(chain, Target::Revision(last))
-        && let Ok(own) = of_cluster(&arguments.prefix, context, last)
+    if let Some(plan) = Plan::new(chain, Target::Revision(first))
+        && let Ok(own) = of_cluster(&arguments.prefix, context, first)
         && of_archive(&arguments.prefix, archive, &(chain.clone(), plan)).is_ok_and(|it| it != own)
     {
-        return Err(Failure::error(describe_difference(last)).with_hint(CHOOSE));
-    }
-    Ok(())
-}
-
-/// Sends a marker through the cluster's log, and fails unless it arrives at the end of `chain`.
-fn trace_marker(
-    arguments: &Arguments,
-    context: &mut Context,
-    archive: &mut Archive,
-    chain: &Chain,
-) -> Result<(), String> {
-    let random = u64::from_be_bytes(files::random().map_err(|error| error.to_string())?);
-    let mut marker = Marker::new(probe(arguments).key, random);
-    let response = context.call::<TxnResponse>(Method::Txn, &marker.txn);
-    let header = response.map_err(|it| format!("a test request has failed: {}", it.text))?.header;
-    let (revision, deadline) =
-        (header.unwrap_or_default().revision, Instant::now() + MARKER_TIMEOUT);
-    while !archive.read(|source| marker.is_archived(source, chain, revision))? {
-        if Instant::now() >= deadline {
-            return Err("a test request has not reached this range in time".to_owned());
-        }
-        std::thread::sleep(POLL_INTERVAL);
+        return Err(Failure::error(describe_difference(first)).with_hint(CHOOSE));
     }
     Ok(())
 }
@@ -181,7 +137,7 @@ fn examine(
         Ok(opened) => opened,
         Err(error) => return findings.send(Finding::Doubt(error)),
     };
-    let timelines = match timelines(access, &catalog, cluster) {
+    let timelines = match timelines(access, &mut archive, &catalog, cluster) {
         Ok(timelines) => timelines,
         // Only a snapshot names its cluster.
         Err(_) if catalog.timelines().iter().any(|it| it.origin().is_none()) => Vec::new(),
