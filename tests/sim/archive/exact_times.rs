@@ -1,7 +1,7 @@
 //! Faults follow each other quickly, while the clocks of the majority agree.
 //!
 //! The other runs allow for skewed clocks, and so accept a state that is seconds old. Here a restore to a time near a write
-//! must be exact, or be refused, or have a warning.
+//! must be exact, or be refused. In the last second before a stop, it must have all writes up to the time that its warning names.
 
 use std::collections::BTreeMap;
 
@@ -20,6 +20,8 @@ use crate::world::World;
 
 /// A state must have each write that any member has applied this long before.
 const PRECISION_MS: u64 = 250;
+/// A stopping leader may record this much time after its last confirmation.
+const UNCONFIRMED_MAX_MS: u64 = 1_200;
 
 #[derive(Clone, Copy, Debug)]
 enum Step {
@@ -140,28 +142,31 @@ impl Run {
         last.map_or(0, |(index, _)| self.world.committed_history.at(*index).current)
     }
 
-    /// Returns whether the time is restored without a warning.
+    /// Returns whether the time is confirmed and restored.
     fn check(&mut self, ms: u64) -> Result<bool, String> {
         self.world.archive.now_ms = self.world.unix_ms();
-        let chosen = self.world.archive.choose(Target::Time(ms)).ok();
-        // These runs have no copies, so a warning about one excuses nothing.
-        let is_about_copy = |note: &String| note.contains("if it has run on a copy");
-        let Some(chosen) = chosen.filter(|it| it.notes.iter().all(is_about_copy)) else {
-            return Ok(false);
-        };
+        let Ok(chosen) = self.world.archive.choose(Target::Time(ms)) else { return Ok(false) };
+        let confirmed_ms = chosen.notes.iter().find_map(|it| confirmed_ms(it)).unwrap_or(ms);
+        assert!(ms - confirmed_ms <= UNCONFIRMED_MAX_MS, "{:?} at {ms}", chosen.notes);
         let replay = self.world.archive.reliably(|it| it.restore(&chosen.plan))?;
         let found = replay.applier.mvcc.current_revision();
         let Archive { applied_ms, committed_ms, .. } = &self.world.archive;
-        let wanted = self.revision_at(applied_ms, ms - PRECISION_MS)
+        let wanted = self.revision_at(applied_ms, confirmed_ms - PRECISION_MS)
             ..=self.revision_at(committed_ms, ms + 1);
         match replay.doubt(ms) {
             None if !wanted.contains(&found) => Err(format!("revision {found}, not {wanted:?}")),
-            None => Ok(true),
+            None => Ok(confirmed_ms == ms),
             // The time of a mark is a special case, and messages show it.
             Some(next_ms) if next_ms > ms => self.check(next_ms).map(|_| false),
             Some(_) => Ok(false),
         }
     }
+}
+
+/// The Unix time in a warning about an unconfirmed stop.
+fn confirmed_ms(note: &str) -> Option<u64> {
+    let time = note.split_once("the stopping leader after ")?.1.split_once(',')?.0;
+    Some(time.parse::<jiff::Timestamp>().expect("a time").as_millisecond() as u64)
 }
 
 fn random_step(random: &mut Random) -> Step {
