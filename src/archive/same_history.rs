@@ -10,6 +10,7 @@ use bytes::Bytes;
 
 use super::listing::Listing;
 use super::losses::losses;
+use super::selection::may_overlap_a_copy;
 use super::{Chain, Plan, SegmentName, Source, Target, Timeline};
 use crate::apply::envelope;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -89,6 +90,31 @@ pub(crate) fn includes(chain: &Chain, segment: &SegmentName) -> bool {
     let covers = |it: &SegmentName| (it.from.index..it.to.index).contains(&segment.to.index);
     chain.has(segment.to)
         || chain.segments.iter().any(|it| it.writer == segment.writer && covers(it))
+}
+
+/// Fails if only an idle leader has recorded the time of `plan`, and the running cluster may be a copy that had written by
+/// then. An undo would delete those writes. `is_unproven` says that `chain` may lack the cluster's uploads.
+pub(crate) fn expect_no_hidden_writes(
+    chain: &Chain,
+    plan: &Plan,
+    is_unproven: bool,
+) -> Result<(), String> {
+    let Some(pause) = plan.period.filter(|it| it.first == it.last) else { return Ok(()) };
+    let later = chain.segments.iter().skip_while(|it| it.to.index <= pause.last);
+    let has_untimed = later.take_while(|it| it.is_late).any(|it| it.revision > pause.revision);
+    let is_after_entries = matches!(plan.target, Target::Time(ms) if ms > chain.written_ms());
+    let why = match plan.next {
+        None if is_unproven && is_after_entries => {
+            "the archive may lack this cluster's next writes"
+        }
+        Some(_) if has_untimed && may_overlap_a_copy(plan) => "the next writes have no times",
+        _ => return Ok(()),
+    };
+    Err(format!(
+        "a leader was idle at revision {} at this time, but {why}, which may be older; choose a revision, or \
+         --to-index {} for that leader's state",
+        pause.revision, pause.last
+    ))
 }
 
 /// A hash of keys with their values, leases and revisions.

@@ -182,7 +182,7 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
 }
 
 /// Whether one leader covers the wanted time, and the next one has no times that would show an overlap.
-fn may_overlap_a_copy(plan: &Plan) -> bool {
+pub(super) fn may_overlap_a_copy(plan: &Plan) -> bool {
     plan.period.zip(plan.next).is_some_and(|(period, next)| {
         next.is_late && period.readings.iter().all(|(writer, _)| *writer != next.writer)
     })

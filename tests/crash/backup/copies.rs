@@ -186,3 +186,28 @@ fn undo_takes_a_compacted_revision_from_the_past_that_a_copy_shares() {
     let line = format!("{undo} --to-revision 4 --range 1");
     assert!(lab.outputs(&line).expect(&line).1.contains("may be that of a copy"));
 }
+
+#[test]
+fn undo_keeps_what_a_moved_cluster_has_written_while_its_original_was_idle() {
+    let lab = Lab::new();
+    let mut original = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
+    lab.wait_for(lab.put(&original, "a", "shared"));
+    copy(&lab, "data", "moved");
+    let mut moved = Server::start_at(Kind::Ringd, &[], &lab.path("moved"));
+    let (revision, time) = (lab.put(&moved, "a", "own"), moment());
+    original.stop();
+    let undo = |server: &Server, flags: &str| {
+        format!("backup undo URL --endpoints {} --prefix a {flags} --yes", server.endpoint())
+    };
+    let to_time = format!("--to-time {time}");
+    lab.refuses(&undo(&moved, &to_time), "may lack this cluster's next writes");
+    moved.stop();
+    let moved = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("moved"));
+    lab.wait_for(revision);
+    let refusal = lab.outputs(&undo(&moved, &to_time)).expect_err("a refusal");
+    assert!(refusal.contains("the next writes have no times"), "{refusal}");
+    assert_eq!(lab.dump(&moved), "a own");
+    let index = refusal.split(' ').skip_while(|it| *it != "--to-index").nth(1).expect("an index");
+    lab.run(&undo(&moved, &format!("--to-index {index}")));
+    assert_eq!(lab.dump(&moved), "a shared");
+}

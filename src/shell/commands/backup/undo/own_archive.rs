@@ -54,6 +54,7 @@ pub fn restore(
         );
     }
     let is_unproven = doubt.is_some() && !arguments.names_archive();
+    same_history::expect_no_hidden_writes(&plan.0, &plan.1, is_unproven).map_err(Failure::error)?;
     if let (true, Target::Revision(revision)) = (is_unproven, target) {
         history::expect_same_later_keys(arguments, context, (&mut archive, &plan.0), revision)?;
     }
