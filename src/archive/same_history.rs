@@ -148,6 +148,12 @@ pub(crate) fn may_have_lost(timeline: &Timeline, revision: i64) -> bool {
         || (timeline.revision() >= revision && plans(timeline, revision).is_empty())
 }
 
+/// Whether the one of `timelines` with the latest time has not reached `revision`.
+pub(crate) fn may_lag(timelines: &[&Timeline], revision: i64) -> bool {
+    let newest = timelines.iter().max_by_key(|it| it.chains().iter().map(Chain::last_ms).max());
+    newest.is_some_and(|it| it.revision() < revision)
+}
+
 /// Finds the entries of `own` that the state of `earlier` at `index` may lack: their segments, and the index before the first.
 /// `None` if the two chains share no point up to there, so that some of these entries may be missing.
 pub(crate) fn entries_after<'a>(

@@ -92,7 +92,16 @@ fn undo_to_a_revision_says_if_that_may_be_from_another_history() {
     std::fs::remove_dir_all(lab.path("data")).expect("the data is lost");
     server.run().expect("it starts again");
     lab.wait_for(1);
-    lab.wait_for(["2", "3"].map(|value| lab.put(&server, "a", value))[1]);
+    server.stop();
+    let mut lagging = Server::start_at(Kind::Ringd, &[], &lab.path("data"));
+    let last = ["2", "3"].map(|value| lab.put(&lagging, "a", value))[1];
+    let line = undo.replace(&server.endpoint(), &lagging.endpoint());
+    assert!(
+        lab.outputs(&line).expect(&line).1.contains("another timeline or range has other keys")
+    );
+    lagging.stop();
+    server.run().expect("it starts again");
+    lab.wait_for(last);
     assert!(messages().contains("another timeline or range has other keys"));
     first_segments.iter().for_each(|it| std::fs::remove_file(it).expect("it is lost"));
     assert!(messages().contains("the archive lacks"));

@@ -31,6 +31,8 @@ const EXACT_TIME: &str =
 enum Finding {
     Fingerprint(u64),
     Doubt(String),
+    /// The newest timeline has not reached the revision.
+    Lag,
     Refusal(String),
 }
 
@@ -66,7 +68,8 @@ fn describe_difference(revision: i64) -> String {
     format!("at revision {revision}, the archive has other keys than this cluster")
 }
 
-/// Compares the cluster's keys at `revision` with each range at `url` that has it. Fails if all compared ranges differ.
+/// Compares the cluster's keys at `revision` with each range at `url` that has it. Fails if all compared ranges differ,
+/// unless the cluster's own uploads may be late.
 pub fn expect_same_keys(
     arguments: &Arguments,
     context: &mut Context,
@@ -82,11 +85,12 @@ pub fn expect_same_keys(
     // The undo does not need the store, so it leaves this thread behind if that hangs.
     let work = move || examine((&url, &access, &prefixes), (cluster, revision), &sender);
     std::thread::Builder::new().spawn(work).map_err(|error| Failure::error(error.to_string()))?;
-    let mut found = Vec::new();
+    let (mut found, mut lags) = (Vec::new(), false);
     loop {
         match findings.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
             Ok(Finding::Fingerprint(it)) => found.push(it),
             Ok(Finding::Doubt(why)) => warn(&why),
+            Ok(Finding::Lag) => lags = true,
             Ok(Finding::Refusal(why)) => return Err(Failure::error(why)),
             Err(RecvTimeoutError::Timeout) => {
                 warn("the comparison takes too long");
@@ -96,7 +100,7 @@ pub fn expect_same_keys(
         }
     }
     if found.iter().any(|it| *it != wanted) {
-        if !found.contains(&wanted) {
+        if !found.contains(&wanted) && !lags {
             return Err(Failure::error(describe_difference(revision)).with_hint(CHOOSE));
         }
         warn("another timeline or range has other keys; --timeline and --range-id choose it");
@@ -148,6 +152,9 @@ fn examine(
         findings.send(Finding::Doubt(format!(
             "the archive lacks revision {revision} or some objects"
         )))?;
+    }
+    if same_history::may_lag(&timelines, revision) {
+        findings.send(Finding::Lag)?;
     }
     plans.iter().try_for_each(|plan| {
         eprintln!("comparing revision {revision} with timeline {:016x}", plan.0.root().timeline);
