@@ -198,17 +198,30 @@ fn undo_takes_a_compacted_revision_from_the_past_that_a_copy_shares() {
 
 #[test]
 fn undo_keeps_what_a_moved_cluster_has_written_while_its_original_was_idle() {
+    // With the longer interval, the last segment covers the idle time instead of an annotation.
+    ["1s", "8s"].into_iter().for_each(move_and_undo);
+}
+
+fn move_and_undo(interval: &str) {
     let lab = Lab::new();
-    let mut original = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
-    lab.wait_for(lab.put(&original, "a", "shared"));
+    let flags = [&lab.flag(), "--ringd-backup-interval", interval];
+    let mut original = Server::start_at(Kind::Ringd, &flags, &lab.path("data"));
+    lab.wait_for(1);
+    lab.wait_for(lab.put(&original, "a", "first"));
+    let shared = lab.put(&original, "a", "shared");
+    if interval == "1s" {
+        lab.wait_for(shared);
+    }
     copy(&lab, "data", "moved");
     let mut moved = Server::start_at(Kind::Ringd, &[], &lab.path("moved"));
     let (revision, time) = (lab.put(&moved, "a", "own"), moment());
+    lab.wait_for(shared);
     original.stop();
     let undo = |server: &Server, flags: &str| {
         format!("backup undo URL --endpoints {} --prefix a {flags} --yes", server.endpoint())
     };
-    let to_time = format!("--to-time {time}");
+    let id = lab.timelines()[0]["id"].as_str().expect("an ID").to_owned();
+    let to_time = format!("--to-time {time} --timeline {id}");
     lab.refuses(&undo(&moved, &to_time), "may lack this cluster's next writes");
     moved.stop();
     let moved = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("moved"));

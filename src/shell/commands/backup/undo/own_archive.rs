@@ -53,13 +53,16 @@ pub fn restore(
             "warning: this archive may be that of a copy or a predecessor of this cluster: {why}"
         );
     }
-    let is_unproven = doubt.is_some() && !arguments.names_archive();
-    same_history::expect_no_hidden_writes(&plan.0, &plan.1, is_unproven).map_err(Failure::error)?;
-    if let (true, Target::Revision(revision)) = (is_unproven, target) {
+    if let Target::Revision(revision) = target
+        && doubt.is_some()
+        && !arguments.names_archive()
+    {
         history::expect_same_later_keys(arguments, context, (&mut archive, &plan.0), revision)?;
     }
     let (replay, _) =
         archive.restore(&plan, Place::Temporary(None), true).map_err(Failure::error)?;
+    same_history::expect_no_hidden_writes(&plan.0, &plan.1, &replay, doubt.is_some())
+        .map_err(Failure::error)?;
     let (id, revision) = (plan.0.root().timeline, replay.applier.mvcc.current_revision());
     eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
     Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), plan.0))
