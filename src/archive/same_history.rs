@@ -8,6 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
 
+use super::activity::is_active;
 use super::listing::Listing;
 use super::losses::losses;
 use super::selection::may_overlap_a_copy;
@@ -150,10 +151,13 @@ pub(crate) fn may_have_lost(timeline: &Timeline, revision: i64) -> bool {
         || (timeline.revision() >= revision && plans(timeline, revision).is_empty())
 }
 
-/// Whether the one of `timelines` with the latest time has not reached `revision`.
-pub(crate) fn may_lag(timelines: &[&Timeline], revision: i64) -> bool {
+/// Whether the one of `timelines` with the latest time is still being written, and has not reached `revision`.
+pub(crate) fn may_lag(timelines: &[&Timeline], revision: i64, now_ms: u64) -> bool {
     let newest = timelines.iter().max_by_key(|it| it.chains().iter().map(Chain::last_ms).max());
-    newest.is_some_and(|it| it.revision() < revision)
+    newest.filter(|it| it.revision() < revision).is_some_and(|timeline| {
+        let running = Vec::from_iter(timeline.chains().into_iter().filter(|it| !it.has_stopped()));
+        is_active(timeline, &running, now_ms)
+    })
 }
 
 /// Finds the entries of `own` that the state of `earlier` at `index` may lack: their segments, and the index before the first.

@@ -401,3 +401,13 @@ fn idle_time_before_another_leaders_untimed_writes_has_a_warning() {
         assert!(found.starts_with("index 20.") && found.contains("no times") == warns, "{found}");
     }
 }
+
+#[test]
+fn stopped_or_old_timeline_does_not_lag() {
+    let mut names = Names::run(10, 20, 99);
+    let running = names.timeline();
+    let stopped = names.add(annotation(20, 1, 20..21, Event::Stop)).timeline();
+    let lags = [(&running, 22_000), (&running, HOUR_MS), (&stopped, 22_000)]
+        .map(|(timeline, now_ms)| same_history::may_lag(&[timeline], 21, now_ms));
+    assert_eq!(lags, [true, false, false]);
+}

@@ -92,7 +92,7 @@ fn undo_to_a_revision_says_if_that_may_be_from_another_history() {
     std::fs::remove_dir_all(lab.path("data")).expect("the data is lost");
     server.run().expect("it starts again");
     lab.wait_for(1);
-    server.stop();
+    server.kill();
     let mut lagging = Server::start_at(Kind::Ringd, &[], &lab.path("data"));
     let last = ["2", "3"].map(|value| lab.put(&lagging, "a", value))[1];
     let line = undo.replace(&server.endpoint(), &lagging.endpoint());

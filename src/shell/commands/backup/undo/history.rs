@@ -15,7 +15,7 @@ use crate::archive::{Chain, Plan, Target};
 use crate::ctl::failure::Failure;
 use crate::ctl::quote::quote;
 use crate::shell::commands::backup::archive::{Archive, Place};
-use crate::shell::commands::backup::choose::{Access, POLL_INTERVAL};
+use crate::shell::commands::backup::choose::{Access, POLL_INTERVAL, now_ms};
 use crate::shell::commands::ctl::Context;
 
 /// The time in which the archive should get the cluster's last writes.
@@ -153,7 +153,7 @@ fn examine(
             "the archive lacks revision {revision} or some objects"
         )))?;
     }
-    if same_history::may_lag(&timelines, revision) {
+    if same_history::may_lag(&timelines, revision, now_ms()) {
         findings.send(Finding::Lag)?;
     }
     plans.iter().try_for_each(|plan| {
