@@ -142,11 +142,13 @@ pub fn select(
     };
     let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
     let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
+    let is_untimed =
+        may_overlap_a_copy(&plan) || own.clone().any(|it| precedes_gap(&it.objects, &chain, &plan));
     let idle = BTreeSet::from_iter(own.flat_map(|it| outlasting::find(&it.objects)));
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
     let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
     let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
-    let notes = notes.chain(may_overlap_a_copy(&plan).then(|| UNTIMED.to_owned())).collect();
+    let notes = notes.chain(is_untimed.then(|| UNTIMED.to_owned())).collect();
     Ok(Selected { chain, plan, warning, notes })
 }
 
@@ -185,6 +187,15 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
 pub(super) fn may_overlap_a_copy(plan: &Plan) -> bool {
     plan.period.zip(plan.next).is_some_and(|(period, next)| {
         next.is_late && period.readings.iter().all(|(writer, _)| *writer != next.writer)
+    })
+}
+
+/// Whether the wanted time is at the end of `chain`, and another leader has continued `branch` without linking to it.
+pub(super) fn precedes_gap(branch: &Timeline, chain: &Chain, plan: &Plan) -> bool {
+    plan.period.filter(|_| plan.next.is_none()).is_some_and(|period| {
+        let later = branch.states().filter(|it| it.at.index > chain.last_index());
+        let next = later.min_by_key(|it| it.at);
+        next.is_some_and(|next| period.readings.iter().all(|(writer, _)| *writer != next.writer))
     })
 }
 

@@ -411,3 +411,16 @@ fn stopped_or_old_timeline_does_not_lag() {
         .map(|(timeline, now_ms)| same_history::may_lag(&[timeline], 21, now_ms));
     assert_eq!(lags, [true, false, false]);
 }
+
+#[test]
+fn idle_time_before_a_gap_has_a_warning_if_another_leader_follows() {
+    for (writer, warns) in [(2, true), (1, false)] {
+        let mut names = Names::run(10, 20, 99);
+        names.add(annotation(20, 1, 20..40, Event::Idle));
+        names.add(SnapshotName { at: Point::root(50, 1), writer, ..snapshot(50) });
+        let timeline = names.timeline();
+        let chain = timeline.chains().remove(0);
+        let plan = Plan::new(&chain, Target::Time(30_000)).unwrap();
+        assert_eq!(selection::precedes_gap(&timeline, &chain, &plan), warns);
+    }
+}
