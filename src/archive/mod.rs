@@ -24,6 +24,7 @@
 //! store_clock.rs the store's dates of each writer
 //! clock_check.rs whether a writer's clock was right
 //! outlasting.rs whether an idle leader has outlasted its successor
+//! hidden_writes.rs whether a copy may have written at an idle time
 //! ranges.rs     the numbers and IDs of chains
 //! choice.rs     which chain has a moment
 //! selection.rs  whether a moment is restored or refused
@@ -53,6 +54,7 @@ mod contradictions;
 pub(crate) mod dates;
 pub(crate) mod dependents;
 mod expiry;
+pub(crate) mod hidden_writes;
 mod jobs;
 pub(crate) mod kubernetes;
 mod listing;

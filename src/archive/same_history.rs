@@ -11,8 +11,7 @@ use bytes::Bytes;
 use super::activity::is_active;
 use super::listing::Listing;
 use super::losses::losses;
-use super::selection::may_overlap_a_copy;
-use super::{Chain, Plan, Replay, SegmentName, Source, Target, Timeline};
+use super::{Chain, Plan, SegmentName, Source, Target, Timeline};
 use crate::apply::envelope;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::{self as pb, request_op::Request};
@@ -91,33 +90,6 @@ pub(crate) fn includes(chain: &Chain, segment: &SegmentName) -> bool {
     let covers = |it: &SegmentName| (it.from.index..it.to.index).contains(&segment.to.index);
     chain.has(segment.to)
         || chain.segments.iter().any(|it| it.writer == segment.writer && covers(it))
-}
-
-/// Fails if only an idle leader has recorded the time of `plan`, and the running cluster may be a copy that had written by
-/// then. An undo would delete those writes. `is_unproven` says that `chain` may lack the cluster's uploads.
-pub(crate) fn expect_no_hidden_writes(
-    chain: &Chain,
-    plan: &Plan,
-    replay: &Replay,
-    is_unproven: bool,
-) -> Result<(), String> {
-    let (index, revision) =
-        (replay.applier.applied_index(), replay.applier.mvcc.current_revision());
-    // A segment can also cover the time after its last entry.
-    let is_idle = matches!(plan.target, Target::Time(ms) if ms > replay.ms())
-        && plan.segments.iter().all(|it| it.to.index <= index);
-    let later = chain.segments.iter().skip_while(|it| it.to.index <= index);
-    let has_untimed = later.take_while(|it| it.is_late).any(|it| it.revision > revision);
-    let why = match plan.next {
-        _ if !is_idle => return Ok(()),
-        None if is_unproven => "the archive may lack this cluster's next writes",
-        Some(_) if has_untimed && may_overlap_a_copy(plan) => "the next writes have no times",
-        _ => return Ok(()),
-    };
-    Err(format!(
-        "a leader was idle at revision {revision} at this time, but {why}, which may be older; choose a revision, or \
-         --to-index {index} for that leader's state"
-    ))
 }
 
 /// A hash of keys with their values, leases and revisions.

@@ -9,6 +9,7 @@ use super::branches::{self, Branch};
 use super::catalog::{Chain, Timeline, annotations_at, newest};
 use super::choice::{self, Found};
 use super::clock_check::{self, Verdict};
+use super::hidden_writes;
 use super::losses;
 use super::moment::{show, unix_ms};
 use super::names::{Annotation, Event};
@@ -142,8 +143,7 @@ pub fn select(
     };
     let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
     let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
-    let is_untimed =
-        may_overlap_a_copy(&plan) || own.clone().any(|it| precedes_gap(&it.objects, &chain, &plan));
+    let is_untimed = own.clone().any(|it| hidden_writes::may_exist(&it.objects, &chain, &plan));
     let idle = BTreeSet::from_iter(own.flat_map(|it| outlasting::find(&it.objects)));
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
     let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
@@ -181,22 +181,6 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
         show(idle.until_ms, zone),
         idle.at.index
     )
-}
-
-/// Whether one leader covers the wanted time, and the next one has no times that would show an overlap.
-pub(super) fn may_overlap_a_copy(plan: &Plan) -> bool {
-    plan.period.zip(plan.next).is_some_and(|(period, next)| {
-        next.is_late && period.readings.iter().all(|(writer, _)| *writer != next.writer)
-    })
-}
-
-/// Whether the wanted time is at the end of `chain`, and another leader has continued `branch` without linking to it.
-pub(super) fn precedes_gap(branch: &Timeline, chain: &Chain, plan: &Plan) -> bool {
-    plan.period.filter(|_| plan.next.is_none()).is_some_and(|period| {
-        let later = branch.states().filter(|it| it.at.index > chain.last_index());
-        let next = later.min_by_key(|it| it.at);
-        next.is_some_and(|next| period.readings.iter().all(|(writer, _)| *writer != next.writer))
-    })
 }
 
 /// Warns if only the annotation of a stopping leader covers the wanted time. That leader may have been replaced without knowing it.

@@ -421,6 +421,18 @@ fn idle_time_before_a_gap_has_a_warning_if_another_leader_follows() {
         let timeline = names.timeline();
         let chain = timeline.chains().remove(0);
         let plan = Plan::new(&chain, Target::Time(30_000)).unwrap();
-        assert_eq!(selection::precedes_gap(&timeline, &chain, &plan), warns);
+        assert_eq!(hidden_writes::may_exist(&timeline, &chain, &plan), warns);
+    }
+}
+
+#[test]
+fn empty_entry_does_not_date_the_writes_after_it() {
+    for (revision, warns) in [(20, true), (21, false)] {
+        let mut names = Names::run(10, 20, 99);
+        names.add(annotation(20, 1, 20..40, Event::Idle));
+        names.add(SegmentName { revision, ..shifted(segment(20, 21, 2), 20) });
+        names.add(SegmentName { is_late: true, ..shifted(segment(21, 30, 3), 30) });
+        let found = restore(&mut names, Target::Time(30_000));
+        assert!(found.starts_with("index 20.") && found.contains("no times") == warns, "{found}");
     }
 }

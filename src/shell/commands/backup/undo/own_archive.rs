@@ -7,7 +7,7 @@ use super::compare::{Earlier, header, probe, timelines};
 use super::history;
 use crate::archive::same_history::{self, Marker};
 use crate::archive::selection::RENUMBERED;
-use crate::archive::{Catalog, Chain, Plan, SegmentName, Target, ranges};
+use crate::archive::{Catalog, Chain, Plan, SegmentName, Target, hidden_writes, ranges};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::proto::etcdserverpb::TxnResponse;
@@ -61,8 +61,7 @@ pub fn restore(
     }
     let (replay, _) =
         archive.restore(&plan, Place::Temporary(None), true).map_err(Failure::error)?;
-    same_history::expect_no_hidden_writes(&plan.0, &plan.1, &replay, doubt.is_some())
-        .map_err(Failure::error)?;
+    hidden_writes::expect_none(&plan, &replay, doubt.is_some()).map_err(Failure::error)?;
     let (id, revision) = (plan.0.root().timeline, replay.applier.mvcc.current_revision());
     eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
     Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), plan.0))
