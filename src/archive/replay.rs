@@ -28,7 +28,7 @@ const BATCH: usize = 256;
 const SPILL_BYTES: u64 = 64 << 20;
 
 /// A state may lack the writes of this last period, so their times need not be known.
-const PRECISION_MS: u64 = 100;
+pub(super) const PRECISION_MS: u64 = 100;
 
 /// Maximum number of segments that are read to explain a refusal.
 const SEARCHED_MAX: usize = 256;
