@@ -9,7 +9,9 @@ pub use crate::archive::dates::{DatedBucket, Visitor};
 pub use crate::archive::selection::{Refusal, Request, Selected, select};
 pub use crate::member::{bootstrap, failure, life, open, serving, settings, volume, waiting};
 
-use crate::archive::{Catalog, Job, Outcome, Source, Timeline, branches, losses};
+use crate::archive::{
+    Catalog, Chain, Job, Outcome, Plan, Replay, Source, Timeline, branches, hidden_writes, losses,
+};
 use crate::autopilot::Report;
 use crate::node::Node;
 use crate::raft::NodeId;
@@ -19,6 +21,15 @@ pub const SPLIT_ALARM: i32 = crate::autopilot::SPLIT_ALARM;
 
 pub fn dated_catalog(bucket: &mut dyn DatedBucket) -> std::io::Result<Catalog> {
     Catalog::list_dated(bucket)
+}
+
+/// Fails if `ringd backup undo` refuses the state in `replay`.
+pub fn expect_undoable(
+    selected: &(Chain, Plan),
+    replay: &Replay,
+    is_unproven: bool,
+) -> Result<(), String> {
+    hidden_writes::expect_none(selected, replay, is_unproven)
 }
 
 /// Runs `job` as a member does.

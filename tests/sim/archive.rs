@@ -8,6 +8,7 @@ mod clocks;
 mod deposed;
 mod exact_times;
 mod forks;
+mod moves;
 mod stale;
 mod stops;
 

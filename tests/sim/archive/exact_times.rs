@@ -24,7 +24,7 @@ const PRECISION_MS: u64 = 250;
 const UNCONFIRMED_MAX_MS: u64 = 1_200;
 
 #[derive(Clone, Copy, Debug)]
-enum Step {
+pub(super) enum Step {
     Put,
     /// The others notice it by a timeout, or at once by refused connections.
     CutOff {
@@ -48,14 +48,14 @@ enum Step {
     ReleaseUploads,
 }
 
-struct Run {
-    world: World,
+pub(super) struct Run {
+    pub(super) world: World,
     cut_off: Option<u64>,
 }
 
 impl Run {
     /// A cluster with equal clocks, whose clients have stopped `ms` ago.
-    fn idle(seed: u64, ms: u64) -> Run {
+    pub(super) fn idle(seed: u64, ms: u64) -> Run {
         let mut run = Run { world: cluster(seed, 3, 1_000_000), cut_off: None };
         (1..=3).for_each(|id| run.set_clock(id, 0));
         run.wait(3_000);
@@ -68,7 +68,7 @@ impl Run {
         self.world.member(id).wall_jump_ms = error_ms - (wall_clock(id, 0) - EPOCH_MS) as i64;
     }
 
-    fn wait(&mut self, ms: u64) {
+    pub(super) fn wait(&mut self, ms: u64) {
         self.world.run_until(self.world.now_us + ms * 1_000);
     }
 
@@ -82,7 +82,7 @@ impl Run {
         }
     }
 
-    fn take(&mut self, step: Step, id: u64) {
+    pub(super) fn take(&mut self, step: Step, id: u64) {
         let world = &mut self.world;
         match (step, self.cut_off) {
             _ if !world.members[&id].is_running() => world.start(id),
@@ -137,7 +137,7 @@ impl Run {
     }
 
     /// The revision of the last index in `times` up to the Unix time `ms`.
-    fn revision_at(&self, times: &BTreeMap<u64, u64>, ms: u64) -> i64 {
+    pub(super) fn revision_at(&self, times: &BTreeMap<u64, u64>, ms: u64) -> i64 {
         let last = times.iter().rfind(|(_, at_ms)| **at_ms <= ms);
         last.map_or(0, |(index, _)| self.world.committed_history.at(*index).current)
     }
