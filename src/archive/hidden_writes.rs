@@ -47,8 +47,10 @@ pub(crate) fn expect_none(
     let is_at_write = ms.saturating_sub(replay.ms()) <= PRECISION_MS
         && plan.segments.last().is_some_and(|it| has_timed_write(plan, it));
     let why = match next_write(chain, plan).1 {
-        _ if has_later_entry || is_at_write => return Ok(()),
-        None if is_unproven => "the archive may lack this cluster's next writes",
+        _ if is_at_write || plan.segments.iter().any(|it| it.revision > revision) => return Ok(()),
+        None if is_unproven && !has_later_entry => {
+            "the archive may lack this cluster's next writes"
+        }
         Some(it) if it.is_late && it.writer != writer => "the next writes have no times",
         _ => return Ok(()),
     };
