@@ -207,6 +207,11 @@ impl Reader<'_, '_> {
         shorter: &Timeline,
         tip: Point,
     ) -> Result<bool, Unknown> {
+        let mut forks =
+            annotations_at(&shorter.annotations, tip).iter().filter(|it| it.event == Event::Fork);
+        if forks.any(|fork| longer.states().any(|it| it.writer == fork.writer)) {
+            return Ok(false);
+        }
         if let Ok((term, data)) = self.entry(longer, tip.index) {
             if ![Point::after(tip.index, term, &data), Point::root(tip.index, term)].contains(&tip)
             {
@@ -223,17 +228,32 @@ impl Reader<'_, '_> {
     /// Compares two logs up to `index`. They are equal if they agree on a proposal, on the length of its term, and on the
     /// entries after that term.
     fn compare(&mut self, a: &Timeline, b: &Timeline, mut index: u64) -> Result<bool, Unknown> {
+        let mut result = Ok(true);
         while index > crate::apply::FOUNDING_INDEX {
             let (own, other) = (self.identity(a, index)?, self.identity(b, index)?);
             index = match (own.id, other.id) {
                 _ if own.term != other.term => return Ok(false),
-                // The archive has no ID of a membership change, so the entries before it decide.
-                (Some(0), Some(_)) | (Some(_), Some(0)) => index - 1,
-                (Some(own), Some(other)) => return Ok(own == other),
-                _ => own.proposal_index.max(other.proposal_index).ok_or(Unknown::NeverRecorded)?,
+                (Some(0), Some(0)) => index - 1,
+                (Some(own), Some(other)) if own == other => break,
+                // A segment has a membership change as an empty entry, but a snapshot has its ID.
+                (Some(_), Some(_)) if self.is_only_known_as_empty([a, b], index) => {
+                    result = Err(Unknown::Lost(format!("entry {index} has no ID in one of them")));
+                    index - 1
+                }
+                (Some(_), Some(_)) => return Ok(false),
+                _ => match own.proposal_index.max(other.proposal_index) {
+                    Some(earlier) => earlier,
+                    None => return result.and(Err(Unknown::NeverRecorded)),
+                },
             };
         }
-        Ok(true)
+        result
+    }
+
+    /// Whether just one of `logs` has a segment with the entry at `index`, and that entry is empty.
+    fn is_only_known_as_empty(&mut self, logs: [&Timeline; 2], index: u64) -> bool {
+        let found = logs.map(|it| self.entry(it, index).ok().map(|(_, data)| data.is_empty()));
+        found.contains(&Some(true)) && found.contains(&None)
     }
 
     /// Identifies an entry from its segment, or else from a later snapshot.

@@ -7,8 +7,11 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+use prost::Message;
+use ringd::apply::envelope::Kind;
 use ringd::archive::{Plan, Target};
 use ringd::internals::Selected;
+use ringd::proto::etcdserverpb::PutRequest;
 
 use super::{Archive, LATE_MS, RETENTION_MS, SKEW_MS};
 use crate::params::Params;
@@ -300,5 +303,46 @@ fn copy_of_an_idle_cluster_neither_hides_nor_prunes_its_state() {
                 .map(|at| at + 1);
             assert_eq!(original.check_restore(Target::Latest), Ok(last), "seed {seed}");
         }
+    }
+}
+
+/// Both sides have the same term, but their first proposals in it can be at different indexes.
+#[test]
+fn fork_shows_after_the_original_has_lost_its_majority_for_a_while() {
+    for seed in seeds(24) {
+        let random = &mut Random::new(seed);
+        let mut fork = Fork::copy(seed * 2 + 1, 2_000_000, random);
+        let original = &mut fork.sides[0];
+        let leader = original.last_leader().expect("a leader");
+        (1..=3).filter(|id| *id != leader).for_each(|id| original.stop(id));
+        fork.run(3);
+        for (side, puts) in [(0, 3), (1, 60)] {
+            let world = &mut fork.sides[side];
+            world.params.backs_up = side == 0;
+            for id in 1..=3 {
+                world.member(id).wall_jump_ms = 0;
+                world.start(id);
+            }
+            let put = PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+            // Only the copy writes as soon as it has a leader.
+            fork.run(if side == 0 { 4 } else { 0 });
+            let world = &mut fork.sides[side];
+            while !world.nodes().any(|(_, node)| node.raft().is_leader()) {
+                world.run_until(world.now_us + 1_000);
+            }
+            let leader = world.last_leader().expect("a leader");
+            for _ in 0..puts {
+                world.process(leader).server.node_mut().propose(Kind::Put, &put).expect("it leads");
+            }
+            world.wake_member(leader);
+            fork.run(2);
+            (1..=3).for_each(|id| fork.sides[side].stop(id));
+        }
+        fork.sides[1].params.backs_up = true;
+        restart(&mut fork.sides[1]);
+        fork.run(5);
+        fork.archive().objects.retain(|name, _| !name.ends_with("-fork"));
+        let refusal = fork.archive().choose(Target::Latest).err().unwrap_or_default();
+        assert!(refusal.contains("have different writes"), "seed {seed}: {refusal:?}");
     }
 }
