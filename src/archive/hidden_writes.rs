@@ -41,16 +41,11 @@ pub(crate) fn expect_none(
     let (Target::Time(ms), Some(writer)) = (plan.target, last_writer(plan)) else { return Ok(()) };
     let (index, revision) =
         (replay.applier.applied_index(), replay.applier.mvcc.current_revision());
-    // A segment can also cover the time after its last entry.
-    let has_later_entry = plan.segments.iter().any(|it| it.to.index > index)
-        || plan.next.is_some_and(|next| next.writer == writer);
     let is_at_write = ms.saturating_sub(replay.ms()) <= PRECISION_MS
         && plan.segments.last().is_some_and(|it| has_timed_write(plan, it));
     let why = match next_write(chain, plan).1 {
         _ if is_at_write || plan.segments.iter().any(|it| it.revision > revision) => return Ok(()),
-        None if is_unproven && !has_later_entry => {
-            "the archive may lack this cluster's next writes"
-        }
+        None if is_unproven => "the archive may lack this cluster's next writes",
         Some(it) if it.is_late && it.writer != writer => "the next writes have no times",
         _ => return Ok(()),
     };

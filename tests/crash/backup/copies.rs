@@ -233,3 +233,17 @@ fn move_and_undo(interval: &str) {
     lab.run(&undo(&moved, &format!("--to-index {index}")));
     assert_eq!(lab.dump(&moved), "a shared");
 }
+
+#[test]
+fn entry_without_a_revision_does_not_date_the_writes_of_a_copy() {
+    let lab = Lab::new();
+    let mut original = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("data"));
+    lab.wait_for(lab.put(&original, "a", "shared"));
+    copy(&lab, "data", "moved");
+    let moved = Server::start_at(Kind::Ringd, &[], &lab.path("moved"));
+    lab.put(&moved, "a", "own");
+    let flags = format!("--endpoints {} --prefix a --to-time {}", moved.endpoint(), moment());
+    lab.ctl(&original, "lease grant 100");
+    original.stop();
+    lab.refuses(&format!("backup undo URL {flags} --yes"), "may lack this cluster's next writes");
+}
