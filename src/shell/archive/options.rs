@@ -175,6 +175,10 @@ pub(super) fn complete_s3(
     }
     let key = |name: &str| name.parse::<S3>().map_err(|error| error.to_string());
     let (encryption, kms_key) = (key("server_side_encryption")?, key("sse_kms_key_id")?);
+    // An error of the client advises this spelling, which it does not accept.
+    for kind in settings.iter_mut().filter(|it| it.key == encryption) {
+        kind.value = kind.value.replace("sse:kms", "aws:kms");
+    }
     if let (Some(kind), Some(id)) = (find(settings, encryption), find(settings, kms_key))
         && !kind.value.starts_with("aws:kms")
     {
@@ -187,6 +191,15 @@ pub(super) fn complete_s3(
     }
     if let (None, Some(id)) = (find(settings, encryption), find(settings, kms_key)) {
         settings.push(Setting { key: encryption, value: "aws:kms".to_owned(), ..id.clone() });
+    }
+    // Turning it on here would mix objects with and without this key, which no restore can read together.
+    if let (None, Some(own_key)) =
+        (find(settings, encryption), find(settings, key("sse_customer_key_base64")?))
+    {
+        return Err(format!(
+            "{} has no effect without server_side_encryption=sse-c",
+            own_key.origin
+        ));
     }
     let is_virtual =
         find(settings, S3::VirtualHostedStyleRequest).is_some_and(|it| is_true(&it.value));
@@ -299,10 +312,21 @@ mod tests {
     }
 
     #[test]
+    fn customer_key_is_not_ignored() {
+        let key = "AWS_SSE_CUSTOMER_KEY_BASE64=k";
+        assert!(s3("", key).unwrap_err().contains("AWS_SSE_CUSTOMER_KEY_BASE64 has no effect"));
+        assert_eq!(s3("server_side_encryption=sse-c", key).unwrap(), ["k", "sse-c"]);
+    }
+
+    #[test]
     fn kms_key_turns_the_encryption_on() {
         assert_eq!(s3("sse_kms_key_id=k", "").unwrap(), ["aws:kms", "k"]);
         assert_eq!(
             s3("sse_kms_key_id=k", "AWS_SERVER_SIDE_ENCRYPTION=AES256").unwrap(),
+            ["aws:kms", "k"]
+        );
+        assert_eq!(
+            s3("sse_kms_key_id=k server_side_encryption=sse:kms", "").unwrap(),
             ["aws:kms", "k"]
         );
         let dual = "AWS_SERVER_SIDE_ENCRYPTION=aws:kms:dsse";
