@@ -31,6 +31,19 @@ fn remove_below(folder: &Path, age: Duration, depth: usize) -> usize {
 
 fn is_staging(name: &str) -> bool {
     name.split_once('#').is_some_and(|(object, number)| {
-        object.starts_with(|it: char| it.is_ascii_hexdigit()) && number.parse::<u32>().is_ok()
+        // An object begins with an index, and a probe with a member ID.
+        let first = object.split_once('-').unwrap_or_default().0;
+        first.len() >= 16
+            && first.bytes().all(|it| it.is_ascii_hexdigit())
+            && number.parse::<u32>().is_ok()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn files_of_people_are_no_staging_files() {
+        let names = ["00000000000000000007-ab.zst#1", "case#4711", "2027-01-02#1"];
+        assert_eq!(names.map(super::is_staging), [true, false, false]);
+    }
 }
