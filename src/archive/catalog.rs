@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::Bucket;
+use super::collector::{Collector, Omitted, Parts, links_to_omitted};
 use super::dates::{DatedBucket, Lister, Undated, dated};
 use super::losses::losses;
 use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
@@ -29,9 +30,19 @@ impl Catalog {
         Catalog::list_with(&mut dated(bucket))
     }
 
+    /// Also has all parts of merged segments, however much memory that takes.
+    pub(crate) fn list_whole(bucket: &mut dyn DatedBucket) -> io::Result<Catalog> {
+        Catalog::list_parts(&mut dated(bucket), Parts::All)
+    }
+
     pub(super) fn list_with(list: Lister<'_>) -> io::Result<Catalog> {
-        let first = Catalog::list_up_to(list, &BTreeMap::new())?;
-        if first.timelines.iter().flat_map(losses).all(|it| it.is_expected) {
+        Catalog::list_parts(list, Parts::Around(BTreeSet::new()))
+    }
+
+    fn list_parts(list: Lister<'_>, parts: Parts) -> io::Result<Catalog> {
+        let first = Catalog::list_up_to(list, &BTreeMap::new(), &parts)?;
+        let links = BTreeSet::from_iter(first.timelines.iter().flat_map(links_to_omitted));
+        if links.is_empty() && first.timelines.iter().flat_map(losses).all(|it| it.is_expected) {
             return Ok(first);
         }
         // A listing may lack an object that was written meanwhile, and have the next one. A second listing is complete up to there.
@@ -44,28 +55,32 @@ impl Catalog {
             last.into_iter().flatten().map(|it| it.index).max().unwrap_or(0)
         };
         let ends = first.timelines.into_iter().map(|it| (it.id, last_index(&it))).collect();
-        Catalog::list_up_to(list, &ends)
+        Catalog::list_up_to(
+            list,
+            &ends,
+            &if links.is_empty() { parts } else { Parts::Around(links) },
+        )
     }
 
     /// `ends` has the last index to list, for some timelines.
-    fn list_up_to(list: Lister<'_>, ends: &BTreeMap<u64, u64>) -> io::Result<Catalog> {
-        let mut found = BTreeMap::<u64, (Vec<Name>, StoreClock)>::new();
+    fn list_up_to(
+        list: Lister<'_>,
+        ends: &BTreeMap<u64, u64>,
+        parts: &Parts,
+    ) -> io::Result<Catalog> {
+        let mut found = BTreeMap::<u64, Collector>::new();
         list(names::ROOT, "", &mut |text, bytes, stored_ms| {
             if let Some(name) = Name::parse(text, bytes) {
                 let (Name::Segment(SegmentName { timeline, to: at, .. })
                 | Name::Snapshot(SnapshotName { timeline, at, .. })
                 | Name::Annotation(Annotation { timeline, at, .. })) = name;
                 if ends.get(&timeline).is_none_or(|end| at.index <= *end) {
-                    let (names, store_clock) = found.entry(timeline).or_default();
-                    stored_ms.inspect(|ms| store_clock.add(&name, *ms));
-                    names.push(name);
+                    found.entry(timeline).or_default().add(name, stored_ms, parts);
                 }
             }
         })?;
-        let mut timelines: Vec<_> = found
-            .into_iter()
-            .map(|(id, (names, store_clock))| Timeline { store_clock, ..Timeline::new(id, names) })
-            .collect();
+        let mut timelines: Vec<_> =
+            found.into_iter().map(|(id, names)| names.finish(id, parts)).collect();
         // A timeline without a snapshot is usually one that has just begun.
         timelines
             .sort_by_key(|it| it.snapshots.iter().map(|name| name.ms).min().unwrap_or(u64::MAX));
@@ -90,6 +105,7 @@ pub struct Timeline {
     /// The points that can be restored, each with the position of the longest segment that leads there from another.
     restorable: BTreeMap<Point, Option<usize>>,
     pub(super) store_clock: StoreClock,
+    pub(super) omitted: Omitted,
 }
 
 /// An object's claim that a confirmed leader had the state at `at` at the Unix time `until_ms`.
@@ -137,16 +153,11 @@ impl Stranded {
 }
 
 impl Timeline {
+    #[cfg(test)]
     pub(super) fn new(id: u64, names: Vec<Name>) -> Timeline {
-        let (mut snapshots, mut segments, mut annotations) = (Vec::new(), Vec::new(), Vec::new());
-        for name in names {
-            match name {
-                Name::Snapshot(name) => snapshots.push(name),
-                Name::Segment(name) => segments.push(name),
-                Name::Annotation(name) => annotations.push(name),
-            }
-        }
-        Timeline::of(id, snapshots, segments, annotations)
+        let mut all = Collector::default();
+        names.into_iter().for_each(|name| all.add(name, None, &Parts::All));
+        all.finish(id, &Parts::All)
     }
 
     pub(super) fn of(
@@ -167,12 +178,13 @@ impl Timeline {
         }
         Timeline {
             id,
-            merged_ms: merged_times(&segments),
+            merged_ms: containing(&segments).iter().map(|it| it.map(|it| it.last_ms)).collect(),
             snapshots,
             segments,
             annotations,
             restorable,
             store_clock: StoreClock::default(),
+            omitted: Omitted::default(),
         }
     }
 
@@ -261,12 +273,13 @@ impl Timeline {
     }
 
     pub fn objects(&self) -> usize {
-        self.snapshots.len() + self.segments.len()
+        self.snapshots.len() + self.segments.len() + self.omitted.objects
     }
 
     pub fn bytes(&self) -> u64 {
         let snapshots = self.snapshots.iter().map(|name| name.bytes);
-        snapshots.chain(self.segments.iter().map(|name| name.bytes)).sum()
+        snapshots.chain(self.segments.iter().map(|name| name.bytes)).sum::<u64>()
+            + self.omitted.bytes
     }
 
     /// The highest revision that any object names.
@@ -377,23 +390,23 @@ pub(super) fn annotations_at(annotations: &[Annotation], point: Point) -> &[Anno
     &later[..later.partition_point(|it| it.at == point)]
 }
 
-/// For each of the sorted `segments`, finds the last time of a longer one that has the same writer and contains it.
-fn merged_times(segments: &[SegmentName]) -> Vec<Option<u64>> {
+/// For each of `segments`, finds a longer one that has the same writer and contains it.
+pub(super) fn containing(segments: &[SegmentName]) -> Vec<Option<&SegmentName>> {
     let mut order: Vec<usize> = (0..segments.len()).collect();
     order.sort_by_key(|at| {
         let name = &segments[*at];
         (name.writer, name.from.index, std::cmp::Reverse(name.to.index))
     });
-    let (mut times, mut outer) = (vec![None; segments.len()], None::<&SegmentName>);
+    let (mut found, mut outer) = (vec![None; segments.len()], None::<&SegmentName>);
     for at in order {
         let name = &segments[at];
         match outer.filter(|it| it.writer == name.writer && name.to.index <= it.to.index) {
             // Two uploads with the same entries are not parts of each other.
-            Some(it) if (it.from, it.to) != (name.from, name.to) => times[at] = Some(it.last_ms),
+            Some(it) if (it.from, it.to) != (name.from, name.to) => found[at] = Some(it),
             _ => outer = Some(name),
         }
     }
-    times
+    found
 }
 
 /// A snapshot and the gapless entries after it, with the later snapshots among them.

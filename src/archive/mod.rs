@@ -13,6 +13,7 @@
 //! others.rs     who has uploaded beyond an idle leader
 //! writes.rs     what a failed write has left
 //! catalog.rs    which moments a listing can restore
+//! collector.rs  which names a catalog needs
 //! ancestors.rs  which points the names link to one log
 //! branches.rs   which objects have the entries of one log
 //! activity.rs   whether a cluster still writes
@@ -50,6 +51,7 @@ pub(crate) mod changes;
 mod choice;
 pub(crate) mod clock_check;
 mod codec;
+mod collector;
 mod contradictions;
 pub(crate) mod dates;
 pub(crate) mod dependents;

@@ -360,3 +360,19 @@ fn lock_with_a_negative_lease_is_recognised() {
         assert_eq!(undo::is_lock(&kv), wanted, "{key} with the lease {lease}");
     }
 }
+
+#[test]
+fn long_listing_has_the_same_ranges_without_the_parts_that_nothing_links_to() {
+    let mut names = Names::run(0, 10_000, 99_999);
+    (0..10_000).step_by(200).for_each(|from| _ = names.add(segment(from, from + 200, 1)));
+    let copy = SegmentName { to: point(475, 1), ..segment(450, 475, 2) };
+    let added = [snapshot(2_000).to_string(), copy.to_string(), snapshot(3_050).to_string()];
+    for (name, kept) in added.into_iter().zip([50, 71, 91]) {
+        let catalog = Catalog::list(names.add(name)).unwrap();
+        let whole = Catalog::list_whole(&mut dates::Undated(&mut names)).unwrap();
+        let [short, whole] = [&catalog, &whole].map(|it| &it.timelines()[0]);
+        assert_eq!((short.segments.len(), whole.omitted.objects), (kept, 0));
+        assert_eq!(short.chains(), whole.chains());
+        assert_eq!((short.objects(), short.bytes()), (whole.objects(), whole.bytes()));
+    }
+}

@@ -10,6 +10,7 @@ use tempfile::NamedTempFile;
 
 use super::choose::show;
 
+use crate::archive::dates::DatedBucket;
 use crate::archive::{
     Catalog, Chain, Identities, Manifest, Plan, Replay, SegmentName, SnapshotName, Source, Target,
     Workspace, segment_requests,
@@ -21,10 +22,13 @@ use crate::shell::disk::store_file::{self, StoreFile, StoreWriter, Sync};
 use crate::shell::progress_bar;
 use crate::store::Store;
 
+type Lister = fn(&mut dyn DatedBucket) -> io::Result<Catalog>;
+
 pub struct Archive {
     pub bucket: ObjectBucket,
     identities: Identities,
     location: Location,
+    lister: Lister,
     /// The warnings that were printed. An undo selects its moment twice.
     warned: BTreeSet<String>,
 }
@@ -121,12 +125,21 @@ fn read_identity(path: &Path) -> io::Result<Vec<u8>> {
 impl Archive {
     /// Lists the archive at `url`. `identities` are files with secret keys.
     pub fn open(url: &str, identities: &[PathBuf]) -> Result<(Archive, Catalog), String> {
+        Archive::open_with(url, identities, Catalog::list_dated)
+    }
+
+    pub fn open_with(
+        url: &str,
+        identities: &[PathBuf],
+        lister: Lister,
+    ) -> Result<(Archive, Catalog), String> {
         let location = Location::parse(url).map_err(|error| format!("URL: {error}"))?;
         let bucket = ObjectBucket::for_reading(&location);
         let mut archive = Archive {
             bucket,
             identities: Identities::default(),
             location: location.clone(),
+            lister,
             warned: BTreeSet::new(),
         };
         for path in identities {
@@ -157,7 +170,7 @@ impl Archive {
 
     pub fn list(&mut self) -> Result<Catalog, String> {
         self.bucket
-            .while_throttled(|bucket| Catalog::list_dated(bucket))
+            .while_throttled(|bucket| (self.lister)(bucket))
             .map_err(|error| format!("cannot list {}: {error}", self.location))
     }
 

@@ -11,7 +11,7 @@ use super::archive::Archive;
 use super::choose::{self, Access, now_ms};
 use super::list;
 use crate::archive::prune::Unneeded;
-use crate::archive::{Bucket, ROOT, activity, branches};
+use crate::archive::{Bucket, Catalog, ROOT, activity, branches};
 use crate::shell::archive::ObjectBucket;
 use crate::shell::commands::out;
 
@@ -55,7 +55,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     // The number of a range would name another one in a second run.
     let end_ms =
         arguments.range_ending.as_ref().map(|it| choose::time("--range-ending", it)).transpose()?;
-    let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.identity)?;
+    let (mut archive, catalog) =
+        Archive::open_with(&arguments.url, &arguments.identity, Catalog::list_whole)?;
     let mut named = BTreeMap::new();
     for id in &arguments.timeline {
         let access = Access { identity: Vec::new(), timeline: Some(id.clone()) };
