@@ -11,7 +11,11 @@ groups:
           summary: The newest restorable moment of {{ $labels.job }} is {{ $value | humanizeDuration }} old.
           description: The log of the leader names the cause.
       - alert: RingdBackupGap
-        expr: sum without (instance, pod) (increase(ringd_backup_gaps_total[1h])) > 0
+        # A member may count a gap before its first scrape.
+        expr: >-
+          sum without (instance, pod) (
+            (ringd_backup_gaps_total and time() - process_start_time_seconds < 3600) or increase(ringd_backup_gaps_total[1h])
+          ) > 0
         labels:
           severity: warning
         annotations:
