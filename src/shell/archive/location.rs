@@ -222,7 +222,8 @@ fn is_option<K>(setting: &Setting<K>) -> bool {
     matches!(setting.origin, Origin::Option(_))
 }
 
-/// Calls `build`. The client's errors name no setting, so an error names the one without which it works.
+/// Calls `build`. The client's errors name no setting, so an error names the one without which it works, or
+/// else the first that causes this error alone.
 fn build_with<K: Key>(
     settings: &[Setting<K>],
     build: impl Fn(&[Setting<K>]) -> object_store::Result<Arc<dyn ObjectStore>>,
@@ -231,7 +232,11 @@ fn build_with<K: Key>(
         let error = describe(error);
         let is_cause =
             |at: &usize| build(&[&settings[..*at], &settings[at + 1..]].concat()).is_ok();
-        match (0..settings.len()).find(is_cause) {
+        let repeats = |some: &[Setting<K>]| {
+            build(some).is_err_and(|it| describe(it).to_string() == error.to_string())
+        };
+        let is_enough = |at: &usize| repeats(&settings[*at..=*at]) && !repeats(&[]);
+        match (0..settings.len()).find(is_cause).or_else(|| (0..settings.len()).find(is_enough)) {
             Some(at) => io::Error::other(format!("{}: {error}", settings[at].origin)),
             None => error,
         }
@@ -300,6 +305,17 @@ mod tests {
             let location = Location::parse(text).unwrap();
             assert_eq!((location.to_string(), location.folder.as_ref()), (name.to_owned(), folder));
         }
+    }
+
+    #[test]
+    fn error_names_one_of_two_wrong_variables() {
+        let variables = ["AWS_TIMEOUT", "AWS_UNSIGNED_PAYLOAD"].map(|it| (it.into(), "x".into()));
+        let settings = options::resolve::<AmazonS3ConfigKey>(&[], &variables).unwrap();
+        let built = build_with(&settings, |settings| match settings {
+            [] => Ok(Arc::new(object_store::memory::InMemory::new())),
+            _ => Err(object_store::Error::Generic { store: "S3", source: "wrong".into() }),
+        });
+        assert!(built.is_err_and(|it| it.to_string().contains("AWS_TIMEOUT")));
     }
 
     #[test]
