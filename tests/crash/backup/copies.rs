@@ -246,4 +246,13 @@ fn entry_without_a_revision_does_not_date_the_writes_of_a_copy() {
     lab.ctl(&original, "lease grant 100");
     original.stop();
     lab.refuses(&format!("backup undo URL {flags} --yes"), "may lack this cluster's next writes");
+    // A restore can give the successor another cluster ID.
+    let (other, timelines) =
+        (Server::start(Kind::Ringd, &["--initial-cluster-token=other"]), lab.timelines());
+    let flags = flags.replace(&moved.endpoint(), &other.endpoint());
+    let id = timelines[0]["id"].as_str().expect("an ID");
+    lab.refuses(
+        &format!("backup undo URL {flags} --timeline {id}"),
+        "may lack this cluster's next writes",
+    );
 }

@@ -61,8 +61,7 @@ pub fn restore(
     }
     let (replay, _) =
         archive.restore(&plan, Place::Temporary(None), true).map_err(Failure::error)?;
-    let may_be_copy = doubt.is_some() && plan.0.root().cluster == cluster;
-    hidden_writes::expect_none(&plan, &replay, may_be_copy).map_err(Failure::error)?;
+    hidden_writes::expect_none(&plan, &replay, doubt.is_some()).map_err(Failure::error)?;
     let (id, revision) = (plan.0.root().timeline, replay.applier.mvcc.current_revision());
     eprintln!("using timeline {id:016x} at {}, revision {revision}", show(replay.ms()));
     Ok(Earlier::Restored(Box::new(replay.applier), Box::new(archive), plan.0))
