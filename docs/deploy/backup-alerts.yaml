@@ -14,7 +14,7 @@ groups:
         # A member may count a gap before its first scrape.
         expr: >-
           sum without (instance, pod) (
-            (ringd_backup_gaps_total and time() - process_start_time_seconds < 3600) or increase(ringd_backup_gaps_total[1h])
+            (ringd_backup_gaps_total > 0 and time() - process_start_time_seconds < 3600) or increase(ringd_backup_gaps_total[1h])
           ) > 0
         labels:
           severity: warning

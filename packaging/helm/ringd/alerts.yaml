@@ -96,7 +96,11 @@ groups:
           summary: The last snapshot of NAMESPACE/NAME is {{ $value | humanizeDuration }} old.
           description: Restores get slower, and the archive grows. The log of the leader names the cause.
       - alert: RingdBackupGap
-        expr: sum by (namespace, job) (increase(ringd_backup_gaps_total{MEMBERS}[1h])) > 0
+        expr: >-
+          sum by (namespace, job) (
+            (ringd_backup_gaps_total{MEMBERS} > 0 and time() - process_start_time_seconds{MEMBERS} < 3600)
+            or increase(ringd_backup_gaps_total{MEMBERS}[1h])
+          ) > 0
         labels: {severity: warning}
         annotations:
           summary: Some moments of NAMESPACE/NAME cannot be restored.

@@ -264,6 +264,15 @@ tests:
   - {{ expr: 'count(ALERTS{{alertstate="firing",alertname=~".*SnapshotOld"}})', eval_time: 100m, exp_samples: [{{ value: 1 }}] }}
   - {{ expr: count(ALERTS), eval_time: 10m, exp_samples: [] }}
   - {{ expr: 'count(ALERTS{{alertstate="firing"}})', eval_time: 30m, exp_samples: [{{ value: 2 }}] }}
+- interval: 1m
+  input_series:
+  - {{ series: 'ringd_backup_gaps_total{{job="early"}}', values: 1x90 }}
+  - {{ series: 'process_start_time_seconds{{job="early"}}', values: 0x90 }}
+  - {{ series: 'ringd_backup_gaps_total{{job="restarted"}}', values: 0x4 1x4 0x80 }}
+  - {{ series: 'process_start_time_seconds{{job="restarted"}}', values: 0x9 600x80 }}
+  promql_expr_test:
+  - {{ expr: count(ALERTS), eval_time: 20m, exp_samples: [{{ value: 2 }}] }}
+  - {{ expr: count(ALERTS), eval_time: 80m, exp_samples: [] }}
 "#,
         env!("CARGO_MANIFEST_DIR")
     );
