@@ -29,6 +29,8 @@ pub(crate) struct Branch {
     pub(super) points: BTreeSet<Point>,
     /// The reason why this branch could not be compared with a longer one.
     pub doubt: Option<String>,
+    /// The indexes before the gaps across which only times and revisions suggest that the log continues.
+    pub unproven_gaps: Vec<u64>,
 }
 
 /// The reason why a comparison has no result.
@@ -43,7 +45,13 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     let mut reader = Reader { source, terms: BTreeMap::new(), segment: None };
     let mut branches = Vec::<Branch>::new();
     for Ancestors { tip, points } in tips(timeline) {
-        let mut new = Branch { objects: timeline.at(&points), tip, points, doubt: None };
+        let mut new = Branch {
+            objects: timeline.at(&points),
+            tip,
+            points,
+            doubt: None,
+            unproven_gaps: Vec::new(),
+        };
         let mut is_continued = false;
         for longer in &mut branches {
             let continues =
@@ -55,10 +63,16 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
                             is_left_over(&new, longer)
                         }
                     };
-                    has_expired(&new, &longer.objects)
-                        || (is_harmless
-                            && is_in_order(&new, &longer.objects)
-                            && !has_seen_fork(&new, longer))
+                    if has_expired(&new, &longer.objects) {
+                        return true;
+                    }
+                    let is_assumed = is_harmless
+                        && is_in_order(&new, &longer.objects)
+                        && !has_seen_fork(&new, longer);
+                    if is_assumed && !is_left_over(&new, longer) {
+                        longer.unproven_gaps.push(tip.index);
+                    }
+                    is_assumed
                 });
             if continues {
                 longer.points.extend(&new.points);
@@ -222,7 +236,17 @@ impl Reader<'_, '_> {
                 return Ok(true);
             }
         }
-        self.compare(longer, shorter, tip.index)
+        match self.compare(longer, shorter, tip.index) {
+            Err(_) if self.has_lower_term(longer, shorter, tip.index) => Ok(false),
+            result => result,
+        }
+    }
+
+    /// Whether the next snapshot of `longer` has a lower term than the entry `index` of `shorter`. Terms never fall in one log.
+    fn has_lower_term(&mut self, longer: &Timeline, shorter: &Timeline, index: u64) -> bool {
+        let next = longer.snapshots.iter().find(|it| it.at.index >= index);
+        let term = self.identity(shorter, index).map_or(0, |it| it.term);
+        next.is_some_and(|name| self.source.manifest(name).is_ok_and(|it| it.term < term))
     }
 
     /// Compares two logs up to `index`. They are equal if they agree on a proposal, on the length of its term, and on the

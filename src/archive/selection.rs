@@ -144,9 +144,11 @@ pub fn select(
     let end = plan.segments.last().map_or(plan.snapshot.at, |it| it.to);
     let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
     let is_untimed = own.clone().any(|it| hidden_writes::may_exist(&it.objects, &chain, &plan));
+    let gaps = BTreeSet::from_iter(own.clone().flat_map(|it| it.unproven_gaps.clone()));
     let idle = BTreeSet::from_iter(own.flat_map(|it| outlasting::find(&it.objects)));
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
     let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
+    let notes = notes.chain(gaps.into_iter().map(describe_unproven_gap));
     let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
     let notes = notes.chain(is_untimed.then(|| UNTIMED.to_owned())).collect();
     Ok(Selected { chain, plan, warning, notes })
@@ -172,6 +174,13 @@ pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String 
             "{shorter} and {longer} have different writes, as after a start from a copy of a data directory"
         ),
     }
+}
+
+pub(crate) fn describe_unproven_gap(index: u64) -> String {
+    format!(
+        "no snapshot shows that the writes after the gap at index {index} continue those before it; if a copy of a data \
+         directory has used this URL, choose the right range with --range-id"
+    )
 }
 
 pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String {

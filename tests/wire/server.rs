@@ -189,7 +189,7 @@ impl Server {
         Self::start_in(kind, "http", args, Some(data_dir), None)
     }
 
-    fn start_in(
+    pub fn start_in(
         kind: Kind,
         scheme: &'static str,
         args: &[&str],

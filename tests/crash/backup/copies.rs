@@ -1,10 +1,12 @@
-//! `ringd backup undo` with the archive of a copy or a predecessor, which has the same cluster ID.
+//! Undos and restores with the archive of a copy or a predecessor.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 use super::{Lab, moment};
-use crate::server::{Kind, Server};
+use crate::server::{Kind, Prepare, Server};
+use crate::upgrade::binary_or_skip;
 
 fn copy(lab: &Lab, from: &str, to: &str) {
     let status = Command::new("cp").arg("-aT").args([lab.path(from), lab.path(to)]).status();
@@ -255,4 +257,48 @@ fn entry_without_a_revision_does_not_date_the_writes_of_a_copy() {
         &format!("backup undo URL {flags} --timeline {id}"),
         "may lack this cluster's next writes",
     );
+}
+
+#[test]
+fn copy_of_release_0_3_does_not_silently_replace_the_original_that_it_has_overtaken() {
+    let Some(release) = binary_or_skip("a copy of 0.3.0", "b46aeed") else { return };
+    let prepare: Prepare = Arc::new(move |command| {
+        let current = std::mem::replace(command, Command::new(&release));
+        command.args(current.get_args());
+        command.envs(current.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    });
+    for elections in [1, 4] {
+        let lab = Lab::new();
+        let start = |dir: &str, flags: &[&str]| {
+            Server::start_in(
+                Kind::Ringd,
+                "http",
+                flags,
+                Some(&lab.path(dir)),
+                Some(prepare.clone()),
+            )
+        };
+        let upload = |dir: &str| {
+            let mut server = start(dir, &[&lab.flag()]);
+            let timeline = lab.wait_for(lab.put(&server, "a", dir));
+            server.stop();
+            timeline
+        };
+        upload("original");
+        copy(&lab, "original", "copy");
+        (0..elections).for_each(|_| _ = upload("original"));
+        let mut server = start("copy", &[]);
+        (0..30).for_each(|_| _ = lab.put(&server, "a", "copy"));
+        server.stop();
+        let timeline = upload("copy");
+        let restore = "backup restore URL --output latest.db";
+        if elections == 1 {
+            assert!(lab.outputs(restore).expect(restore).1.contains("warning: no snapshot shows"));
+            assert!(lab.run("backup verify URL").contains("note: no snapshot shows"));
+        } else {
+            lab.refuses(restore, "have different writes");
+        }
+        let id = timeline["ranges"][0]["id"].as_str().expect("an ID");
+        assert_eq!(lab.dump(&lab.restore(&format!("--range-id {id}"), &[])), "a original");
+    }
 }

@@ -9,7 +9,7 @@ use jiff::tz::TimeZone;
 use super::archive::{Archive, Place};
 use super::choose::{Access, now_ms, show};
 use crate::archive::losses::{Loss, losses_of};
-use crate::archive::selection::{describe_fork, describe_outlasting};
+use crate::archive::selection::{describe_fork, describe_outlasting, describe_unproven_gap};
 use crate::archive::{
     Catalog, Chain, Plan, SnapshotName, Timeline, activity, branches, clock_check, moment,
     outlasting,
@@ -83,6 +83,9 @@ fn verify_all(
         for other in branches.iter().skip(1) {
             let fork = describe_fork([&branches[0], other], &chains);
             report(Ok(format!("note: a restore needs --range-id, because {fork}")));
+        }
+        for index in branches.iter().flat_map(|it| &it.unproven_gaps) {
+            report(Ok(format!("note: {}", describe_unproven_gap(*index))));
         }
         for idle in branches.iter().flat_map(|it| outlasting::find(&it.objects)) {
             report(Ok(format!("note: {}", describe_outlasting(&idle, &TimeZone::system()))));
