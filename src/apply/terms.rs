@@ -6,6 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::checksum::mix;
 use super::state::META;
 use super::{Applier, FOUNDING_INDEX};
 use crate::store::{Corruption, Store};
@@ -94,6 +95,26 @@ impl Terms {
                 .or((index <= empty_to).then_some(0)),
             proposal_index: proposal.map(|it| it.0).filter(|it| *it < index),
         })
+    }
+
+    /// A hash of the term of the applied entry `index` and of the last proposal that this list has up to there. A copy with
+    /// other proposals gets another hash. `None` if the list knows too little.
+    pub fn fingerprint(&self, mut index: u64) -> Option<u64> {
+        let term = self.term_at(index)?;
+        while index > FOUNDING_INDEX {
+            let entry = self.identity(index)?;
+            index = match entry.id {
+                Some(0) => index - 1,
+                Some(id) => return Some(mix(mix(mix(term, 0), self.end_of(index, term)), id)),
+                None => entry.proposal_index?,
+            };
+        }
+        Some(mix(term, 0))
+    }
+
+    /// The first index after the term of the entry `index`; 0 if that term is `last`.
+    fn end_of(&self, index: u64, last: u64) -> u64 {
+        self.0.iter().find(|it| it.index > index && it.term <= last).map_or(0, |it| it.index)
     }
 
     /// Whether later terms may have pushed that of the entry `index` out of this list.
@@ -308,6 +329,17 @@ mod tests {
         assert!(within(2, 12).contradicts(12, &within(3, 11)));
         assert!(!within(2, 5).is_forgotten_by(9, &within(2, 40)));
         assert!(within(2, 5).is_forgotten_by(9, &within(3, 40)));
+    }
+
+    #[test]
+    fn fingerprint_depends_only_on_the_entries_up_to_its_index() {
+        let own = terms(&[(2, 2, 7), (3, 10, 8), (4, 20, 9)]);
+        let agrees = |other: &[(u64, u64, u64)], index: u64| {
+            terms(other).fingerprint(index) == own.fingerprint(index)
+        };
+        assert!(agrees(&[(3, 10, 8)], 15) && agrees(&[(3, 10, 8), (4, 20, 1)], 20));
+        assert!(!agrees(&[(3, 10, 1)], 15) && !agrees(&[(3, 10, 1), (4, 20, 9)], 20));
+        assert_eq!(terms(&[(4, 20, 9)]).fingerprint(20), None);
     }
 
     #[test]

@@ -227,8 +227,13 @@ impl Reader<'_, '_> {
             return Ok(false);
         }
         if let Ok((term, data)) = self.entry(longer, tip.index) {
-            if ![Point::after(tip.index, term, &data), Point::root(tip.index, term)].contains(&tip)
-            {
+            let snapshot = shorter.snapshots.iter().find(|it| it.at == tip);
+            let differs = match tip.is_root() {
+                true => snapshot
+                    .is_some_and(|name| self.source.manifest(name).is_ok_and(|it| it.term != term)),
+                false => tip != Point::after(tip.index, term, &data),
+            };
+            if differs {
                 return Ok(false);
             }
             // Only a proposal has an ID that no other log has.

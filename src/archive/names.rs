@@ -28,12 +28,17 @@ impl Point {
         Point { index, tag: tag & !1 }
     }
 
-    /// The point of a snapshot that no entries lead to. The member may no longer have the entry, but it knows its term.
-    pub(crate) fn root(index: u64, term: u64) -> Point {
-        Point { index, tag: mix(index, term) | 1 }
+    /// The point of a snapshot that no entries lead to. The member may no longer have the entry, so `log` identifies its log.
+    pub(crate) fn root(index: u64, log: u64) -> Point {
+        Point { index, tag: mix(index, log) | 1 }
     }
 
-    pub(super) fn is_root(self) -> bool {
+    /// Puts `writer` into the lower half of a root's tag. An old disk can have the state of an old root, at another time.
+    pub(crate) fn of_writer(self, writer: u32) -> Point {
+        Point { tag: self.tag >> 32 << 32 | u64::from(writer << 1 | 1), ..self }
+    }
+
+    pub(crate) fn is_root(self) -> bool {
         self.tag & 1 == 1
     }
 }

@@ -257,7 +257,9 @@ impl Backup {
                 Some(false) => {
                     let has_index = (node.raft.oldest_index().0 + 1..=node.applier.applied_index())
                         .contains(&end.index);
-                    self.contradicted = self.contradicted.max(has_index.then_some(end));
+                    // A root may also differ because its uploader knew other terms, or ran release 0.3.0.
+                    let is_fork = has_index && !end.is_root();
+                    self.contradicted = self.contradicted.max(is_fork.then_some(end));
                     ends.pop()
                 }
                 None => return self.stage = Stage::Matching(ends),
@@ -271,9 +273,14 @@ impl Backup {
         let term = node.raft.term_in_past(LogIndex(point.index));
         let is_readable =
             (node.raft.oldest_index().0..=node.applier.applied_index()).contains(&point.index);
-        let Some(term) = term.filter(|_| is_readable) else { return Some(false) };
-        if point == Point::root(point.index, term.0) {
-            return Some(true);
+        if term.is_none() || !is_readable {
+            return Some(false);
+        }
+        if point.is_root() {
+            let log = node.applier.terms().fingerprint(point.index);
+            return Some(log.is_some_and(|log| {
+                point.of_writer(0) == Point::root(point.index, log).of_writer(0)
+            }));
         }
         let before = point.index.saturating_sub(1);
         let id = match self.consumer {

@@ -440,7 +440,9 @@ impl Backup {
         }
         match &self.stage {
             Stage::NeedsSnapshot { .. } => {
-                self.start_at(node, Point::root(index, term), Base::Missing);
+                // Without a fingerprint, no other leader may continue right at this snapshot.
+                let log = node.applier.terms().fingerprint(index).unwrap_or(term);
+                self.start_at(node, Point::root(index, log).of_writer(self.writer), Base::Missing);
             }
             Stage::Uploading(upload)
                 if self.is_snapshot_due(node, upload)

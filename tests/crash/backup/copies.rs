@@ -302,3 +302,61 @@ fn copy_of_release_0_3_does_not_silently_replace_the_original_that_it_has_overta
         assert_eq!(lab.dump(&lab.restore(&format!("--range-id {id}"), &[])), "a original");
     }
 }
+
+#[test]
+fn snapshot_of_a_copy_at_the_same_index_and_term_is_neither_continued_nor_restored() {
+    for keeps_entries in [true, false] {
+        let lab = Lab::new();
+        let run = |dir: &str| {
+            let mut server = Server::start_at(Kind::Ringd, &[], &lab.path(dir));
+            lab.put(&server, "b", dir);
+            server.stop();
+        };
+        run("data");
+        copy(&lab, "data", "clone");
+        ["data", "clone"].into_iter().for_each(run);
+        let upload = |dir: &str, value: &str, snapshots: usize| {
+            let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path(dir));
+            crate::eventually("it has its own snapshot", || {
+                (lab.objects("snapshots").len() == snapshots).then_some(())
+            });
+            lab.wait_for(lab.put(&server, "a", value));
+            server.stop();
+        };
+        upload("clone", "foreign", 1);
+        if !keeps_entries {
+            lab.objects("entries")
+                .iter()
+                .for_each(|it| std::fs::remove_file(it).expect("it is lost"));
+            run("data");
+        }
+        upload("data", "own", 2);
+        let timeline = lab.timelines().remove(0);
+        let restore = |range: &serde_json::Value| {
+            let (id, last) = (range["id"].as_str().expect("an ID"), &range["last_revision"]);
+            lab.dump(&lab.restore(&format!("--range-id {id} --to-revision {last}"), &[]))
+        };
+        let found =
+            Vec::from_iter(timeline["ranges"].as_array().expect("ranges").iter().map(restore));
+        let foreign = if keeps_entries { "a foreign b clone" } else { "b clone" };
+        assert_eq!(found, [foreign, "a own b data"]);
+    }
+}
+
+#[test]
+fn old_disk_with_the_state_of_the_first_snapshot_leaves_the_times_of_that_range_alone() {
+    let lab = Lab::new();
+    let mut server = Server::start_at(Kind::Ringd, &[], &lab.path("data"));
+    lab.put(&server, "a", "shared");
+    server.stop();
+    copy(&lab, "data", "old");
+    for (snapshots, dir) in [(1, "data"), (2, "old")] {
+        let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path(dir));
+        crate::eventually("it has a snapshot", || {
+            (lab.objects("snapshots").len() == snapshots).then_some(())
+        });
+        server.stop();
+    }
+    let ranges = lab.timelines().remove(0)["ranges"].take();
+    assert_ne!(ranges[0]["first_time"], ranges[1]["first_time"], "{ranges}");
+}
