@@ -53,7 +53,9 @@ fn restore_dated(names: &mut Names, target: Target, date: &dyn Fn(u32, u64) -> u
     ) {
         Ok(selection::Selected { plan, warning, notes, .. }) => {
             let is_idle = |it: &String| {
-                ["still idle", "stopping leader", "no times"].iter().any(|text| it.contains(text))
+                ["still idle", "stopping leader", "no times", "two uploaders"]
+                    .iter()
+                    .any(|text| it.contains(text))
             };
             format!(
                 "index {}.{}",
@@ -434,5 +436,17 @@ fn empty_entry_does_not_date_the_writes_after_it() {
         names.add(SegmentName { is_late: true, ..shifted(segment(21, 30, 3), 30) });
         let found = restore(&mut names, Target::Time(30_000));
         assert!(found.starts_with("index 20.") && found.contains("no times") == warns, "{found}");
+    }
+}
+
+#[test]
+fn two_first_snapshots_at_one_point_cause_a_warning() {
+    let (mut names, at) = (Names(BTreeSet::new()), Point::root(10, 1));
+    for writer in [1, 2] {
+        let found = restore(names.add(SnapshotName { at, writer, ..snapshot(10) }), Target::Latest);
+        assert!(
+            found.starts_with("index 10.") && found.contains("two uploaders") == (writer == 2),
+            "{found}"
+        );
     }
 }
