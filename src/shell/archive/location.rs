@@ -222,24 +222,28 @@ fn is_option<K>(setting: &Setting<K>) -> bool {
     matches!(setting.origin, Origin::Option(_))
 }
 
-/// Calls `build`. The client's errors name no setting, so an error names the one without which it works, or
-/// else the first that causes this error alone.
+/// Finds the setting without which `build` works, or else one of two such settings, and the error that it causes.
+fn find_cause<K: Key, T, E>(
+    settings: &[Setting<K>],
+    build: impl Fn(&[Setting<K>]) -> Result<T, E>,
+) -> Option<(Origin, E)> {
+    let without = |all: &[Setting<K>], at: usize| [&all[..at], &all[at + 1..]].concat();
+    let only_cause = |all: &[Setting<K>]| {
+        let at = (0..all.len()).find(|at| build(&without(all, *at)).is_ok())?;
+        Some((all[at].origin.clone(), build(all).err()?))
+    };
+    only_cause(settings)
+        .or_else(|| (0..settings.len()).find_map(|at| only_cause(&without(settings, at))))
+}
+
+/// Calls `build`, and names the wrong setting in an error. The client's own errors name none.
 fn build_with<K: Key>(
     settings: &[Setting<K>],
     build: impl Fn(&[Setting<K>]) -> object_store::Result<Arc<dyn ObjectStore>>,
 ) -> io::Result<Opened> {
-    let store = build(settings).map_err(|error| {
-        let error = describe(error);
-        let is_cause =
-            |at: &usize| build(&[&settings[..*at], &settings[at + 1..]].concat()).is_ok();
-        let repeats = |some: &[Setting<K>]| {
-            build(some).is_err_and(|it| describe(it).to_string() == error.to_string())
-        };
-        let is_enough = |at: &usize| repeats(&settings[*at..=*at]) && !repeats(&[]);
-        match (0..settings.len()).find(is_cause).or_else(|| (0..settings.len()).find(is_enough)) {
-            Some(at) => io::Error::other(format!("{}: {error}", settings[at].origin)),
-            None => error,
-        }
+    let store = build(settings).map_err(|error| match find_cause(settings, &build) {
+        Some((origin, error)) => io::Error::other(format!("{origin}: {}", describe(error))),
+        None => describe(error),
     })?;
     let endpoint = options::find(settings, K::ENDPOINT).filter(|it| !is_option(it));
     Ok(Opened { store, endpoint_variable: endpoint.map(|it| it.origin.clone()) })
@@ -309,13 +313,15 @@ mod tests {
 
     #[test]
     fn error_names_one_of_two_wrong_variables() {
-        let variables = ["AWS_TIMEOUT", "AWS_UNSIGNED_PAYLOAD"].map(|it| (it.into(), "x".into()));
+        let variables =
+            [("AWS_TIMEOUT", "x"), ("AWS_PROXY_URL", "1"), ("AWS_UNSIGNED_PAYLOAD", "y")];
+        let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let settings = options::resolve::<AmazonS3ConfigKey>(&[], &variables).unwrap();
-        let built = build_with(&settings, |settings| match settings {
-            [] => Ok(Arc::new(object_store::memory::InMemory::new())),
-            _ => Err(object_store::Error::Generic { store: "S3", source: "wrong".into() }),
+        let cause = find_cause(&settings, |some| {
+            some.iter().find(|it| it.value != "1").map_or(Ok(()), |it| Err(it.key))
         });
-        assert!(built.is_err_and(|it| it.to_string().contains("AWS_TIMEOUT")));
+        let origin = Origin::Variable("AWS_UNSIGNED_PAYLOAD".to_owned());
+        assert_eq!(cause, Some((origin, AmazonS3ConfigKey::UnsignedPayload)));
     }
 
     #[test]
