@@ -161,7 +161,7 @@ fn undo_stops_if_the_range_of_its_cluster_appears_beside_the_selected_one() {
     // A timeline does not name one of its ranges.
     let flags = ["--to-time", &time, "--timeline", timelines[0]["id"].as_str().expect("an ID")];
     let refusal = refusal_after_late_uploads(&lab, &flags);
-    assert!(refusal.contains("--range-id"), "{refusal}");
+    assert!(refusal.contains("have different writes"), "{refusal}");
 }
 
 #[test]
@@ -358,5 +358,6 @@ fn old_disk_with_the_state_of_the_first_snapshot_leaves_the_times_of_that_range_
         server.stop();
     }
     let ranges = lab.timelines().remove(0)["ranges"].take();
+    assert_eq!(ranges.as_array().map(Vec::len), Some(2), "{ranges}");
     assert_ne!(ranges[0]["first_time"], ranges[1]["first_time"], "{ranges}");
 }

@@ -328,6 +328,7 @@ fn fork_shows_after_the_original_has_lost_its_majority_for_a_while() {
             fork.run(if side == 0 { 4 } else { 0 });
             let world = &mut fork.sides[side];
             while !world.nodes().any(|(_, node)| node.raft().is_leader()) {
+                assert!(world.now_us < 60_000_000, "seed {seed}: no leader is elected");
                 world.run_until(world.now_us + 1_000);
             }
             let leader = world.last_leader().expect("a leader");

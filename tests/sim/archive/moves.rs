@@ -11,7 +11,7 @@ use ringd::internals::{Selected, expect_undoable};
 use super::exact_times::{Run, Step};
 use super::stops::stop_all;
 use crate::random::Random;
-use crate::runs::seeds;
+use crate::runs::{seeds, setting};
 
 /// A shorter overlap passes for a difference between two clocks.
 const OVERLAP_MS: u64 = 2_500;
@@ -63,7 +63,8 @@ fn check(copy: &mut Run, ms: u64) -> Result<bool, String> {
 #[test]
 fn idle_original_does_not_hide_the_writes_of_its_moved_cluster() {
     let (mut runs, mut overlaps) = (0, 0);
-    for seed in seeds(100) {
+    // In the last run, both sides have the same entry without a revision.
+    for seed in seeds(100).chain(setting::<u64>("SIM_SEED").is_none().then_some(868)) {
         let random = &mut Random::new(seed);
         let idle_ms = random.pick(&[20, 300, 3_000]);
         let [mut original, mut copy] = [(); 2].map(|()| Run::idle(seed, idle_ms));
