@@ -309,6 +309,12 @@ impl World {
         EPOCH_MS + self.now_us / 1_000
     }
 
+    /// Turns the backup on or off for the next start of each member.
+    fn set_backup(&mut self, is_on: bool) {
+        self.params.backs_up = is_on;
+        self.member_ids().into_iter().for_each(|id| self.member(id).params.backs_up = is_on);
+    }
+
     pub fn set_wall_clock(&mut self, id: u64) {
         if self.params.backs_up || self.params.life.is_some() {
             let unix_ms =

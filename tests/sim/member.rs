@@ -196,7 +196,7 @@ pub struct Member {
     /// release supports.
     pub level_max: u16,
     releases: Random,
-    params: Params,
+    pub params: Params,
 }
 
 impl Member {

@@ -99,12 +99,13 @@ impl Fork {
         if !runs_beside {
             original.member_ids().into_iter().for_each(|id| original.stop(id));
         }
-        (copy.params.backs_up, copy.clients_stop) = (!random.one_in(3), random.one_in(5));
+        copy.set_backup(!random.one_in(3));
+        copy.clients_stop = random.one_in(5);
         copy.member_ids().into_iter().for_each(|id| copy.start(id));
         if !copy.params.backs_up {
             // The copy overtakes the original, and drops the log that would show the difference.
             fork.run(12);
-            fork.sides[1].params.backs_up = true;
+            fork.sides[1].set_backup(true);
             restart(&mut fork.sides[1]);
         }
         fork.sides[0].clients_stop = random.one_in(4);
@@ -318,7 +319,7 @@ fn fork_shows_after_the_original_has_lost_its_majority_for_a_while() {
         fork.run(3);
         for (side, puts) in [(0, 3), (1, 60)] {
             let world = &mut fork.sides[side];
-            world.params.backs_up = side == 0;
+            world.set_backup(side == 0);
             for id in 1..=3 {
                 world.member(id).wall_jump_ms = 0;
                 world.start(id);
@@ -339,7 +340,7 @@ fn fork_shows_after_the_original_has_lost_its_majority_for_a_while() {
             fork.run(2);
             (1..=3).for_each(|id| fork.sides[side].stop(id));
         }
-        fork.sides[1].params.backs_up = true;
+        fork.sides[1].set_backup(true);
         restart(&mut fork.sides[1]);
         fork.run(5);
         fork.archive().objects.retain(|name, _| !name.ends_with("-fork"));
