@@ -231,13 +231,13 @@ impl Reader<'_, '_> {
             let differs = match tip.is_root() {
                 true => snapshot
                     .is_some_and(|name| self.source.manifest(name).is_ok_and(|it| it.term != term)),
-                false => tip != Point::after(tip.index, term, &data),
+                false => !tip.is_after(term, &data),
             };
             if differs {
                 return Ok(false);
             }
             // Only a proposal has an ID that no other log has.
-            if !tip.is_root() && !data.is_empty() {
+            if !tip.is_root() && envelope::id_of(&data) != 0 {
                 return Ok(true);
             }
         }

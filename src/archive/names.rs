@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::apply::checksum::mix;
+use crate::apply::envelope;
 
 /// The folder of this version of the format.
 pub(crate) const ROOT: &str = "v1";
@@ -14,7 +15,7 @@ const SNAPSHOTS: &str = "snapshots";
 /// A place in the log, at which objects begin and end.
 ///
 /// The tag tells apart members that run on copies of one data directory, and so write different entries at the same
-/// index. It is derived from the entry, whose proposal ID is unique.
+/// index. It is derived from the entry if that has a unique proposal ID, and otherwise from the log before it too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
     pub index: u64,
@@ -22,10 +23,26 @@ pub struct Point {
 }
 
 impl Point {
-    /// The point after an entry.
+    /// The point after a proposal. Release 0.3.0 uses it for all entries.
     pub(crate) fn after(index: u64, term: u64, data: &[u8]) -> Point {
         let tag = mix(mix(term, data.len() as u64), crc32c::crc32c(data).into());
         Point { index, tag: tag & !1 }
+    }
+
+    /// The point after any entry of the log with the fingerprint `log`. Two logs can have the same entry without a
+    /// proposal ID, so the lower half of its tag identifies the log.
+    pub(crate) fn in_log(index: u64, term: u64, data: &[u8], log: u64) -> Point {
+        let point = Point::after(index, term, data);
+        if envelope::id_of(data) == 0 { point.with_lower_half(log as u32 & !1) } else { point }
+    }
+
+    /// Whether this point is after such an entry in some log.
+    pub(crate) fn is_after(self, term: u64, data: &[u8]) -> bool {
+        self == Point::in_log(self.index, term, data, self.tag)
+    }
+
+    fn with_lower_half(self, half: u32) -> Point {
+        Point { tag: self.tag >> 32 << 32 | u64::from(half), ..self }
     }
 
     /// The point of a snapshot that no entries lead to. The member may no longer have the entry, so `log` identifies its log.
@@ -35,7 +52,7 @@ impl Point {
 
     /// Puts `writer` into the lower half of a root's tag. An old disk can have the state of an old root, at another time.
     pub(crate) fn of_writer(self, writer: u32) -> Point {
-        Point { tag: self.tag >> 32 << 32 | u64::from(writer << 1 | 1), ..self }
+        self.with_lower_half(writer << 1 | 1)
     }
 
     pub(crate) fn is_root(self) -> bool {

@@ -95,9 +95,9 @@ impl Body {
         self.last.as_ref().map(|(index, ..)| *index)
     }
 
-    /// The point after the last entry.
-    pub fn end(&self) -> Option<Point> {
-        self.last.as_ref().map(|(index, term, data)| Point::after(*index, *term, data))
+    /// The point after the last entry, in the log with the fingerprint `log`.
+    pub fn end(&self, log: u64) -> Option<Point> {
+        self.last.as_ref().map(|(index, term, data)| Point::in_log(*index, *term, data, log))
     }
 
     /// Completes the segment. `lease_ttl_min_s` is the only setting of a member that changes the effect of an entry.

@@ -11,6 +11,7 @@ mod forks;
 mod moves;
 mod stale;
 mod stops;
+mod twins;
 
 use std::collections::BTreeMap;
 use std::io;

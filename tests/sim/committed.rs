@@ -91,6 +91,7 @@ pub struct CommittedHistory {
     pub history_id_index: Option<u64>,
     /// Whether the run damages disks and moves hosts. Otherwise CORRUPT and new addresses are errors.
     pub may_be_damaged: bool,
+    pub expects_url_updates: bool,
 }
 
 /// The log index that stands for the cluster's bootstrap. No log contains an entry with this index; real entries start
@@ -112,6 +113,7 @@ impl CommittedHistory {
             lease_changes: model.leases.iter().map(granted).collect(),
             history_id_index: None,
             may_be_damaged: false,
+            expects_url_updates: false,
             founded: model.summary(),
             model,
             entries: FxHashMap::default(),
@@ -300,7 +302,7 @@ impl CommittedHistory {
             }
             Change::Promote(id) => MemberChange::Promote(id),
             Change::Remove(id) => MemberChange::Remove(id),
-            Change::UpdatePeerUrls { .. } if self.may_be_damaged => {
+            Change::UpdatePeerUrls { .. } if self.may_be_damaged || self.expects_url_updates => {
                 return Ok(Ok(ModelResponse::Nothing));
             }
             other => return Err(format!("nobody asked for {other:?}")),

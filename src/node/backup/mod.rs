@@ -12,6 +12,7 @@ mod clock;
 mod commits;
 mod copies;
 mod drift;
+mod ends;
 mod leadership;
 mod link;
 mod marks;
@@ -25,7 +26,7 @@ use crate::apply::envelope::Kind;
 use crate::apply::{checksum, history};
 use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes};
 use crate::node::Node;
-use crate::node::log::consumers::{Compacted, ConsumerId};
+use crate::node::log::consumers::ConsumerId;
 use crate::raft::{self, LogIndex, Term};
 use commits::{Commit, Commits};
 use drift::Drift;
@@ -242,58 +243,6 @@ impl Backup {
         let waits = self.date_objects(node);
         let reads = timeline != 0 && self.link.check(node, &mut self.marks);
         (self.handover.is_none() && self.leadership.renew(node, waits)) || reads
-    }
-
-    /// Continues at the last of `ends` that this member's log has.
-    fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
-        let is_replaced = self.stopping_ms.is_some() && !self.is_in_charge(node);
-        if is_replaced && ends.iter().any(|it| it.index > node.applier.applied_index()) {
-            // The successor has uploaded more than this member has applied, which is no gap.
-            return self.follow(node);
-        }
-        while let Some(&end) = ends.last() {
-            match self.log_has(node, end) {
-                Some(true) => return self.resume(node, end),
-                Some(false) => {
-                    let has_index = (node.raft.oldest_index().0 + 1..=node.applier.applied_index())
-                        .contains(&end.index);
-                    // A root may also differ because its uploader knew other terms, or ran release 0.3.0.
-                    let is_fork = has_index && !end.is_root();
-                    self.contradicted = self.contradicted.max(is_fork.then_some(end));
-                    ends.pop()
-                }
-                None => return self.stage = Stage::Matching(ends),
-            };
-        }
-        self.record_gap(node);
-    }
-
-    /// Whether the log leads through `point`. `None` while the entry is read from the disk.
-    fn log_has(&mut self, node: &mut Node, point: Point) -> Option<bool> {
-        let term = node.raft.term_in_past(LogIndex(point.index));
-        let is_readable =
-            (node.raft.oldest_index().0..=node.applier.applied_index()).contains(&point.index);
-        if term.is_none() || !is_readable {
-            return Some(false);
-        }
-        if point.is_root() {
-            let log = node.applier.terms().fingerprint(point.index);
-            return Some(log.is_some_and(|log| {
-                point.of_writer(0) == Point::root(point.index, log).of_writer(0)
-            }));
-        }
-        let before = point.index.saturating_sub(1);
-        let id = match self.consumer {
-            Some((id, after)) if after == before => id,
-            _ => self.read_from(node, before),
-        };
-        let entry = match node.poll_entries(id) {
-            Ok(entries) => entries.into_iter().next()?,
-            Err(Compacted) => return Some(false),
-        };
-        // The consumer has moved on, so another end at the same index needs a new one.
-        self.read_from(node, before);
-        Some(point == Point::after(entry.index.0, entry.term.0, &upload::archived(&entry)))
     }
 
     /// Notes that the log does not continue the archive.

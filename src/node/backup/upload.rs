@@ -101,6 +101,11 @@ pub(super) fn archived(entry: &Entry) -> Bytes {
     if entry.kind == EntryKind::Normal { entry.data.clone() } else { Bytes::new() }
 }
 
+/// Identifies the log up to `index`. If this member knows too little for that, no other leader gets the same value.
+pub(super) fn fingerprint(node: &Node, index: u64, writer: u32) -> u64 {
+    node.applier.terms().fingerprint(index).unwrap_or(mix(index, writer.into()))
+}
+
 /// Describes an upload that the store has just acknowledged.
 fn sample(node: &Node, name: &dyn ToString, writer: u32, named_ms: u64) -> Sample {
     Sample { object: name.to_string(), writer, named_ms, acknowledged_ms: node.unix_ms() }
@@ -258,7 +263,8 @@ impl Backup {
         let now_ms = self.marks.next_jump().map_or(now_ms, |jump| jump.from_ms);
         let applier = &node.applier;
         let Stage::Uploading(upload) = &mut self.stage else { return };
-        let (from, Some(to)) = (upload.sealed_to, upload.open.end()) else { return };
+        let log = fingerprint(node, upload.collected(), self.writer);
+        let (from, Some(to)) = (upload.sealed_to, upload.open.end(log)) else { return };
         let mut marks = self.marks.seal(from.index, to.index);
         // Empty entries have no mark.
         if marks.is_empty() && to.index == applier.applied_index() {
@@ -431,7 +437,7 @@ impl Backup {
 
     /// Begins a snapshot if one is due, and a segment can end at the applied index.
     fn begin_snapshot(&mut self, node: &mut Node) {
-        let (index, term) = (node.applier.applied_index(), node.applier.applied_term());
+        let index = node.applier.applied_index();
         if self.handover.is_some()
             || node.background.is_damaged()
             || node.applier.store.has_uncommitted()
@@ -440,8 +446,7 @@ impl Backup {
         }
         match &self.stage {
             Stage::NeedsSnapshot { .. } => {
-                // Without a fingerprint, no other leader may continue right at this snapshot.
-                let log = node.applier.terms().fingerprint(index).unwrap_or(term);
+                let log = fingerprint(node, index, self.writer);
                 self.start_at(node, Point::root(index, log).of_writer(self.writer), Base::Missing);
             }
             Stage::Uploading(upload)

@@ -1,0 +1,70 @@
+//! A new leader finds the end of the archive that its log continues. Other ends may be those of a copy of a data directory.
+
+use super::{Backup, Stage, upload};
+use crate::archive::Point;
+use crate::node::Node;
+use crate::node::log::consumers::Compacted;
+use crate::raft::LogIndex;
+
+/// The result of comparing an end of the archive with this member's log.
+enum Comparison {
+    Same,
+    /// The log has another entry at that index.
+    Differs,
+    /// The log lacks that index, or has another fingerprint. The uploader may have known other terms, or have run release 0.3.0.
+    Unproven,
+}
+
+impl Backup {
+    /// Continues at the last of `ends` that this member's log has.
+    pub(super) fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
+        let is_replaced = self.stopping_ms.is_some() && !self.is_in_charge(node);
+        if is_replaced && ends.iter().any(|it| it.index > node.applier.applied_index()) {
+            // The successor has uploaded more than this member has applied, which is no gap.
+            return self.follow(node);
+        }
+        while let Some(&end) = ends.last() {
+            match self.compare(node, end) {
+                Some(Comparison::Same) => return self.resume(node, end),
+                Some(Comparison::Differs) => self.contradicted = self.contradicted.max(Some(end)),
+                Some(Comparison::Unproven) => {}
+                None => return self.stage = Stage::Matching(ends),
+            }
+            ends.pop();
+        }
+        self.record_gap(node);
+    }
+
+    /// Returns `None` while the entry is read from the disk.
+    fn compare(&mut self, node: &mut Node, end: Point) -> Option<Comparison> {
+        let index = end.index;
+        let readable = node.raft.oldest_index().0..=node.applier.applied_index();
+        if node.raft.term_in_past(LogIndex(index)).is_none() || !readable.contains(&index) {
+            return Some(Comparison::Unproven);
+        }
+        let log = upload::fingerprint(node, index, self.writer);
+        if end.is_root() {
+            let is_same = end.of_writer(0) == Point::root(index, log).of_writer(0);
+            return Some(if is_same { Comparison::Same } else { Comparison::Unproven });
+        }
+        let before = index.saturating_sub(1);
+        let id = match self.consumer {
+            Some((id, after)) if after == before => id,
+            _ => self.read_from(node, before),
+        };
+        let entry = match node.poll_entries(id) {
+            Ok(entries) => entries.into_iter().next()?,
+            Err(Compacted) => return Some(Comparison::Unproven),
+        };
+        // The consumer has moved on, so another end at the same index needs a new one.
+        self.read_from(node, before);
+        let (term, data) = (entry.term.0, upload::archived(&entry));
+        Some(if end == Point::in_log(entry.index.0, term, &data, log) {
+            Comparison::Same
+        } else if end.is_after(term, &data) {
+            Comparison::Unproven
+        } else {
+            Comparison::Differs
+        })
+    }
+}
