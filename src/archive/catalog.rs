@@ -12,6 +12,7 @@ use super::collector::{Collector, Omitted, Parts, links_to_omitted};
 use super::dates::{DatedBucket, Lister, Undated, dated};
 use super::losses::losses;
 use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
+use super::shared_points::is_foreign;
 use super::store_clock::StoreClock;
 use super::times::TOLERANCE_MS;
 
@@ -342,6 +343,10 @@ impl Timeline {
     pub fn chains(&self) -> Vec<Chain> {
         let mut chains: Vec<_> =
             self.ends().iter().filter_map(|end| self.chain_to(end.at)).collect();
+        for Chain { snapshots, segments, .. } in &mut chains {
+            snapshots
+                .retain(|it| segments.first().is_none_or(|first| !is_foreign(self, it, first)));
+        }
         chains.sort_by_key(|chain| (chain.written_ms(), chain.last_index()));
         // The time before a stop is unconfirmed. It must not outlast a successor that has ended meanwhile.
         let ends: Vec<(u64, u64)> =

@@ -16,6 +16,7 @@
 //! collector.rs  which names a catalog needs
 //! ancestors.rs  which points the names link to one log
 //! branches.rs   which objects have the entries of one log
+//! shared_points.rs where release 0.3.0 has linked two logs
 //! activity.rs   whether a cluster still writes
 //! listing.rs    a member's listing, in bounded memory
 //! losses.rs     which objects are missing
@@ -76,6 +77,7 @@ mod retention;
 pub(crate) mod same_history;
 mod segment;
 pub(crate) mod selection;
+pub(crate) mod shared_points;
 mod snapshot;
 pub(crate) mod store_clock;
 #[cfg(test)]

@@ -63,7 +63,7 @@ impl Source<'_> {
         manifest
     }
 
-    fn segment(&mut self, name: &SegmentName) -> Result<Content, String> {
+    pub(super) fn segment(&mut self, name: &SegmentName) -> Result<Content, String> {
         self.read(&name.to_string(), name.bytes, name.key, |object| Content::read(name, object))
     }
 
@@ -153,6 +153,10 @@ pub struct Replay {
     is_ahead: bool,
     /// The index, revision and time after the last object that was applied without an error.
     pub(crate) last_good: (u64, i64, u64),
+    /// The writer of the snapshot or of the last mark that was compared.
+    checked_writer: u32,
+    /// Whether requests of another writer follow. Only its next mark shows that it has continued the same log.
+    pub(crate) is_unchecked: bool,
 }
 
 impl Replay {
@@ -208,6 +212,8 @@ impl Replay {
             exact_ms: name.ms,
             is_ahead,
             last_good: (name.at.index, name.revision, ms),
+            checked_writer: name.writer,
+            is_unchecked: false,
         })
     }
 
@@ -303,6 +309,26 @@ impl Replay {
         self.expect_reached(plan.target)
     }
 
+    /// Goes on to the next mark of `chain`, and fails if that differs. Returns false if no mark can be read.
+    pub(crate) fn check_next_mark(
+        mut self,
+        source: &mut Source<'_>,
+        workspace: &mut dyn Workspace,
+        chain: &Chain,
+    ) -> Result<bool, String> {
+        let done = self.applier.applied_index();
+        for planned in chain.segments.iter().filter(|it| it.to.index > done) {
+            let Ok((name, content)) = source.segment_or_merged(*planned) else { break };
+            let mark = content.marks.iter().find(|it| it.index > done);
+            let end = mark.map_or(name.to.index, |it| it.index);
+            self.apply(workspace, &name, &content, end, Target::Latest, &mut |_, _, _| Ok(()))?;
+            if mark.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     fn expect_reached(&self, target: Target) -> Result<(), String> {
         let (index, revision) =
             (self.applier.applied_index(), self.applier.mvcc.current_revision());
@@ -340,6 +366,7 @@ impl Replay {
                 self.exact_ms = self.ms;
             }
             self.is_ahead = false;
+            self.is_unchecked |= name.writer != self.checked_writer && !data.is_empty();
             if self.applier.mvcc.current_revision() != revision {
                 observer(&self.applier, self.ms, self.is_late)?;
             }
@@ -347,6 +374,7 @@ impl Replay {
                 self.pass(mark).map_err(|what| {
                     format!("after entry {index} in the object {name}, {what} differs from the cluster's")
                 })?;
+                (self.checked_writer, self.is_unchecked) = (name.writer, false);
             }
             if index.is_multiple_of(BATCH as u64) || data.len() > 64 << 10 {
                 self.commit(workspace)?;

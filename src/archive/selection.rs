@@ -17,6 +17,7 @@ use super::outlasting;
 use super::plan::{Plan, Target};
 use super::ranges::{self, RangeId};
 use super::replay::Source;
+use super::shared_points;
 use super::times::{self, Occurs};
 
 pub(crate) const RENUMBERED: &str =
@@ -27,8 +28,6 @@ const UNMEASURED: &str = "release 0.3.0 has recorded this time by the leader's c
 const SKEWED: &str = "the store's clock confirms this time, but it has differed from a leader's clock at other times";
 const UNTIMED: &str = "the next leader's first writes have no times; if it has run on a copy of a data directory at this \
     time, this state may lack some of its earlier writes";
-const TWO_ROOTS: &str = "two uploaders have made this range's first snapshot; if one has run on a copy of a data directory, \
-    this state may have its keys";
 const BY_REVISION: &str = "a revision from `ringd backup log`";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -151,7 +150,7 @@ pub fn select(
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
     let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
     let notes = notes.chain(gaps.into_iter().map(describe_unproven_gap));
-    let notes = notes.chain(has_two_roots(&chain).then(|| TWO_ROOTS.to_owned()));
+    let notes = notes.chain(shared_points::describe(source, timeline, &chain));
     let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
     let notes = notes.chain(is_untimed.then(|| UNTIMED.to_owned())).collect();
     Ok(Selected { chain, plan, warning, notes })
@@ -182,7 +181,7 @@ pub(crate) fn describe_fork(branches: [&Branch; 2], chains: &[Chain]) -> String 
 pub(crate) fn describe_unproven_gap(index: u64) -> String {
     format!(
         "no snapshot shows that the writes after the gap at index {index} continue those before it; if a copy of a data \
-         directory has used this URL, choose the right range with --range-id"
+         directory has used this URL, the ranges have different writes, and --range-id chooses one"
     )
 }
 
@@ -193,13 +192,6 @@ pub(crate) fn describe_outlasting(idle: &Annotation, zone: &TimeZone) -> String 
         show(idle.until_ms, zone),
         idle.at.index
     )
-}
-
-/// Release 0.3.0 gives the first snapshots of two copies the same point, if they have the same index and term.
-fn has_two_roots(chain: &Chain) -> bool {
-    let root = chain.root();
-    root.at.is_root()
-        && chain.snapshots().iter().any(|it| it.at == root.at && it.writer != root.writer)
 }
 
 /// Warns if only the annotation of a stopping leader covers the wanted time. That leader may have been replaced without knowing it.

@@ -2,6 +2,7 @@
 
 mod clocks;
 mod missing;
+mod shared_points;
 
 use std::collections::BTreeSet;
 

@@ -2,13 +2,12 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 
+use super::twins::release_0_3;
 use super::{Lab, moment};
-use crate::server::{Kind, Prepare, Server};
-use crate::upgrade::binary_or_skip;
+use crate::server::{Kind, Server};
 
-fn copy(lab: &Lab, from: &str, to: &str) {
+pub(super) fn copy(lab: &Lab, from: &str, to: &str) {
     let status = Command::new("cp").arg("-aT").args([lab.path(from), lab.path(to)]).status();
     assert!(status.expect("cp").success());
 }
@@ -261,12 +260,7 @@ fn entry_without_a_revision_does_not_date_the_writes_of_a_copy() {
 
 #[test]
 fn copy_of_release_0_3_does_not_silently_replace_the_original_that_it_has_overtaken() {
-    let Some(release) = binary_or_skip("a copy of 0.3.0", "b46aeed") else { return };
-    let prepare: Prepare = Arc::new(move |command| {
-        let current = std::mem::replace(command, Command::new(&release));
-        command.args(current.get_args());
-        command.envs(current.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    });
+    let Some(prepare) = release_0_3() else { return };
     for elections in [1, 4] {
         let lab = Lab::new();
         let start = |dir: &str, flags: &[&str]| {

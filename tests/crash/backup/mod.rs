@@ -13,6 +13,7 @@ mod owners;
 mod reads;
 mod restores;
 mod stores;
+mod twins;
 mod undo;
 
 use std::path::{Path, PathBuf};

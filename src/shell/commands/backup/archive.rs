@@ -272,6 +272,27 @@ impl Archive {
                  them; choose {choice}, or a revision from `ringd backup log`"
             ));
         }
+        if replay.is_unchecked {
+            self.check_next_mark(chain, &plan, Place::Temporary(place.folder()))?;
+        }
         Ok((replay, output))
+    }
+
+    /// Restores `plan` once more, and goes beyond its target. A replay cannot go back.
+    fn check_next_mark(
+        &mut self,
+        chain: &Chain,
+        plan: &Plan,
+        place: Place<'_>,
+    ) -> Result<(), String> {
+        let (mut replay, mut output) = self.download(plan, place)?.import(place, true)?;
+        self.apply(plan, &mut replay, &mut output)?;
+        let checked = self.read(|source| replay.check_next_mark(source, &mut output, chain));
+        if !checked.map_err(|error| {
+            format!("{error}, as if a leader had continued the backup of a copy")
+        })? {
+            self.warn("no checksum confirms the last writes of this state");
+        }
+        Ok(())
     }
 }

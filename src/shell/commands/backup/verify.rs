@@ -12,7 +12,7 @@ use crate::archive::losses::{Loss, losses_of};
 use crate::archive::selection::{describe_fork, describe_outlasting, describe_unproven_gap};
 use crate::archive::{
     Catalog, Chain, Plan, SnapshotName, Timeline, activity, branches, clock_check, moment,
-    outlasting,
+    outlasting, shared_points,
 };
 use crate::shell::commands::out;
 
@@ -86,6 +86,11 @@ fn verify_all(
         }
         for index in branches.iter().flat_map(|it| &it.unproven_gaps) {
             report(Ok(format!("note: {}", describe_unproven_gap(*index))));
+        }
+        let describe =
+            |chain: &Chain| archive.read(|it| shared_points::describe(it, timeline, chain));
+        for note in BTreeSet::from_iter(chains.iter().flat_map(describe)) {
+            report(Ok(format!("note: {note}")));
         }
         for idle in branches.iter().flat_map(|it| outlasting::find(&it.objects)) {
             report(Ok(format!("note: {}", describe_outlasting(&idle, &TimeZone::system()))));

@@ -7,7 +7,9 @@ use super::compare::{Earlier, header, probe, timelines};
 use super::history;
 use crate::archive::same_history::{self, Marker};
 use crate::archive::selection::RENUMBERED;
-use crate::archive::{Catalog, Chain, Plan, SegmentName, Target, hidden_writes, ranges};
+use crate::archive::{
+    Catalog, Chain, Plan, SegmentName, Target, hidden_writes, ranges, shared_points,
+};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::proto::etcdserverpb::TxnResponse;
@@ -81,7 +83,17 @@ fn select(
     {
         return Err(format!("{RENUMBERED}\n{}", list::text([timeline])));
     }
-    arguments.moment.plan(archive, timeline, target)
+    let (chain, plan) = arguments.moment.plan(archive, timeline, target)?;
+    if arguments.yes
+        && !arguments.moment.names_range()
+        && !archive.read(|source| shared_points::describe(source, timeline, &chain)).is_empty()
+    {
+        return Err(format!(
+            "this range may have the keys of a copy; if a run without --yes shows the right changes, add --range-id {}",
+            ranges::RangeId::of(&chain)
+        ));
+    }
+    Ok((chain, plan))
 }
 
 /// Sends a marker through the cluster's log, and returns the segment after `chain` in which it arrives.

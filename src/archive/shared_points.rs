@@ -1,0 +1,58 @@
+//! Release 0.3.0 gives two copies of a data directory the same point, if they have a first snapshot or an entry without a
+//! proposal ID at the same index and term. A chain through such a point can have objects of both.
+
+use std::collections::BTreeSet;
+
+use super::catalog::{Chain, Timeline};
+use super::clock_check::measures;
+use super::names::{SegmentName, SnapshotName};
+use super::replay::Source;
+
+/// Whether `snapshot` is at the point where `first` begins, but the writer of `first` has made its own snapshot there.
+pub(super) fn is_foreign(
+    timeline: &Timeline,
+    snapshot: &SnapshotName,
+    first: &SegmentName,
+) -> bool {
+    snapshot.at == first.from
+        && snapshot.at.is_root()
+        && snapshot.writer != first.writer
+        && timeline.snapshots.iter().any(|it| it.at == first.from && it.writer == first.writer)
+        && !measures(timeline, first.writer)
+}
+
+/// Describes each point of `chain` that two copies may have reached.
+pub(crate) fn describe(source: &mut Source<'_>, timeline: &Timeline, chain: &Chain) -> Vec<String> {
+    let mut writers = BTreeSet::from_iter(chain.writers());
+    writers.retain(|it| !measures(timeline, *it));
+    let root = chain.root();
+    let snapshots = timeline.snapshots.iter();
+    let others =
+        snapshots.filter(|it| it.at.is_root() && it.at == root.at && it.writer != root.writer);
+    let mut notes = Vec::from_iter(others.map(|other| {
+        format!(
+            "two uploaders have made this range's first snapshot; if one has run on a copy of a data directory, the \
+             object {other} may have other keys"
+        )
+    }));
+    for own in chain.segments.iter().filter(|it| writers.contains(&it.writer)) {
+        let later = &timeline.segments[timeline.segments.partition_point(|it| it.to < own.to)..];
+        let mut others = later.iter().take_while(|it| it.to == own.to);
+        if let Some(other) = others.find(|it| it.writer != own.writer && differ(source, own, it)) {
+            notes.push(format!(
+                "this range may have the writes of a copy of a data directory: the objects {own} and {other} end at one \
+                 point with different writes; to get the second, restore from a copy of the archive without the first"
+            ));
+        }
+    }
+    notes
+}
+
+/// Whether two segments with the same end are known to be from different logs.
+fn differ(source: &mut Source<'_>, a: &SegmentName, b: &SegmentName) -> bool {
+    let (Ok(a), Ok(b)) = (source.segment(a), source.segment(b)) else { return false };
+    let has_other_sum = a.marks.last().zip(b.marks.last()).is_some_and(|(a, b)| {
+        (a.index, a.checksum.base) == (b.index, b.checksum.base) && a.checksum != b.checksum
+    });
+    has_other_sum || a.entries.iter().rev().zip(b.entries.iter().rev()).any(|(a, b)| a != b)
+}
