@@ -274,6 +274,10 @@ fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
     if !is_known {
         return Err(format!("the option {name:?} is unknown"));
     }
+    // An unset shell variable must not turn the encryption off.
+    if name.ends_with("sse_kms_key_id") && value.is_empty() {
+        return Err(format!("the option {name:?} is empty"));
+    }
     if name.contains("endpoint") || name.ends_with("url") { check_endpoint(value) } else { Ok(()) }
 }
 
@@ -322,6 +326,11 @@ mod tests {
         });
         let origin = Origin::Variable("AWS_UNSIGNED_PAYLOAD".to_owned());
         assert_eq!(cause, Some((origin, AmazonS3ConfigKey::UnsignedPayload)));
+    }
+
+    #[test]
+    fn empty_kms_key_is_refused() {
+        assert!(Location::parse("s3://b?sse_kms_key_id=").is_err_and(|it| it.contains("empty")));
     }
 
     #[test]
