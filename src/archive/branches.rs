@@ -5,6 +5,7 @@
 //! stay apart.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -35,7 +36,7 @@ pub(crate) struct Branch {
 
 /// The reason why a comparison has no result.
 enum Unknown {
-    /// Release 0.3.0 has made the snapshot, or its upload has failed.
+    /// Release 0.3.0 has recorded no terms.
     NeverRecorded,
     Lost(String),
 }
@@ -285,7 +286,7 @@ impl Reader<'_, '_> {
         found.contains(&Some(true)) && found.contains(&None)
     }
 
-    /// Identifies an entry from its segment, or else from a later snapshot.
+    /// Identifies an entry from its segment, or else from the terms in a later object.
     fn identity(&mut self, objects: &Timeline, index: u64) -> Result<Identity, Unknown> {
         let mut unknown = match self.entry(objects, index) {
             Ok((term, data)) => {
@@ -300,13 +301,16 @@ impl Reader<'_, '_> {
         for name in objects.snapshots.iter().filter(|it| it.at.index >= index) {
             let read = || self.source.manifest(name).map(|it| Rc::new(it.terms));
             match self.terms.entry(*name).or_insert_with(read) {
-                Ok(terms) if terms.may_have_forgotten(index) => {
-                    return Err(Unknown::Lost(format!(
-                        "too many elections precede the object {name}"
-                    )));
-                }
-                Ok(terms) => return terms.identity(index).ok_or(Unknown::NeverRecorded),
+                Ok(terms) => return identity_in(terms, index, name),
                 Err(error) => unknown = Unknown::Lost(error.clone()),
+            }
+        }
+        for name in objects.segments.iter().filter(|it| it.from.is_root() && it.from.index >= index)
+        {
+            match self.source.segment_or_merged(*name).map(|(_, content)| content.terms) {
+                Ok(Some(terms)) => return identity_in(&terms, index, name),
+                Ok(None) => {}
+                Err(error) => unknown = Unknown::Lost(error),
             }
         }
         Err(unknown)
@@ -325,6 +329,14 @@ impl Reader<'_, '_> {
         self.segment = Some((wanted, name, content));
         entry.ok_or_else(|| Unknown::Lost(format!("the object {name} is damaged")))
     }
+}
+
+/// Identifies an entry from the terms in `object`.
+fn identity_in(terms: &Terms, index: u64, object: &dyn Display) -> Result<Identity, Unknown> {
+    if terms.may_have_forgotten(index) {
+        return Err(Unknown::Lost(format!("too many elections precede the object {object}")));
+    }
+    terms.identity(index).ok_or(Unknown::NeverRecorded)
 }
 
 /// Explains why no segment has the entry at `index`.

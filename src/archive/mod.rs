@@ -8,6 +8,7 @@
 //! segment.rs    an object with consecutive entries and their times
 //! snapshot.rs   an object with the whole state: an etcd backup
 //! codec.rs      compression and encryption
+//! header.rs     JSON before the compressed data
 //! dates.rs      listings with the store's dates
 //! jobs.rs       what a member does with the store, on other threads
 //! others.rs     who has uploaded beyond an idle leader
@@ -57,6 +58,7 @@ mod contradictions;
 pub(crate) mod dates;
 pub(crate) mod dependents;
 mod expiry;
+mod header;
 pub(crate) mod hidden_writes;
 mod jobs;
 pub(crate) mod kubernetes;

@@ -10,8 +10,10 @@ use prost::encoding::{decode_varint, encode_varint};
 
 use super::Bucket;
 use super::codec::{self, Encoder, Recipients, damaged};
+use super::header;
 use super::names::{Point, SegmentName};
 use crate::apply::checksum::Running;
+use crate::apply::terms::Terms;
 
 const NAME: u8 = 0;
 const ENTRY: u8 = 1;
@@ -108,7 +110,7 @@ impl Body {
             let copied = self.records.chunks().collect::<Vec<_>>().concat();
             self.records = Records { copied, ..Records::default() };
         }
-        Segment { name, records: vec![Arc::new(self.records)], marks }
+        Segment { name, records: vec![Arc::new(self.records)], marks, terms: None }
     }
 }
 
@@ -123,6 +125,8 @@ pub(crate) struct Segment {
     pub name: SegmentName,
     records: Vec<Arc<Records>>,
     marks: Vec<Mark>,
+    /// The first segment after a gap shows which log it continues, because the upload of its snapshot may fail.
+    pub terms: Option<Arc<Terms>>,
 }
 
 impl Segment {
@@ -175,10 +179,11 @@ impl Segment {
         }
         let mut chunks =
             std::iter::once(&head[..]).chain(self.records.iter().flat_map(|it| it.chunks()));
-        if !self.is_merged() && self.bytes() >= LARGE_BYTES {
+        if self.terms.is_none() && !self.is_merged() && self.bytes() >= LARGE_BYTES {
             return codec::encode_fast(recipients, chunks, bucket);
         }
-        let mut encoder = Encoder::new(recipients, &[])?;
+        let header = self.terms.as_deref().map(header::encode).transpose()?;
+        let mut encoder = Encoder::new(recipients, &header.unwrap_or_default())?;
         chunks.try_for_each(|chunk| encoder.write(chunk, bucket))?;
         encoder.finish()
     }
@@ -191,11 +196,14 @@ pub(super) struct Content {
     pub entries: Vec<(u64, Bytes)>,
     pub marks: Vec<Mark>,
     pub lease_ttl_min_s: i64,
+    pub terms: Option<Terms>,
 }
 
 impl Content {
     /// Decompresses and parses the object `name`.
-    pub fn read(name: &SegmentName, compressed: impl io::BufRead) -> io::Result<Content> {
+    pub fn read(name: &SegmentName, mut compressed: impl io::BufRead) -> io::Result<Content> {
+        let terms =
+            if name.from.is_root() { header::read_optional(&mut compressed)? } else { None };
         let mut records = Vec::new();
         zstd::Decoder::with_buffer(compressed)?
             .take(CONTENT_BYTES_MAX)
@@ -209,7 +217,9 @@ impl Content {
         let has_all = content.entries.len() as u64 == name.to.index - name.from.index
             && content.marks.is_sorted_by_key(|mark| mark.index)
             && content.marks.iter().all(|mark| indexes.contains(&mark.index));
-        has_all.then_some(content).ok_or_else(|| damaged("it has other entries than its name says"))
+        has_all
+            .then_some(Content { terms, ..content })
+            .ok_or_else(|| damaged("it has other entries than its name says"))
     }
 }
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::codec::{Encoder, damaged};
+use super::header;
 use super::names::SnapshotName;
 use super::{Bucket, Settings};
 use crate::apply::Applier;
@@ -19,8 +20,6 @@ use crate::bbolt::{Leaves, Planner};
 use crate::mvcc::{HashKv, MvccError, Reader, Revisions};
 use crate::store::ReadView;
 
-const SKIPPABLE_FRAME: [u8; 4] = [0x50, 0x2a, 0x4d, 0x18];
-const MANIFEST_BYTES_MAX: u32 = 64 << 10;
 /// Bytes of the store that one job reads. It holds a read guard meanwhile, which should be short-lived.
 const STEP_BYTES: usize = 2 << 20;
 /// Changes that one job hashes, unless they are large.
@@ -48,26 +47,9 @@ pub struct Manifest {
 }
 
 impl Manifest {
-    fn frame(&self) -> io::Result<Vec<u8>> {
-        let json = serde_json::to_vec(self)?;
-        let (len, crc) = (json.len() as u32 + 4, crc32c::crc32c(&json));
-        Ok([&SKIPPABLE_FRAME[..], &len.to_le_bytes(), &crc.to_le_bytes(), &json].concat())
-    }
-
     /// Reads the manifest from the start of the decrypted object `name`.
     pub(super) fn read(name: &SnapshotName, object: &mut dyn BufRead) -> io::Result<Manifest> {
-        let mut head = [[0; 4]; 3];
-        object.read_exact(head.as_flattened_mut())?;
-        let [_, len, crc] = head.map(u32::from_le_bytes);
-        if head[0] != SKIPPABLE_FRAME || !(4..MANIFEST_BYTES_MAX).contains(&len) {
-            return Err(damaged("it does not begin with a manifest"));
-        }
-        let mut json = vec![0; len as usize - 4];
-        object.read_exact(&mut json)?;
-        if crc32c::crc32c(&json) != crc {
-            return Err(damaged("the checksum of its manifest is wrong"));
-        }
-        let manifest: Manifest = serde_json::from_slice(&json)?;
+        let manifest: Manifest = header::read(object)?;
         let is_own = manifest.name == name.to_string();
         is_own.then_some(manifest).ok_or_else(|| damaged("it has the content of another object"))
     }
@@ -206,7 +188,7 @@ impl SnapshotWriter {
         let mut upload = match self.upload.take() {
             Some(upload) => upload,
             None => {
-                let encoder = Encoder::new(&settings.recipients, &self.manifest.frame()?)?;
+                let encoder = Encoder::new(&settings.recipients, &header::encode(&self.manifest)?)?;
                 Upload { encoder, sha: Sha256::new(), has_parts: false }
             }
         };

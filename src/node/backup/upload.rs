@@ -295,7 +295,8 @@ impl Backup {
             bytes: 0,
         };
         let body = std::mem::replace(&mut upload.open, std::mem::take(&mut upload.spare));
-        let segment = body.seal(name, marks, applier.options().lease_ttl_min_s);
+        let mut segment = body.seal(name, marks, applier.options().lease_ttl_min_s);
+        segment.terms = from.is_root().then(|| Arc::new(applier.terms().clone()));
         upload.queue.push_back(Queued::Segment(segment, Some(node.now_ms)));
         let wait_ms = FIRST_IDLE_MS
             .max(self.settings.upload_interval_ms)
