@@ -6,7 +6,9 @@ use std::collections::BTreeSet;
 use super::catalog::{Chain, Timeline};
 use super::clock_check::measures;
 use super::names::{SegmentName, SnapshotName};
+use super::plan::{Plan, Target};
 use super::replay::Source;
+use crate::apply::envelope;
 
 /// Whether `snapshot` is at the point where `first` begins, but the writer of `first` has made its own snapshot there.
 pub(super) fn is_foreign(
@@ -46,6 +48,29 @@ pub(crate) fn describe(source: &mut Source<'_>, timeline: &Timeline, chain: &Cha
         }
     }
     notes
+}
+
+/// Plans a restore to each such point at which release 0.3.0 has continued the objects of another writer. Only the next
+/// checksum shows that both had one log. The points that `plan` leaves behind are checked by its own replay.
+pub(crate) fn unproven_takeovers(
+    source: &mut Source<'_>,
+    timeline: &Timeline,
+    (chain, plan): (&Chain, &Plan),
+) -> Vec<Plan> {
+    let replayed = plan.snapshot.at.index..plan.segments.last().map_or(0, |it| it.from.index);
+    let previous = [None].into_iter().chain(chain.segments.iter().map(Some));
+    let takeovers = previous.zip(&chain.segments).filter(|(previous, next)| {
+        next.writer != previous.map_or(chain.root().writer, |it| it.writer)
+            && !replayed.contains(&next.from.index)
+            && !measures(timeline, next.writer)
+            && previous.is_none_or(|it| !ends_with_proposal(source, it))
+    });
+    takeovers.filter_map(|(_, next)| Plan::new(chain, Target::Index(next.from.index))).collect()
+}
+
+fn ends_with_proposal(source: &mut Source<'_>, name: &SegmentName) -> bool {
+    let last = source.segment(name).ok().and_then(|mut it| it.entries.pop());
+    last.is_some_and(|(_, data)| envelope::id_of(&data) != 0)
 }
 
 /// Whether two segments with the same end are known to be from different logs.

@@ -74,10 +74,31 @@ impl Twins {
 fn restore_gives_no_mixture_if_release_0_3_has_continued_the_snapshot_of_a_copy() {
     let Some(twins) = Twins::new() else { return };
     let (lab, [first, last]) = (&twins.lab, twins.overtake_snapshot());
-    let _server = twins.back_up("b", 1);
+    let server = twins.back_up("b", 1);
     lab.wait_for(last);
     let restore = format!("backup restore URL --output mixed.db --to-revision {first}");
     lab.refuses(&restore, "differs from the cluster's");
+    // The snapshot alone has the keys of the copy.
+    let moment = format!("--to-revision {}", first - 1);
+    let restore = format!("backup restore URL --output copy.db {moment}");
+    assert!(lab.outputs(&restore).expect(&restore).1.contains("may be from a copy"));
+    lab.ctl(&server, &format!("compaction {last}"));
+    let undo = format!("backup undo URL --endpoints {} --prefix b --yes", server.endpoint());
+    lab.refuses(&format!("{undo} {moment}"), "may have the keys of a copy");
+}
+
+#[test]
+fn release_0_3_that_has_continued_its_own_snapshot_causes_no_warning() {
+    let Some(twins) = Twins::new() else { return };
+    twins.overtake_snapshot();
+    let (lab, [first, last]) = (&twins.lab, twins.write("a", "c"));
+    let _server = twins.back_up("a", 1);
+    lab.wait_for(last);
+    for revision in first - 1..=last {
+        let restore = format!("backup restore URL --output {revision}.db --to-revision {revision}");
+        let messages = lab.outputs(&restore).expect(&restore).1;
+        assert!(!messages.contains("warning"), "{messages}");
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ use super::choose::show;
 use crate::archive::dates::DatedBucket;
 use crate::archive::{
     Catalog, Chain, Identities, Manifest, Plan, Replay, SegmentName, SnapshotName, Source, Target,
-    Workspace, segment_requests,
+    Timeline, Workspace, segment_requests, shared_points,
 };
 use crate::shell::archive::{Location, ObjectBucket};
 use crate::shell::commands::snapshot::{source, unpack};
@@ -272,27 +272,34 @@ impl Archive {
                  them; choose {choice}, or a revision from `ringd backup log`"
             ));
         }
-        if replay.is_unchecked {
-            self.check_next_mark(chain, &plan, Place::Temporary(place.folder()))?;
+        if replay.is_unchecked && !self.check_next_mark(chain, &plan, place.folder())? {
+            self.warn("no checksum confirms the last writes of this state");
         }
         Ok((replay, output))
     }
 
-    /// Restores `plan` once more, and goes beyond its target. A replay cannot go back.
+    /// Warns and returns true if release 0.3.0 may have continued another log in `chain`.
+    pub fn check_takeovers(&mut self, timeline: &Timeline, (chain, plan): &(Chain, Plan)) -> bool {
+        let plans = self.read(|it| shared_points::unproven_takeovers(it, timeline, (chain, plan)));
+        let doubt = plans.iter().find_map(|plan| match self.check_next_mark(chain, plan, None) {
+            Ok(true) => None,
+            Ok(false) => Some("no checksum can be read after a change of the leader".to_owned()),
+            Err(error) => Some(error),
+        });
+        let text = "a part of this range may be from a copy of a data directory";
+        doubt.map(|why| self.warn(&format!("{text}: {why}"))).is_some()
+    }
+
+    /// Restores `plan` into a temporary store for [`Replay::check_next_mark`], because a replay cannot go back.
     fn check_next_mark(
         &mut self,
         chain: &Chain,
         plan: &Plan,
-        place: Place<'_>,
-    ) -> Result<(), String> {
+        folder: Option<&Path>,
+    ) -> Result<bool, String> {
+        let place = Place::Temporary(folder);
         let (mut replay, mut output) = self.download(plan, place)?.import(place, true)?;
         self.apply(plan, &mut replay, &mut output)?;
-        let checked = self.read(|source| replay.check_next_mark(source, &mut output, chain));
-        if !checked.map_err(|error| {
-            format!("{error}, as if a leader had continued the backup of a copy")
-        })? {
-            self.warn("no checksum confirms the last writes of this state");
-        }
-        Ok(())
+        self.read(|source| replay.check_next_mark(source, &mut output, chain))
     }
 }

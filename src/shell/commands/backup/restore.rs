@@ -81,6 +81,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let timeline = choose::only(&arguments.access.timelines(&catalog)?)?;
     let plan = arguments.moment.plan(&mut archive, timeline, target)?;
+    archive.check_takeovers(timeline, &plan);
     let restore = Restore {
         wal_dir: arguments.member.wal_dir.as_deref(),
         compresses: arguments.member.ringd_compression,
@@ -128,6 +129,7 @@ pub fn to_founder(
         )?,
         highest: highest_revision(&catalog),
     };
+    archive.check_takeovers(timeline, &restore.plan);
     restore.to_member(&mut archive, &config.data_dir, member).map(|(report, _)| report)
 }
 

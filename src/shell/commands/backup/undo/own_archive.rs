@@ -83,17 +83,16 @@ fn select(
     {
         return Err(format!("{RENUMBERED}\n{}", list::text([timeline])));
     }
-    let (chain, plan) = arguments.moment.plan(archive, timeline, target)?;
-    if arguments.yes
-        && !arguments.moment.names_range()
-        && !archive.read(|source| shared_points::describe(source, timeline, &chain)).is_empty()
-    {
+    let plan = arguments.moment.plan(archive, timeline, target)?;
+    let may_be_mixed = archive.check_takeovers(timeline, &plan)
+        || !archive.read(|source| shared_points::describe(source, timeline, &plan.0)).is_empty();
+    if may_be_mixed && arguments.yes && !arguments.moment.names_range() {
         return Err(format!(
             "this range may have the keys of a copy; if a run without --yes shows the right changes, add --range-id {}",
-            ranges::RangeId::of(&chain)
+            ranges::RangeId::of(&plan.0)
         ));
     }
-    Ok((chain, plan))
+    Ok(plan)
 }
 
 /// Sends a marker through the cluster's log, and returns the segment after `chain` in which it arrives.
