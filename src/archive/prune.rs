@@ -7,6 +7,7 @@ use super::expiry::Expiry;
 use super::listing::{BATCH_MAX, Listing};
 use super::names::{Annotation, Event, Point, SegmentName, SnapshotName};
 use super::retention::Cutoff;
+use super::shared_points::is_foreign;
 
 /// Objects to delete, each list sorted by index.
 pub(crate) struct Unneeded {
@@ -47,7 +48,16 @@ impl Unneeded {
         );
         let own = &leading_to(BTreeSet::from([chain.end()])) - &others;
         let mut unneeded = Unneeded::all(timeline);
-        unneeded.snapshots.retain(|it| own.contains(&it.at));
+        // Release 0.3.0 can put the first snapshots of two copies at one point.
+        let is_own_root = |snapshot: &SnapshotName| {
+            let next = timeline.segments.iter().filter(|it| it.from == snapshot.at);
+            let kept = Vec::from_iter(next.filter(|it| !own.contains(&it.to)));
+            snapshot == chain.root()
+                && chain.segments.first().is_some_and(|it| it.writer == snapshot.writer)
+                && !kept.is_empty()
+                && kept.iter().all(|it| is_foreign(timeline, snapshot, it))
+        };
+        unneeded.snapshots.retain(|it| own.contains(&it.at) || is_own_root(it));
         unneeded.segments.retain(|it| own.contains(&it.to));
         // An annotation may outlast the part of a merged segment that it belongs to.
         let is_within = |it: &Annotation| {

@@ -1,4 +1,4 @@
-//! Segments of release 0.3.0 that end at the same empty entry.
+//! Points to which release 0.3.0 has led the objects of two copies.
 
 use std::collections::BTreeMap;
 
@@ -46,5 +46,18 @@ fn segments_with_one_end_and_different_writes_cause_a_warning() {
         let (timeline, identities) = (&catalog.timelines()[0], &Identities::default());
         let mut source = Source { bucket: &mut objects, identities, progress: &|_| {} };
         assert_eq!(describe(&mut source, timeline, &timeline.chains()[0]).len(), warnings);
+    }
+}
+
+#[test]
+fn range_is_pruned_with_its_own_first_snapshot() {
+    let from = Point::root(10, 1);
+    let snapshots = [1, 2].map(|writer| SnapshotName { at: from, writer, ..snapshot(10) });
+    let segments =
+        [(20, 1), (30, 2)].map(|(to, writer)| SegmentName { from, ..segment(10, to, writer) });
+    for (count, pruned) in [(1, &[][..]), (2, &snapshots[..1])] {
+        let timeline = timeline(&snapshots[..count], &segments);
+        let unneeded = prune::Unneeded::only_of(&timeline, &timeline.chains()[0], Some(from));
+        assert_eq!(unneeded.snapshots, pruned);
     }
 }
