@@ -222,18 +222,21 @@ fn is_option<K>(setting: &Setting<K>) -> bool {
     matches!(setting.origin, Origin::Option(_))
 }
 
-/// Finds the setting without which `build` works, or else one of two such settings, and the error that it causes.
+/// Names the settings without any one of which `build` works, and returns their error. Of several mistakes, it finds one.
 fn find_cause<K: Key, T, E>(
     settings: &[Setting<K>],
     build: impl Fn(&[Setting<K>]) -> Result<T, E>,
-) -> Option<(Origin, E)> {
+) -> Option<(String, E)> {
     let without = |all: &[Setting<K>], at: usize| [&all[..at], &all[at + 1..]].concat();
     let only_cause = |all: &[Setting<K>]| {
-        let at = (0..all.len()).find(|at| build(&without(all, *at)).is_ok())?;
-        Some((all[at].origin.clone(), build(all).err()?))
+        let causes = (0..all.len()).filter(|at| build(&without(all, *at)).is_ok());
+        let names =
+            causes.map(|at| all[at].origin.to_string()).reduce(|a, b| format!("{a} or {b}"));
+        names.zip(build(all).err())
     };
     only_cause(settings)
         .or_else(|| (0..settings.len()).find_map(|at| only_cause(&without(settings, at))))
+        .or_else(|| (2..settings.len()).find_map(|at| only_cause(&settings[at..])))
 }
 
 /// Calls `build`, and names the wrong setting in an error. The client's own errors name none.
@@ -316,16 +319,20 @@ mod tests {
     }
 
     #[test]
-    fn error_names_one_of_two_wrong_variables() {
-        let variables =
-            [("AWS_TIMEOUT", "x"), ("AWS_PROXY_URL", "1"), ("AWS_UNSIGNED_PAYLOAD", "y")];
+    fn error_names_one_of_several_wrong_variables() {
+        let variables = [
+            ("AWS_TIMEOUT", "x"),
+            ("AWS_CONNECT_TIMEOUT", "z"),
+            ("AWS_PROXY_URL", "1"),
+            ("AWS_UNSIGNED_PAYLOAD", "y"),
+        ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let settings = options::resolve::<AmazonS3ConfigKey>(&[], &variables).unwrap();
         let cause = find_cause(&settings, |some| {
             some.iter().find(|it| it.value != "1").map_or(Ok(()), |it| Err(it.key))
         });
         let origin = Origin::Variable("AWS_UNSIGNED_PAYLOAD".to_owned());
-        assert_eq!(cause, Some((origin, AmazonS3ConfigKey::UnsignedPayload)));
+        assert_eq!(cause, Some((origin.to_string(), AmazonS3ConfigKey::UnsignedPayload)));
     }
 
     #[test]
