@@ -103,7 +103,7 @@ pub struct Timeline {
     pub(super) annotations: Vec<Annotation>,
     /// For each segment that is a part of a merged one, the time of the last entry of that one.
     pub(super) merged_ms: Vec<Option<u64>>,
-    /// The points that can be restored, each with the position of the longest segment that leads there from another.
+    /// The points that can be restored, each with the position of the best segment that leads there from another.
     restorable: BTreeMap<Point, Option<usize>>,
     pub(super) store_clock: StoreClock,
     pub(super) omitted: Omitted,
@@ -173,8 +173,15 @@ impl Timeline {
         let mut restorable: BTreeMap<_, _> = snapshots.iter().map(|name| (name.at, None)).collect();
         for (position, segment) in segments.iter().enumerate() {
             if restorable.contains_key(&segment.from) {
-                // Of the segments with the same end, the longest is first.
-                restorable.entry(segment.to).or_default().get_or_insert(position);
+                // Of one writer's segments with the same end, the longest is first. An old disk may upload the same entries
+                // again, without their times and for other recipients.
+                let best = restorable.entry(segment.to).or_default().get_or_insert(position);
+                let SegmentName { writer, is_late, last_ms, .. } = segments[*best];
+                if segment.writer != writer
+                    && (segment.is_late, segment.last_ms) < (is_late, last_ms)
+                {
+                    *best = position;
+                }
             }
         }
         Timeline {
@@ -295,9 +302,15 @@ impl Timeline {
         all.filter(|(_, merged)| merged.is_none()).map(|(segment, _)| segment)
     }
 
-    /// The points at which no segment begins, by index.
+    /// Whether chains reach the end of `segment` through that of another writer.
+    pub(super) fn is_duplicate(&self, segment: &SegmentName) -> bool {
+        self.segment_into(segment.to).is_some_and(|at| self.segments[at].writer != segment.writer)
+    }
+
+    /// The points at which no segment begins, or only a duplicate, by index.
     pub(super) fn ends(&self) -> Vec<End> {
-        let begins: BTreeSet<Point> = self.segments.iter().map(|name| name.from).collect();
+        let begins: BTreeSet<Point> =
+            self.segments.iter().filter(|it| !self.is_duplicate(it)).map(|it| it.from).collect();
         let snapshots = self
             .snapshots
             .iter()

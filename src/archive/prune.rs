@@ -31,7 +31,7 @@ impl Unneeded {
     pub fn only_of(timeline: &Timeline, chain: &Chain, shared: Option<Point>) -> Unneeded {
         let leading_to = |mut points: BTreeSet<Point>| {
             for segment in timeline.segments.iter().rev() {
-                if points.contains(&segment.to) {
+                if points.contains(&segment.to) && !timeline.is_duplicate(segment) {
                     points.insert(segment.from);
                 }
             }
@@ -58,7 +58,7 @@ impl Unneeded {
                 && kept.iter().all(|it| is_foreign(timeline, snapshot, it))
         };
         unneeded.snapshots.retain(|it| own.contains(&it.at) || is_own_root(it));
-        unneeded.segments.retain(|it| own.contains(&it.to));
+        unneeded.segments.retain(|it| own.contains(&it.to) || own.contains(&it.from));
         // An annotation may outlast the part of a merged segment that it belongs to.
         let is_within = |it: &Annotation| {
             let passes = |name: &SegmentName| {

@@ -1,4 +1,4 @@
-//! Points to which release 0.3.0 has led the objects of two copies.
+//! Points to which the objects of two copies lead.
 
 use std::collections::BTreeMap;
 
@@ -59,5 +59,27 @@ fn range_is_pruned_with_its_own_first_snapshot() {
         let timeline = timeline(&snapshots[..count], &segments);
         let unneeded = prune::Unneeded::only_of(&timeline, &timeline.chains()[0], Some(from));
         assert_eq!(unneeded.snapshots, pruned);
+    }
+}
+
+/// An old disk continues the end at 15, and its second segment ends where one of the original does.
+#[test]
+fn late_upload_of_an_old_disk_replaces_no_segment_and_hides_no_range() {
+    for (is_late, ms) in [(false, 0), (false, HOUR_MS), (true, HOUR_MS)] {
+        let own = [10, 20, 30].map(|from| SegmentName { is_late, ..segment(from, from + 10, 2) });
+        let of_copy = [(15, 18), (18, 30)].map(|(from, to)| SegmentName {
+            is_late: true,
+            first_ms: ms,
+            last_ms: ms,
+            ..segment(from, to, 3)
+        });
+        let overlap = [segment(10, 15, 1)];
+        let timeline = timeline(&[snapshot(10)], &[&own[..], &overlap, &of_copy].concat());
+        let mut chains = timeline.chains();
+        chains.sort_by_key(Chain::last_index);
+        let found = Vec::from_iter(chains.iter().map(|it| &it.segments[..]));
+        assert_eq!(found, [&[overlap[0], of_copy[0]][..], &own]);
+        let unneeded = prune::Unneeded::only_of(&timeline, &chains[0], None);
+        assert_eq!(unneeded.segments, [&overlap[..], &of_copy].concat());
     }
 }
