@@ -111,11 +111,14 @@ pub(super) fn resolve<K: Key>(
     variables: &Pairs,
 ) -> Result<Vec<Setting<K>>, String> {
     let read = |pairs: &Pairs, origin: fn(String) -> Origin| {
-        let settings =
-            pairs.iter().filter(|(_, value)| !value.is_empty()).filter_map(|(name, value)| {
-                let key: K = name.to_lowercase().parse().ok()?;
-                Some(Setting { key, value: value.clone(), origin: origin(name.clone()) })
-            });
+        // The client refuses an empty kind of encryption, which may come from an unset shell variable.
+        let is_set = |(name, value): &&(String, String)| {
+            !value.is_empty() || name.ends_with("server_side_encryption")
+        };
+        let settings = pairs.iter().filter(is_set).filter_map(|(name, value)| {
+            let key: K = name.to_lowercase().parse().ok()?;
+            Some(Setting { key, value: value.clone(), origin: origin(name.clone()) })
+        });
         let mut settings: Vec<_> = settings.collect();
         settings.sort_by_key(|it| it.key.is_preferred());
         settings
@@ -309,6 +312,11 @@ mod tests {
             let found = s3(&format!("endpoint={given}"), "AWS_VIRTUAL_HOSTED_STYLE_REQUEST=True");
             assert_eq!(found.ok().as_ref().map(|values| values[1].as_str()), used);
         }
+    }
+
+    #[test]
+    fn empty_kind_of_encryption_reaches_the_client() {
+        assert_eq!(s3("server_side_encryption= region=", "").unwrap(), [""]);
     }
 
     #[test]
