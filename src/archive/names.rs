@@ -11,6 +11,9 @@ pub(crate) const ROOT: &str = "v1";
 const ANNOTATIONS: &str = "annotations";
 const ENTRIES: &str = "entries";
 const SNAPSHOTS: &str = "snapshots";
+/// The bits of an even tag that may be from the log's fingerprint, and from the writer.
+const LOG_BITS: u64 = 0x0000_0fff_ffff_0000;
+const SALT_BITS: u64 = 0x0000_0000_0000_fffe;
 
 /// A place in the log, at which objects begin and end.
 ///
@@ -30,19 +33,29 @@ impl Point {
     }
 
     /// The point after any entry of the log with the fingerprint `log`. Two logs can have the same entry without a
-    /// proposal ID, so the lower half of its tag identifies the log.
+    /// proposal ID, so a part of its tag identifies the log.
     pub(crate) fn in_log(index: u64, term: u64, data: &[u8], log: u64) -> Point {
         let point = Point::after(index, term, data);
-        if envelope::id_of(data) == 0 { point.with_lower_half(log as u32 & !1) } else { point }
+        if envelope::id_of(data) == 0 { point.with_bits(LOG_BITS, log) } else { point }
+    }
+
+    /// Keeps this point apart from that of another writer. Otherwise a chain could change from the segments of one to the other.
+    pub(crate) fn salted(self, writer: u32) -> Point {
+        self.with_bits(SALT_BITS, u64::from(writer) << 1)
     }
 
     /// Whether this point is after such an entry in some log.
     pub(crate) fn is_after(self, term: u64, data: &[u8]) -> bool {
-        self == Point::in_log(self.index, term, data, self.tag)
+        self.is_in_log(term, data, self.tag)
     }
 
-    fn with_lower_half(self, half: u32) -> Point {
-        Point { tag: self.tag >> 32 << 32 | u64::from(half), ..self }
+    /// Whether this point is after such an entry in the log with the fingerprint `log`.
+    pub(crate) fn is_in_log(self, term: u64, data: &[u8], log: u64) -> bool {
+        self.salted(0) == Point::in_log(self.index, term, data, log).salted(0)
+    }
+
+    fn with_bits(self, mask: u64, bits: u64) -> Point {
+        Point { tag: self.tag & !mask | bits & mask, ..self }
     }
 
     /// The point of a snapshot that no entries lead to. The member may no longer have the entry, so `log` identifies its log.
@@ -52,7 +65,7 @@ impl Point {
 
     /// Puts `writer` into the lower half of a root's tag. An old disk can have the state of an old root, at another time.
     pub(crate) fn of_writer(self, writer: u32) -> Point {
-        self.with_lower_half(writer << 1 | 1)
+        self.with_bits(u32::MAX.into(), (writer << 1 | 1).into())
     }
 
     pub(crate) fn is_root(self) -> bool {

@@ -13,6 +13,7 @@ use super::codec::{self, Encoder, Recipients, damaged};
 use super::header;
 use super::names::{Point, SegmentName};
 use crate::apply::checksum::Running;
+use crate::apply::envelope;
 use crate::apply::terms::Terms;
 
 const NAME: u8 = 0;
@@ -97,9 +98,16 @@ impl Body {
         self.last.as_ref().map(|(index, ..)| *index)
     }
 
-    /// The point after the last entry, in the log with the fingerprint `log`.
-    pub fn end(&self, log: u64) -> Option<Point> {
-        self.last.as_ref().map(|(index, term, data)| Point::in_log(*index, *term, data, log))
+    /// The point after the last entry, in the log with the fingerprint `log`. A copy of the data directory may upload that
+    /// entry too, so the point is salted unless `writer` has appended a proposal in its `own_term`.
+    pub fn end(&self, log: u64, writer: u32, own_term: u64) -> Option<Point> {
+        let (index, term, data) = self.last.as_ref()?;
+        let point = Point::in_log(*index, *term, data, log);
+        Some(if *term == own_term && envelope::id_of(data) != 0 {
+            point
+        } else {
+            point.salted(writer)
+        })
     }
 
     /// Completes the segment. `lease_ttl_min_s` is the only setting of a member that changes the effect of an entry.

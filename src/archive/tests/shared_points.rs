@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::*;
+use crate::apply::envelope;
 use crate::archive::shared_points::describe;
 
 /// A bucket that can only be read.
@@ -81,5 +82,20 @@ fn late_upload_of_an_old_disk_replaces_no_segment_and_hides_no_range() {
         assert_eq!(found, [&[overlap[0], of_copy[0]][..], &own]);
         let unneeded = prune::Unneeded::only_of(&timeline, &chains[0], None);
         assert_eq!(unneeded.segments, [&overlap[..], &of_copy].concat());
+    }
+}
+
+#[test]
+fn only_the_leader_that_has_appended_a_proposal_ends_a_segment_at_its_plain_point() {
+    let proposal = Bytes::from(envelope::wrap(9, envelope::Kind::Alarm, &[]));
+    for (data, own_term, is_plain) in
+        [(&proposal, 3, true), (&proposal, 4, false), (&Bytes::new(), 3, false)]
+    {
+        let mut body = Body::default();
+        body.push(10, 3, data.clone());
+        let [a, b] = [1, 2].map(|writer| body.end(0, writer, own_term).unwrap());
+        assert_eq!([a == b, a == Point::after(10, 3, data)], [is_plain; 2]);
+        assert!(a.is_in_log(3, data, 0) && a.is_after(3, data) && !a.is_after(4, data));
+        assert_eq!(a.is_in_log(3, data, u64::MAX), !data.is_empty());
     }
 }

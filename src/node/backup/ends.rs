@@ -59,7 +59,7 @@ impl Backup {
         // The consumer has moved on, so another end at the same index needs a new one.
         self.read_from(node, before);
         let (term, data) = (entry.term.0, upload::archived(&entry));
-        Some(if end == Point::in_log(entry.index.0, term, &data, log) {
+        Some(if end.is_in_log(term, &data, log) {
             Comparison::Same
         } else if end.is_after(term, &data) {
             Comparison::Unproven

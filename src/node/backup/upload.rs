@@ -264,7 +264,11 @@ impl Backup {
         let applier = &node.applier;
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let log = fingerprint(node, upload.collected(), self.writer);
-        let (from, Some(to)) = (upload.sealed_to, upload.open.end(log)) else { return };
+        let (from, Some(to)) =
+            (upload.sealed_to, upload.open.end(log, self.writer, self.led_term.0))
+        else {
+            return;
+        };
         let mut marks = self.marks.seal(from.index, to.index);
         // Empty entries have no mark.
         if marks.is_empty() && to.index == applier.applied_index() {
