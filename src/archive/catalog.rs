@@ -4,6 +4,7 @@
 //! from a point that can be restored. Several segments may begin at one point: a merged one beside its parts, the last
 //! upload of a deposed leader beside the first of its successor, or the uploads of two copies of a member.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
@@ -173,12 +174,12 @@ impl Timeline {
         let mut restorable: BTreeMap<_, _> = snapshots.iter().map(|name| (name.at, None)).collect();
         for (position, segment) in segments.iter().enumerate() {
             if restorable.contains_key(&segment.from) {
-                // Of one writer's segments with the same end, the longest is first. An old disk may upload the same entries
-                // again, without their times and for other recipients.
+                // Of one writer's segments with the same end, the longest is first. An old disk with release 0.3.0 may upload
+                // the same entries again, from an earlier point and without their times.
                 let best = restorable.entry(segment.to).or_default().get_or_insert(position);
-                let SegmentName { writer, is_late, last_ms, .. } = segments[*best];
-                if segment.writer != writer
-                    && (segment.is_late, segment.last_ms) < (is_late, last_ms)
+                let rank = |it: &SegmentName| (it.is_late, Reverse(it.from.index), it.last_ms);
+                if segment.writer != segments[*best].writer
+                    && rank(segment) < rank(&segments[*best])
                 {
                     *best = position;
                 }
@@ -297,7 +298,7 @@ impl Timeline {
     }
 
     /// The segments that no merged one replaces.
-    fn unmerged(&self) -> impl Iterator<Item = &SegmentName> {
+    pub(super) fn unmerged(&self) -> impl Iterator<Item = &SegmentName> {
         let all = self.segments.iter().zip(&self.merged_ms);
         all.filter(|(_, merged)| merged.is_none()).map(|(segment, _)| segment)
     }
@@ -413,7 +414,7 @@ pub(super) fn containing(segments: &[SegmentName]) -> Vec<Option<&SegmentName>> 
     let mut order: Vec<usize> = (0..segments.len()).collect();
     order.sort_by_key(|at| {
         let name = &segments[*at];
-        (name.writer, name.from.index, std::cmp::Reverse(name.to.index))
+        (name.writer, name.from.index, Reverse(name.to.index))
     });
     let (mut found, mut outer) = (vec![None; segments.len()], None::<&SegmentName>);
     for at in order {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::branches::Branch;
 use super::catalog::{Chain, Timeline, annotations_at};
-use super::names::{self, Annotation, Event, SegmentName, SnapshotName};
+use super::names::{self, Annotation, Event, Point, SegmentName, SnapshotName};
 use super::retention::running_ms;
 use super::{Recipients, Settings, times};
 
@@ -132,6 +132,14 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
         let is_explained = has_failed || is_pruned(run.last.from.index);
         add(run.missing(), run.first.first_ms, is_explained, is_latest);
     }
+    for it in after_covered_losses(timeline) {
+        add(
+            names::leading_to(timeline.id(), it.from),
+            it.first_ms,
+            is_pruned(it.from.index.saturating_sub(1)),
+            false,
+        );
+    }
     // A loss right before a snapshot leaves no orphaned segments, so the loop above misses it.
     for root in chains.iter().map(Chain::root).filter(|it| !it.at.is_root()) {
         let before = root.at.index.saturating_sub(1);
@@ -156,6 +164,25 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
         }
     }
     found
+}
+
+/// The segments whose predecessor is missing, while a late segment of another writer has its entries. Their times are lost.
+fn after_covered_losses(timeline: &Timeline) -> impl Iterator<Item = &SegmentName> {
+    let mut ends = BTreeMap::<u32, Point>::new();
+    timeline.unmerged().filter(move |it| {
+        let lacks_predecessor = match ends.insert(it.writer, it.to) {
+            Some(end) => end.index < it.from.index,
+            None => {
+                !it.from.is_root()
+                    && !timeline.is_restorable(it.from)
+                    && !timeline.has_segment_to(it.from)
+            }
+        };
+        lacks_predecessor
+            && timeline.segments.iter().any(|other| {
+                other.is_late && (other.from.index + 1..=other.to.index).contains(&it.from.index)
+            })
+    })
 }
 
 fn distinct(mut found: Vec<Loss>) -> Vec<Loss> {

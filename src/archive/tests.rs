@@ -215,9 +215,7 @@ fn archive_with_more_names_than_fit_is_pruned_in_batches() {
         assert_eq!((listing.timeline.segments.len(), listing.oldest.len()), (100, 20));
         let mut prune = || names.prune(point(5_000, 0), 5_000_000, 2_800_000);
         assert!(prune().base.is_some() && (0..20).any(|_| !prune().has_more));
-        // The segments that the branch bypasses stay a range.
-        let ends = branch.map(|_| 2_390).into_iter().chain([5_000]);
-        assert_eq!(ranges(&names.timeline()), Vec::from_iter(ends.map(|end| (first, end))));
+        assert_eq!(ranges(&names.timeline()), [(first, 5_000)]);
         assert_eq!(names.timeline().segments[0].from.index, first);
     }
 }

@@ -66,7 +66,7 @@ fn range_is_pruned_with_its_own_first_snapshot() {
 /// An old disk continues the end at 15, and its second segment ends where one of the original does.
 #[test]
 fn late_upload_of_an_old_disk_replaces_no_segment_and_hides_no_range() {
-    for (is_late, ms) in [(false, 0), (false, HOUR_MS), (true, HOUR_MS)] {
+    for (is_late, ms) in [(false, 0), (false, HOUR_MS), (true, 0), (true, HOUR_MS)] {
         let own = [10, 20, 30].map(|from| SegmentName { is_late, ..segment(from, from + 10, 2) });
         let of_copy = [(15, 18), (18, 30)].map(|(from, to)| SegmentName {
             is_late: true,
@@ -97,5 +97,17 @@ fn only_the_leader_that_has_appended_a_proposal_ends_a_segment_at_its_plain_poin
         assert_eq!([a == b, a == Point::after(10, 3, data)], [is_plain; 2]);
         assert!(a.is_in_log(3, data, 0) && a.is_after(3, data) && !a.is_after(4, data));
         assert_eq!(a.is_in_log(3, data, u64::MAX), !data.is_empty());
+    }
+}
+
+#[test]
+fn late_upload_of_an_old_disk_hides_no_lost_segment() {
+    for lost in 0..3 {
+        let mut segments = [10, 20, 30, 40].map(|from| segment(from, from + 10, 2)).to_vec();
+        segments.extend([segment(10, 15, 1), SegmentName { is_late: true, ..segment(15, 40, 3) }]);
+        assert_eq!(losses::losses(&timeline(&[snapshot(10)], &segments)), []);
+        let wanted = names::leading_to(7, segments.remove(lost).to);
+        let found = losses::losses(&timeline(&[snapshot(10)], &segments));
+        assert!(found.iter().any(|it| it.object == wanted && !it.is_expected), "{found:?}");
     }
 }
