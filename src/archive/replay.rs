@@ -309,7 +309,7 @@ impl Replay {
         self.expect_reached(plan.target)
     }
 
-    /// Goes on to the next mark of `chain`, and fails if that differs. Returns false if no mark can be read.
+    /// Fails if a snapshot of `chain` at this index differs, or its next mark. Returns false if there is nothing to compare.
     pub(crate) fn check_next_mark(
         mut self,
         source: &mut Source<'_>,
@@ -317,6 +317,13 @@ impl Replay {
         chain: &Chain,
     ) -> Result<bool, String> {
         let done = self.applier.applied_index();
+        let mut is_compared = false;
+        for name in chain.snapshots().iter().filter(|it| it.at.index == done) {
+            if let Ok(manifest) = source.manifest(name) {
+                self.verify(name, &manifest)?;
+                is_compared = done == chain.last_index();
+            }
+        }
         for planned in chain.segments.iter().filter(|it| it.to.index > done) {
             let Ok((name, content)) = source.segment_or_merged(*planned) else { break };
             let mark = content.marks.iter().find(|it| it.index > done);
@@ -326,7 +333,7 @@ impl Replay {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(is_compared)
     }
 
     fn expect_reached(&self, target: Target) -> Result<(), String> {

@@ -50,22 +50,28 @@ pub(crate) fn describe(source: &mut Source<'_>, timeline: &Timeline, chain: &Cha
     notes
 }
 
-/// Plans a restore to each such point at which release 0.3.0 has continued the objects of another writer. Only the next
-/// checksum shows that both had one log. The points that `plan` leaves behind are checked by its own replay.
+/// Plans a restore of the earlier objects up to each such point at which release 0.3.0 has continued another writer. Only
+/// the snapshots there and the next checksum show that both had one log. The replay of `plan` checks the points that it passes.
 pub(crate) fn unproven_takeovers(
     source: &mut Source<'_>,
     timeline: &Timeline,
     (chain, plan): (&Chain, &Plan),
 ) -> Vec<Plan> {
-    let replayed = plan.snapshot.at.index..plan.segments.last().map_or(0, |it| it.from.index);
-    let previous = [None].into_iter().chain(chain.segments.iter().map(Some));
-    let takeovers = previous.zip(&chain.segments).filter(|(previous, next)| {
-        next.writer != previous.map_or(chain.root().writer, |it| it.writer)
-            && !replayed.contains(&next.from.index)
-            && !measures(timeline, next.writer)
+    let replayed = plan.snapshot.at.index + 1..plan.segments.last().map_or(0, |it| it.from.index);
+    let (root, mut plans) = (chain.root(), Vec::new());
+    for (next, previous) in [None].into_iter().chain(chain.segments.iter().map(Some)).enumerate() {
+        let (at, writer) = previous.map_or((root.at, root.writer), |it| (it.to, it.writer));
+        let snapshots = chain.snapshots().iter().filter(|it| it.at == at).map(|it| it.writer);
+        let next = chain.segments.get(next).filter(|_| !replayed.contains(&at.index));
+        let mut writers = snapshots.chain(next.map(|it| it.writer));
+        if writers.any(|it| it != writer && !measures(timeline, it))
             && previous.is_none_or(|it| !ends_with_proposal(source, it))
-    });
-    takeovers.filter_map(|(_, next)| Plan::new(chain, Target::Index(next.from.index))).collect()
+        {
+            let base = chain.snapshots().iter().rfind(|it| it.at.index < at.index).unwrap_or(root);
+            plans.push(Plan::between(chain, base, at.index, Target::Index(at.index)));
+        }
+    }
+    plans
 }
 
 fn ends_with_proposal(source: &mut Source<'_>, name: &SegmentName) -> bool {

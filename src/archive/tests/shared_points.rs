@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::*;
 use crate::apply::envelope;
-use crate::archive::shared_points::describe;
+use crate::archive::shared_points::{describe, unproven_takeovers};
 
 /// A bucket that can only be read.
 struct Objects(BTreeMap<String, Bytes>);
@@ -109,5 +109,20 @@ fn late_upload_of_an_old_disk_hides_no_lost_segment() {
         let wanted = names::leading_to(7, segments.remove(lost).to);
         let found = losses::losses(&timeline(&[snapshot(10)], &segments));
         assert!(found.iter().any(|it| it.object == wanted && !it.is_expected), "{found:?}");
+    }
+}
+
+#[test]
+fn takeover_is_checked_from_before_the_snapshot_of_the_successor() {
+    let snapshots = [snapshot(10), SnapshotName { writer: 2, ..snapshot(20) }];
+    for count in 1..=3 {
+        let segments = [segment(10, 20, 1), segment(20, 30, 2), segment(30, 40, 2)];
+        let timeline = timeline(&snapshots, &segments[..count]);
+        let (chain, identities) = (&timeline.chains()[0], &Identities::default());
+        let mut source = Source { bucket: &mut Names::default(), identities, progress: &|_| {} };
+        let latest = Plan::new(chain, Target::Latest).unwrap();
+        let plans = unproven_takeovers(&mut source, &timeline, (chain, &latest));
+        let found = Vec::from_iter(plans.iter().map(|it| (it.snapshot, it.target)));
+        assert_eq!(found, [(snapshot(10), Target::Index(20))]);
     }
 }
