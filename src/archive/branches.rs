@@ -132,11 +132,17 @@ pub(crate) fn shared(
             index <= tip.index
                 && !chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&index))
         };
-        let points = Vec::from_iter(all.iter().copied().filter(|at| lacks(at.index)));
-        let count = points.partition_point(|at| known(reader.continues(other, &own, *at)));
-        let Some(&last) = points[..count].last().filter(|at| Some(**at) >= shared.last) else {
-            continue;
+        // That branch may have uploaded entries again, without their times.
+        let late = Vec::from_iter(other.segments.iter().filter(|it| it.is_late));
+        let lacks_time =
+            |index: u64| late.iter().any(|it| (it.from.index + 1..=it.to.index).contains(&index));
+        let is_needed = |at: &Point| {
+            lacks(at.index) || (Some(*at) > linked && !at.is_root() && lacks_time(at.index))
         };
+        let points = Vec::from_iter(all.iter().copied().filter(is_needed));
+        let count = points.partition_point(|at| known(reader.continues(other, &own, *at)));
+        let last = points[..count].last().copied().max(linked);
+        let Some(last) = last.filter(|at| Some(*at) >= shared.last) else { continue };
         // The first snapshot of an old disk has an old state with a recent time.
         if last.is_root()
             && other.states().any(|it| it.at.index > last.index && it.until_ms < chain.root().ms)
@@ -146,8 +152,9 @@ pub(crate) fn shared(
         // Both sides may begin with the same empty entry.
         let is_empty = reader.entry(&own, last.index + 1).is_ok_and(|(_, data)| data.is_empty());
         let index = last.index + 1 + u64::from(is_empty);
-        let next =
-            chain.segments.iter().find(|it| it.from == last && index < it.to.index && lacks(index));
+        let next = chain.segments.iter().find(|it| it.from == last && index < it.to.index);
+        let next = next
+            .filter(|it| (is_needed(&last) && lacks(index)) || (!it.is_late && lacks_time(index)));
         let mixed = next.filter(|_| known(reader.compare(other, &own, index))).copied();
         shared =
             Shared { last: Some(last), mixed: mixed.or(shared.mixed.filter(|it| it.from == last)) };

@@ -1,6 +1,7 @@
 //! Undos and restores with the archive of a copy or a predecessor.
 
 use std::io::{BufRead, BufReader};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use super::twins::release_0_3;
@@ -354,4 +355,36 @@ fn old_disk_with_the_state_of_the_first_snapshot_leaves_the_times_of_that_range_
     let ranges = lab.timelines().remove(0)["ranges"].take();
     assert_eq!(ranges.as_array().map(Vec::len), Some(2), "{ranges}");
     assert_ne!(ranges[0]["first_time"], ranges[1]["first_time"], "{ranges}");
+}
+
+/// Returns the segments of two writes, and a time between them. The archive also has a short range from before them.
+fn write_after_overlap(lab: &Lab) -> (Vec<PathBuf>, String) {
+    write(lab, "data", "1");
+    copy(lab, "archive", "first");
+    write(lab, "data", "2");
+    // The next run does not see that upload, like the successor of a slow leader.
+    rename(lab, "archive", "overlap");
+    rename(lab, "first", "archive");
+    let time = write(lab, "data", "3");
+    write(lab, "data", "4");
+    let segments = lab.objects("entries");
+    copy(lab, "overlap", "archive");
+    copy(lab, "data", "clone");
+    write(lab, "clone", "foreign");
+    (segments, time)
+}
+
+#[test]
+fn prune_of_a_copy_keeps_the_shared_past_that_the_original_has_uploaded_again() {
+    let lab = Lab::new();
+    let (segments, _) = write_after_overlap(&lab);
+    let timeline = lab.timelines().remove(0);
+    rename(&lab, "archive", "whole");
+    rename(&lab, "overlap", "archive");
+    write(&lab, "data", "own");
+    copy(&lab, "whole", "archive");
+    let [id, end] = [&timeline["id"], &timeline["ranges"][1]["last_time"]];
+    lab.run(&format!("backup prune URL --timeline {id} --range-ending {end} --force --yes"));
+    assert!(segments.iter().all(|it| it.exists()));
+    assert_eq!(lab.dump(&lab.restore("", &[])), "a own");
 }
