@@ -99,9 +99,16 @@ pub(crate) enum TaskResult {
     Inventory(Inventory),
 }
 
+/// An end of a timeline.
+pub(crate) struct Candidate {
+    pub at: Point,
+    /// The next point of each of some writers. A log that has one of them is already uploaded beyond this end.
+    pub later: Vec<Point>,
+}
+
 pub(crate) struct Tail {
     /// The points at which the timeline can be continued, the best last.
-    pub ends: Vec<Point>,
+    pub ends: Vec<Candidate>,
     /// The index of the most recent of them.
     pub newest: Option<u64>,
     pub is_empty: bool,
@@ -264,7 +271,19 @@ fn tail(
     let newest = ends.iter().max_by_key(|end| (end.ms, end.at)).map(|end| end.at.index);
     // A snapshot that no entries lead to comes last: continuing the entries avoids a gap.
     ends.sort_by_key(|end| (end.has_segment, end.at));
-    let ends = ends.iter().skip(ends.len().saturating_sub(ENDS_MAX)).map(|end| end.at).collect();
+    let candidate = |at: Point| {
+        let mut writers = BTreeSet::new();
+        let later = timeline
+            .segments
+            .iter()
+            .filter(|it| it.to.index > at.index && writers.insert(it.writer));
+        Candidate { at, later: later.take(ENDS_MAX).map(|it| it.to).collect() }
+    };
+    let ends = ends
+        .iter()
+        .skip(ends.len().saturating_sub(ENDS_MAX))
+        .map(|end| candidate(end.at))
+        .collect();
     Ok(TaskResult::Tail(Tail { ends, newest, is_empty: timeline.objects() == 0 }))
 }
 

@@ -97,7 +97,7 @@ use bytes::Bytes;
 pub use catalog::{Catalog, Chain, Stranded, Timeline};
 pub use choice::{Choice, choose};
 pub use codec::{Identities, Recipients};
-pub(crate) use jobs::{Inventory, Tail, Task, TaskResult};
+pub(crate) use jobs::{Candidate, Inventory, Tail, Task, TaskResult};
 pub use jobs::{Job, Lane, Outcome};
 pub(crate) use names::{Annotation, Event, ROOT};
 pub use names::{Point, SegmentName, SnapshotName};

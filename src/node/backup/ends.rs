@@ -1,7 +1,7 @@
 //! A new leader finds the end of the archive that its log continues. Other ends may be those of a copy of a data directory.
 
 use super::{Backup, Stage, upload};
-use crate::archive::Point;
+use crate::archive::{Candidate, Point};
 use crate::node::Node;
 use crate::node::log::consumers::Compacted;
 use crate::raft::LogIndex;
@@ -17,18 +17,23 @@ enum Comparison {
 
 impl Backup {
     /// Continues at the last of `ends` that this member's log has.
-    pub(super) fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Point>) {
+    pub(super) fn match_ends(&mut self, node: &mut Node, mut ends: Vec<Candidate>) {
         let is_replaced = self.stopping_ms.is_some() && !self.is_in_charge(node);
-        if is_replaced && ends.iter().any(|it| it.index > node.applier.applied_index()) {
+        if is_replaced && ends.iter().any(|it| it.at.index > node.applier.applied_index()) {
             // The successor has uploaded more than this member has applied, which is no gap.
             return self.follow(node);
         }
-        while let Some(&end) = ends.last() {
-            match self.compare(node, end) {
-                Some(Comparison::Same) => return self.resume(node, end),
-                Some(Comparison::Differs) => self.contradicted = self.contradicted.max(Some(end)),
-                Some(Comparison::Unproven) => {}
-                None => return self.stage = Stage::Matching(ends),
+        while let Some(Candidate { at, later }) = ends.last_mut() {
+            let Some(found) = self.compare(node, *later.last().unwrap_or(at)) else {
+                return self.stage = Stage::Matching(ends);
+            };
+            match (later.pop(), found) {
+                (None, Comparison::Same) => return self.resume(node, *at),
+                (None, Comparison::Differs) => self.contradicted = self.contradicted.max(Some(*at)),
+                (None, Comparison::Unproven) => {}
+                // The entries up to there would be uploaded again, without their times.
+                (Some(_), Comparison::Same) => {}
+                (Some(_), _) => continue,
             }
             ends.pop();
         }

@@ -24,7 +24,9 @@ use std::sync::Arc;
 
 use crate::apply::envelope::Kind;
 use crate::apply::{checksum, history};
-use crate::archive::{Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes};
+use crate::archive::{
+    Candidate, Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes,
+};
 use crate::node::Node;
 use crate::node::log::consumers::ConsumerId;
 use crate::raft::{self, LogIndex, Term};
@@ -73,7 +75,7 @@ enum Stage {
     /// This member leads, and lists the archive to find its end.
     Listing,
     /// It compares these ends of the archive with its log, last first.
-    Matching(Vec<Point>),
+    Matching(Vec<Candidate>),
     /// Its log continues nothing in the archive, so it must begin with a snapshot. While the store refuses writes, it
     /// prunes at this time, because the store may be full.
     NeedsSnapshot {
@@ -311,8 +313,10 @@ impl Backup {
             (Stage::Listing, _) => self.stage = Stage::Matching(ends),
             (Stage::Following { .. }, Some(end)) => {
                 // A short branch may have the last time, because of a wrong clock.
-                let applied =
-                    ends.iter().map(|it| it.index).filter(|it| *it <= node.applier.applied_index());
+                let applied = ends
+                    .iter()
+                    .map(|it| it.at.index)
+                    .filter(|it| *it <= node.applier.applied_index());
                 let end = applied.fold(end, u64::max);
                 self.marks.begin_after(end);
                 self.hold_log(node, end);
