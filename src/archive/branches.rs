@@ -61,7 +61,7 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
                         Unknown::NeverRecorded => true,
                         Unknown::Lost(why) => {
                             new.doubt = Some(why);
-                            is_left_over(&new, longer)
+                            is_left_over(timeline, &new)
                         }
                     };
                     if has_expired(&new, &longer.objects) {
@@ -70,7 +70,7 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
                     let is_assumed = is_harmless
                         && is_in_order(&new, &longer.objects)
                         && !has_seen_fork(&new, longer);
-                    if is_assumed && !is_left_over(&new, longer) {
+                    if is_assumed && !is_left_over(timeline, &new) {
                         longer.unproven_gaps.push(tip.index);
                     }
                     is_assumed
@@ -167,12 +167,10 @@ pub(crate) fn shared(
 }
 
 /// Whether `earlier` has only annotations from before a pruned beginning. Release 0.3.0 leaves these when it prunes.
-fn is_left_over(earlier: &Branch, later: &Branch) -> bool {
-    let first = later.objects.snapshots.first().map(|it| it.at);
+fn is_left_over(timeline: &Timeline, earlier: &Branch) -> bool {
+    let first = timeline.snapshots.first().map(|it| it.at);
     earlier.objects.objects() == 0
-        && first.is_some_and(|at| {
-            earlier.tip < at && !at.is_root() && !later.objects.has_segment_to(at)
-        })
+        && first.is_some_and(|at| earlier.tip < at && !at.is_root() && !timeline.has_segment_to(at))
 }
 
 fn is_in_order(earlier: &Branch, later: &Timeline) -> bool {

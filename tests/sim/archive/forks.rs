@@ -216,9 +216,9 @@ impl Fork {
 
 #[test]
 fn lost_objects_hide_no_fork_and_a_fork_hides_no_lost_object() {
-    // In two runs, only an annotation about its clock shows the end of the copy. In the last, it loses every trace of its snapshot.
-    for seed in
-        seeds(12).chain([14, 82, 47].into_iter().filter(|_| setting::<u64>("SIM_SEED").is_none()))
+    // In two runs, only an annotation about its clock shows the end of the copy. In two more, it loses its snapshot.
+    for seed in seeds(12)
+        .chain([14, 82, 47, 162].into_iter().filter(|_| setting::<u64>("SIM_SEED").is_none()))
     {
         let random = &mut Random::new(seed);
         let mut fork = Fork::new(seed, random);
