@@ -85,6 +85,16 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
     branches
 }
 
+/// Whether only times and revisions suggest that the later objects continue `chain`.
+pub(crate) fn precedes_unproven_gap(
+    source: &mut Source<'_>,
+    timeline: &Timeline,
+    chain: &Chain,
+) -> bool {
+    let own = split(source, timeline).into_iter().filter(|it| it.points.contains(&chain.end()));
+    own.flat_map(|it| it.unproven_gaps).any(|index| index >= chain.last_index())
+}
+
 /// Whether the log of `branch` is proven to lead through the `point` of `other`.
 pub(super) fn passes_through(
     source: &mut Source<'_>,

@@ -290,6 +290,11 @@ fn copy_of_release_0_3_does_not_silently_replace_the_original_that_it_has_overta
         if elections == 1 {
             assert!(lab.outputs(restore).expect(restore).1.contains("warning: no snapshot shows"));
             assert!(lab.run("backup verify URL").contains("note: no snapshot shows"));
+            let server = start("copy", &[]);
+            lab.ctl(&server, "compaction 30");
+            let undo =
+                format!("backup undo URL --endpoints {} --prefix a --yes", server.endpoint());
+            lab.refuses(&format!("{undo} --to-revision 3"), "may have the keys of a copy");
         } else {
             lab.refuses(restore, "have different writes");
         }

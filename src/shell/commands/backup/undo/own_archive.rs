@@ -8,7 +8,7 @@ use super::history;
 use crate::archive::same_history::{self, Marker};
 use crate::archive::selection::RENUMBERED;
 use crate::archive::{
-    Catalog, Chain, Plan, SegmentName, Target, hidden_writes, ranges, shared_points,
+    Catalog, Chain, Plan, SegmentName, Target, branches, hidden_writes, ranges, shared_points,
 };
 use crate::client::Method;
 use crate::ctl::failure::Failure;
@@ -85,6 +85,7 @@ fn select(
     }
     let plan = arguments.moment.plan(archive, timeline, target)?;
     let may_be_mixed = archive.check_takeovers(timeline, &plan)
+        || archive.read(|source| branches::precedes_unproven_gap(source, timeline, &plan.0))
         || !archive.read(|source| shared_points::describe(source, timeline, &plan.0)).is_empty();
     if may_be_mixed && arguments.yes && !arguments.moment.names_range() {
         return Err(format!(
