@@ -111,7 +111,7 @@ pub(super) fn passes_through(
 #[derive(Default)]
 pub(crate) struct Shared {
     pub last: Option<Point>,
-    /// The segment after that point, if it has writes from before and from after the fork.
+    /// The segment after that point, if it may have writes from before and from after the fork.
     pub mixed: Option<SegmentName>,
 }
 
@@ -153,19 +153,24 @@ pub(crate) fn shared(
         let count = points.partition_point(|at| known(reader.continues(other, &own, *at)));
         let last = points[..count].last().copied().max(linked);
         let Some(last) = last.filter(|at| Some(*at) >= shared.last) else { continue };
-        // The first snapshot of an old disk has an old state with a recent time.
+        // The first snapshot of an old disk has an old state with a recent date.
+        let date_ms = |writer: u32, ms: u64| timeline.store_clock.date_ms(writer, ms).unwrap_or(ms);
+        let root_ms = date_ms(chain.root().writer, chain.root().ms);
         if last.is_root()
-            && other.states().any(|it| it.at.index > last.index && it.until_ms < chain.root().ms)
+            && other
+                .states()
+                .any(|it| it.at.index > last.index && date_ms(it.writer, it.until_ms) < root_ms)
         {
             continue;
         }
-        // Both sides may begin with the same empty entry.
-        let is_empty = reader.entry(&own, last.index + 1).is_ok_and(|(_, data)| data.is_empty());
-        let index = last.index + 1 + u64::from(is_empty);
-        let next = chain.segments.iter().find(|it| it.from == last && index < it.to.index);
-        let next = next
-            .filter(|it| (is_needed(&last) && lacks(index)) || (!it.is_late && lacks_time(index)));
-        let mixed = next.filter(|_| known(reader.compare(other, &own, index))).copied();
+        let mixed = chain.segments.iter().find(|it| it.from == last).copied().filter(|next| {
+            // An overlap may have the first entries, and both sides may begin a term with the same empty one.
+            let first_needed = (last.index + 1..next.to.index).find(|index| {
+                (lacks(*index) || (!next.is_late && lacks_time(*index)))
+                    && !reader.entry(&own, *index).is_ok_and(|(_, data)| data.is_empty())
+            });
+            first_needed.is_some_and(|index| reader.compare(other, &own, index).unwrap_or(true))
+        });
         shared =
             Shared { last: Some(last), mixed: mixed.or(shared.mixed.filter(|it| it.from == last)) };
     }

@@ -402,3 +402,29 @@ fn original_continues_no_overlap_after_a_copy_has_taken_its_end() {
     assert_eq!(lab.objects("snapshots").len(), 2);
     assert_eq!(lab.dump(&lab.restore("--range 3", &[])), "a own");
 }
+
+#[test]
+fn overlap_does_not_let_a_prune_delete_the_shared_writes_after_it() {
+    let lab = Lab::new();
+    let write_without_backup = |value: &str| {
+        let mut server = Server::start_at(Kind::Ringd, &[], &lab.path("data"));
+        lab.put(&server, "a", value);
+        server.stop();
+    };
+    write(&lab, "data", "1");
+    copy(&lab, "archive", "first");
+    write(&lab, "data", "2");
+    rename(&lab, "archive", "overlap");
+    write_without_backup("shared");
+    copy(&lab, "data", "rolled-back");
+    write_without_backup("mistake");
+    write(&lab, "rolled-back", "own");
+    rename(&lab, "archive", "later");
+    rename(&lab, "first", "archive");
+    write(&lab, "data", "abandoned");
+    let timeline = lab.timelines().remove(0);
+    ["overlap", "later"].iter().for_each(|it| copy(&lab, it, "archive"));
+    let [id, end] = [&timeline["id"], &timeline["ranges"][0]["last_time"]];
+    let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force --yes");
+    lab.refuses(&prune, "--give-up-shared");
+}

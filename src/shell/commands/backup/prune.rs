@@ -15,7 +15,7 @@ use crate::archive::{Bucket, Catalog, ROOT, activity, branches};
 use crate::shell::archive::ObjectBucket;
 use crate::shell::commands::out;
 
-const MIXED: &str = "are in one object, and the first of them are also the past of another range; to give up these \
+const MIXED: &str = "are in one object, and the first of them may also be the past of another range; to give up these \
                      moments, add --give-up-shared";
 const UNCOMPARED: &str =
     "This range may have the past of another one; if you are sure, add --without-comparing.";
