@@ -86,13 +86,9 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
 }
 
 /// Whether only times and revisions suggest that the later objects continue `chain`.
-pub(crate) fn precedes_unproven_gap(
-    source: &mut Source<'_>,
-    timeline: &Timeline,
-    chain: &Chain,
-) -> bool {
-    let own = split(source, timeline).into_iter().filter(|it| it.points.contains(&chain.end()));
-    own.flat_map(|it| it.unproven_gaps).any(|index| index >= chain.last_index())
+pub(crate) fn precedes_unproven_gap(branches: &[Branch], chain: &Chain) -> bool {
+    let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
+    own.flat_map(|it| &it.unproven_gaps).any(|index| *index >= chain.last_index())
 }
 
 /// Whether the log of `branch` is proven to lead through the `point` of `other`.
@@ -126,7 +122,8 @@ pub(crate) fn shared(
     );
     let (own, mut reader) =
         (timeline.at(&all), Reader { source, terms: BTreeMap::new(), segment: None });
-    let (mut shared, mut error) = (Shared::default(), None);
+    let mut shared = Shared::default();
+    let mut error = precedes_unproven_gap(&branches, chain).then_some(Unknown::NeverRecorded);
     let mut known =
         |result: Result<bool, Unknown>| result.map_err(|unknown| error = Some(unknown)) == Ok(true);
     for Branch { objects: other, tip, points: known_points, .. } in

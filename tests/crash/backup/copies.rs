@@ -290,6 +290,9 @@ fn copy_of_release_0_3_does_not_silently_replace_the_original_that_it_has_overta
         if elections == 1 {
             assert!(lab.outputs(restore).expect(restore).1.contains("warning: no snapshot shows"));
             assert!(lab.run("backup verify URL").contains("note: no snapshot shows"));
+            let [id, end] = [&timeline["id"], &timeline["ranges"][0]["last_time"]];
+            let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force");
+            lab.refuses(&prune, "--without-comparing");
             let server = start("copy", &[]);
             lab.ctl(&server, "compaction 30");
             let undo =

@@ -85,7 +85,10 @@ fn select(
     }
     let plan = arguments.moment.plan(archive, timeline, target)?;
     let may_be_mixed = archive.check_takeovers(timeline, &plan)
-        || archive.read(|source| branches::precedes_unproven_gap(source, timeline, &plan.0))
+        || branches::precedes_unproven_gap(
+            &archive.read(|it| branches::split(it, timeline)),
+            &plan.0,
+        )
         || !archive.read(|source| shared_points::describe(source, timeline, &plan.0)).is_empty();
     if may_be_mixed && arguments.yes && !arguments.moment.names_range() {
         return Err(format!(
