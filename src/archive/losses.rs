@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use super::branches::Branch;
 use super::catalog::{Chain, Timeline, annotations_at};
+use super::clock_check::measures;
 use super::names::{self, Annotation, Event, Point, SegmentName, SnapshotName};
 use super::retention::running_ms;
 use super::{Recipients, Settings, times};
@@ -170,15 +171,13 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
 fn after_covered_losses(timeline: &Timeline) -> impl Iterator<Item = &SegmentName> {
     let mut ends = BTreeMap::<u32, Point>::new();
     timeline.unmerged().filter(move |it| {
-        let lacks_predecessor = match ends.insert(it.writer, it.to) {
-            Some(end) => end.index < it.from.index,
-            None => {
-                !it.from.is_root()
-                    && !timeline.is_restorable(it.from)
-                    && !timeline.has_segment_to(it.from)
-            }
-        };
-        lacks_predecessor
+        // Release 0.3.0 keeps its writer while another member leads.
+        let has_hole = ends.insert(it.writer, it.to).is_some_and(|end| end.index < it.from.index)
+            && measures(timeline, it.writer);
+        let is_reached = it.from.is_root()
+            || timeline.is_restorable(it.from)
+            || timeline.has_segment_to(it.from);
+        (has_hole || !is_reached)
             && timeline.segments.iter().any(|other| {
                 other.is_late && (other.from.index + 1..=other.to.index).contains(&it.from.index)
             })

@@ -107,7 +107,10 @@ fn late_upload_of_an_old_disk_hides_no_lost_segment() {
         segments.extend([segment(10, 15, 1), SegmentName { is_late: true, ..segment(15, 40, 3) }]);
         assert_eq!(losses::losses(&timeline(&[snapshot(10)], &segments)), []);
         let wanted = names::leading_to(7, segments.remove(lost).to);
-        let found = losses::losses(&timeline(&[snapshot(10)], &segments));
+        let mut timeline = timeline(&[snapshot(10)], &segments);
+        let start = Annotation::of_snapshot(&snapshot(10));
+        timeline.annotations.push(Annotation { writer: 2, event: Event::Start, ..start });
+        let found = losses::losses(&timeline);
         assert!(found.iter().any(|it| it.object == wanted && !it.is_expected), "{found:?}");
     }
 }
@@ -125,4 +128,11 @@ fn takeover_is_checked_from_before_the_snapshot_of_the_successor() {
         let found = Vec::from_iter(plans.iter().map(|it| (it.snapshot, it.target)));
         assert_eq!(found, [(snapshot(10), Target::Index(20))]);
     }
+}
+
+#[test]
+fn writer_of_release_0_3_that_leads_again_has_lost_nothing() {
+    let between = SegmentName { is_late: true, ..segment(20, 30, 2) };
+    let timeline = timeline(&[snapshot(10)], &[segment(10, 20, 1), between, segment(30, 40, 1)]);
+    assert_eq!(losses::losses(&timeline), []);
 }
