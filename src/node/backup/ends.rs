@@ -11,7 +11,9 @@ enum Comparison {
     Same,
     /// The log has another entry at that index.
     Differs,
-    /// The log lacks that index, or has another fingerprint. The uploader may have known other terms, or have run release 0.3.0.
+    /// The log has that entry, but another fingerprint. The uploader may have known other terms, or have run release 0.3.0.
+    MayBeSame,
+    /// The log lacks that index, or does not match a first snapshot.
     Unproven,
 }
 
@@ -30,9 +32,9 @@ impl Backup {
             match (later.pop(), found) {
                 (None, Comparison::Same) => return self.resume(node, *at),
                 (None, Comparison::Differs) => self.contradicted = self.contradicted.max(Some(*at)),
-                (None, Comparison::Unproven) => {}
+                (None, Comparison::MayBeSame | Comparison::Unproven) => {}
                 // The entries up to there would be uploaded again, without their times.
-                (Some(_), Comparison::Same) => {}
+                (Some(_), Comparison::Same | Comparison::MayBeSame) => {}
                 (Some(_), _) => continue,
             }
             ends.pop();
@@ -67,7 +69,7 @@ impl Backup {
         Some(if end.is_in_log(term, &data, log) {
             Comparison::Same
         } else if end.is_after(term, &data) {
-            Comparison::Unproven
+            Comparison::MayBeSame
         } else {
             Comparison::Differs
         })
