@@ -119,6 +119,8 @@ pub(crate) struct Inventory {
     pub end: Point,
     /// The snapshot from which that point is restored, and the size of the segments in between.
     pub base: Option<(SnapshotName, u64)>,
+    /// Whether one of these segments is for other recipients than this member's.
+    pub has_other_key: bool,
     pub oldest_ms: Option<u64>,
     pub objects: usize,
     /// Whether the listing was too long to keep all names.
@@ -324,10 +326,14 @@ fn inventory(
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
     });
+    let has_other_key = own.as_ref().zip(base).is_some_and(|(chain, (base, _))| {
+        chain.segments_after(&base).iter().any(|it| it.key != settings.recipients.id())
+    });
     let measurements = timeline.annotations.iter().filter(|it| it.is_measurement());
     TaskResult::Inventory(Inventory {
         end,
         base,
+        has_other_key,
         oldest_ms: own.and_then(|chain| Some(chain.snapshots().iter().find(stays)?.ms)),
         objects: listing.objects,
         is_partial: !listing.oldest.is_empty(),

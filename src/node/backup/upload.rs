@@ -69,6 +69,8 @@ pub(super) struct Upload {
     /// The point of the last snapshot that was begun. A merged segment must not pass over it.
     cut: Point,
     base: Base,
+    /// Whether a segment after the base is for other recipients.
+    has_other_key: bool,
     /// When the last inventory ended, the pause after it, and the point that it checked.
     inventory: Option<(u64, u64, Point)>,
 }
@@ -129,6 +131,7 @@ impl Upload {
             merged: None,
             cut: end,
             base,
+            has_other_key: false,
             inventory: None,
         }))
     }
@@ -436,6 +439,7 @@ impl Backup {
                     || *bytes > (REPLAY_FACTOR * base.bytes).max(REPLAY_BYTES_MIN)
                     // The newest state must not depend on a key that was replaced.
                     || base.key != self.settings.recipients.id()
+                    || upload.has_other_key
             }
         }
     }
@@ -583,7 +587,7 @@ impl Backup {
         if let Stage::Uploading(upload) = &mut self.stage {
             // A snapshot from an earlier run may be a base too. The inventory finds that out.
             upload.base = if upload.cut == name.at { Base::Found(name, 0) } else { Base::Unknown };
-            upload.inventory = None;
+            (upload.inventory, upload.has_other_key) = (None, false);
         }
     }
 
@@ -612,7 +616,7 @@ impl Backup {
             self.settings.inventory_interval_ms().max(objects as u64 * LISTING_MS_PER_OBJECT);
         upload.inventory =
             Some((node.now_ms, if inventory.has_more { MORE_PRUNING_MS } else { pause_ms }, end));
-        self.status.oldest_ms = oldest_ms;
+        (self.status.oldest_ms, upload.has_other_key) = (oldest_ms, inventory.has_other_key);
         if base.is_none() && !inventory.is_partial && matches!(upload.base, Base::Found(..)) {
             self.status.gaps += 1;
             tracing::error!(timeline, "objects of the backup are missing; a new snapshot follows");

@@ -316,3 +316,22 @@ fn verify_fails_if_only_the_start_of_a_timeline_was_uploaded() {
     }
     lab.refuses("backup verify URL", "no moment can be restored");
 }
+
+#[test]
+fn latest_state_needs_no_key_of_a_leader_whose_snapshot_has_failed() {
+    let lab = Lab::new();
+    for (recipients, snapshots) in [("none", 1), (RECIPIENT, 2), ("none", 2)] {
+        let mut server = start(&lab, "data", &[&format!("--ringd-backup-recipients={recipients}")]);
+        eventually("it has a snapshot", || {
+            (lab.objects("snapshots").len() == snapshots).then_some(())
+        });
+        lab.wait_for(lab.put(&server, "a", recipients));
+        server.stop();
+        for name in
+            lab.objects("snapshots").iter().filter(|it| it.extension() == Some("age".as_ref()))
+        {
+            std::fs::remove_file(name).expect("it is lost");
+        }
+    }
+    assert_eq!(lab.dump(&lab.restore("", &[])), "a none");
+}
