@@ -365,27 +365,27 @@ fn old_disk_with_the_state_of_the_first_snapshot_leaves_the_times_of_that_range_
     assert_ne!(ranges[0]["first_time"], ranges[1]["first_time"], "{ranges}");
 }
 
-/// Returns the segments of `data`, which a copy has continued. A short range overlaps them.
-fn write_after_overlap(lab: &Lab) -> Vec<PathBuf> {
+/// Returns the segments of `data`, which a copy has continued, and the time of the value 3. A short range overlaps them.
+fn write_after_overlap(lab: &Lab) -> (Vec<PathBuf>, String) {
     write(lab, "data", "1");
     copy(lab, "archive", "first");
     write(lab, "data", "2");
     // The next run does not see that upload, like the successor of a slow leader.
     rename(lab, "archive", "overlap");
     rename(lab, "first", "archive");
-    write(lab, "data", "3");
+    let time = write(lab, "data", "3");
     write(lab, "data", "4");
     let segments = lab.objects("entries");
     copy(lab, "overlap", "archive");
     copy(lab, "data", "clone");
     write(lab, "clone", "foreign");
-    segments
+    (segments, time)
 }
 
 #[test]
 fn prune_of_a_copy_keeps_the_shared_past_that_the_original_has_uploaded_again() {
     let lab = Lab::new();
-    let segments = write_after_overlap(&lab);
+    let (segments, _) = write_after_overlap(&lab);
     let timeline = lab.timelines().remove(0);
     rename(&lab, "archive", "whole");
     rename(&lab, "overlap", "archive");
@@ -400,10 +400,14 @@ fn prune_of_a_copy_keeps_the_shared_past_that_the_original_has_uploaded_again() 
 #[test]
 fn original_continues_no_overlap_after_a_copy_has_taken_its_end() {
     let lab = Lab::new();
-    write_after_overlap(&lab);
+    let (_, time) = write_after_overlap(&lab);
+    let timeline = lab.timelines().remove(0);
     write(&lab, "data", "own");
     assert_eq!(lab.objects("snapshots").len(), 2);
     assert_eq!(lab.dump(&lab.restore("--range 3", &[])), "a own");
+    let [id, end] = [&timeline["id"], &timeline["ranges"][1]["last_time"]];
+    lab.run(&format!("backup prune URL --timeline {id} --range-ending {end} --force --yes"));
+    assert_eq!(lab.dump(&lab.restore(&format!("--to-time {time}"), &[])), "a 3");
 }
 
 #[test]
