@@ -17,6 +17,7 @@
 //! collector.rs  which names a catalog needs
 //! ancestors.rs  which points the names link to one log
 //! branches.rs   which objects have the entries of one log
+//! same_log.rs   whether two sets of objects have the same entries
 //! shared_points.rs where release 0.3.0 has linked two logs
 //! activity.rs   whether a cluster still writes
 //! listing.rs    a member's listing, in bounded memory
@@ -77,6 +78,7 @@ pub(crate) mod ranges;
 mod replay;
 mod retention;
 pub(crate) mod same_history;
+mod same_log;
 mod segment;
 pub(crate) mod selection;
 pub(crate) mod shared_points;
