@@ -11,6 +11,7 @@ pub use crate::member::{bootstrap, failure, life, open, serving, settings, volum
 
 use crate::archive::{
     Catalog, Chain, Job, Outcome, Plan, Replay, Source, Timeline, branches, hidden_writes, losses,
+    prune_range,
 };
 use crate::autopilot::Report;
 use crate::node::Node;
@@ -41,6 +42,16 @@ pub fn run_dated(job: Job, bucket: &mut dyn DatedBucket) -> Outcome {
 pub fn missing_objects(source: &mut Source<'_>, timeline: &Timeline) -> Vec<String> {
     let all = losses::losses_of(&branches::split(source, timeline));
     all.into_iter().filter(|it| !it.is_expected).map(|it| it.object).collect()
+}
+
+/// The objects that `ringd backup prune` deletes for `chain`, or its objection.
+pub fn pruned_with_range(
+    source: &mut Source<'_>,
+    timeline: &Timeline,
+    chain: &Chain,
+) -> Result<Vec<String>, String> {
+    let unneeded = prune_range::plan(source, timeline, chain, prune_range::Consent::default());
+    unneeded.map(|it| it.batches().concat()).map_err(|objection| format!("{objection:?}"))
 }
 
 pub fn stop_grace_ms(node: &Node) -> u64 {

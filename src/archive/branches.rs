@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use super::IDLE_INTERVAL_MS;
 use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline};
-use super::names::{Event, Point, SegmentName};
+use super::names::{Event, Point};
 use super::replay::Source;
 use super::retention::running_ms;
 use super::same_log::{Reader, Unknown};
@@ -88,80 +88,6 @@ pub(super) fn passes_through(
     let mut reader = Reader::new(source);
     branch.points.contains(&point)
         || matches!(reader.continues(&branch.objects, &other.objects, point), Ok(true))
-}
-
-/// The part of a chain that is also the past of another branch.
-#[derive(Default)]
-pub(crate) struct Shared {
-    pub last: Option<Point>,
-    /// The segment after that point, if it may have writes from before and from after the fork.
-    pub mixed: Option<SegmentName>,
-}
-
-pub(crate) fn shared(
-    source: &mut Source<'_>,
-    timeline: &Timeline,
-    chain: &Chain,
-) -> Result<Shared, String> {
-    let branches = split(source, timeline);
-    let all = BTreeSet::from_iter(
-        [chain.root().at].into_iter().chain(chain.segments.iter().map(|it| it.to)),
-    );
-    let (own, mut reader) = (timeline.at(&all), Reader::new(source));
-    let mut shared = Shared::default();
-    let mut error = precedes_unproven_gap(&branches, chain).then_some(Unknown::NeverRecorded);
-    let mut known =
-        |result: Result<bool, Unknown>| result.map_err(|unknown| error = Some(unknown)) == Ok(true);
-    for Branch { objects: other, tip, points: known_points, .. } in
-        branches.iter().filter(|it| !it.points.contains(&chain.end()))
-    {
-        // A missing object may separate these points from the end of that branch.
-        let linked = all.intersection(known_points).last().copied();
-        if linked > shared.last {
-            shared = Shared { last: linked, mixed: None };
-        }
-        let chains = other.chains();
-        let lacks = |index: u64| {
-            index <= tip.index
-                && !chains.iter().any(|it| (it.root().at.index..=it.last_index()).contains(&index))
-        };
-        // That branch may have uploaded entries again, without their times.
-        let late = Vec::from_iter(other.segments.iter().filter(|it| it.is_late));
-        let lacks_time =
-            |index: u64| late.iter().any(|it| (it.from.index + 1..=it.to.index).contains(&index));
-        let is_needed = |at: &Point| {
-            lacks(at.index) || (Some(*at) > linked && !at.is_root() && lacks_time(at.index))
-        };
-        let points = Vec::from_iter(all.iter().copied().filter(is_needed));
-        let count = points.partition_point(|at| known(reader.continues(other, &own, *at)));
-        let last = points[..count].last().copied().max(linked);
-        let Some(last) = last.filter(|at| Some(*at) >= shared.last) else { continue };
-        // The first snapshot of an old disk has an old state with a recent date.
-        let date_ms = |writer: u32, ms: u64| timeline.store_clock.date_ms(writer, ms).unwrap_or(ms);
-        let root_ms = date_ms(chain.root().writer, chain.root().ms);
-        if last.is_root()
-            && other
-                .states()
-                .any(|it| it.at.index > last.index && date_ms(it.writer, it.until_ms) < root_ms)
-        {
-            continue;
-        }
-        let mixed = chain.segments.iter().find(|it| it.from == last).copied().filter(|next| {
-            // An overlap may have the first entries, and both sides may begin a term with the same empty one.
-            let first_needed = (last.index + 1..next.to.index).find(|index| {
-                (lacks(*index) || (!next.is_late && lacks_time(*index)))
-                    && !reader.entry(&own, *index).is_ok_and(|(_, data)| data.is_empty())
-            });
-            first_needed.is_some_and(|index| reader.compare(other, &own, index).unwrap_or(true))
-        });
-        shared =
-            Shared { last: Some(last), mixed: mixed.or(shared.mixed.filter(|it| it.from == last)) };
-    }
-    match error {
-        None => Ok(shared),
-        Some(Unknown::Lost(why)) => Err(why),
-        Some(Unknown::NeverRecorded) => Err("no snapshot records where the ranges part".to_owned()),
-    }
 }
 
 /// Whether `earlier` has only annotations from before a pruned beginning. Release 0.3.0 leaves these when it prunes.

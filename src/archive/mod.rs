@@ -24,6 +24,7 @@
 //! losses.rs     which objects are missing
 //! retention.rs  what is older than the retention
 //! prune.rs      which objects are no longer needed
+//! prune_range.rs which objects go with a range that a person names
 //! times.rs      where a chain has a time
 //! store_clock.rs the store's dates of each writer
 //! clock_check.rs whether a writer's clock was right
@@ -74,6 +75,7 @@ pub(crate) mod owners;
 pub(crate) mod pending;
 mod plan;
 pub(crate) mod prune;
+pub(crate) mod prune_range;
 pub(crate) mod ranges;
 mod replay;
 mod retention;

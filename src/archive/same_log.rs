@@ -134,7 +134,7 @@ impl<'a, 'b> Reader<'a, 'b> {
     }
 
     /// Reads the term and the data of an entry.
-    pub fn entry(&mut self, objects: &Timeline, index: u64) -> Result<(u64, Bytes), Unknown> {
+    fn entry(&mut self, objects: &Timeline, index: u64) -> Result<(u64, Bytes), Unknown> {
         let has_it = |it: &&SegmentName| (it.from.index + 1..=it.to.index).contains(&index);
         let wanted =
             *objects.segments.iter().find(has_it).ok_or_else(|| why_absent(objects, index))?;

@@ -204,8 +204,11 @@ fn past_of_the_original_is_shared_although_its_next_segment_is_missing() {
         .timeline();
     let mut source =
         Source { bucket: &mut names, identities: &Identities::default(), progress: &|_| {} };
-    let shared = branches::shared(&mut source, &timeline, &timeline.chains()[0]);
-    assert_eq!(shared.map(|it| it.last), Ok(Some(point(20, 0))));
+    let consent = prune_range::Consent { uncompared: true, shared: false };
+    let unneeded =
+        prune_range::plan(&mut source, &timeline, &timeline.chains()[0], consent).unwrap();
+    assert_eq!(unneeded.snapshots, []);
+    assert_eq!(Vec::from_iter(unneeded.segments.iter().map(|it| it.to)), [point(50, 1)]);
 }
 
 #[test]

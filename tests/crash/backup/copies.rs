@@ -435,3 +435,16 @@ fn overlap_does_not_let_a_prune_delete_the_shared_writes_after_it() {
     let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force --yes");
     lab.refuses(&prune, "--give-up-shared");
 }
+
+#[test]
+fn overlap_with_the_only_times_of_some_writes_is_pruned_only_on_request() {
+    let lab = Lab::new();
+    write_after_overlap(&lab);
+    let timeline = lab.timelines().remove(0);
+    let [id, end] = [&timeline["id"], &timeline["ranges"][0]["last_time"]];
+    let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force --yes");
+    lab.refuses(&prune, "is the past of a later one");
+    lab.run(&format!("{prune} --give-up-shared"));
+    assert_eq!(lab.timelines()[0]["ranges"].as_array().map(Vec::len), Some(1));
+    assert_eq!(lab.dump(&lab.restore("--to-revision 3", &[])), "a 2");
+}

@@ -3,6 +3,8 @@
 //! A fault may turn a restore into a refusal. It must not change the result, nor turn a refusal into the state of only one
 //! side, as long as each side has an object within the retention.
 
+mod pruning;
+
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 

@@ -11,14 +11,10 @@ use super::archive::Archive;
 use super::choose::{self, Access, now_ms};
 use super::list;
 use crate::archive::prune::Unneeded;
-use crate::archive::{Bucket, Catalog, ROOT, activity, branches};
+use crate::archive::prune_range::{self, Consent, Objection};
+use crate::archive::{Bucket, Catalog, ROOT, activity};
 use crate::shell::archive::ObjectBucket;
 use crate::shell::commands::out;
-
-const MIXED: &str = "are in one object, and the first of them may also be the past of another range; to give up these \
-                     moments, add --give-up-shared";
-const UNCOMPARED: &str =
-    "This range may have the past of another one; if you are sure, add --without-comparing.";
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -34,7 +30,7 @@ pub struct Arguments {
     /// File with the age secret key, to find what an encrypted range shares with others; may be repeated
     #[arg(long, short = 'i', value_name = "FILE")]
     identity: Vec<PathBuf>,
-    /// Delete the whole range even if it cannot be compared with the others
+    /// Also delete the part of the range that cannot be compared with the others
     #[arg(long, requires = "range_ending")]
     without_comparing: bool,
     /// Delete, instead of only showing what would go
@@ -43,7 +39,7 @@ pub struct Arguments {
     /// Also delete what a cluster may still write to
     #[arg(long)]
     force: bool,
-    /// Also delete the object in which two ranges part, although it has the last minutes of their shared past
+    /// Also delete the object in which two ranges part, or a range that a later one continues
     #[arg(long, requires = "range_ending")]
     give_up_shared: bool,
     /// Delete even if nothing can be restored afterwards
@@ -66,6 +62,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     out::print(list::text(named.values().copied()) + "\n");
     let mut others = catalog.timelines().iter().filter(|it| !named.contains_key(&it.id()));
     let (mut keeps_some, mut all) = (others.any(|it| it.origin().is_some()), Vec::new());
+    let consent =
+        Consent { shared: arguments.give_up_shared, uncompared: arguments.without_comparing };
     for (id, timeline) in &named {
         let (chains, kept): (Vec<_>, Vec<_>) = timeline
             .chains()
@@ -74,16 +72,9 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         keeps_some |= !kept.is_empty();
         all.push(match (end_ms, &chains[..]) {
             (None, _) => Unneeded::all(timeline),
-            (_, [chain]) if arguments.without_comparing => Unneeded::only_of(timeline, chain, None),
-            (_, [chain]) => {
-                let shared = archive.read(|source| branches::shared(source, timeline, chain));
-                let shared = shared.map_err(|why| format!("{why}\n{UNCOMPARED}"))?;
-                if let Some(mixed) = shared.mixed.filter(|_| !arguments.give_up_shared) {
-                    let (first, last) = (choose::show(mixed.first_ms), choose::show(mixed.last_ms));
-                    return Err(format!("the writes from {first} to {last} {MIXED}"));
-                }
-                Unneeded::only_of(timeline, chain, shared.last)
-            }
+            (_, [chain]) => archive
+                .read(|source| prune_range::plan(source, timeline, chain, consent))
+                .map_err(explain)?,
             _ => {
                 return Err(format!(
                     "{} ranges of timeline {id:016x} end at that time",
@@ -120,6 +111,23 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     }
     archive.bucket.remove_staging_files();
     Ok(format!("deleted {what}"))
+}
+
+fn explain(objection: Objection) -> String {
+    const GIVE_UP: &str = "to give up these moments, add --give-up-shared";
+    match objection {
+        Objection::Uncompared(why) => format!(
+            "{why}\nThis range may have the past of another one; if you are sure, add --without-comparing."
+        ),
+        Objection::Mixed(segment) => format!(
+            "the writes from {} to {} are in one object, and the first of them are also the past of another range; {GIVE_UP}",
+            choose::show(segment.first_ms),
+            choose::show(segment.last_ms)
+        ),
+        Objection::Continued => format!(
+            "this range is the past of a later one, which may lack some of its writes or times; {GIVE_UP}"
+        ),
+    }
 }
 
 /// A proxy may answer a deletion that the store has not seen, so only a listing proves it.
