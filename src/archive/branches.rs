@@ -73,7 +73,7 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
 }
 
 /// Whether only times and revisions suggest that the later objects continue `chain`.
-pub(crate) fn precedes_unproven_gap(branches: &[Branch], chain: &Chain) -> bool {
+pub(super) fn precedes_unproven_gap(branches: &[Branch], chain: &Chain) -> bool {
     let own = branches.iter().filter(|it| it.points.contains(&chain.end()));
     own.flat_map(|it| &it.unproven_gaps).any(|index| *index >= chain.last_index())
 }

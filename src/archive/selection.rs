@@ -57,6 +57,8 @@ pub struct Selected {
     pub warning: Option<String>,
     /// Say that the result is from one of several branches, may be that of a copy, or may lack a successor's writes.
     pub notes: Vec<String>,
+    /// Whether release 0.3.0 has recorded too little to rule out keys of a copy. A note says why.
+    pub may_be_mixed: bool,
 }
 
 /// Chooses the chain and the objects for `target`. Messages show times in the zone of `now`.
@@ -150,10 +152,12 @@ pub fn select(
     let earlier = idle.iter().filter(|it| it.at.index < end.index);
     let notes = note.into_iter().chain(earlier.map(|it| describe_outlasting(it, zone)));
     let notes = notes.chain(gaps.into_iter().map(describe_unproven_gap));
-    let notes = notes.chain(shared_points::describe(source, timeline, &chain));
+    let joins = shared_points::describe(source, timeline, &chain);
+    let may_be_mixed = !joins.is_empty() || branches::precedes_unproven_gap(&branches, &chain);
+    let notes = notes.chain(joins);
     let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
     let notes = notes.chain(is_untimed.then(|| UNTIMED.to_owned())).collect();
-    Ok(Selected { chain, plan, warning, notes })
+    Ok(Selected { chain, plan, warning, notes, may_be_mixed })
 }
 
 /// Says how two branches differ, the longer first. `chains` are those of the whole timeline.

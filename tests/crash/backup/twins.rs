@@ -124,3 +124,43 @@ fn old_disk_of_release_0_3_leaves_the_times_of_the_original_alone() {
     lab.run(&format!("{undo} --to-time {between} --range 1"));
     assert_eq!(lab.dump(&server), "a 1 shared 2");
 }
+
+#[test]
+fn takeover_is_checked_beside_the_destination() {
+    let Some(twins) = Twins::new() else { return };
+    twins.overtake_snapshot();
+    let (lab, [_, last]) = (&twins.lab, twins.write("a", "c"));
+    let _server = twins.back_up("a", 1);
+    lab.wait_for(last);
+    let mut restore = Command::new(Kind::Ringd.binary().expect("the binary"));
+    restore.args(["backup", "restore", &lab.url, "--data-dir"]).arg(lab.path("restored"));
+    let output = restore.env("TMPDIR", lab.path("missing")).output().expect("a process");
+    let messages = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !messages.contains("warning"), "{messages}");
+}
+
+#[test]
+fn upgrade_makes_a_gap_only_if_release_0_3_has_not_ended_with_a_write() {
+    for (ends_with_write, ranges) in [(true, 1), (false, 2)] {
+        let Some(twins) = Twins::new() else { return };
+        let lab = &twins.lab;
+        if ends_with_write {
+            let mut server = twins.back_up("a", 1);
+            lab.wait_for(lab.put(&server, "a", "2"));
+            server.stop();
+        } else {
+            twins.overtake_snapshot();
+        }
+        let mut server = Server::start_at(Kind::Ringd, &[&lab.flag()], &lab.path("a"));
+        lab.wait_for(lab.put(&server, "b", "1"));
+        let timeline = lab.wait_for(lab.put(&server, "b", "2"));
+        server.stop();
+        assert_eq!(timeline["ranges"].as_array().map(Vec::len), Some(ranges), "{timeline}");
+        assert_eq!(lab.dump(&lab.restore("", &[])), "a 2 b 2 shared 2");
+        // That release can still read all objects.
+        let mut verify = Command::new("ringd");
+        (twins.release)(verify.args(["backup", "verify", &lab.url]));
+        let output = verify.output().expect("a process");
+        assert!(output.status.success(), "{output:?}");
+    }
+}

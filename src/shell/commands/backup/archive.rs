@@ -279,13 +279,21 @@ impl Archive {
     }
 
     /// Warns and returns true if release 0.3.0 may have continued another log in `chain`.
-    pub fn check_takeovers(&mut self, timeline: &Timeline, (chain, plan): &(Chain, Plan)) -> bool {
+    pub fn check_takeovers(
+        &mut self,
+        timeline: &Timeline,
+        (chain, plan): &(Chain, Plan),
+        place: Place<'_>,
+    ) -> bool {
         let plans = self.read(|it| shared_points::unproven_takeovers(it, timeline, (chain, plan)));
-        let doubt = plans.iter().find_map(|plan| match self.check_next_mark(chain, plan, None) {
-            Ok(true) => None,
-            Ok(false) => Some("no checksum can be read after a change of the leader".to_owned()),
-            Err(error) => Some(error),
-        });
+        let doubt =
+            plans.iter().find_map(|plan| match self.check_next_mark(chain, plan, place.folder()) {
+                Ok(true) => None,
+                Ok(false) => {
+                    Some("no checksum can be read after a change of the leader".to_owned())
+                }
+                Err(error) => Some(error),
+            });
         let text = "a part of this range may be from a copy of a data directory";
         doubt.map(|why| self.warn(&format!("{text}: {why}"))).is_some()
     }

@@ -11,7 +11,7 @@ use super::archive::Archive;
 use super::list;
 use crate::archive::ranges::RangeId;
 use crate::archive::selection::{Refusal, Request, Selected, select};
-use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Plan, Target, Timeline, moment};
+use crate::archive::{Catalog, Chain, IDLE_INTERVAL_MS, Target, Timeline, moment};
 
 /// A successor continues the archive within this time after the orderly stop of a leader.
 const HANDOVER_MS: u64 = 5_000;
@@ -122,12 +122,12 @@ impl Moment {
 
     /// Chooses the chain and the objects that restore `target` in `timeline`. It waits for a time that a running cluster is
     /// about to record.
-    pub fn plan(
+    pub fn select(
         &self,
         archive: &mut Archive,
         timeline: &Timeline,
         target: Target,
-    ) -> Result<(Chain, Plan), String> {
+    ) -> Result<Selected, String> {
         let request = Request {
             target,
             range: self.range,
@@ -152,9 +152,9 @@ impl Moment {
                         })
             };
             match archive.read(|source| select(source, timeline, request, &ZonedDateTime::now())) {
-                Ok(Selected { chain, plan, warning, notes }) => {
-                    warning.iter().chain(&notes).for_each(|it| archive.warn(it));
-                    return Ok((chain, plan));
+                Ok(selected) => {
+                    selected.warning.iter().chain(&selected.notes).for_each(|it| archive.warn(it));
+                    return Ok(selected);
                 }
                 // The numbers of the ranges can change with a new listing.
                 Err(Refusal::NotYet(_)) if !self.numbers_range() && may_wait() => {

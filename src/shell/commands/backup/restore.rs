@@ -12,6 +12,7 @@ use super::choose::{self, Access, Moment, show};
 use crate::apply::replay::Rebirth;
 use crate::apply::{self, Applier};
 use crate::archive::ranges::RangeId;
+use crate::archive::selection::Selected;
 use crate::archive::{Catalog, Chain, Plan, Target, Timeline};
 use crate::config::{Config, Extensions};
 use crate::membership::Cluster;
@@ -53,6 +54,7 @@ struct Restore<'a> {
     wal_dir: Option<&'a Path>,
     compresses: bool,
     bump: Option<u64>,
+    timeline: &'a Timeline,
     plan: (Chain, Plan),
     /// The highest revision of any timeline. Clients may have seen it.
     highest: i64,
@@ -80,13 +82,13 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     };
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let timeline = choose::only(&arguments.access.timelines(&catalog)?)?;
-    let plan = arguments.moment.plan(&mut archive, timeline, target)?;
-    archive.check_takeovers(timeline, &plan);
+    let Selected { chain, plan, .. } = arguments.moment.select(&mut archive, timeline, target)?;
     let restore = Restore {
         wal_dir: arguments.member.wal_dir.as_deref(),
         compresses: arguments.member.ringd_compression,
         bump: arguments.bump_revision,
-        plan,
+        timeline,
+        plan: (chain, plan),
         highest: highest_revision(&catalog),
     };
     match (member, &arguments.output) {
@@ -118,18 +120,17 @@ pub fn to_founder(
         .transpose()
         .map_err(|why| format!("--ringd-restore-range: {why}"))?;
     let target = moment.unix_ms.map(Target::Time).or(moment.revision.map(Target::Revision));
+    let moment = Moment { range_id, ..Moment::default() };
+    let Selected { chain, plan, .. } =
+        moment.select(&mut archive, timeline, target.unwrap_or(Target::Latest))?;
     let restore = Restore {
         wal_dir: config.wal_dir.as_deref(),
         compresses: extensions.compression,
         bump: None,
-        plan: Moment { range_id, ..Moment::default() }.plan(
-            &mut archive,
-            timeline,
-            target.unwrap_or(Target::Latest),
-        )?,
+        timeline,
+        plan: (chain, plan),
         highest: highest_revision(&catalog),
     };
-    archive.check_takeovers(timeline, &restore.plan);
     restore.to_member(&mut archive, &config.data_dir, member).map(|(report, _)| report)
 }
 
@@ -176,6 +177,7 @@ impl Restore<'_> {
         place: Place<'_>,
         (cluster, member_id): (&Cluster, u64),
     ) -> Result<Restored, String> {
+        archive.check_takeovers(self.timeline, &self.plan, place);
         let (replay, output) = archive.restore(&self.plan, place, self.compresses)?;
         let (ms, applier, parent) = (replay.ms(), replay.applier, self.plan.1.snapshot.timeline);
         let (index, before) = (applier.applied_index(), applier.mvcc.current_revision());

@@ -6,10 +6,8 @@ use super::Arguments;
 use super::compare::{Earlier, header, probe, timelines};
 use super::history;
 use crate::archive::same_history::{self, Marker};
-use crate::archive::selection::RENUMBERED;
-use crate::archive::{
-    Catalog, Chain, Plan, SegmentName, Target, branches, hidden_writes, ranges, shared_points,
-};
+use crate::archive::selection::{RENUMBERED, Selected};
+use crate::archive::{Catalog, Chain, Plan, SegmentName, Target, hidden_writes, ranges};
 use crate::client::Method;
 use crate::ctl::failure::Failure;
 use crate::proto::etcdserverpb::TxnResponse;
@@ -83,13 +81,11 @@ fn select(
     {
         return Err(format!("{RENUMBERED}\n{}", list::text([timeline])));
     }
-    let plan = arguments.moment.plan(archive, timeline, target)?;
-    let may_be_mixed = archive.check_takeovers(timeline, &plan)
-        || branches::precedes_unproven_gap(
-            &archive.read(|it| branches::split(it, timeline)),
-            &plan.0,
-        )
-        || !archive.read(|source| shared_points::describe(source, timeline, &plan.0)).is_empty();
+    let Selected { chain, plan, may_be_mixed, .. } =
+        arguments.moment.select(archive, timeline, target)?;
+    let plan = (chain, plan);
+    let may_be_mixed =
+        archive.check_takeovers(timeline, &plan, Place::Temporary(None)) || may_be_mixed;
     if may_be_mixed && arguments.yes && !arguments.moment.names_range() {
         return Err(format!(
             "this range may have the keys of a copy; if a run without --yes shows the right changes, add --range-id {}",
