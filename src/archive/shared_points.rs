@@ -39,13 +39,18 @@ pub(crate) fn describe(source: &mut Source<'_>, timeline: &Timeline, chain: &Cha
     }));
     for own in chain.segments.iter().filter(|it| writers.contains(&it.writer)) {
         let later = &timeline.segments[timeline.segments.partition_point(|it| it.to < own.to)..];
-        let mut others = later.iter().take_while(|it| it.to == own.to);
-        if let Some(other) = others.find(|it| it.writer != own.writer && differ(source, own, it)) {
-            notes.push(format!(
-                "this range may have the writes of a copy of a data directory: the objects {own} and {other} end at one \
-                 point with different writes; to get the second, restore from a copy of the archive without the first"
-            ));
-        }
+        let others = later.iter().take_while(|it| it.to == own.to);
+        let why = others.filter(|it| it.writer != own.writer).find_map(|other| match differ(source, own, other) {
+            Ok(false) => None,
+            Ok(true) => Some(format!(
+                "the objects {own} and {other} end at one point with different writes; to get the second, restore from \
+                 a copy of the archive without the first"
+            )),
+            Err(error) => Some(format!("two objects end at one point, and cannot be compared: {error}")),
+        });
+        notes.extend(why.map(|why| {
+            format!("this range may have the writes of a copy of a data directory: {why}")
+        }));
     }
     notes
 }
@@ -79,11 +84,11 @@ fn ends_with_proposal(source: &mut Source<'_>, name: &SegmentName) -> bool {
     last.is_some_and(|(_, data)| envelope::id_of(&data) != 0)
 }
 
-/// Whether two segments with the same end are known to be from different logs.
-fn differ(source: &mut Source<'_>, a: &SegmentName, b: &SegmentName) -> bool {
-    let (Ok(a), Ok(b)) = (source.segment(a), source.segment(b)) else { return false };
+/// Whether two segments with the same end are from different logs.
+fn differ(source: &mut Source<'_>, a: &SegmentName, b: &SegmentName) -> Result<bool, String> {
+    let (a, b) = (source.segment(a)?, source.segment(b)?);
     let has_other_sum = a.marks.last().zip(b.marks.last()).is_some_and(|(a, b)| {
         (a.index, a.checksum.base) == (b.index, b.checksum.base) && a.checksum != b.checksum
     });
-    has_other_sum || a.entries.iter().rev().zip(b.entries.iter().rev()).any(|(a, b)| a != b)
+    Ok(has_other_sum || a.entries.iter().rev().zip(b.entries.iter().rev()).any(|(a, b)| a != b))
 }

@@ -34,14 +34,15 @@ impl Bucket for Objects {
 
 #[test]
 fn segments_with_one_end_and_different_writes_cause_a_warning() {
-    for (second, warnings) in [("a", 0), ("b", 1)] {
+    for (second, warnings) in [("a", 0), ("b", 1), ("damaged", 1)] {
         let mut objects = Objects(BTreeMap::from([(snapshot(10).to_string(), Bytes::new())]));
         for (writer, write) in [(2, "a"), (3, second)] {
             let (name, mut body) = (segment(10, 12, writer), Body::default());
             body.push(11, 2, write.into());
             body.push(12, 2, Bytes::new());
             let content = body.seal(name, Vec::new(), 2).encode(&Recipients::default(), &objects);
-            objects.0.insert(name.to_string(), content.unwrap());
+            let content = if write == "damaged" { write.into() } else { content.unwrap() };
+            objects.0.insert(name.to_string(), content);
         }
         let catalog = Catalog::list(&mut objects).unwrap();
         let (timeline, identities) = (&catalog.timelines()[0], &Identities::default());
