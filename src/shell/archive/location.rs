@@ -222,21 +222,24 @@ fn is_option<K>(setting: &Setting<K>) -> bool {
     matches!(setting.origin, Origin::Option(_))
 }
 
-/// Names the settings without any one of which `build` works, and returns their error. Of several mistakes, it finds one.
-fn find_cause<K: Key, T, E>(
+/// Names the settings without any one of which `build` works. Of several mistakes, it finds the one that `build` reports.
+fn find_cause<K: Key, T, E: PartialEq>(
     settings: &[Setting<K>],
     build: impl Fn(&[Setting<K>]) -> Result<T, E>,
-) -> Option<(String, E)> {
+) -> Option<String> {
     let without = |all: &[Setting<K>], at: usize| [&all[..at], &all[at + 1..]].concat();
     let only_cause = |all: &[Setting<K>]| {
         let causes = (0..all.len()).filter(|at| build(&without(all, *at)).is_ok());
-        let names =
-            causes.map(|at| all[at].origin.to_string()).reduce(|a, b| format!("{a} or {b}"));
-        names.zip(build(all).err())
+        causes.map(|at| all[at].origin.to_string()).reduce(|a, b| format!("{a} or {b}"))
     };
-    only_cause(settings)
-        .or_else(|| (0..settings.len()).find_map(|at| only_cause(&without(settings, at))))
-        .or_else(|| (2..settings.len()).find_map(|at| only_cause(&settings[at..])))
+    only_cause(settings).or_else(|| {
+        // The other mistakes go with the settings that do not change the error. A store may need some right ones.
+        let (error, mut rest) = (build(settings).err(), settings.to_vec());
+        (0..settings.len()).rev().find_map(|at| {
+            rest = Some(without(&rest, at)).filter(|it| build(it).err() == error)?;
+            only_cause(&rest)
+        })
+    })
 }
 
 /// Calls `build`, and names the wrong setting in an error. The client's own errors name none.
@@ -244,8 +247,9 @@ fn build_with<K: Key>(
     settings: &[Setting<K>],
     build: impl Fn(&[Setting<K>]) -> object_store::Result<Arc<dyn ObjectStore>>,
 ) -> io::Result<Opened> {
-    let store = build(settings).map_err(|error| match find_cause(settings, &build) {
-        Some((origin, error)) => io::Error::other(format!("{origin}: {}", describe(error))),
+    let attempt = |some: &[Setting<K>]| build(some).map_err(|error| error.to_string());
+    let store = build(settings).map_err(|error| match find_cause(settings, attempt) {
+        Some(origin) => io::Error::other(format!("{origin}: {}", describe(error))),
         None => describe(error),
     })?;
     let endpoint = options::find(settings, K::ENDPOINT).filter(|it| !is_option(it));
@@ -278,7 +282,7 @@ fn check_option(kind: &Kind, name: &str, value: &str) -> Result<(), String> {
         return Err(format!("the option {name:?} is unknown"));
     }
     // An unset shell variable must not turn the encryption off.
-    if name.ends_with("sse_kms_key_id") && value.is_empty() {
+    if name.ends_with("sse_kms_key_id") && value.trim().is_empty() {
         return Err(format!("the option {name:?} is empty"));
     }
     if name.contains("endpoint") || name.ends_with("url") { check_endpoint(value) } else { Ok(()) }
@@ -321,23 +325,28 @@ mod tests {
     #[test]
     fn error_names_one_of_several_wrong_variables() {
         let variables = [
+            ("AWS_ACCESS_KEY_ID", "1"),
             ("AWS_TIMEOUT", "x"),
             ("AWS_CONNECT_TIMEOUT", "z"),
-            ("AWS_PROXY_URL", "1"),
             ("AWS_UNSIGNED_PAYLOAD", "y"),
+            ("AWS_SECRET_ACCESS_KEY", "1"),
         ];
         let variables = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let settings = options::resolve::<AmazonS3ConfigKey>(&[], &variables).unwrap();
         let cause = find_cause(&settings, |some| {
-            some.iter().find(|it| it.value != "1").map_or(Ok(()), |it| Err(it.key))
+            let (keys, wrong): (Vec<_>, Vec<_>) = some.iter().partition(|it| it.value == "1");
+            // The two keys are right only together.
+            let unpaired = keys.first().filter(|_| keys.len() == 1);
+            unpaired.or(wrong.first()).map_or(Ok(()), |it| Err(it.key))
         });
-        let origin = Origin::Variable("AWS_UNSIGNED_PAYLOAD".to_owned());
-        assert_eq!(cause, Some((origin.to_string(), AmazonS3ConfigKey::UnsignedPayload)));
+        assert_eq!(cause, Some(Origin::Variable("AWS_TIMEOUT".to_owned()).to_string()));
     }
 
     #[test]
     fn empty_kms_key_is_refused() {
-        assert!(Location::parse("s3://b?sse_kms_key_id=").is_err_and(|it| it.contains("empty")));
+        for url in ["s3://b?sse_kms_key_id=", "s3://b?sse_kms_key_id=%20"] {
+            assert!(Location::parse(url).is_err_and(|it| it.contains("empty")));
+        }
     }
 
     #[test]
