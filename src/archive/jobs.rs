@@ -257,17 +257,14 @@ fn tail(
     from: u64,
     must_be_plain: bool,
 ) -> io::Result<TaskResult> {
-    let Listing { timeline, has_encrypted, .. } = Listing::from(bucket, timeline, from)?;
-    // The first snapshot has the data of the parent.
-    let parent = parent.filter(|_| timeline.objects() == 0);
-    if must_be_plain
-        && (has_encrypted || parent.map_or(Ok(false), |id| may_be_encrypted(bucket, id))?)
-    {
+    let listing = Listing::from(bucket, timeline, from)?;
+    if must_be_plain && may_be_encrypted(bucket, (&listing, from), parent)? {
         return Err(io::Error::other(
             "the archive has encrypted data, but this member has no recipients, so it uploads nothing; give it \
              --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
         ));
     }
+    let timeline = listing.timeline;
     let mut ends = timeline.ends();
     ends.retain(|end| end.at.index >= from);
     let newest = ends.iter().max_by_key(|end| (end.ms, end.at)).map(|end| end.at.index);
@@ -289,13 +286,33 @@ fn tail(
     Ok(TaskResult::Tail(Tail { ends, newest, is_empty: timeline.objects() == 0 }))
 }
 
-/// An unknown timeline, or one without a snapshot, may have the data of any other.
-fn may_be_encrypted(bucket: &mut dyn Bucket, timeline: u64) -> io::Result<bool> {
-    let Listing { mut has_encrypted, objects, .. } = Listing::from(bucket, timeline, u64::MAX)?;
-    if objects == 0 {
-        bucket.list(names::ROOT, "", &mut |name, _| has_encrypted |= name.ends_with(".age"))?;
+/// Whether the archive has encrypted data of a timeline, whose `listing` begins at the index `from`.
+fn may_be_encrypted(
+    bucket: &mut dyn Bucket,
+    (listing, from): (&Listing, u64),
+    parent: Option<u64>,
+) -> io::Result<bool> {
+    let own = &listing.timeline;
+    // The writer of a plain segment has checked the objects before it. They may be millions.
+    if listing.has_encrypted || own.segments.iter().any(|it| it.from.index <= from) {
+        return Ok(listing.has_encrypted);
     }
-    Ok(has_encrypted)
+    // A leader may have ended before its first encrypted snapshot.
+    if has_encrypted(bucket, &names::entries_folder(own.id()))? {
+        return Ok(true);
+    }
+    // The first snapshot has the data of the parent.
+    let Some(id) = parent.filter(|_| own.objects() == 0) else { return Ok(false) };
+    let snapshots = Listing::from(bucket, id, u64::MAX)?;
+    // An unknown timeline, or one without a snapshot, may have the data of any other.
+    let folder = if snapshots.objects == 0 { names::ROOT } else { &names::entries_folder(id) };
+    Ok(snapshots.has_encrypted || has_encrypted(bucket, folder)?)
+}
+
+fn has_encrypted(bucket: &mut dyn Bucket, folder: &str) -> io::Result<bool> {
+    let mut is_found = false;
+    bucket.list(folder, "", &mut |name, _| is_found |= name.ends_with(".age"))?;
+    Ok(is_found)
 }
 
 fn inventory(

@@ -77,6 +77,40 @@ fn encrypted_timeline_gets_plain_objects_only_on_request() {
     assert!(lab.run("backup list URL").contains("partly in plain text"));
 }
 
+/// Writes more than the log that a restart keeps, without a backup.
+fn drop_log(lab: &Lab, dir: &str) {
+    let mut server = Server::start_at(Kind::Ringd, &[], &lab.path(dir));
+    lab.run(&format!(
+        "bench put --endpoints={} --total=80 --keys=1 --value-size=1000000 --quiet",
+        server.endpoint()
+    ));
+    lab.ctl(&server, &format!("compaction --physical {}", lab.put(&server, "a", dir)));
+    server.stop();
+}
+
+#[test]
+fn encrypted_segments_without_their_snapshot_stop_plain_uploads() {
+    let lab = Lab::new();
+    for (snapshots, recipients) in [(1, "none"), (2, RECIPIENT)] {
+        let mut server = start(&lab, "data", &[&format!("--ringd-backup-recipients={recipients}")]);
+        lab.wait_for(lab.put(&server, "a", "1"));
+        eventually("it has a snapshot", || {
+            (lab.objects("snapshots").len() == snapshots).then_some(())
+        });
+        server.stop();
+    }
+    std::fs::remove_file(&lab.objects("snapshots")[1]).expect("it is lost");
+    lab.run("backup restore URL -i key --data-dir restored");
+    drop_log(&lab, "data");
+    let before = lab.objects("snapshots");
+    for dir in ["data", "restored"] {
+        let mut server = start(&lab, dir, &[]);
+        wait_for_line(&server, "has no recipients");
+        server.stop();
+        assert_eq!(lab.objects("snapshots"), before, "{dir}");
+    }
+}
+
 #[test]
 fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() {
     let lab = Lab::new();
@@ -88,14 +122,8 @@ fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() 
     run("original", 1);
     copy_original(&lab);
     run("original", 8);
-    // These writes are more than the log that a restart keeps, so the copy seems to follow after a gap.
-    let mut copy = Server::start_at(Kind::Ringd, &[], &lab.path("copy"));
-    lab.run(&format!(
-        "bench put --endpoints={} --total=80 --keys=1 --value-size=1000000 --quiet",
-        copy.endpoint()
-    ));
-    lab.ctl(&copy, &format!("compaction --physical {}", lab.put(&copy, "a", "copy")));
-    copy.stop();
+    // The copy seems to follow after a gap.
+    drop_log(&lab, "copy");
     run("copy", 1);
     lab.refuses("backup restore URL", "choose one with --range");
     let timeline = &lab.timelines()[0];
