@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use super::flags::{self, Effect, FLAGS, Spelling};
+use super::self_managed::MOMENT_FLAGS;
 use super::value::{Kind, Value};
 use super::{UsageError, err};
 use crate::redact;
@@ -80,6 +81,14 @@ pub fn read(
         path => path.to_owned(),
     };
     if !path.is_empty() {
+        let is_variable = |flag: &str| {
+            env.iter().any(|(name, value)| *name == *flags::env_name(flag) && !value.is_empty())
+        };
+        if let Some(flag) = MOMENT_FLAGS.iter().find(|it| settings.is_set(it) || is_variable(it)) {
+            return Err(err(format!(
+                "--config-file overrules --{flag} and its variable; put the setting into the file"
+            )));
+        }
         return Ok(Action::File(path));
     }
     settings.read_env(env)?;

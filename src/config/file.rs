@@ -6,6 +6,7 @@
 
 use super::args::{Settings, Source};
 use super::flags;
+use super::self_managed::MOMENT_FLAGS;
 use super::value::Kind;
 use super::yaml::{self, Node};
 use super::{UsageError, err};
@@ -85,15 +86,21 @@ pub fn read(name: &str, text: &str) -> Result<Settings, UsageError> {
         _ => return Err(err(format!("{name}: must be a map of flags to values"))),
     };
     for (key, value) in &entries {
+        let flag = key.to_ascii_lowercase();
+        let is_moment = MOMENT_FLAGS.contains(&flag.as_str());
         match value {
+            Node::Null if is_moment => {
+                set(&mut settings, name, key, &flag, &Node::Text(String::new()))?
+            }
+            value if is_moment => set(&mut settings, name, key, &flag, value)?,
             // The keys of the map may be the value itself, as in `discovery-password: {secret}`.
-            Node::Map(_) if flags::find(&key.to_ascii_lowercase()).is_some() => {
+            Node::Map(_) if flags::find(&flag).is_some() => {
                 settings
                     .warnings
                     .push(format!("{name}: {key:?} is ignored, because its value is a map"));
             }
             Node::Map(inner) => nested(&mut settings, name, key, inner)?,
-            value => set(&mut settings, name, key, &key.to_ascii_lowercase(), value)?,
+            value => set(&mut settings, name, key, &flag, value)?,
         }
     }
     settings.check_effects()?;

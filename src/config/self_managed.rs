@@ -13,6 +13,8 @@ const RESTORE: &str = "ringd-restore-backup";
 const TO_TIME: &str = "ringd-restore-to-time";
 const TO_REVISION: &str = "ringd-restore-to-revision";
 const RANGE: &str = "ringd-restore-range";
+/// The flags that are never ignored, because the cluster would then restore the latest state.
+pub(super) const MOMENT_FLAGS: [&str; 2] = [TO_TIME, TO_REVISION];
 
 #[derive(Clone, Debug)]
 pub(crate) struct SelfManaged {
@@ -195,7 +197,7 @@ fn moment(s: &Settings) -> Result<RestoreMoment, UsageError> {
     let given = |flag: &str| Some(s.text(flag).trim()).filter(|it| !it.is_empty());
     let is_restoring = matches!(restore(s)?, RestoreBackup::Latest | RestoreBackup::Timeline(_));
     // A script with an unset variable would otherwise restore the latest state.
-    if let Some(flag) = [TO_TIME, TO_REVISION].into_iter().find(|it| s.is_set(it))
+    if let Some(flag) = MOMENT_FLAGS.into_iter().find(|it| s.is_set(it))
         && is_restoring
         && given(TO_TIME).or(given(TO_REVISION)).is_none()
     {

@@ -852,6 +852,25 @@ fn from_file(text: &str) -> Result<Config, UsageError> {
 }
 
 #[test]
+fn config_file_drops_no_moment_to_restore() {
+    let restores = "ringd-peers: x\nringd-cluster-size: 3\nringd-join-secret-file: s\n\
+                    ringd-backup-url: x\nringd-restore-backup: latest";
+    for flag in self_managed::MOMENT_FLAGS {
+        for (value, cause) in [("", "is empty"), ("[]", "is empty"), ("{time}", "a single value")] {
+            let error = from_file(&format!("{restores}\n{flag}: {value}")).unwrap_err().to_string();
+            assert!(error.contains(cause), "{error}");
+        }
+        assert!(error_for(&["--config-file=a", &format!("--{flag}=5")]).contains("into the file"));
+        for (value, is_ok) in [("5", false), ("", true)] {
+            assert_eq!(
+                parse_env(&["--config-file=a"], &[(&flags::env_name(flag), value)]).is_ok(),
+                is_ok
+            );
+        }
+    }
+}
+
+#[test]
 fn flags_and_environment_are_ignored_when_a_config_file_is_given() {
     for asked in [
         parse(&["--config-file", "a.yaml", "--name", "ignored"]),
