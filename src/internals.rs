@@ -44,14 +44,14 @@ pub fn missing_objects(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Stri
     all.into_iter().filter(|it| !it.is_expected).map(|it| it.object).collect()
 }
 
-/// The objects that `ringd backup prune` deletes for `chain`, or its objection.
+/// The objects that `ringd backup prune` deletes for `chain`, or its objections.
 pub fn pruned_with_range(
     source: &mut Source<'_>,
     timeline: &Timeline,
     chain: &Chain,
 ) -> Result<Vec<String>, String> {
     let unneeded = prune_range::plan(source, timeline, chain, prune_range::Consent::default());
-    unneeded.map(|it| it.batches().concat()).map_err(|objection| format!("{objection:?}"))
+    unneeded.map(|it| it.batches().concat()).map_err(|all| format!("{all:?}"))
 }
 
 pub fn stop_grace_ms(node: &Node) -> u64 {

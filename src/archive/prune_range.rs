@@ -21,13 +21,15 @@ pub(crate) struct Consent {
     pub uncompared: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Objection {
     Uncompared(String),
     /// This segment has writes from before and from after a fork.
     Mixed(SegmentName),
     /// A later range continues this one, but may lack some of its writes or times.
     Continued,
+    /// The timeline has no fork, and this range has its last writes.
+    Latest,
 }
 
 impl From<Unknown> for Objection {
@@ -39,13 +41,13 @@ impl From<Unknown> for Objection {
     }
 }
 
-/// The objects to delete for `chain`.
+/// The objects to delete for `chain`, or all objections that `consent` does not cover.
 pub(crate) fn plan(
     source: &mut Source<'_>,
     timeline: &Timeline,
     chain: &Chain,
     consent: Consent,
-) -> Result<Unneeded, Objection> {
+) -> Result<Unneeded, Vec<Objection>> {
     let (branches, chains) = (branches::split(source, timeline), timeline.chains());
     let (mut kept, mut objections) = (None, Vec::new());
     for branch in branches.iter().filter(|it| it.tip != chain.end()) {
@@ -62,12 +64,16 @@ pub(crate) fn plan(
             objections.push(Objection::Continued);
         }
     }
-    let objection = objections.into_iter().find(|it| match it {
+    if chains.len() > 1 && branches.iter().all(|it| it.tip == chain.end()) {
+        objections.push(Objection::Latest);
+    }
+    objections.retain(|it| match it {
         Objection::Uncompared(_) => !consent.uncompared,
         Objection::Mixed(segment) => !consent.shared && Some(segment.to) > kept,
-        Objection::Continued => !consent.shared,
+        Objection::Continued | Objection::Latest => !consent.shared,
     });
-    objection.map_or_else(|| Ok(Unneeded::only_of(timeline, chain, kept)), Err)
+    objections.dedup();
+    objections.is_empty().then(|| Unneeded::only_of(timeline, chain, kept)).ok_or(objections)
 }
 
 /// The range that goes, and one branch that stays.
@@ -175,6 +181,8 @@ impl Pair<'_> {
         for other in self.rest.segments.iter().filter(overlaps) {
             let others = read(source, other).unwrap_or_default();
             lacking.retain(|own| match others.binary_search_by_key(&own.index, |it| it.index) {
+                // One of the two is a part of the other.
+                Ok(_) if other.writer == segment.writer => false,
                 Ok(at) => own.has_time && (own.is_write || !others[at].has_time),
                 Err(_) => true,
             });

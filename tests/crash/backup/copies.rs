@@ -444,6 +444,8 @@ fn overlap_with_the_only_times_of_some_writes_is_pruned_only_on_request() {
     let [id, end] = [&timeline["id"], &timeline["ranges"][0]["last_time"]];
     let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force --yes");
     lab.refuses(&prune, "is the past of a later one");
+    let last = timeline["ranges"][1]["last_time"].to_string();
+    lab.refuses(&prune.replace(&end.to_string(), &last), "it has the latest state");
     lab.run(&format!("{prune} --give-up-shared"));
     assert_eq!(lab.timelines()[0]["ranges"].as_array().map(Vec::len), Some(1));
     assert_eq!(lab.dump(&lab.restore("--to-revision 3", &[])), "a 2");

@@ -39,7 +39,7 @@ pub struct Arguments {
     /// Also delete what a cluster may still write to
     #[arg(long)]
     force: bool,
-    /// Also delete the object in which two ranges part, or a range that a later one continues
+    /// Also delete the object in which two ranges part, or a range of the same history as the others
     #[arg(long, requires = "range_ending")]
     give_up_shared: bool,
     /// Delete even if nothing can be restored afterwards
@@ -74,7 +74,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
             (None, _) => Unneeded::all(timeline),
             (_, [chain]) => archive
                 .read(|source| prune_range::plan(source, timeline, chain, consent))
-                .map_err(explain)?,
+                .map_err(|all| Vec::from_iter(all.into_iter().map(explain)).join("\n"))?,
             _ => {
                 return Err(format!(
                     "{} ranges of timeline {id:016x} end at that time",
@@ -124,6 +124,9 @@ fn explain(objection: Objection) -> String {
             choose::show(segment.first_ms),
             choose::show(segment.last_ms)
         ),
+        Objection::Latest => {
+            format!("this range continues all others, so it has the latest state; {GIVE_UP}")
+        }
         Objection::Continued => format!(
             "this range is the past of a later one, which may lack some of its writes or times; {GIVE_UP}"
         ),
