@@ -115,6 +115,8 @@ pub(super) struct Backup {
     uncompared: Option<u64>,
     /// The last end of the archive at which this member's log has another entry, until that is recorded.
     contradicted: Option<Point>,
+    /// Whether the last inventory has found encrypted objects, while this member would not encrypt.
+    lacks_recipients: bool,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -261,6 +263,8 @@ impl Backup {
         }
         let from = self.consumer.map_or(0, |(_, after)| after).max(node.raft.oldest_index().0);
         let leads = matches!(self.stage, Stage::Listing);
+        // The encrypted objects may be older than the log.
+        let from = if leads && self.lacks_recipients { 0 } else { from };
         let parent = if leads { node.source_timeline() } else { None };
         let tail = Task::Tail { timeline: self.timeline, from, leads, parent };
         match &mut self.stage {
@@ -368,6 +372,7 @@ impl Node {
             replaced_at: self.uncompared_stores().map(|_| self.raft.last_index().0),
             uncompared: None,
             contradicted: None,
+            lacks_recipients: false,
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

@@ -593,7 +593,8 @@ impl Backup {
 
     fn inventory_taken(&mut self, node: &mut Node, inventory: Inventory) {
         let Inventory { end, base, oldest_ms, objects, pruned, .. } = inventory;
-        if inventory.lacks_recipients {
+        self.lacks_recipients = inventory.lacks_recipients;
+        if self.lacks_recipients {
             // The next listing reports it.
             return self.follow(node);
         }

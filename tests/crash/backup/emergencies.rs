@@ -77,9 +77,9 @@ fn encrypted_timeline_gets_plain_objects_only_on_request() {
     assert!(lab.run("backup list URL").contains("partly in plain text"));
 }
 
-/// Writes more than the log that a restart keeps, without a backup.
-fn drop_log(lab: &Lab, dir: &str) {
-    let mut server = Server::start_at(Kind::Ringd, &[], &lab.path(dir));
+/// Writes more than the log that a restart keeps.
+fn drop_log(lab: &Lab, dir: &str, flags: &[&str]) {
+    let mut server = Server::start_at(Kind::Ringd, flags, &lab.path(dir));
     lab.run(&format!(
         "bench put --endpoints={} --total=80 --keys=1 --value-size=1000000 --quiet",
         server.endpoint()
@@ -101,7 +101,7 @@ fn encrypted_segments_without_their_snapshot_stop_plain_uploads() {
     }
     std::fs::remove_file(&lab.objects("snapshots")[1]).expect("it is lost");
     lab.run("backup restore URL -i key --data-dir restored");
-    drop_log(&lab, "data");
+    drop_log(&lab, "data", &[]);
     let before = lab.objects("snapshots");
     for dir in ["data", "restored"] {
         let mut server = start(&lab, dir, &[]);
@@ -109,6 +109,13 @@ fn encrypted_segments_without_their_snapshot_stop_plain_uploads() {
         server.stop();
         assert_eq!(lab.objects("snapshots"), before, "{dir}");
     }
+    // Only the inventory finds them behind plain segments.
+    let none = "--ringd-backup-recipients=none";
+    let mut server = start(&lab, "data", &[none]);
+    lab.wait_for(lab.put(&server, "a", "2"));
+    server.stop();
+    drop_log(&lab, "data", &[&lab.flag(), none]);
+    wait_for_line(&start(&lab, "data", &[]), "has no recipients");
 }
 
 #[test]
@@ -123,7 +130,7 @@ fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() 
     copy_original(&lab);
     run("original", 8);
     // The copy seems to follow after a gap.
-    drop_log(&lab, "copy");
+    drop_log(&lab, "copy", &[]);
     run("copy", 1);
     lab.refuses("backup restore URL", "choose one with --range");
     let timeline = &lab.timelines()[0];
