@@ -105,10 +105,6 @@ fn moment_and_scheduled_verification_leave_the_pod_template_unchanged() {
     assert_eq!(objects["StatefulSet/ringd"], helm.render(&[ALL_VALUES])["StatefulSet/ringd"]);
     let plain = "--set=backup.url=x,backup.recipients=null,backup.verify.schedule=@daily";
     assert!(helm.render(&[plain]).contains_key("CronJob/ringd-verify"));
-    let plain = helm.render(&["--set=backup.url=x,backup.recipients={none},backup.restore=latest"]);
-    assert!(
-        plain["ConfigMap/ringd-cluster"]["data"].get("ETCD_RINGD_BACKUP_IDENTITY_FILE").is_none()
-    );
     assert_eq!(
         objects["ConfigMap/ringd-cluster"]["data"]["ETCD_RINGD_RESTORE_TO_REVISION"],
         "1000000005"

@@ -136,6 +136,9 @@ fn founders_restore_a_time_or_a_revision_only_if_all_name_the_same() {
             backs_up.clone(),
             format!("--ringd-restore-backup={id}"),
             format!("--ringd-restore-to-{moment}"),
+            // The chart names a key after the end of the encryption too.
+            "--ringd-backup-recipients=none".to_owned(),
+            "--ringd-backup-identity-file=missing.key".to_owned(),
         ]
     };
     (0..3).for_each(|at| managed.wipe(at));

@@ -18,7 +18,7 @@ data:
   ETCD_RINGD_CLUSTER_SIZE: {{ quote .Values.replicas }}
   {{- with .Values.backup.restore }}
   ETCD_RINGD_RESTORE_BACKUP: {{ quote . }}
-  {{- if and (without (default list $.Values.backup.recipients) "none") (ne . "none") }}
+  {{- if and $.Values.backup.recipients (ne . "none") }}
   ETCD_RINGD_BACKUP_IDENTITY_FILE: /etc/ringd/backup/backup.key
   {{- end }}
   {{- end }}

@@ -14,7 +14,12 @@ pub fn restore(
     let (Some(backup), Some(managed)) = (&extensions.backup, &extensions.self_managed) else {
         return Err("there is no backup".to_owned());
     };
-    let opened = Archive::open(&backup.url, managed.identity_file.as_slice())?;
+    // After the end of the encryption, the chart cannot know whether the restore needs a key.
+    let identity = managed
+        .identity_file
+        .clone()
+        .filter(|it| !backup.recipients.eq_ignore_ascii_case("none") || it.exists());
+    let opened = Archive::open(&backup.url, identity.as_slice())?;
     restore::to_founder(opened, timeline.to_owned(), (config, extensions), (cluster, id)).map_err(|error| {
         format!("{error}\nMembers choose with --ringd-restore-backup=TIMELINE, --ringd-restore-range, \
              --ringd-restore-to-time and --ringd-restore-to-revision. They have no --trust-clock.")
