@@ -28,7 +28,7 @@ pub(crate) enum Objection {
     Mixed(SegmentName),
     /// A later range continues this one, but may lack some of its writes or times.
     Continued,
-    /// The timeline has no fork, and this range has its last writes.
+    /// This range continues all others.
     Latest,
 }
 
@@ -58,13 +58,25 @@ pub(crate) fn plan(
             let (last, objection) = pair.before_fork(source);
             kept = kept.max(last);
             objections.extend(objection);
+            // Only a difference rules out that the range continues a shorter branch after a gap.
+            let own = branches.iter().find(|it| it.points.contains(&chain.end()));
+            if let Some(own) = own.filter(|_| branch.tip.index <= chain.root().at.index) {
+                let result =
+                    Reader::new(source).continues(&own.objects, &branch.objects, branch.tip);
+                objections.extend(result.err().map(Objection::from));
+            }
         } else if branches::precedes_unproven_gap(std::slice::from_ref(branch), chain) {
             objections.push(Unknown::NeverRecorded.into());
         } else if pair.points().into_iter().rev().any(|at| pair.is_needed(source, at)) {
             objections.push(Objection::Continued);
         }
     }
-    if chains.len() > 1 && branches.iter().all(|it| it.tip == chain.end()) {
+    let is_earlier = |other: &Chain| {
+        let has_both =
+            |it: &Branch| it.points.contains(&chain.end()) && it.points.contains(&other.end());
+        other.last_index() <= chain.last_index() && branches.iter().any(has_both)
+    };
+    if chains.len() > 1 && chains.iter().all(is_earlier) {
         objections.push(Objection::Latest);
     }
     objections.retain(|it| match it {

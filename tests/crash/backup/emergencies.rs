@@ -279,6 +279,24 @@ fn pruning_a_copy_that_has_started_first_keeps_the_past_of_the_original() {
 }
 
 #[test]
+fn missing_key_does_not_make_the_latest_range_pass_for_a_copy() {
+    let lab = Lab::new();
+    let run = || {
+        let mut server = start(&lab, "data", &[&format!("--ringd-backup-recipients={RECIPIENT}")]);
+        let timeline = lab.wait_for(lab.put(&server, "a", "1"));
+        server.stop();
+        timeline["id"].to_string()
+    };
+    let id = run();
+    drop_log(&lab, "data", &[]);
+    run();
+    let end = &lab.timelines()[0]["ranges"][1]["last_time"];
+    let prune = format!("backup prune URL --timeline {id} --range-ending {end} --force --yes");
+    lab.refuses(&format!("{prune} -i key"), "it has the latest state");
+    lab.refuses(&prune, "add --without-comparing");
+}
+
+#[test]
 fn range_is_not_pruned_without_a_comparison_unless_a_flag_says_so() {
     let lab = Lab::new();
     let run = |dir: &str| {

@@ -117,7 +117,7 @@ fn explain(objection: Objection) -> String {
     const GIVE_UP: &str = "to give up these moments, add --give-up-shared";
     match objection {
         Objection::Uncompared(why) => format!(
-            "{why}\nThis range may have the past of another one; if you are sure, add --without-comparing."
+            "{why}\nThis range may have the past of another one, or continue it; if you are sure, add --without-comparing."
         ),
         Objection::Mixed(segment) => format!(
             "the writes from {} to {} are in one object, and the first of them are also the past of another range; {GIVE_UP}",
