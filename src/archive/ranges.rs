@@ -46,9 +46,11 @@ impl RangeId {
             branch.points.contains(&it.end())
                 && (it.root().at.index..=it.last_index()).contains(&self.index)
         };
-        (0..chains.len())
-            .filter(|at| has_it(&chains[*at]))
-            .max_by_key(|at| chains[*at].last_index())
+        // The chain after a gap may begin at this index.
+        let rank = |it: &Chain| {
+            (it.root().at.index < self.index || it.root().writer == self.writer, it.last_index())
+        };
+        (0..chains.len()).filter(|at| has_it(&chains[*at])).max_by_key(|at| rank(&chains[*at]))
     }
 }
 

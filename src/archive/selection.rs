@@ -318,7 +318,7 @@ fn ends_before(chains: &[Chain], target: Target, now_ms: u64) -> Option<&Chain> 
 fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
     let outside = Refusal::Ranges("this moment is in no range that can be restored".to_owned());
     let Some(last) = newest(chains) else {
-        return Refusal::Ranges("there is no such range, or no complete snapshot".to_owned());
+        return Refusal::Ranges("there is no such range, or no complete snapshot; a range that several others continue needs --range NUMBER".to_owned());
     };
     let Target::Time(ms) = target else { return outside };
     for chain in chains {

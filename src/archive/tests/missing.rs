@@ -218,3 +218,16 @@ fn empty_or_replayed_entries_of_a_copy_prove_no_shared_time() {
     let all = [next, SegmentName { revision: 20, ..next }, SegmentName { is_late: true, ..next }];
     assert_eq!(all.map(|it| choice::has_timed_write(&plan, &it)), [true, false, false]);
 }
+
+#[test]
+fn id_of_a_range_does_not_name_the_one_that_begins_at_its_last_index() {
+    let (from, tip) = (Point::root(20, 1), point(30, 0));
+    let objects = timeline(
+        &[snapshot(10), SnapshotName { at: from, writer: 2, ..snapshot(20) }],
+        &[segment(10, 20, 1), SegmentName { from, ..segment(20, 30, 2) }],
+    );
+    let (chains, points) = (objects.chains(), objects.states().map(|it| it.at).collect());
+    let all = [branches::Branch { objects, tip, points, doubt: None, unproven_gaps: Vec::new() }];
+    let found = chains.iter().map(|it| ranges::RangeId::of(it).position(&all, &chains));
+    assert_eq!(Vec::from_iter(found), [Some(0), Some(1)]);
+}
