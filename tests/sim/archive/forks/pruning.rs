@@ -42,13 +42,21 @@ impl Fork {
         (1..=self.archive().chains().len()).find_map(|range| {
             self.sides.iter_mut().for_each(|it| it.archive.range = Some(range));
             let plan = self.archive().choose(target).ok()?.plan;
-            self.state(&plan).and(self.sides[side].check_restore(target).ok()).map(|_| plan)
+            let index = self.state(&plan).and(self.sides[side].check_restore(target).ok())?;
+            // Both sides have the same clients, so different entries can give the same state.
+            let last = plan.segments.last().map_or(plan.snapshot.to_string(), ToString::to_string);
+            (index + EMPTY_ENTRIES <= self.parted || self.written[&last].0 == side).then_some(plan)
         })
     }
 
     /// Whether the moment of `plan` is still there. A side whose clock was set back refuses the times that it has repeated.
     fn has_moment(&mut self, side: usize, plan: &Plan) -> bool {
-        self.plan(side, plan.target).is_some() || {
+        // Times are exact to a tenth of a second, so the last write may stand for a time right after it.
+        let written = plan.segments.last().map(|it| it.last_ms).filter(|last_ms| {
+            matches!(plan.target, Target::Time(ms) if (*last_ms..=last_ms + 100).contains(&ms))
+        });
+        let mut targets = [plan.target].into_iter().chain(written.map(Target::Time));
+        targets.any(|it| self.plan(side, it).is_some()) || {
             self.archive().range = None;
             self.archive().choose(plan.target).is_err_and(|it| it.contains("more than once"))
                 && self.state(plan).is_some()
