@@ -21,7 +21,7 @@ use crate::store::Corruption;
 const ENDS_MAX: usize = 8;
 const LIST_ACTION: &str = "list objects";
 /// The content of objects of which only the name counts. Some stores hide empty objects.
-const PLACEHOLDER: Bytes = Bytes::from_static(b"ringd\n");
+pub(super) const PLACEHOLDER: Bytes = Bytes::from_static(b"ringd\n");
 
 /// A member has at most one job in each lane, and each lane needs a [`Bucket`] of its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -23,7 +23,7 @@ pub(super) const MERGED_LATE_MS: u64 = 2 * MERGE_INTERVAL_MS;
 pub(super) struct Uploads {
     /// The lowest and the highest value.
     pub times: (u64, u64),
-    dates: (u64, u64),
+    pub dates: (u64, u64),
     pub lowest_offset_ms: i64,
     /// The last time that agrees with its date.
     pub agreed_ms: Option<u64>,

@@ -450,3 +450,34 @@ fn two_first_snapshots_at_one_point_cause_a_warning() {
         );
     }
 }
+
+#[test]
+fn leader_whose_clock_is_behind_is_active_while_its_objects_are_recent() {
+    let busy = Names::run(10, 30, 99);
+    let mut idle = busy.clone();
+    idle.add(annotation(30, 2, 5..6, Event::Idle));
+    for (mut names, seconds) in [(busy, [600, 0]), (idle, [0, 600])] {
+        let timeline = dated(&mut names, &behind(seconds));
+        let found =
+            [640_000, 1_000_000].map(|ms| activity::is_active(&timeline, &timeline.chains(), ms));
+        assert_eq!(found, [true, false]);
+    }
+}
+
+impl dates::DatedBucket for Names {
+    fn list_dated(
+        &mut self,
+        folder: &str,
+        after: &str,
+        visit: dates::Visitor<'_>,
+    ) -> io::Result<()> {
+        self.list(folder, after, &mut |name, bytes| visit(name, bytes, Some(HOUR_MS)))
+    }
+}
+
+#[test]
+fn clock_of_the_store_overrules_that_of_a_command_that_is_ahead() {
+    let mut names = Names::default();
+    assert_eq!([5, 2 * HOUR_MS].map(|ms| activity::cautious_now_ms(&mut names, ms)), [5, HOUR_MS]);
+    assert!(names.0.is_empty());
+}

@@ -106,7 +106,7 @@ impl ObjectBucket {
     }
 
     fn run<T>(&mut self, work: impl FnOnce(&mut Client) -> io::Result<T>) -> io::Result<T> {
-        // Only the threads of a running member write.
+        // Only the threads of a running member open a bucket for writing.
         let stops = if self.writes { Stops::Thread } else { Stops::Process };
         let result = panics::guard(stops, || {
             let client = self.client()?;

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
+use std::time::Instant;
 
 use clap::Args;
 use indicatif::HumanBytes;
@@ -51,6 +52,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     // The number of a range would name another one in a second run.
     let end_ms =
         arguments.range_ending.as_ref().map(|it| choose::time("--range-ending", it)).transpose()?;
+    let (listed_ms, listed) = (now_ms(), Instant::now());
     let (mut archive, catalog) =
         Archive::open_with(&arguments.url, &arguments.identity, Catalog::list_whole)?;
     let mut named = BTreeMap::new();
@@ -60,6 +62,11 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         named.insert(timeline.id(), timeline);
     }
     out::print(list::text(named.values().copied()) + "\n");
+    let listed_ms = match arguments.yes && !arguments.force {
+        true => activity::cautious_now_ms(&mut archive.bucket, now_ms())
+            .saturating_sub(listed.elapsed().as_millis() as u64),
+        false => listed_ms,
+    };
     let mut others = catalog.timelines().iter().filter(|it| !named.contains_key(&it.id()));
     let (mut keeps_some, mut all) = (others.any(|it| it.origin().is_some()), Vec::new());
     let consent =
@@ -82,7 +89,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 ));
             }
         });
-        if activity::is_active(timeline, &chains, now_ms()) && !arguments.force {
+        if activity::is_active(timeline, &chains, listed_ms) && !arguments.force {
             return Err(format!(
                 "a cluster may still write to timeline {id:016x}; if you are sure, add --force"
             ));
