@@ -74,6 +74,14 @@ pub fn select(
     let branches = branches::split(source, timeline);
     let is_unstable = range_id.is_none() && ranges::may_be_renumbered(&chains, unix_ms(now));
     let range = range_id.map(|id| id.position(&branches, &chains).map_or(0, |at| at + 1)).or(range);
+    if let (Some(0), Some(at)) =
+        (range, chains.iter().position(|it| Some(RangeId::of(it)) == range_id))
+    {
+        return Err(Refusal::Ranges(format!(
+            "several ranges may continue the one with this ID; choose one of them, or --range {}",
+            at + 1
+        )));
+    }
     if let Target::Time(ms) = target {
         let is_wrong = |writer: u32, ms: u64| {
             clock_check::is_overruled(timeline, writer, ms).unwrap_or(trusts_clock)
@@ -318,7 +326,7 @@ fn ends_before(chains: &[Chain], target: Target, now_ms: u64) -> Option<&Chain> 
 fn why_not(chains: &[Chain], target: Target, zone: &TimeZone) -> Refusal {
     let outside = Refusal::Ranges("this moment is in no range that can be restored".to_owned());
     let Some(last) = newest(chains) else {
-        return Refusal::Ranges("there is no such range, or no complete snapshot; a range that several others continue needs --range NUMBER".to_owned());
+        return Refusal::Ranges("there is no such range, or no complete snapshot".to_owned());
     };
     let Target::Time(ms) = target else { return outside };
     for chain in chains {

@@ -19,6 +19,11 @@ pub fn restore(
         .identity_file
         .clone()
         .filter(|it| !backup.recipients.eq_ignore_ascii_case("none") || it.exists());
+    if identity != managed.identity_file {
+        tracing::warn!(
+            "the file of --ringd-backup-identity-file is missing; restoring without a key"
+        );
+    }
     let opened = Archive::open(&backup.url, identity.as_slice())?;
     restore::to_founder(opened, timeline.to_owned(), (config, extensions), (cluster, id)).map_err(|error| {
         format!("{error}\nMembers choose with --ringd-restore-backup=TIMELINE, --ringd-restore-range, \

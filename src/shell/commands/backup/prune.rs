@@ -84,7 +84,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 .map_err(|all| Vec::from_iter(all.into_iter().map(explain)).join("\n"))?,
             _ => {
                 return Err(format!(
-                    "{} ranges of timeline {id:016x} end at that time",
+                    "{} ranges of timeline {id:016x} end at that time; an interrupted prune leaves the earlier end that is listed above",
                     chains.len()
                 ));
             }
@@ -157,7 +157,8 @@ fn delete(bucket: &mut ObjectBucket, names: &[String]) -> io::Result<()> {
     Ok(())
 }
 
-/// After an interruption, the rest of a range can still be named. The rest of a timeline must not pass for all of it.
+/// After an interruption, the rest of a range can still be named, unless the store has skipped a segment.
+/// The rest of a timeline must not pass for all of it.
 fn in_order(unneeded: &Unneeded, is_range: bool) -> [Vec<String>; 3] {
     let [annotations, snapshots, segments] = unneeded.batches();
     if is_range {
