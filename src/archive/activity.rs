@@ -1,5 +1,7 @@
 //! Decides whether a cluster still writes to a timeline.
 
+use std::io;
+
 use super::catalog::{Chain, Timeline, annotations_at, newest};
 use super::dates::{self, DatedBucket};
 use super::jobs::PLACEHOLDER;
@@ -7,40 +9,48 @@ use super::names;
 
 /// A cluster may still run if it has uploaded within this time, which exceeds the longest upload interval.
 const ACTIVE_MS: u64 = 360_000;
-/// After the orderly stop of a leader, a successor uploads sooner.
-const STOPPED_MS: u64 = 10_000;
 /// A range that ends this far in the future has a wrong clock.
 const AHEAD_MAX_MS: u64 = 60_000;
 
-/// Whether a cluster may still write to one of `chains`, or to entries of `timeline` that wait for their snapshot.
-pub(crate) fn is_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> bool {
-    // A leader's clock may be behind, so the store's date counts too.
-    let is_within = |ms: u64, writer: u32, limit_ms: u64| {
-        let date_ms = timeline.store_clock.of(writer).map_or(0, |it| it.dates.1);
-        now_ms.saturating_sub(ms.max(date_ms)) < limit_ms
-    };
-    let runs = |chain: &Chain| {
-        let (writer, ms) = chain.last_reading();
-        let limit_ms = if chain.has_stopped() { STOPPED_MS } else { ACTIVE_MS };
-        // After a jump of the clock, the highest time need not be that of the last writer.
-        let idle = annotations_at(&chain.annotations, chain.end()).iter().map(|it| it.writer);
-        idle.chain([writer]).any(|it| is_within(ms, it, limit_ms))
-    };
-    let orphaned = timeline.stranded(&timeline.chains());
-    chains.iter().any(runs)
-        || orphaned.iter().any(|it| is_within(it.last.last_ms, it.last.writer, ACTIVE_MS))
+/// Whether a cluster seems to write to one of `chains`, or to entries of `timeline` that wait for their snapshot.
+pub(super) fn is_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> bool {
+    last_readings(timeline, chains).into_iter().any(|(writer, ms)| {
+        // A leader's clock may be behind, so the store's date counts too.
+        let date_ms = timeline.store_clock.date_ms(writer, ms).unwrap_or(0);
+        now_ms.saturating_sub(ms.max(date_ms)) < ACTIVE_MS
+    })
 }
 
-/// The earlier of `own_ms` and the store's date of a test object, if one can be written. The own clock may be ahead.
-pub(crate) fn cautious_now_ms(bucket: &mut dyn DatedBucket, own_ms: u64) -> u64 {
-    let name = names::probe(0, own_ms);
-    let found = bucket.put(&name, PLACEHOLDER).and_then(|()| {
-        let found = dates::look_up(bucket, &name);
-        // The deletions that follow report a bucket that forbids this.
-        let _ = bucket.delete(&[name]);
-        found
-    });
-    found.ok().flatten().and_then(|(_, date_ms)| date_ms).map_or(own_ms, |ms| ms.min(own_ms))
+/// Like [`is_active`], but any recent date counts, even that of a copied archive. An orderly stop proves no end: it may be
+/// that of a copy of a data directory.
+pub(crate) fn may_be_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> bool {
+    // After a jump of the clock, the highest time need not be that of the last writer.
+    let idle = chains.iter().flat_map(|it| annotations_at(&it.annotations, it.end()));
+    idle.map(|it| (it.writer, 0)).chain(last_readings(timeline, chains)).any(|(writer, ms)| {
+        let date_ms = timeline.store_clock.of(writer).map_or(0, |it| it.dates.1);
+        now_ms.saturating_sub(ms.max(date_ms)) < ACTIVE_MS
+    })
+}
+
+/// The last writer and time of each of `chains`, and of the entries that no chain has.
+fn last_readings(timeline: &Timeline, chains: &[Chain]) -> Vec<(u32, u64)> {
+    let orphaned = timeline.stranded(&timeline.chains()).into_iter();
+    orphaned
+        .map(|it| (it.last.writer, it.last.last_ms))
+        .chain(chains.iter().map(Chain::last_reading))
+        .collect()
+}
+
+/// Reads the store's clock from a test object. `number` must differ in each call.
+pub(crate) fn store_time_ms(bucket: &mut dyn DatedBucket, number: u64) -> io::Result<u64> {
+    let name = names::clock_probe(number);
+    bucket.put(&name, PLACEHOLDER)?;
+    let found = dates::look_up(bucket, &name);
+    // The deletions that follow report a bucket that forbids this.
+    let _ = bucket.delete(&[name]);
+    found?
+        .and_then(|(_, date_ms)| date_ms)
+        .ok_or_else(|| io::Error::other("its date is not listed"))
 }
 
 /// Whether `child` was restored from `parent` and has taken its place. A copy for a test runs beside its parent.

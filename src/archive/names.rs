@@ -247,6 +247,11 @@ pub(super) fn probe(member: u64, number: u64) -> String {
     format!("{ROOT}/probes/{member:016x}-{number:016x}")
 }
 
+/// The test object of a command. It needs no new folder, which would belong to the command's user.
+pub(super) fn clock_probe(number: u64) -> String {
+    format!("{ROOT}/probe-{number:016x}")
+}
+
 pub(super) enum Name {
     Segment(SegmentName),
     Snapshot(SnapshotName),

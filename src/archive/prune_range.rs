@@ -28,7 +28,7 @@ pub(crate) enum Objection {
     Mixed(SegmentName),
     /// A later range continues this one, but may lack some of its writes or times.
     Continued,
-    /// This range continues all others.
+    /// This range is the only one, or continues all others.
     Latest,
 }
 
@@ -76,7 +76,7 @@ pub(crate) fn plan(
             |it: &Branch| it.points.contains(&chain.end()) && it.points.contains(&other.end());
         other.last_index() <= chain.last_index() && branches.iter().any(has_both)
     };
-    if chains.len() > 1 && chains.iter().all(is_earlier) {
+    if chains.iter().all(is_earlier) {
         objections.push(Objection::Latest);
     }
     objections.retain(|it| match it {

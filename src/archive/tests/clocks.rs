@@ -456,11 +456,15 @@ fn leader_whose_clock_is_behind_is_active_while_its_objects_are_recent() {
     let busy = Names::run(10, 30, 99);
     let mut idle = busy.clone();
     idle.add(annotation(30, 2, 5..6, Event::Idle));
-    for (mut names, seconds) in [(busy, [600, 0]), (idle, [0, 600])] {
+    let mut stopped = busy.clone();
+    stopped.add(annotation(30, 1, 30..31, Event::Stop));
+    for (mut names, seconds) in [(busy, [600, 0]), (stopped, [600, 0]), (idle, [0, 600])] {
         let timeline = dated(&mut names, &behind(seconds));
-        let found =
-            [640_000, 1_000_000].map(|ms| activity::is_active(&timeline, &timeline.chains(), ms));
+        let found = [700_000, 1_000_000]
+            .map(|ms| activity::may_be_active(&timeline, &timeline.chains(), ms));
         assert_eq!(found, [true, false]);
+        // These dates may be those of a copy, so an undo does not rely on them.
+        assert!(!activity::is_active(&timeline, &timeline.chains(), 700_000));
     }
 }
 
@@ -476,8 +480,9 @@ impl dates::DatedBucket for Names {
 }
 
 #[test]
-fn clock_of_the_store_overrules_that_of_a_command_that_is_ahead() {
+fn clock_of_the_store_is_read_from_a_test_object() {
     let mut names = Names::default();
-    assert_eq!([5, 2 * HOUR_MS].map(|ms| activity::cautious_now_ms(&mut names, ms)), [5, HOUR_MS]);
+    assert_eq!(activity::store_time_ms(&mut names, 1).ok(), Some(HOUR_MS));
+    assert!(activity::store_time_ms(&mut dates::Undated(&mut names), 2).is_err());
     assert!(names.0.is_empty());
 }

@@ -204,7 +204,7 @@ fn past_of_the_original_is_shared_although_its_next_segment_is_missing() {
         .timeline();
     let mut source =
         Source { bucket: &mut names, identities: &Identities::default(), progress: &|_| {} };
-    let consent = prune_range::Consent { uncompared: true, shared: false };
+    let consent = prune_range::Consent { uncompared: true, shared: true };
     let unneeded =
         prune_range::plan(&mut source, &timeline, &timeline.chains()[0], consent).unwrap();
     assert_eq!(unneeded.snapshots, []);

@@ -144,6 +144,21 @@ fn old_disk_that_has_overtaken_the_original_needs_a_choice_until_it_is_pruned() 
     assert_eq!(lab.dump(&lab.restore("", &[])), "a original");
 }
 
+/// Makes the names and the dates of all objects an hour older.
+fn backdate(lab: &Lab) {
+    for path in ["snapshots", "entries", "annotations"].iter().flat_map(|it| lab.objects(it)) {
+        let name = path.file_name().expect("a name").to_string_lossy();
+        let fields = name.split('-').map(|field| match field.parse::<u64>() {
+            Ok(ms) if field.len() == 13 => (ms - 3_600_000).to_string(),
+            _ => field.to_owned(),
+        });
+        let file = std::fs::File::open(&path).expect("an object");
+        file.set_modified(SystemTime::now() - Duration::from_secs(3_600)).expect("a time");
+        std::fs::rename(&path, path.with_file_name(Vec::from_iter(fields).join("-")))
+            .expect("a name");
+    }
+}
+
 #[test]
 fn prune_deletes_only_a_named_timeline_whose_cluster_has_ended() {
     let lab = Lab::new();
@@ -154,12 +169,14 @@ fn prune_deletes_only_a_named_timeline_whose_cluster_has_ended() {
     lab.refuses(&format!("{prune} --yes --force"), "nothing could be restored");
     moment();
     first.stop();
+    lab.refuses(&prune, "may still write");
+    let end = &lab.timelines()[0]["ranges"][0]["last_time"];
+    lab.refuses(&format!("{prune} --range-ending {end} --force"), "it has the latest state");
+    backdate(&lab);
     let staging = ["#1", "#2"].map(|it| format!("{}{it}", lab.objects("snapshots")[0].display()));
     let [old, _] = staging.each_ref().map(|it| std::fs::File::create(it).expect("a file"));
     old.set_modified(SystemTime::now() - Duration::from_secs(3_600)).expect("a time");
-    eventually("it has ended", || {
-        lab.attempt(&prune).err().filter(|it| it.contains("nothing could be restored"))
-    });
+    lab.refuses(&prune, "nothing could be restored");
     let second = lab.server(&[]);
     lab.wait_for(["1", "2"].map(|value| lab.put(&second, "b", value))[1]);
     eventually("only the abandoned file is gone", || {

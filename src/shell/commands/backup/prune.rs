@@ -63,8 +63,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     }
     out::print(list::text(named.values().copied()) + "\n");
     let listed_ms = match arguments.yes && !arguments.force {
-        true => activity::cautious_now_ms(&mut archive.bucket, now_ms())
-            .saturating_sub(listed.elapsed().as_millis() as u64),
+        true => listed_ms.min(store_time_ms(&mut archive.bucket, listed)?),
         false => listed_ms,
     };
     let mut others = catalog.timelines().iter().filter(|it| !named.contains_key(&it.id()));
@@ -89,7 +88,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 ));
             }
         });
-        if activity::is_active(timeline, &chains, listed_ms) && !arguments.force {
+        if activity::may_be_active(timeline, &chains, listed_ms) && !arguments.force {
             return Err(format!(
                 "a cluster may still write to timeline {id:016x}; if you are sure, add --force"
             ));
@@ -120,6 +119,14 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     Ok(format!("deleted {what}"))
 }
 
+/// The store's time at `instant`. This machine's clock may be ahead.
+fn store_time_ms(bucket: &mut ObjectBucket, instant: Instant) -> Result<u64, String> {
+    let ms = bucket.while_throttled(|it| activity::store_time_ms(it, now_ms())).map_err(|error| {
+        format!("cannot read the store's clock from a test object: {error}\nIf no cluster writes there, add --force.")
+    })?;
+    Ok(ms.saturating_sub(instant.elapsed().as_millis() as u64))
+}
+
 fn explain(objection: Objection) -> String {
     const GIVE_UP: &str = "to give up these moments, add --give-up-shared";
     match objection {
@@ -132,7 +139,7 @@ fn explain(objection: Objection) -> String {
             choose::show(segment.last_ms)
         ),
         Objection::Latest => {
-            format!("this range continues all others, so it has the latest state; {GIVE_UP}")
+            format!("no other range differs from this one, and it has the latest state; {GIVE_UP}")
         }
         Objection::Continued => format!(
             "this range is the past of a later one, which may lack some of its writes or times; {GIVE_UP}"
