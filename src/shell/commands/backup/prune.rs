@@ -83,7 +83,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
                 .map_err(|all| Vec::from_iter(all.into_iter().map(explain)).join("\n"))?,
             _ => {
                 return Err(format!(
-                    "{} ranges of timeline {id:016x} end at that time; an interrupted prune leaves the earlier end that is listed above",
+                    "{} ranges of timeline {id:016x} end at that time",
                     chains.len()
                 ));
             }
