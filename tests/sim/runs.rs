@@ -29,16 +29,24 @@ const DAY_US: f64 = 86_400e6;
 
 /// The seeds from this one up to [`LONG`] also damage, copy and lose data directories, as does every other long one.
 pub const LIFE: u64 = 500_000;
-/// Number of such seeds that a normal test run simulates.
-const LIFE_SEEDS: u64 = 60;
+/// Number of such seeds that a normal test run simulates, with those from [`TOTAL_LOSS`] on.
+const LIFE_SEEDS: u64 = 66;
 
-/// The seeds from this one up to [`LIFE`] end with `--force-new-cluster` on a member of a sound cluster.
+/// The seeds from this one up to [`LIFE`] lose all volumes, which few others do. They run with the seeds from [`LIFE`] on.
+const TOTAL_LOSS: u64 = LIFE - 6;
+
+/// The seeds from this one up to [`TOTAL_LOSS`] end with `--force-new-cluster` on a member of a sound cluster.
 const FORCED: u64 = 400_000;
 /// Number of such seeds that a normal test run simulates.
 const FORCED_SEEDS: u64 = 60;
 
 fn params_of(seed: u64) -> Params {
-    if (FORCED..LIFE).contains(&seed) {
+    if (TOTAL_LOSS..LIFE).contains(&seed) {
+        let mut params = Params::of(seed, 60_000_000);
+        params.add_total_loss(&mut Concern::Life.random(seed, 0));
+        return params;
+    }
+    if (FORCED..TOTAL_LOSS).contains(&seed) {
         let mut params = Params::of(seed, 3_000_000);
         params.add_forced_start(&mut Concern::Life.random(seed, 0));
         return params;
@@ -153,7 +161,7 @@ fn all_invariants_hold_under_random_faults() {
 
 #[test]
 fn members_are_repaired_and_replaced_safely_under_random_faults() {
-    let first = setting("SIM_FIRST").unwrap_or(LIFE);
+    let first = setting("SIM_FIRST").unwrap_or(TOTAL_LOSS);
     let end = first + setting("SIM_SEEDS").unwrap_or(LIFE_SEEDS);
     let report = search(first, cores(), |seed, _| seed < end);
     if report.seeds >= LIFE_SEEDS {

@@ -86,6 +86,7 @@ impl World {
         let fault = match LifeFault::ALL[self.disasters.weighted(&weights)] {
             _ if life.focus.is_some() && !self.disasters.one_in(4) => match life.focus {
                 Some(Focus::PassingErrors) => LifeFault::PassingError,
+                Some(Focus::TotalLoss) => LifeFault::LoseEverything,
                 _ => LifeFault::RotLog,
             },
             _ if life.grows_from_one && self.life.size == 1 => LifeFault::Resize,

@@ -77,6 +77,8 @@ enum Focus {
     PassingErrors,
     /// A machine fails in the middle of its member's replacement, and a person adds another one.
     InterruptedRepairs,
+    /// All volumes are lost, and the cluster restores itself from its backup.
+    TotalLoss,
 }
 
 impl LifeParams {
@@ -85,6 +87,9 @@ impl LifeParams {
         match focus {
             Focus::PassingErrors => self.repair = Some(false),
             Focus::InterruptedRepairs => self.repair = Some(true),
+            Focus::TotalLoss => {
+                (self.is_managed, self.is_reckless, self.grows_from_one) = (true, true, false)
+            }
         }
     }
 }
@@ -151,6 +156,14 @@ impl Params {
         (life.is_managed, life.is_reckless, life.ends_forced) = (!random.one_in(4), true, true);
         (life.grows_from_one, life.fault_every_us) = (false, u64::MAX / 100);
         (self.members, self.older) = (random.pick(&[3, 5]), 0);
+        (self.clients, self.lockers, self.candidates, self.observers) = (0, 0, 0, 0);
+    }
+
+    /// Turns the parameters of an ordinary run into those of a run that loses all volumes.
+    pub fn add_total_loss(&mut self, random: &mut Random) {
+        self.add_life(random);
+        self.life.as_mut().expect("it was just added").focus_on(Focus::TotalLoss);
+        (self.members, self.older, self.backs_up) = (3, 0, true);
         (self.clients, self.lockers, self.candidates, self.observers) = (0, 0, 0, 0);
     }
 
