@@ -249,7 +249,7 @@ pub(super) fn probe(member: u64, number: u64) -> String {
 
 /// The test object of a command. It needs no new folder, which would belong to the command's user.
 pub(super) fn clock_probe(number: u64) -> String {
-    format!("{ROOT}/probe-{number:016x}")
+    format!("{ROOT}/{number:016x}-probe")
 }
 
 pub(super) enum Name {

@@ -31,7 +31,7 @@ fn remove_below(folder: &Path, age: Duration, depth: usize) -> usize {
 
 fn is_staging(name: &str) -> bool {
     name.split_once('#').is_some_and(|(object, number)| {
-        // An object begins with an index, and a probe with a member ID.
+        // An object begins with an index, and a probe with a member ID or a number.
         let first = object.split_once('-').unwrap_or_default().0;
         first.len() >= 16
             && first.bytes().all(|it| it.is_ascii_hexdigit())
