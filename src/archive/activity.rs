@@ -1,8 +1,10 @@
 //! Decides whether a cluster still writes to a timeline.
 
+use std::collections::BTreeSet;
 use std::io;
 
 use super::catalog::{Chain, Timeline, annotations_at, newest};
+use super::clock_check::measures;
 use super::dates::{self, DatedBucket};
 use super::jobs::PLACEHOLDER;
 use super::names;
@@ -24,12 +26,23 @@ pub(super) fn is_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> b
 /// Like [`is_active`], but any recent date counts, even that of a copied archive. An orderly stop proves no end: it may be
 /// that of a copy of a data directory.
 pub(crate) fn may_be_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> bool {
+    let is_recent = |ms: u64| now_ms.saturating_sub(ms) < ACTIVE_MS;
+    let last = last_readings(timeline, chains);
+    // An idle leader of release 0.3.0 uploads nothing.
+    if last.iter().any(|(writer, ms)| is_recent(*ms) || !measures(timeline, *writer)) {
+        return true;
+    }
+    // Every writer counts, unless it is known to write to another chain. A new one may have uploaded only an annotation.
+    let mut others = timeline.chains();
+    others.retain(|other| chains.iter().all(|it| it.end() != other.end()));
+    let mut elsewhere =
+        BTreeSet::from_iter(Timeline::of_chains(&others).states().map(|it| it.writer));
     // After a jump of the clock, the highest time need not be that of the last writer.
     let idle = chains.iter().flat_map(|it| annotations_at(&it.annotations, it.end()));
-    idle.map(|it| (it.writer, 0)).chain(last_readings(timeline, chains)).any(|(writer, ms)| {
-        let date_ms = timeline.store_clock.of(writer).map_or(0, |it| it.dates.1);
-        now_ms.saturating_sub(ms.max(date_ms)) < ACTIVE_MS
-    })
+    for writer in idle.map(|it| it.writer).chain(last.iter().map(|(writer, _)| *writer)) {
+        elsewhere.remove(&writer);
+    }
+    timeline.store_clock.last_ms_without(&elsewhere).is_some_and(is_recent)
 }
 
 /// The last writer and time of each of `chains`, and of the entries that no chain has.

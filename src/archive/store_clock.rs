@@ -3,7 +3,7 @@
 //! An upload may be late, and a copy of an archive has new dates. So a date only shows how far a writer's clock was behind
 //! at most, or how far it was ahead at least.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use super::MERGE_INTERVAL_MS;
@@ -106,6 +106,13 @@ impl StoreClock {
     /// The first date of any object.
     pub fn first_ms(&self) -> Option<u64> {
         self.writers.values().map(|it| it.dates.0).min()
+    }
+
+    /// The last date of any object that is not from one of `writers`.
+    pub fn last_ms_without(&self, writers: &BTreeSet<u32>) -> Option<u64> {
+        let others = self.writers.iter().filter(|(writer, _)| !writers.contains(writer));
+        // The annotation of a snapshot has no known uploader.
+        others.map(|(_, it)| it.dates.1).chain(writers.is_empty().then_some(self.last_ms)).max()
     }
 
     /// Whether some dates seem to be those of the first upload, and not those of a copy.

@@ -453,12 +453,18 @@ fn two_first_snapshots_at_one_point_cause_a_warning() {
 
 #[test]
 fn leader_whose_clock_is_behind_is_active_while_its_objects_are_recent() {
-    let busy = Names::run(10, 30, 99);
+    let mut busy = Names::run(10, 30, 99);
+    busy.add(annotation(10, 1, 10..10, Event::Start));
     let mut idle = busy.clone();
     idle.add(annotation(30, 2, 5..6, Event::Idle));
+    // Its first segment is still being uploaded.
+    let mut restarted = busy.clone();
+    restarted.add(annotation(31, 2, 5..5, Event::Start));
     let mut stopped = busy.clone();
     stopped.add(annotation(30, 1, 30..31, Event::Stop));
-    for (mut names, seconds) in [(busy, [600, 0]), (stopped, [600, 0]), (idle, [0, 600])] {
+    for (mut names, seconds) in
+        [(busy, [600, 0]), (stopped, [600, 0]), (idle, [0, 600]), (restarted, [0, 600])]
+    {
         let timeline = dated(&mut names, &behind(seconds));
         let found = [700_000, 1_000_000]
             .map(|ms| activity::may_be_active(&timeline, &timeline.chains(), ms));
@@ -466,6 +472,22 @@ fn leader_whose_clock_is_behind_is_active_while_its_objects_are_recent() {
         // These dates may be those of a copy, so an undo does not rely on them.
         assert!(!activity::is_active(&timeline, &timeline.chains(), 700_000));
     }
+}
+
+#[test]
+fn leader_of_release_0_3_0_may_be_active_without_uploads() {
+    let timeline = dated(&mut Names::run(10, 30, 99), &|_, ms| ms);
+    assert!(activity::may_be_active(&timeline, &timeline.chains(), HOUR_MS));
+}
+
+#[test]
+fn uploads_to_one_range_do_not_make_another_one_active() {
+    let mut names = measured(&Names::run(10, 30, 99));
+    names.add(SnapshotName { writer: 2, ..snapshot(50) });
+    let timeline = dated(&mut names, &|writer, ms| ms + u64::from(writer == 2) * HOUR_MS);
+    let found =
+        timeline.chains().into_iter().map(|it| activity::may_be_active(&timeline, &[it], HOUR_MS));
+    assert_eq!(Vec::from_iter(found), [false, true]);
 }
 
 impl dates::DatedBucket for Names {
