@@ -16,11 +16,8 @@ const AHEAD_MAX_MS: u64 = 60_000;
 
 /// Whether a cluster seems to write to one of `chains`, or to entries of `timeline` that wait for their snapshot.
 pub(super) fn is_active(timeline: &Timeline, chains: &[Chain], now_ms: u64) -> bool {
-    last_readings(timeline, chains).into_iter().any(|(writer, ms)| {
-        // A leader's clock may be behind, so the store's date counts too.
-        let date_ms = timeline.store_clock.date_ms(writer, ms).unwrap_or(0);
-        now_ms.saturating_sub(ms.max(date_ms)) < ACTIVE_MS
-    })
+    // The store's dates do not count, because a copy of an archive has new ones.
+    last_readings(timeline, chains).into_iter().any(|(_, ms)| now_ms.saturating_sub(ms) < ACTIVE_MS)
 }
 
 /// Like [`is_active`], but any recent date counts, even that of a copied archive. An orderly stop proves no end: it may be

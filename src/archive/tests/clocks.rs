@@ -415,6 +415,12 @@ fn stopped_or_old_timeline_does_not_lag() {
 }
 
 #[test]
+fn fresh_copy_of_an_old_timeline_does_not_lag() {
+    let copy = dated(&mut Names::run(10, 30, 10), &|_, ms| HOUR_MS + ms / 1_000);
+    assert!(!same_history::may_lag(&[&copy], 31, HOUR_MS + 1_000));
+}
+
+#[test]
 fn idle_time_before_a_gap_has_a_warning_if_another_leader_follows() {
     for (writer, warns) in [(2, true), (1, false)] {
         let mut names = Names::run(10, 20, 99);
