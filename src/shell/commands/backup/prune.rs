@@ -62,10 +62,11 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         named.insert(timeline.id(), timeline);
     }
     out::print(list::text(named.values().copied()) + "\n");
-    let listed_ms = match arguments.yes && !arguments.force {
-        true => listed_ms.min(store_time_ms(&mut archive.bucket, listed)?),
-        false => listed_ms,
+    let store_ms = match arguments.yes && !arguments.force {
+        true => store_time_ms(&mut archive.bucket, listed),
+        false => Ok(listed_ms),
     };
+    let listed_ms = store_ms.as_ref().map_or(listed_ms, |ms| listed_ms.min(*ms));
     let mut others = catalog.timelines().iter().filter(|it| !named.contains_key(&it.id()));
     let (mut keeps_some, mut all) = (others.any(|it| it.origin().is_some()), Vec::new());
     let consent =
@@ -90,10 +91,13 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         });
         if activity::may_be_active(timeline, &chains, listed_ms) && !arguments.force {
             return Err(format!(
-                "a cluster may still write to timeline {id:016x}; if you are sure, add --force"
+                "a cluster may still write to timeline {id:016x}: an object is less than six minutes old, or the last \
+                 writer has no annotations, as with release 0.3.0 or after an interrupted prune; if you are sure, add --force"
             ));
         }
     }
+    // A running cluster is the more important reason to refuse.
+    store_ms?;
     if !keeps_some && !arguments.leave_nothing {
         return Err(
             "nothing could be restored afterwards; if you are sure, add --leave-nothing".to_owned()
