@@ -110,7 +110,9 @@ pub fn write_one(
                 .try_call::<pb::PutResponse>(Method::Put, &put)
                 .map_or_else(refusal_in, |_| Ok(None))?
             {
-                Some(TOO_LARGE) => Ok(Some("it exceeds the server's --max-request-bytes")),
+                Some(TOO_LARGE) => {
+                    Ok(Some("it exceeds --max-request-bytes of this command, or of the server"))
+                }
                 refusal => Ok(refusal),
             }
         }
