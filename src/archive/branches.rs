@@ -124,11 +124,13 @@ fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
         objects.states().max_by_key(|it| (it.at, it.until_ms)).map(|it| (it.writer, it.until_ms))
     };
     let clock = &later.store_clock;
-    let age_ms =
-        last_ms(&earlier.objects).zip(last_ms(later)).and_then(|((writer, ms), (_, end_ms))| {
-            // The two may be copies of a member with different clocks.
-            if clock.has_first_dates() { clock.age_ms(writer, ms) } else { end_ms.checked_sub(ms) }
-        });
+    // Pruning may leave only annotations about a clock. Their times may be wrong, so they need the store's dates.
+    let annotated = earlier.objects.annotations.last().filter(|_| clock.has_first_dates());
+    let earlier_ms = last_ms(&earlier.objects).or(annotated.map(|it| (it.writer, it.until_ms)));
+    let age_ms = earlier_ms.zip(last_ms(later)).and_then(|((writer, ms), (_, end_ms))| {
+        // The two may be copies of a member with different clocks.
+        if clock.has_first_dates() { clock.age_ms(writer, ms) } else { end_ms.checked_sub(ms) }
+    });
     // Pruning also counts time that no object records.
     let recorded_ms = retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS);
     age_ms >= Some(retention_ms)

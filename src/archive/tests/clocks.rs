@@ -404,6 +404,19 @@ fn idle_time_before_another_leaders_untimed_writes_has_a_warning() {
     }
 }
 
+/// A wrong clock keeps the first range for longer than the objects after it, and their annotations stay with it.
+#[test]
+fn annotation_of_pruned_entries_is_no_fork_after_the_retention() {
+    for (date_ms, wanted) in [(25_000, "index 90."), (90_000, "cannot be compared")] {
+        let mut names = Names::run(30, 90, 10);
+        names.add(SnapshotName { writer: 4, ..snapshot(10) });
+        names.add(annotation(25, 2, 37..37, Event::Jump(25_000)));
+        let date = |writer: u32, ms: u64| if writer == 2 { date_ms } else { ms };
+        let found = restore_dated(&mut names, Target::Latest, &date);
+        assert!(found.contains(wanted), "{found}");
+    }
+}
+
 #[test]
 fn stopped_or_old_timeline_does_not_lag() {
     let mut names = Names::run(10, 20, 99);
