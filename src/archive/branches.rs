@@ -6,12 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use super::IDLE_INTERVAL_MS;
 use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline};
 use super::names::{Event, Point};
 use super::replay::Source;
-use super::retention::running_ms;
+use super::retention::{is_promised, recorded_ms, running_ms};
 use super::same_log::{Reader, Unknown};
 
 /// How far the clocks of two members are assumed to differ at most.
@@ -51,7 +50,7 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
                             is_left_over(timeline, &new)
                         }
                     };
-                    if has_expired(&new, &longer.objects) {
+                    if has_expired(timeline, &new, &longer.objects) {
                         return true;
                     }
                     let is_assumed = is_harmless
@@ -116,7 +115,7 @@ fn has_seen_fork(a: &Branch, b: &Branch) -> bool {
 }
 
 /// Whether `earlier` is older than the retention, so that the leaders of `later` may have pruned some of its objects.
-fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
+fn has_expired(timeline: &Timeline, earlier: &Branch, later: &Timeline) -> bool {
     let Some(retention_ms) = earlier.objects.retention_ms().or(later.retention_ms()) else {
         return false;
     };
@@ -127,13 +126,16 @@ fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
     // Pruning may leave only annotations about a clock. Their times may be wrong, so they need the store's dates.
     let annotated = earlier.objects.annotations.last().filter(|_| clock.has_first_dates());
     let earlier_ms = last_ms(&earlier.objects).or(annotated.map(|it| (it.writer, it.until_ms)));
-    let age_ms = earlier_ms.zip(last_ms(later)).and_then(|((writer, ms), (_, end_ms))| {
+    let age_ms = earlier_ms.zip(last_ms(later)).and_then(|(last, end)| {
         // The two may be copies of a member with different clocks.
-        if clock.has_first_dates() { clock.age_ms(writer, ms) } else { end_ms.checked_sub(ms) }
+        if clock.has_first_dates() {
+            clock.age_at_ms(last, Some(end))
+        } else {
+            end.1.checked_sub(last.1)
+        }
     });
-    // Pruning also counts time that no object records.
-    let recorded_ms = retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS);
     age_ms >= Some(retention_ms)
         && earlier.objects.revision() <= later.revision()
-        && running_ms(later, earlier.tip.index..=u64::MAX) >= recorded_ms
+        && running_ms(later, earlier.tip.index..=u64::MAX) >= recorded_ms(retention_ms)
+        && !is_promised(timeline, earlier.tip.index, retention_ms)
 }

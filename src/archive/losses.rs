@@ -7,7 +7,7 @@ use super::branches::Branch;
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::clock_check::measures;
 use super::names::{self, Annotation, Event, Point, SegmentName, SnapshotName};
-use super::retention::running_ms;
+use super::retention::{is_promised, running_ms};
 use super::{Recipients, Settings, times};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -63,6 +63,9 @@ fn may_be_base(
         .is_some_and(|(end_ms, ms)| exceeds(end_ms.saturating_sub(ms), 0))
     {
         return true;
+    }
+    if is_promised(timeline, at.index, settings(snapshot.retention_s).retention_ms) {
+        return false;
     }
     // Dates that differ from the writer's clock may be those of a copy of the archive.
     // The store's clock may also have been ahead together with it.

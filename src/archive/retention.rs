@@ -4,9 +4,10 @@
 //! old only if the leader's clock says so, and the writers after it have also run for the whole retention. Copies
 //! of a member run at the same time with different clocks, so the store's dates must agree too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
+use super::IDLE_INTERVAL_MS;
 use super::catalog::{Chain, Timeline};
 use super::listing::{Interval, Listing};
 
@@ -31,10 +32,12 @@ pub(super) struct Cutoff {
     pub future_ms: u64,
     /// The age that an object must have by the store's dates.
     pub age_ms: u64,
+    /// The writer and the Unix time of the leader's last object. That age counts up to its date.
+    pub end: Option<(u32, u64)>,
 }
 
 impl Cutoff {
-    pub const NONE: Cutoff = Cutoff { index: 0, ms: 0, future_ms: u64::MAX, age_ms: 0 };
+    pub const NONE: Cutoff = Cutoff { index: 0, ms: 0, future_ms: u64::MAX, age_ms: 0, end: None };
 
     /// A longer retention that an object was uploaded with holds until it has passed, so that a copy of a member cannot
     /// shorten the retention of the original.
@@ -80,11 +83,14 @@ impl Cutoff {
             let age_ms = covered_ms(later.times.values().copied().chain([silence]).collect());
             if age_ms >= retention_ms && snapshot.at.index <= present.index {
                 let counted_ms = snapshot.ms.saturating_add(age_ms);
+                let applied = listing.timeline.states().filter(|it| it.at.index <= present.index);
+                let last = applied.max_by_key(|it| (it.at, it.until_ms));
                 return Cutoff {
                     index: snapshot.at.index,
                     ms: present.ms.min(counted_ms).saturating_sub(retention_ms),
                     future_ms: present.ms.max(counted_ms).saturating_add(retention_ms / 7),
                     age_ms: retention_ms.saturating_sub(present.silent_ms),
+                    end: own.map(Chain::last_reading).or(last.map(|it| (it.writer, it.until_ms))),
                 };
             }
         }
@@ -94,12 +100,33 @@ impl Cutoff {
     /// Like [`Cutoff::is_old`], for an object of `writer` in `timeline`.
     pub fn has_expired(&self, timeline: &Timeline, index: u64, (writer, ms): (u32, u64)) -> bool {
         self.is_old(index, ms)
-            && timeline.store_clock.age_ms(writer, ms).is_none_or(|age_ms| age_ms >= self.age_ms)
+            && timeline
+                .store_clock
+                .age_at_ms((writer, ms), self.end)
+                .is_none_or(|age_ms| age_ms >= self.age_ms)
     }
 
     pub fn is_old(&self, index: u64, ms: u64) -> bool {
         index <= self.index && (ms <= self.ms || ms > self.future_ms)
     }
+}
+
+/// Whether an object before `index` has a longer retention than `retention_ms` that has not passed. No leader has then
+/// pruned what follows it.
+pub(super) fn is_promised(timeline: &Timeline, index: u64, retention_ms: u64) -> bool {
+    let snapshots = timeline.snapshots.iter().map(|it| (it.retention_s, it.at.index));
+    let segments = timeline.segments.iter().map(|it| (it.retention_s, it.to.index));
+    let ends = BTreeMap::from_iter(snapshots.chain(segments).filter(|(_, at)| *at < index));
+    ends.into_iter().any(|(seconds, end)| {
+        let promised_ms = u64::from(seconds) * 1_000;
+        promised_ms > retention_ms
+            && running_ms(timeline, end..=u64::MAX) < recorded_ms(promised_ms)
+    })
+}
+
+/// The part of a retention that objects show. Pruning also counts time that none records.
+pub(super) fn recorded_ms(retention_ms: u64) -> u64 {
+    retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS)
 }
 
 /// For how long the writers of `timeline` have run within `indexes`.

@@ -138,6 +138,14 @@ impl StoreClock {
 
     /// How long before the last upload that was.
     pub fn age_ms(&self, writer: u32, ms: u64) -> Option<u64> {
-        Some(self.last_ms.saturating_sub(self.date_ms(writer, ms)?))
+        self.age_at_ms((writer, ms), None)
+    }
+
+    /// Like [`StoreClock::age_ms`], but no upload counts that is dated well after `end`, a writer and its Unix time. One
+    /// date in the future would otherwise make everything old.
+    pub fn age_at_ms(&self, (writer, ms): (u32, u64), end: Option<(u32, u64)>) -> Option<u64> {
+        let end_ms = end.and_then(|(writer, ms)| self.date_ms(writer, ms)).unwrap_or(u64::MAX);
+        let end_ms = end_ms.saturating_add_signed(*AGREEING_MS.end()).min(self.last_ms);
+        Some(end_ms.saturating_sub(self.date_ms(writer, ms)?))
     }
 }

@@ -418,6 +418,30 @@ fn annotation_of_pruned_entries_is_no_fork_after_the_retention() {
 }
 
 #[test]
+fn date_in_the_future_lets_no_recent_fork_expire() {
+    let mut names = Names::run(30, 90, 10);
+    names.add(SnapshotName { writer: 4, ..snapshot(10) });
+    names.add(SnapshotName { writer: 2, ..snapshot(25) });
+    let date = |writer: u32, ms: u64| match writer {
+        2 => 95_000,
+        4 => HOUR_MS,
+        _ => ms,
+    };
+    let timeline = dated(&mut names, &date);
+    let (own, present) = (
+        timeline.chains().pop(),
+        Present { ms: 90_000, index: 90, steady_ms: HOUR_MS, silent_ms: 0 },
+    );
+    let cutoff = retention::Cutoff::of(&names.listing(), own.as_ref(), 20_000, present);
+    let expired = [(25, 2), (30, 1)]
+        .map(|(index, writer)| cutoff.has_expired(&timeline, index, (writer, index * 1_000)));
+    assert_eq!(expired, [false, true]);
+    let mut source =
+        Source { bucket: &mut names, identities: &Identities::default(), progress: &|_| {} };
+    assert!(branches::split(&mut source, &timeline).iter().any(|it| it.tip.index == 25));
+}
+
+#[test]
 fn stopped_or_old_timeline_does_not_lag() {
     let mut names = Names::run(10, 20, 99);
     let running = names.timeline();

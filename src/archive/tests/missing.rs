@@ -231,3 +231,13 @@ fn id_of_a_range_does_not_name_the_one_that_begins_at_its_last_index() {
     let found = chains.iter().map(|it| ranges::RangeId::of(it).position(&all, &chains));
     assert_eq!(Vec::from_iter(found), [Some(0), Some(1)]);
 }
+
+#[test]
+fn loss_after_a_longer_retention_is_no_pruning() {
+    for (retention_s, is_lost) in [(1, false), (20, false), (3_600, true)] {
+        let mut names = Names::run(30, 90, 10);
+        names.add(SnapshotName { retention_s, at: Point::root(10, 1), ..snapshot(10) });
+        names.add(annotation(20, 2, 20..20, Event::Snapshot));
+        assert_eq!(!failures(&names).is_empty(), is_lost, "{retention_s}");
+    }
+}
