@@ -10,7 +10,7 @@ use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline};
 use super::names::{Event, Point};
 use super::replay::Source;
-use super::retention::{is_promised, recorded_ms, running_ms};
+use super::retention::{is_promised, recorded_ms, running_ms_of};
 use super::same_log::{Reader, Unknown};
 
 /// How far the clocks of two members are assumed to differ at most.
@@ -134,8 +134,16 @@ fn has_expired(timeline: &Timeline, earlier: &Branch, later: &Timeline) -> bool 
             end.1.checked_sub(last.1)
         }
     });
+    // What was written before a fork began does not make it old, even if the last dates are in the future.
+    let since_ms = earlier_ms
+        .filter(|_| clock.has_first_dates())
+        .and_then(|(writer, ms)| clock.date_ms(writer, ms));
+    let after = later.states().filter(|it| {
+        let date_ms = clock.date_ms(it.writer, it.until_ms.saturating_add(CLOCK_SKEW_MS));
+        it.from >= earlier.tip.index && date_ms >= since_ms
+    });
     age_ms >= Some(retention_ms)
         && earlier.objects.revision() <= later.revision()
-        && running_ms(later, earlier.tip.index..=u64::MAX) >= recorded_ms(retention_ms)
+        && running_ms_of(after) >= recorded_ms(retention_ms)
         && !is_promised(timeline, earlier.tip.index, retention_ms)
 }

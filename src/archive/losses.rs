@@ -1,13 +1,13 @@
 //! Finds from a listing the objects that a timeline should have and lacks.
 
 use std::cell::OnceCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::branches::Branch;
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::clock_check::measures;
 use super::names::{self, Annotation, Event, Point, SegmentName, SnapshotName};
-use super::retention::{is_promised, running_ms};
+use super::retention::{is_promised, running_ms, running_ms_of};
 use super::{Recipients, Settings, times};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -32,24 +32,29 @@ pub(crate) fn losses_of(branches: &[Branch]) -> Vec<Loss> {
     let of_others =
         |own: usize| dates[..own].iter().chain(&dates[own + 1..]).flatten().max().copied();
     distinct(
-        branches.iter().enumerate().flat_map(|(at, it)| find(&it.objects, of_others(at))).collect(),
+        branches
+            .iter()
+            .enumerate()
+            .flat_map(|(at, it)| find(&it.objects, branches, of_others(at)))
+            .collect(),
     )
 }
 
 pub(crate) fn losses(timeline: &Timeline) -> Vec<Loss> {
-    distinct(find(timeline, None))
+    distinct(find(timeline, &[], None))
 }
 
 fn settings(retention_s: u32) -> Settings {
     Settings::new(Recipients::default(), u64::from(retention_s) * 1_000)
 }
 
-/// Whether a leader may have pruned the objects before `snapshot`. Those of other branches have run until the store's
+/// Whether a leader may have pruned the objects before `snapshot`. Those of the other `branches` have run until the store's
 /// date `others_ms`.
 fn may_be_base(
     timeline: &Timeline,
     snapshot: &SnapshotName,
     has_jumps: bool,
+    branches: &[Branch],
     others_ms: Option<u64>,
 ) -> bool {
     let (SnapshotName { at, writer, ms, .. }, clock) = (*snapshot, &timeline.store_clock);
@@ -58,14 +63,16 @@ fn may_be_base(
         let settings = settings(retention_s.max(snapshot.retention_s));
         age_ms.saturating_add(settings.idle_interval_ms()) >= settings.retention_ms
     };
+    if is_promised(timeline, at.index, settings(snapshot.retention_s).retention_ms) {
+        return false;
+    }
+    let later = branches.iter().flat_map(|it| it.objects.states()).filter(|it| it.from >= at.index);
     if others_ms
         .zip(clock.date_ms(writer, ms))
         .is_some_and(|(end_ms, ms)| exceeds(end_ms.saturating_sub(ms), 0))
+        && exceeds(running_ms_of(later), 0)
     {
         return true;
-    }
-    if is_promised(timeline, at.index, settings(snapshot.retention_s).retention_ms) {
-        return false;
     }
     // Dates that differ from the writer's clock may be those of a copy of the archive.
     // The store's clock may also have been ahead together with it.
@@ -83,6 +90,10 @@ fn may_be_base(
     );
     let is_recorded =
         timeline.annotations.iter().any(|it| it.event == Event::Snapshot && it.at < at);
+    let writers =
+        BTreeSet::from_iter(timeline.states().filter(|it| it.at >= at).map(|it| it.writer));
+    let counts_downtime =
+        !has_jumps && !is_recorded && writers.iter().any(|it| !measures(timeline, *it));
     ends.into_iter().any(|(retention_s, end)| {
         // Release 0.3.0 also counts downtime, and records no idle time.
         let next = timeline
@@ -91,13 +102,12 @@ fn may_be_base(
             .min_by_key(|it| it.at)
             .map(|it| it.since_ms);
         let last = timeline.states().filter(|it| it.at.index == end).map(|it| it.until_ms).max();
-        let elapsed_ms =
-            next.max(last).filter(|_| !has_jumps && !is_recorded).unwrap_or(0).saturating_sub(ms);
+        let elapsed_ms = next.max(last).filter(|_| counts_downtime).unwrap_or(0).saturating_sub(ms);
         exceeds(running_ms(timeline, at.index..=end).max(elapsed_ms), retention_s)
     })
 }
 
-fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
+fn find(timeline: &Timeline, branches: &[Branch], others_ms: Option<u64>) -> Vec<Loss> {
     let chains = timeline.chains();
     let last = chains.iter().max_by_key(|it| it.last_index());
     let settings = settings(timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0));
@@ -109,7 +119,7 @@ fn find(timeline: &Timeline, others_ms: Option<u64>) -> Vec<Loss> {
     let is_pruned = |index: u64| {
         let next = timeline.snapshots.iter().zip(&bases).find(|(it, _)| index < it.at.index);
         next.is_some_and(|(it, known)| {
-            *known.get_or_init(|| may_be_base(timeline, it, has_jumps, others_ms))
+            *known.get_or_init(|| may_be_base(timeline, it, has_jumps, branches, others_ms))
         })
     };
     let mut found = Vec::new();

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::IDLE_INTERVAL_MS;
-use super::catalog::{Chain, Timeline};
+use super::catalog::{Chain, State, Timeline};
 use super::listing::{Interval, Listing};
 
 /// The leader's view of the present.
@@ -131,10 +131,15 @@ pub(super) fn recorded_ms(retention_ms: u64) -> u64 {
 
 /// For how long the writers of `timeline` have run within `indexes`.
 pub(super) fn running_ms(timeline: &Timeline, indexes: RangeInclusive<u64>) -> u64 {
+    running_ms_of(
+        timeline.states().filter(|it| indexes.contains(&it.from) && indexes.contains(&it.at.index)),
+    )
+}
+
+/// For how long the writers of `states` have run.
+pub(super) fn running_ms_of(states: impl Iterator<Item = State>) -> u64 {
     let mut interval = Interval::default();
-    for it in
-        timeline.states().filter(|it| indexes.contains(&it.from) && indexes.contains(&it.at.index))
-    {
+    for it in states {
         interval.add_times(it.writer, (it.since_ms, it.until_ms));
     }
     covered_ms(interval.times.into_values().collect())

@@ -441,6 +441,37 @@ fn date_in_the_future_lets_no_recent_fork_expire() {
     assert!(branches::split(&mut source, &timeline).iter().any(|it| it.tip.index == 25));
 }
 
+fn branches_of(names: &mut Names) -> Vec<branches::Branch> {
+    let timeline = dated(names, &|_, ms| ms);
+    let mut source =
+        Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
+    branches::split(&mut source, &timeline)
+}
+
+#[test]
+fn last_dates_in_the_future_let_no_recent_fork_expire() {
+    let mut names = Names::run(30, 90, 10);
+    names.add(shifted(segment(90, 91, 4), 3_600));
+    names.add(SnapshotName { writer: 2, ms: 95_000, ..snapshot(25) });
+    assert!(branches_of(&mut names).iter().any(|it| it.tip.index == 25));
+}
+
+#[test]
+fn short_run_after_downtime_excuses_no_loss() {
+    let of_old_disk = SegmentName { to: point(41, 1), ..segment(40, 41, 2) };
+    for last in [segment(50, 51, 2), of_old_disk] {
+        let mut names = Names::default();
+        for index in [30, 40] {
+            names.add(SnapshotName { retention_s: 70, ..snapshot(index) });
+            names.add(Annotation::of_snapshot(&snapshot(index))).add(segment(index, index + 10, 1));
+        }
+        names.add(annotation(50, 1, 50..50, Event::Stop)).add(shifted(last, 3_600));
+        names.add(Annotation { at: last.to, ..annotation(0, 2, 3_651..3_651, Event::Stop) });
+        let found = losses::losses_of(&branches_of(&mut names));
+        assert!(found.iter().any(|it| !it.is_expected), "{last}: {found:?}");
+    }
+}
+
 #[test]
 fn stopped_or_old_timeline_does_not_lag() {
     let mut names = Names::run(10, 20, 99);
