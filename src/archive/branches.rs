@@ -134,7 +134,8 @@ fn has_expired(timeline: &Timeline, earlier: &Branch, later: &Timeline) -> bool 
             end.1.checked_sub(last.1)
         }
     });
-    // What was written before a fork began does not make it old, even if the last dates are in the future.
+    // The age is too high if `later` has dates in the future. So its leaders must also have run for the retention
+    // since the last upload of `earlier`.
     let since_ms = earlier_ms
         .filter(|_| clock.has_first_dates())
         .and_then(|(writer, ms)| clock.date_ms(writer, ms));

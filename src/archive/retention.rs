@@ -32,7 +32,7 @@ pub(super) struct Cutoff {
     pub future_ms: u64,
     /// The age that an object must have by the store's dates.
     pub age_ms: u64,
-    /// The writer and the Unix time of the leader's last object. That age counts up to its date.
+    /// The writer and the Unix time of the leader's last object. Ages are measured at the date of that object.
     pub end: Option<(u32, u64)>,
 }
 
@@ -111,8 +111,8 @@ impl Cutoff {
     }
 }
 
-/// Whether an object before `index` has a longer retention than `retention_ms` that has not passed. No leader has then
-/// pruned what follows it.
+/// Whether an object before `index` has a longer retention than `retention_ms` that has not passed. Leaders prune
+/// no later objects during that retention.
 pub(super) fn is_promised(timeline: &Timeline, index: u64, retention_ms: u64) -> bool {
     let snapshots = timeline.snapshots.iter().map(|it| (it.retention_s, it.at.index));
     let segments = timeline.segments.iter().map(|it| (it.retention_s, it.to.index));
@@ -124,7 +124,7 @@ pub(super) fn is_promised(timeline: &Timeline, index: u64, retention_ms: u64) ->
     })
 }
 
-/// The part of a retention that objects show. Pruning also counts time that none records.
+/// The minimum running time that objects show after a whole retention. The last idle interval may not be uploaded yet.
 pub(super) fn recorded_ms(retention_ms: u64) -> u64 {
     retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS)
 }

@@ -23,7 +23,7 @@ pub(super) const MERGED_LATE_MS: u64 = 2 * MERGE_INTERVAL_MS;
 pub(super) struct Uploads {
     /// The lowest and the highest value.
     pub times: (u64, u64),
-    pub dates: (u64, u64),
+    dates: (u64, u64),
     pub lowest_offset_ms: i64,
     /// The last time that agrees with its date.
     pub agreed_ms: Option<u64>,
@@ -141,7 +141,7 @@ impl StoreClock {
         self.age_at_ms((writer, ms), None)
     }
 
-    /// Like [`StoreClock::age_ms`], but no upload counts that is dated well after `end`, a writer and its Unix time. One
+    /// Like [`StoreClock::age_ms`], but ignores uploads that are dated well after `end`, a writer and its Unix time. One
     /// date in the future would otherwise make everything old.
     pub fn age_at_ms(&self, (writer, ms): (u32, u64), end: Option<(u32, u64)>) -> Option<u64> {
         let end_ms = end.and_then(|(writer, ms)| self.date_ms(writer, ms)).unwrap_or(u64::MAX);
