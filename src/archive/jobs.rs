@@ -102,6 +102,8 @@ pub(crate) enum TaskResult {
 /// An end of a timeline.
 pub(crate) struct Candidate {
     pub at: Point,
+    /// Whether a snapshot is there without the segment that leads to it. That one may still be uploaded.
+    pub lacks_segment: bool,
     /// The next point of each of some writers. A log that has one of them is already uploaded beyond this end.
     pub later: Vec<Point>,
 }
@@ -276,7 +278,8 @@ fn tail(
             .segments
             .iter()
             .filter(|it| it.to.index > at.index && writers.insert(it.writer));
-        Candidate { at, later: later.take(ENDS_MAX).map(|it| it.to).collect() }
+        let lacks_segment = !at.is_root() && !timeline.has_segment_to(at);
+        Candidate { at, lacks_segment, later: later.take(ENDS_MAX).map(|it| it.to).collect() }
     };
     let ends = ends
         .iter()

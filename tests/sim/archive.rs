@@ -622,3 +622,27 @@ fn backup_has_no_gap_across_crashes_of_the_leader_and_keeps_its_window() {
         world.expect_backed_up();
     }
 }
+
+#[test]
+fn followers_keep_the_entries_that_a_snapshot_has_overtaken() {
+    let mut overtaken = 0;
+    for seed in 1..=8 {
+        let quiet = Params { think_us: 100_000, ..quiet_params(100_000) };
+        let mut world = World::new(seed, Params { backs_up: true, reads_log: true, ..quiet });
+        world.is_healed = true;
+        world.run_until(5_000_000 + seed * 375_000);
+        let before = world.archive.chains()[0].last_index();
+        world.archive.refused = vec!["/entries/"; 1_000];
+        world.run_until(world.now_us + 6_000_000);
+        overtaken += world.archive.chains().len() - 1;
+        world.crash(world.last_leader().expect("a leader"));
+        world.archive.refused.clear();
+        world.run_until(world.now_us + 6_000_000);
+        world.expect_nothing_missing();
+        // The successor's segments pass over that snapshot, which stays a range of its own.
+        let last =
+            world.archive.chains().into_iter().max_by_key(Chain::last_index).expect("a range");
+        assert!(last.root().at.index <= before, "seed {seed} has a gap");
+    }
+    assert!(overtaken > 0, "no snapshot has overtaken its entries");
+}

@@ -25,7 +25,7 @@ impl Backup {
             // The successor has uploaded more than this member has applied, which is no gap.
             return self.follow(node);
         }
-        while let Some(Candidate { at, later }) = ends.last_mut() {
+        while let Some(Candidate { at, later, .. }) = ends.last_mut() {
             let Some(found) = self.compare(node, *later.last().unwrap_or(at)) else {
                 return self.stage = Stage::Matching(ends);
             };

@@ -323,7 +323,9 @@ impl Backup {
                     .filter(|it| *it <= node.applier.applied_index());
                 let end = applied.fold(end, u64::max);
                 self.marks.begin_after(end);
-                self.hold_log(node, end);
+                // If the leader crashes before it uploads the entries before its snapshot, its successor must do that.
+                let reached = ends.iter().filter(|it| !it.lacks_segment).map(|it| it.at.index);
+                self.hold_log(node, reached.filter(|it| *it <= end).max().unwrap_or(end));
             }
             _ => {}
         }
