@@ -7,10 +7,9 @@
 use std::collections::BTreeSet;
 
 use super::ancestors::{Ancestors, tips};
-use super::catalog::{Chain, Timeline};
-use super::names::{Event, Point};
+use super::catalog::{Chain, Timeline, annotations_at};
+use super::names::{Event, Point, SnapshotName};
 use super::replay::Source;
-use super::retention::{is_promised, recorded_ms, running_ms_of};
 use super::same_log::{Reader, Unknown};
 
 /// How far the clocks of two members are assumed to differ at most.
@@ -50,7 +49,7 @@ pub(crate) fn split(source: &mut Source<'_>, timeline: &Timeline) -> Vec<Branch>
                             is_left_over(timeline, &new)
                         }
                     };
-                    if has_expired(timeline, &new, &longer.objects) {
+                    if has_expired(&new, &longer.objects) {
                         return true;
                     }
                     let is_assumed = is_harmless
@@ -114,37 +113,26 @@ fn has_seen_fork(a: &Branch, b: &Branch) -> bool {
     })
 }
 
-/// Whether `earlier` is older than the retention, so that the leaders of `later` may have pruned some of its objects.
-fn has_expired(timeline: &Timeline, earlier: &Branch, later: &Timeline) -> bool {
-    let Some(retention_ms) = earlier.objects.retention_ms().or(later.retention_ms()) else {
-        return false;
-    };
-    let last_ms = |objects: &Timeline| {
-        objects.states().max_by_key(|it| (it.at, it.until_ms)).map(|it| (it.writer, it.until_ms))
-    };
-    let clock = &later.store_clock;
-    // Pruning may leave only annotations about a clock. Their times may be wrong, so they need the store's dates.
-    let annotated = earlier.objects.annotations.last().filter(|_| clock.has_first_dates());
-    let earlier_ms = last_ms(&earlier.objects).or(annotated.map(|it| (it.writer, it.until_ms)));
-    let age_ms = earlier_ms.zip(last_ms(later)).and_then(|(last, end)| {
-        // The two may be copies of a member with different clocks.
-        if clock.has_first_dates() {
-            clock.age_at_ms(last, Some(end))
-        } else {
-            end.1.checked_sub(last.1)
-        }
-    });
-    // The age is too high if `later` has dates in the future. So its leaders must also have run for the retention
-    // since the last upload of `earlier`.
-    let since_ms = earlier_ms
-        .filter(|_| clock.has_first_dates())
-        .and_then(|(writer, ms)| clock.date_ms(writer, ms));
-    let after = later.states().filter(|it| {
-        let date_ms = clock.date_ms(it.writer, it.until_ms.saturating_add(CLOCK_SKEW_MS));
-        it.from >= earlier.tip.index && date_ms >= since_ms
-    });
-    age_ms >= Some(retention_ms)
-        && earlier.objects.revision() <= later.revision()
-        && running_ms_of(after) >= recorded_ms(retention_ms)
-        && !is_promised(timeline, earlier.tip.index, retention_ms)
+/// Whether the end of `earlier` has expired, and so have the objects of `later` that a comparison would need.
+fn has_expired(earlier: &Branch, later: &Timeline) -> bool {
+    let Branch { objects, tip, .. } = earlier;
+    let states = objects.states().filter(|it| it.at == *tip).map(|it| (it.writer, it.until_ms));
+    let annotations =
+        annotations_at(&objects.annotations, *tip).iter().filter(|it| it.event != Event::Fork);
+    let mut readings = states.chain(annotations.map(|it| (it.writer, it.until_ms)));
+    let is_covered = readings.all(|it| objects.has_tombstone(tip.index, it));
+    let mut bases =
+        later.snapshots.iter().filter(|it| it.at.index >= tip.index && later.is_pruned_before(it));
+    objects.revision() <= later.revision()
+        && bases.any(|base| is_covered || was_deposed_before(earlier, base))
+}
+
+/// Whether `branch` has only the last entries of a leader that lost its majority before `base`. After a long pause, such a
+/// leader uploads them although the earlier ones are pruned.
+fn was_deposed_before(branch: &Branch, base: &SnapshotName) -> bool {
+    let objects = &branch.objects;
+    objects.snapshots.is_empty()
+        && branch.points.iter().all(|at| !at.is_root())
+        && objects.segments.last().is_some_and(|it| it.to == branch.tip && it.last_ms < it.first_ms)
+        && objects.states().all(|it| it.until_ms <= base.ms)
 }

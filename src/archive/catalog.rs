@@ -12,7 +12,7 @@ use super::Bucket;
 use super::collector::{Collector, Omitted, Parts, links_to_omitted};
 use super::dates::{DatedBucket, Lister, Undated, dated};
 use super::losses::losses;
-use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName};
+use super::names::{self, Annotation, Event, Name, Point, SegmentName, SnapshotName, Tombstone};
 use super::shared_points::is_foreign;
 use super::store_clock::StoreClock;
 use super::times::TOLERANCE_MS;
@@ -79,6 +79,8 @@ impl Catalog {
                 if ends.get(&timeline).is_none_or(|end| at.index <= *end) {
                     found.entry(timeline).or_default().add(name, stored_ms, parts);
                 }
+            } else if let Some(it) = Tombstone::parse(text) {
+                found.entry(it.timeline).or_default().tombstones.push(it);
             }
         })?;
         let mut timelines: Vec<_> =
@@ -102,6 +104,8 @@ pub struct Timeline {
     pub(super) snapshots: Vec<SnapshotName>,
     pub(super) segments: Vec<SegmentName>,
     pub(super) annotations: Vec<Annotation>,
+    /// These are sorted by writer and index.
+    pub(super) tombstones: Vec<Tombstone>,
     /// For each segment that is a part of a merged one, the time of the last entry of that one.
     pub(super) merged_ms: Vec<Option<u64>>,
     /// The points that can be restored, each with the position of the best segment that leads there from another.
@@ -191,6 +195,7 @@ impl Timeline {
             snapshots,
             segments,
             annotations,
+            tombstones: Vec::new(),
             restorable,
             store_clock: StoreClock::default(),
             omitted: Omitted::default(),
@@ -219,7 +224,11 @@ impl Timeline {
             self.segments.iter().filter(|it| points.contains(&it.to)).copied().collect(),
             self.annotations.iter().filter(|it| points.contains(&it.at)).copied().collect(),
         );
-        Timeline { store_clock: self.store_clock.clone(), ..part }
+        Timeline {
+            store_clock: self.store_clock.clone(),
+            tombstones: self.tombstones.clone(),
+            ..part
+        }
     }
 
     pub(super) fn states(&self) -> impl Iterator<Item = State> {
@@ -228,8 +237,7 @@ impl Timeline {
             .segments
             .iter()
             .map(|it| (it.from, it.to, it.writer, it.first_ms.min(it.last_ms), it.last_ms));
-        let annotations =
-            self.annotations.iter().filter(|it| it.is_idle() || it.event == Event::Snapshot);
+        let annotations = self.annotations.iter().filter(|it| it.is_idle() || it.is_of_snapshot());
         let all = snapshots
             .chain(segments)
             .chain(annotations.map(|it| (it.at, it.at, it.writer, it.since_ms, it.until_ms)));

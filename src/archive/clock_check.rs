@@ -123,7 +123,7 @@ pub(super) fn has_jump(timeline: &Timeline) -> bool {
 pub(super) fn measures(timeline: &Timeline, writer: u32) -> bool {
     timeline.annotations.iter().any(|it| match it.event {
         // Any leader annotates the snapshots of others.
-        Event::Snapshot => false,
+        Event::Snapshot | Event::OldSnapshot => false,
         Event::Jump(_) => it.writer == writer || it.writer.wrapping_add(1) == writer,
         _ => it.writer == writer,
     })

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use super::catalog::{Timeline, containing};
-use super::names::{Annotation, Name, SegmentName, SnapshotName};
+use super::names::{Annotation, Name, SegmentName, SnapshotName, Tombstone};
 use super::store_clock::StoreClock;
 
 /// Parts are left out whenever a timeline has gained this many segments.
@@ -25,6 +25,7 @@ pub(super) struct Collector {
     snapshots: Vec<SnapshotName>,
     segments: Vec<SegmentName>,
     annotations: Vec<Annotation>,
+    pub tombstones: Vec<Tombstone>,
     store_clock: StoreClock,
     omitted: Omitted,
 }
@@ -83,6 +84,8 @@ impl Collector {
         }
         let mut timeline = Timeline::of(id, self.snapshots, self.segments, self.annotations);
         (timeline.store_clock, timeline.omitted) = (self.store_clock, self.omitted);
+        timeline.tombstones = self.tombstones;
+        timeline.tombstones.sort_unstable();
         timeline
     }
 }

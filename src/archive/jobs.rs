@@ -6,14 +6,16 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
+use super::catalog::Timeline;
+use super::clock_check::measures;
 use super::dates::{self, DatedBucket, Undated, dated};
 use super::listing::{BATCH_MAX, Listing};
-use super::names::{self, Annotation, Point, SnapshotName};
+use super::names::{self, Annotation, Event, Point, SnapshotName, Tombstone};
 use super::others::{self, Others};
 use super::retention::{Cutoff, Present};
 use super::segment::Segment;
 use super::snapshot::SnapshotWriter;
-use super::{Bucket, Settings, Writes, prune};
+use super::{Bucket, Settings, Writes, prune, tombstones};
 use crate::mvcc::GuardedReader;
 use crate::store::Corruption;
 
@@ -127,13 +129,14 @@ pub(crate) struct Inventory {
     pub objects: usize,
     /// Whether the listing was too long to keep all names.
     pub is_partial: bool,
-    /// Whether more objects wait for their deletion.
+    /// Whether more objects wait for their deletion, or deleted ones for their tombstones.
     pub has_more: bool,
     /// Whether the timeline is encrypted, and this member would not encrypt.
     pub lacks_recipients: bool,
     /// The writers that have recorded a measurement of their clock.
     pub measured: BTreeSet<u32>,
     pub pruned: io::Result<usize>,
+    pub tombstones: io::Result<()>,
 }
 
 impl Job {
@@ -330,18 +333,30 @@ fn inventory(
     let grace_ms = settings.merged_grace_ms;
     let merged_ms =
         if present.steady_ms < grace_ms { 0 } else { present.ms.saturating_sub(grace_ms) };
-    let unneeded = prune::unneeded(&listing, own.as_ref(), cutoff, merged_ms);
+    let mut unneeded = prune::unneeded(&listing, own.as_ref(), cutoff, merged_ms);
+    let mut lacking = tombstones::lacking(&listing, own.as_ref(), cutoff, &unneeded.snapshots);
+    // If uploads fail too, the store may be full, and take tombstones only after the deletions.
+    let is_postponed = write_tombstones(bucket, &mut lacking).is_err()
+        && present.silent_ms <= settings.idle_interval_ms();
+    if is_postponed {
+        unneeded = prune::unneeded(&listing, own.as_ref(), Cutoff::NONE, merged_ms);
+    }
     // A bucket may refuse only the young objects of a batch.
     let deleted = unneeded.batches().map(|names| match names.len() {
         0 => Ok(0),
         count => bucket.delete(&names).map(|()| count),
     });
-    let pruned: io::Result<usize> = deleted.into_iter().sum();
+    let deleted: io::Result<usize> = deleted.into_iter().sum();
+    let written = write_tombstones(bucket, &mut lacking);
+    let has_more = deleted.is_ok()
+        && (is_postponed
+            || unneeded.segments.len() == BATCH_MAX
+            || (written.is_err() && unneeded.objects() > 0));
     let stays = |it: &&SnapshotName| !unneeded.snapshots.contains(it);
-    let wanted = timeline.snapshots.iter().filter(stays).map(Annotation::of_snapshot);
+    let mut wanted =
+        timeline.snapshots.iter().filter(stays).filter_map(|it| lacking_annotation(timeline, it));
     // A full store must not hold up the inventory. The next one repeats this.
-    let _ = (wanted.filter(|it| timeline.annotations.binary_search(it).is_err()))
-        .try_for_each(|it| Writes::default().put(bucket, it.to_string(), PLACEHOLDER));
+    let _ = wanted.try_for_each(|it| Writes::default().put(bucket, it.to_string(), PLACEHOLDER));
     let base = own.as_ref().map(|chain| {
         let base = *chain.snapshots().last().unwrap_or(chain.root());
         (base, chain.segments_after(&base).iter().map(|segment| segment.bytes).sum())
@@ -357,9 +372,27 @@ fn inventory(
         oldest_ms: own.and_then(|chain| Some(chain.snapshots().iter().find(stays)?.ms)),
         objects: listing.objects,
         is_partial: !listing.oldest.is_empty(),
-        has_more: pruned.is_ok() && unneeded.segments.len() == BATCH_MAX,
+        has_more,
         lacks_recipients: listing.has_encrypted && settings.lacks_recipients(),
         measured: measurements.map(|it| it.writer).collect(),
-        pruned,
+        pruned: deleted,
+        tombstones: written,
     })
+}
+
+/// Leaves those in `lacking` that were not written.
+fn write_tombstones(bucket: &mut dyn Bucket, lacking: &mut Vec<Tombstone>) -> io::Result<()> {
+    while let Some(last) = lacking.last() {
+        Writes::default().put(bucket, last.to_string(), PLACEHOLDER)?;
+        lacking.pop();
+    }
+    Ok(())
+}
+
+/// The annotation of `snapshot`, unless `timeline` has one.
+fn lacking_annotation(timeline: &Timeline, snapshot: &SnapshotName) -> Option<Annotation> {
+    let new = Annotation::of_snapshot(snapshot);
+    let old = Annotation { event: Event::OldSnapshot, ..new };
+    let is_lacking = [new, old].iter().all(|it| timeline.annotations.binary_search(it).is_err());
+    is_lacking.then(|| if measures(timeline, snapshot.writer) { new } else { old })
 }

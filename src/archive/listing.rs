@@ -8,12 +8,12 @@ use std::io;
 use super::Bucket;
 use super::catalog::Timeline;
 use super::dates::{Lister, Undated, dated};
-use super::names::{self, Event, Name, SegmentName, SnapshotName};
+use super::names::{self, Name, SegmentName, SnapshotName, Tombstone};
 use super::store_clock::StoreClock;
 
 /// More segments than there are between two snapshots, with the default settings.
 const NEWEST_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
-/// The number of the oldest segments, and of annotations.
+/// The number of the oldest segments, of annotations, and of tombstones.
 pub(super) const BATCH_MAX: usize = NEWEST_MAX / 5;
 
 pub(super) struct Listing {
@@ -133,7 +133,7 @@ impl Listing {
         })
     }
 
-    /// Lists all objects, with the annotations, for a member that has applied the index `own`.
+    /// Lists all objects, with the annotations and tombstones, for a member that has applied the index `own`.
     pub fn whole(lister: Lister<'_>, id: u64, own: u64) -> io::Result<Listing> {
         let (mut listing, mut newest) = (Listing::between(lister, id, 0, own)?, BinaryHeap::new());
         let Listing { timeline, intervals, objects, .. } = &mut listing;
@@ -144,10 +144,18 @@ impl Listing {
                 let interval = &mut intervals[position(&timeline.snapshots, name.at.index)];
                 interval.add_times(name.writer, (name.since_ms, name.until_ms));
             }
-            push_bounded(&mut newest, Reverse((name.event == Event::Snapshot, name)), BATCH_MAX);
+            push_bounded(&mut newest, Reverse((name.is_of_snapshot(), name)), BATCH_MAX);
         })?;
         timeline.annotations = newest.into_iter().map(|Reverse((_, name))| name).collect();
         timeline.annotations.sort_unstable();
+        let mut newest = BinaryHeap::new();
+        lister(&names::tombstones_folder(id), "", &mut |text, _, _| {
+            if let Some(it) = Tombstone::parse(text) {
+                push_bounded(&mut newest, Reverse((it.index, it)), BATCH_MAX);
+            }
+        })?;
+        timeline.tombstones = newest.into_iter().map(|Reverse((_, it))| it).collect();
+        timeline.tombstones.sort_unstable();
         Ok(listing)
     }
 }

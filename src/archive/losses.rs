@@ -1,14 +1,13 @@
 //! Finds from a listing the objects that a timeline should have and lacks.
 
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::branches::Branch;
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::clock_check::measures;
-use super::names::{self, Annotation, Event, Point, SegmentName, SnapshotName};
-use super::retention::{is_promised, running_ms, running_ms_of};
-use super::{Recipients, Settings, times};
+use super::names::{self, Annotation, Event, Point, SegmentName};
+use super::{Settings, old_pruning, times};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Loss {
@@ -24,94 +23,20 @@ pub(crate) struct Loss {
 
 /// Checks each branch by itself, so that none hides a loss of another.
 pub(crate) fn losses_of(branches: &[Branch]) -> Vec<Loss> {
-    let last_date = |it: &Branch| {
-        let last = it.objects.states().max_by_key(|it| (it.at, it.until_ms))?;
-        it.objects.store_clock.date_ms(last.writer, last.until_ms)
-    };
-    let dates: Vec<Option<u64>> = branches.iter().map(last_date).collect();
-    let of_others =
-        |own: usize| dates[..own].iter().chain(&dates[own + 1..]).flatten().max().copied();
-    distinct(
-        branches
-            .iter()
-            .enumerate()
-            .flat_map(|(at, it)| find(&it.objects, branches, of_others(at)))
-            .collect(),
-    )
+    distinct(branches.iter().flat_map(|it| find(&it.objects)).collect())
 }
 
 pub(crate) fn losses(timeline: &Timeline) -> Vec<Loss> {
-    distinct(find(timeline, &[], None))
+    distinct(find(timeline))
 }
 
-fn settings(retention_s: u32) -> Settings {
-    Settings::new(Recipients::default(), u64::from(retention_s) * 1_000)
-}
-
-/// Whether a leader may have pruned the objects before `snapshot`. Those of the other `branches` have run until the store's
-/// date `others_ms`.
-fn may_be_base(
-    timeline: &Timeline,
-    snapshot: &SnapshotName,
-    has_jumps: bool,
-    branches: &[Branch],
-    others_ms: Option<u64>,
-) -> bool {
-    let (SnapshotName { at, writer, ms, .. }, clock) = (*snapshot, &timeline.store_clock);
-    // The leader's present is a little later than its last object.
-    let exceeds = |age_ms: u64, retention_s: u32| {
-        let settings = settings(retention_s.max(snapshot.retention_s));
-        age_ms.saturating_add(settings.idle_interval_ms()) >= settings.retention_ms
-    };
-    if is_promised(timeline, at.index, settings(snapshot.retention_s).retention_ms) {
-        return false;
-    }
-    let later = branches.iter().flat_map(|it| it.objects.states()).filter(|it| it.from >= at.index);
-    if others_ms
-        .zip(clock.date_ms(writer, ms))
-        .is_some_and(|(end_ms, ms)| exceeds(end_ms.saturating_sub(ms), 0))
-        && exceeds(running_ms_of(later), 0)
-    {
-        return true;
-    }
-    // Dates that differ from the writer's clock may be those of a copy of the archive.
-    // The store's clock may also have been ahead together with it.
-    let is_in_order = timeline.snapshots.iter().all(|it| it.at <= at || ms <= it.ms);
-    if is_in_order
-        && clock.agrees(writer)
-        && clock.age_ms(writer, ms).is_some_and(|it| !exceeds(it, 0))
-    {
-        return false;
-    }
-    // A retention counts up to the last index that was uploaded with it.
-    let mut ends = BTreeMap::from([(snapshot.retention_s, at.index)]);
-    ends.extend(
-        timeline.segments.iter().filter(|it| it.to > at).map(|it| (it.retention_s, it.to.index)),
-    );
-    let is_recorded =
-        timeline.annotations.iter().any(|it| it.event == Event::Snapshot && it.at < at);
-    let writers =
-        BTreeSet::from_iter(timeline.states().filter(|it| it.at >= at).map(|it| it.writer));
-    let counts_downtime =
-        !has_jumps && !is_recorded && writers.iter().any(|it| !measures(timeline, *it));
-    ends.into_iter().any(|(retention_s, end)| {
-        // Release 0.3.0 also counts downtime, and records no idle time.
-        let next = timeline
-            .states()
-            .filter(|it| it.at.index > end)
-            .min_by_key(|it| it.at)
-            .map(|it| it.since_ms);
-        let last = timeline.states().filter(|it| it.at.index == end).map(|it| it.until_ms).max();
-        let elapsed_ms = next.max(last).filter(|_| counts_downtime).unwrap_or(0).saturating_sub(ms);
-        exceeds(running_ms(timeline, at.index..=end).max(elapsed_ms), retention_s)
-    })
-}
-
-fn find(timeline: &Timeline, branches: &[Branch], others_ms: Option<u64>) -> Vec<Loss> {
+fn find(timeline: &Timeline) -> Vec<Loss> {
     let chains = timeline.chains();
     let last = chains.iter().max_by_key(|it| it.last_index());
-    let settings = settings(timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0));
-    let recorded = || timeline.annotations.iter().filter(|it| it.event == Event::Snapshot);
+    let settings = Settings::of_retention(
+        timeline.snapshots.iter().map(|it| it.retention_s).min().unwrap_or(0),
+    );
+    let recorded = || timeline.annotations.iter().filter(|it| it.is_of_snapshot());
     // Pruning deletes the annotation of a snapshot first. Release 0.3.0 neither writes nor deletes annotations.
     let has_recorded = recorded().next().is_some();
     let has_jumps = chains.iter().any(|it| times::has_wrong_clock(it, u64::MAX));
@@ -119,7 +44,9 @@ fn find(timeline: &Timeline, branches: &[Branch], others_ms: Option<u64>) -> Vec
     let is_pruned = |index: u64| {
         let next = timeline.snapshots.iter().zip(&bases).find(|(it, _)| index < it.at.index);
         next.is_some_and(|(it, known)| {
-            *known.get_or_init(|| may_be_base(timeline, it, has_jumps, branches, others_ms))
+            *known.get_or_init(|| {
+                timeline.is_pruned_before(it) || old_pruning::may_be_base(timeline, it, has_jumps)
+            })
         })
     };
     let mut found = Vec::new();
@@ -220,7 +147,7 @@ pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation
             || timeline.segments.iter().any(|name| name.from < it.at && it.at <= name.to)
     };
     let all = timeline.annotations.iter();
-    all.filter(|it| (it.is_idle() || it.event == Event::Snapshot) && !is_known(it))
+    all.filter(|it| (it.is_idle() || it.is_of_snapshot()) && !is_known(it))
         .chain(timeline.trailing_annotations().filter(|it| !is_passed(it)))
         .copied()
         .collect()
@@ -230,7 +157,9 @@ pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation
 pub(super) fn object_of(annotation: &Annotation) -> String {
     let Annotation { at, timeline, .. } = *annotation;
     match annotation.event {
-        Event::Snapshot => format!("{}/{at}-*", names::snapshots_folder(timeline)),
+        Event::Snapshot | Event::OldSnapshot => {
+            format!("{}/{at}-*", names::snapshots_folder(timeline))
+        }
         _ => names::leading_to(timeline, at),
     }
 }

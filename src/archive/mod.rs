@@ -24,6 +24,8 @@
 //! losses.rs     which objects are missing
 //! retention.rs  what is older than the retention
 //! prune.rs      which objects are no longer needed
+//! tombstones.rs which objects a leader has recorded as expired
+//! old_pruning.rs which objects release 0.3.0 may have pruned
 //! prune_range.rs which objects go with a range that a person names
 //! times.rs      where a chain has a time
 //! store_clock.rs the store's dates of each writer
@@ -68,6 +70,7 @@ mod listing;
 pub(crate) mod losses;
 pub(crate) mod moment;
 mod names;
+mod old_pruning;
 pub(crate) mod orphans;
 mod others;
 pub(crate) mod outlasting;
@@ -89,6 +92,7 @@ pub(crate) mod store_clock;
 #[cfg(test)]
 mod tests;
 pub(crate) mod times;
+mod tombstones;
 pub(crate) mod undo;
 pub(crate) mod volumes;
 mod writes;
@@ -186,6 +190,11 @@ impl Settings {
             follow_interval_ms: 30_000,
             ends_encryption: false,
         }
+    }
+
+    /// The default settings of the writer of an object with this retention.
+    fn of_retention(seconds: u32) -> Settings {
+        Settings::new(Recipients::default(), u64::from(seconds) * 1_000)
     }
 
     fn lacks_recipients(&self) -> bool {

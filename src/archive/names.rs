@@ -11,6 +11,8 @@ pub(crate) const ROOT: &str = "v1";
 const ANNOTATIONS: &str = "annotations";
 const ENTRIES: &str = "entries";
 const SNAPSHOTS: &str = "snapshots";
+/// A bucket lists this folder last, so a listing that lacks a pruned object has its tombstone.
+const TOMBSTONES: &str = "tombstones";
 /// The bits of an even tag that may be from the log's fingerprint, and from the writer.
 const LOG_BITS: u64 = 0x0000_0fff_ffff_0000;
 const SALT_BITS: u64 = 0x0000_0000_0000_fffe;
@@ -142,6 +144,8 @@ pub(crate) enum Event {
     Jump(u64),
     /// A snapshot was made. This annotation shows its loss.
     Snapshot,
+    /// The same for a snapshot whose writer has no annotations, as one of release 0.3.0.
+    OldSnapshot,
     /// A leader's log has another entry at this index. The times say when it has found that.
     Fork,
     /// The writer's clock was at least this far behind that of the store; a negative value means ahead. The times are those
@@ -155,6 +159,10 @@ impl Annotation {
     pub(super) fn of_snapshot(name: &SnapshotName) -> Annotation {
         let SnapshotName { at, ms, writer, timeline, .. } = *name;
         Annotation { at, writer, since_ms: ms, until_ms: ms, event: Event::Snapshot, timeline }
+    }
+
+    pub(super) fn is_of_snapshot(&self) -> bool {
+        matches!(self.event, Event::Snapshot | Event::OldSnapshot)
     }
 
     /// Whether a confirmed leader states that nothing was written.
@@ -194,7 +202,40 @@ impl fmt::Display for Annotation {
             Event::Skew(ms) => write!(f, "ahead-{}", ms.unsigned_abs()),
             Event::Sync => f.write_str("sync"),
             Event::Snapshot => f.write_str("snapshot"),
+            Event::OldSnapshot => f.write_str("old-snapshot"),
         }
+    }
+}
+
+/// An object whose name says that the objects of `writer` have expired, up to this index and this Unix time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Tombstone {
+    pub writer: u32,
+    pub index: u64,
+    pub ms: u64,
+    pub timeline: u64,
+}
+
+impl Tombstone {
+    pub fn parse(text: &str) -> Option<Tombstone> {
+        let [ROOT, timeline, TOMBSTONES, file] = text.split('/').collect::<Vec<_>>()[..] else {
+            return None;
+        };
+        let mut fields = Fields(file.split('-'));
+        let name = Tombstone {
+            index: fields.number(10)?,
+            ms: fields.number(10)?,
+            writer: fields.number(16)?,
+            timeline: u64::from_str_radix(timeline, 16).ok()?,
+        };
+        (name.to_string() == text).then_some(name)
+    }
+}
+
+impl fmt::Display for Tombstone {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Tombstone { writer, index, ms, timeline } = *self;
+        write!(f, "{}/{index:020}-{ms}-{writer:08x}", tombstones_folder(timeline))
     }
 }
 
@@ -242,6 +283,10 @@ pub(super) fn snapshots_folder(timeline: u64) -> String {
     format!("{}/{SNAPSHOTS}", timeline_folder(timeline))
 }
 
+pub(super) fn tombstones_folder(timeline: u64) -> String {
+    format!("{}/{TOMBSTONES}", timeline_folder(timeline))
+}
+
 /// The object with which a member tests that it may write. Each test has a new `number`.
 pub(super) fn probe(member: u64, number: u64) -> String {
     format!("{ROOT}/probes/{member:016x}-{number:016x}")
@@ -269,7 +314,7 @@ impl Name {
         }
     }
 
-    /// Parses the name of an object with `bytes` bytes. Returns `None` for anything that ringd has not written.
+    /// Parses the name of an object with `bytes` bytes. Returns `None` for a tombstone, and for a foreign object.
     pub fn parse(text: &str, bytes: u64) -> Option<Name> {
         let [ROOT, timeline, folder, file] = text.split('/').collect::<Vec<_>>()[..] else {
             return None;
@@ -308,6 +353,7 @@ impl Name {
                     "ahead" => Event::Skew(-fields.number::<i64>(10)?),
                     "sync" => Event::Sync,
                     "snapshot" => Event::Snapshot,
+                    "old" => Event::OldSnapshot,
                     _ => return None,
                 },
                 timeline,

@@ -5,24 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::catalog::{Chain, Timeline};
 use super::expiry::Expiry;
 use super::listing::{BATCH_MAX, Listing};
-use super::names::{Annotation, Event, Point, SegmentName, SnapshotName};
+use super::names::{Annotation, Event, Point, SegmentName, SnapshotName, Tombstone};
 use super::retention::Cutoff;
 use super::shared_points::is_foreign;
+use super::tombstones;
 
-/// Objects to delete, each list sorted by index.
+/// Objects to delete, each list in the order of its timeline.
 pub(crate) struct Unneeded {
     pub(super) snapshots: Vec<SnapshotName>,
     pub(super) segments: Vec<SegmentName>,
-    pub annotations: Vec<Annotation>,
+    annotations: Vec<Annotation>,
+    tombstones: Vec<Tombstone>,
 }
 
 impl Unneeded {
     pub fn all(timeline: &Timeline) -> Unneeded {
-        let Timeline { snapshots, segments, annotations, .. } = timeline;
+        let Timeline { snapshots, segments, annotations, tombstones, .. } = timeline;
         Unneeded {
             snapshots: snapshots.clone(),
             segments: segments.clone(),
             annotations: annotations.clone(),
+            tombstones: tombstones.clone(),
         }
     }
 
@@ -47,7 +50,7 @@ impl Unneeded {
                 .collect(),
         );
         let own = &leading_to(BTreeSet::from([chain.end()])) - &others;
-        let mut unneeded = Unneeded::all(timeline);
+        let mut unneeded = Unneeded { tombstones: Vec::new(), ..Unneeded::all(timeline) };
         // Release 0.3.0 can put the first snapshots of two copies at one point.
         let is_own_root = |snapshot: &SnapshotName| {
             let next = timeline.segments.iter().filter(|it| it.from == snapshot.at);
@@ -72,6 +75,11 @@ impl Unneeded {
         unneeded
     }
 
+    /// The number of snapshots and segments.
+    pub fn objects(&self) -> usize {
+        self.snapshots.len() + self.segments.len()
+    }
+
     pub fn bytes(&self) -> u64 {
         self.snapshots
             .iter()
@@ -84,8 +92,9 @@ impl Unneeded {
     /// show.
     pub fn batches(&self) -> [Vec<String>; 3] {
         let snapshots = self.snapshots.iter().map(ToString::to_string);
+        let tombstones = self.tombstones.iter().map(ToString::to_string);
         [
-            self.annotations.iter().map(ToString::to_string).collect(),
+            self.annotations.iter().map(ToString::to_string).chain(tombstones).collect(),
             snapshots.collect(),
             self.segments.iter().map(ToString::to_string).collect(),
         ]
@@ -106,7 +115,7 @@ pub(super) fn unneeded(
         false => unneeded_of_many(listing, own, cutoff, merged_ms),
     };
     let annotations = unneeded_annotations(timeline, &snapshots, cutoff);
-    Unneeded { snapshots, segments, annotations }
+    Unneeded { snapshots, segments, annotations, tombstones: tombstones::unneeded(listing) }
 }
 
 fn unneeded_of_all(
@@ -219,7 +228,7 @@ fn unneeded_annotations(
             timeline.snapshots.first().is_some_and(|first| it.at.index < first.at.index.min(base))
         }
         _ if it.at.index < first.min(base) => true,
-        Event::Snapshot => pruned.iter().any(|name| name.at == it.at),
+        Event::Snapshot | Event::OldSnapshot => pruned.iter().any(|name| name.at == it.at),
 
         // A later annotation, or the segments around this one, say the same. No restore reads those before the first snapshot.
         Event::Idle | Event::Stop => {

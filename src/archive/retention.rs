@@ -4,11 +4,10 @@
 //! old only if the leader's clock says so, and the writers after it have also run for the whole retention. Copies
 //! of a member run at the same time with different clocks, so the store's dates must agree too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::IDLE_INTERVAL_MS;
-use super::catalog::{Chain, State, Timeline};
+use super::catalog::{Chain, Timeline};
 use super::listing::{Interval, Listing};
 
 /// The leader's view of the present.
@@ -99,11 +98,12 @@ impl Cutoff {
 
     /// Like [`Cutoff::is_old`], for an object of `writer` in `timeline`.
     pub fn has_expired(&self, timeline: &Timeline, index: u64, (writer, ms): (u32, u64)) -> bool {
-        self.is_old(index, ms)
-            && timeline
-                .store_clock
-                .age_at_ms((writer, ms), self.end)
-                .is_none_or(|age_ms| age_ms >= self.age_ms)
+        self.is_old(index, ms) && self.has_old_date(timeline, (writer, ms)) != Some(false)
+    }
+
+    /// Whether the store's date of a writer's Unix time is old. `None` if the store has no usable dates.
+    pub fn has_old_date(&self, timeline: &Timeline, reading: (u32, u64)) -> Option<bool> {
+        timeline.store_clock.age_at_ms(reading, self.end).map(|age_ms| age_ms >= self.age_ms)
     }
 
     pub fn is_old(&self, index: u64, ms: u64) -> bool {
@@ -111,35 +111,12 @@ impl Cutoff {
     }
 }
 
-/// Whether an object before `index` has a longer retention than `retention_ms` that has not passed. Leaders prune
-/// no later objects during that retention.
-pub(super) fn is_promised(timeline: &Timeline, index: u64, retention_ms: u64) -> bool {
-    let snapshots = timeline.snapshots.iter().map(|it| (it.retention_s, it.at.index));
-    let segments = timeline.segments.iter().map(|it| (it.retention_s, it.to.index));
-    let ends = BTreeMap::from_iter(snapshots.chain(segments).filter(|(_, at)| *at < index));
-    ends.into_iter().any(|(seconds, end)| {
-        let promised_ms = u64::from(seconds) * 1_000;
-        promised_ms > retention_ms
-            && running_ms(timeline, end..=u64::MAX) < recorded_ms(promised_ms)
-    })
-}
-
-/// The minimum running time that objects show after a whole retention. The last idle interval may not be uploaded yet.
-pub(super) fn recorded_ms(retention_ms: u64) -> u64 {
-    retention_ms - (retention_ms / 7).min(IDLE_INTERVAL_MS)
-}
-
 /// For how long the writers of `timeline` have run within `indexes`.
 pub(super) fn running_ms(timeline: &Timeline, indexes: RangeInclusive<u64>) -> u64 {
-    running_ms_of(
-        timeline.states().filter(|it| indexes.contains(&it.from) && indexes.contains(&it.at.index)),
-    )
-}
-
-/// For how long the writers of `states` have run.
-pub(super) fn running_ms_of(states: impl Iterator<Item = State>) -> u64 {
     let mut interval = Interval::default();
-    for it in states {
+    for it in
+        timeline.states().filter(|it| indexes.contains(&it.from) && indexes.contains(&it.at.index))
+    {
         interval.add_times(it.writer, (it.since_ms, it.until_ms));
     }
     covered_ms(interval.times.into_values().collect())

@@ -162,9 +162,7 @@ fn why_absent(objects: &Timeline, index: u64) -> Unknown {
     let points = points.chain(objects.trailing_annotations().map(|it| it.at));
     let was_uploaded = |at: &Point| {
         !at.is_root()
-            || annotations_at(&objects.annotations, *at)
-                .iter()
-                .any(|it| it.event == Event::Snapshot)
+            || annotations_at(&objects.annotations, *at).iter().any(|it| it.is_of_snapshot())
     };
     match points.filter(|at| at.index >= index).min().filter(was_uploaded) {
         Some(at) => {

@@ -57,7 +57,7 @@ impl StoreClock {
         let (writer, ms) = name.reading();
         self.last_ms = self.last_ms.max(stored_ms);
         // Any later leader may have uploaded this one.
-        if matches!(name, Name::Annotation(it) if it.event == Event::Snapshot) {
+        if matches!(name, Name::Annotation(it) if it.is_of_snapshot()) {
             return;
         }
         if matches!(name, Name::Snapshot(_)) {
@@ -113,11 +113,6 @@ impl StoreClock {
         let others = self.writers.iter().filter(|(writer, _)| !writers.contains(writer));
         // The annotation of a snapshot has no known uploader.
         others.map(|(_, it)| it.dates.1).chain(writers.is_empty().then_some(self.last_ms)).max()
-    }
-
-    /// Whether some dates seem to be those of the first upload, and not those of a copy.
-    pub fn has_first_dates(&self) -> bool {
-        self.advances && self.writers.values().any(Uploads::keeps_pace)
     }
 
     /// Whether any date of `writer` agrees with its time.

@@ -3,6 +3,7 @@
 mod clocks;
 mod missing;
 mod shared_points;
+mod tombstones;
 
 use std::collections::BTreeSet;
 
@@ -150,28 +151,35 @@ impl Names {
     }
 
     fn timeline(&self) -> Timeline {
-        Timeline::new(7, self.0.iter().map(|text| Name::parse(text, 1).unwrap()).collect())
+        let mut timeline =
+            Timeline::new(7, self.0.iter().filter_map(|it| Name::parse(it, 1)).collect());
+        timeline.tombstones.extend(self.0.iter().filter_map(|it| names::Tombstone::parse(it)));
+        timeline.tombstones.sort_unstable();
+        timeline
     }
 
     fn listing(&mut self) -> Listing {
         Listing::whole(&mut dates::dated(&mut dates::Undated(self)), 7, u64::MAX).unwrap()
     }
 
-    /// Runs the inventory of a leader whose uploads end at `end`, and whose clock shows `ms`.
     fn prune(&mut self, end: Point, ms: u64, retention_ms: u64) -> Inventory {
-        let present = Present { ms, index: end.index, steady_ms: HOUR_MS, silent_ms: 0 };
-        let settings = Settings::new(Recipients::default(), retention_ms).into();
-        match (Job {
-            task: Task::Inventory { timeline: 7, end, present },
-            settings,
-            writes: Writes::default(),
-        })
-        .run(self)
-        .result
-        {
-            Ok(TaskResult::Inventory(inventory)) => inventory,
-            _ => panic!("an inventory"),
-        }
+        inventory(self, end, (ms, 0), retention_ms)
+    }
+}
+
+/// Runs the inventory of a leader whose uploads end at `end`, and whose clock shows `ms`.
+fn inventory(
+    bucket: &mut dyn Bucket,
+    end: Point,
+    (ms, silent_ms): (u64, u64),
+    retention_ms: u64,
+) -> Inventory {
+    let present = Present { ms, index: end.index, steady_ms: HOUR_MS, silent_ms };
+    let settings = Settings::new(Recipients::default(), retention_ms).into();
+    let task = Task::Inventory { timeline: 7, end, present };
+    match (Job { task, settings, writes: Writes::default() }).run(bucket).result {
+        Ok(TaskResult::Inventory(inventory)) => inventory,
+        _ => panic!("an inventory"),
     }
 }
 

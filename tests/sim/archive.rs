@@ -20,8 +20,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use prost::Message;
 use ringd::archive::{
-    Bucket, Catalog, Chain, Identities, Job, Lane, Plan, Recipients, Replay, Settings, Source,
-    Target, Timeline, Workspace,
+    Bucket, Catalog, Chain, Identities, Job, Lane, Plan, Point, Recipients, Replay, Settings,
+    Source, Target, Timeline, Workspace,
 };
 use ringd::internals::{
     DatedBucket, Request, Selected, Visitor, dated_catalog, missing_objects, run_dated, select,
@@ -421,13 +421,7 @@ impl World {
 
     /// No state that was current within the retention may have gone since the last audit, whatever the clocks say.
     fn check_retention(&mut self, chains: &[Chain]) -> Check {
-        let oldest_ms = self.unix_ms() + SKEW_MS - RETENTION_MS;
-        let oldest = self
-            .archive
-            .applied_ms
-            .iter()
-            .rfind(|(_, ms)| **ms <= oldest_ms)
-            .map_or(0, |(index, _)| *index);
+        let oldest = self.oldest_retained();
         let ranges: Vec<_> =
             chains.iter().map(|it| (it.root().at.index, it.last_index())).collect();
         let before = std::mem::replace(&mut self.archive.ranges, ranges.clone());
@@ -438,6 +432,42 @@ impl World {
             Some(index) => Err(format!("index {index} was pruned within the retention")),
             None => Ok(()),
         }
+    }
+
+    /// The applied index at the beginning of the retention.
+    fn oldest_retained(&self) -> u64 {
+        let oldest_ms = self.unix_ms() + SKEW_MS - RETENTION_MS;
+        self.archive
+            .applied_ms
+            .iter()
+            .rfind(|(_, ms)| **ms <= oldest_ms)
+            .map_or(0, |(index, _)| *index)
+    }
+
+    /// `verify` must notice if a rule of the bucket deletes everything before a snapshot within the retention.
+    fn expect_loss_is_noticed(&mut self) {
+        let (oldest, chains) = (self.oldest_retained(), self.archive.chains());
+        let is_annotated = |at: &Point| {
+            let prefix = format!("/annotations/{at}-");
+            self.archive.objects.keys().any(|it| it.contains(&prefix) && it.ends_with("snapshot"))
+        };
+        let points = chains.iter().flat_map(Chain::snapshots).map(|it| it.at);
+        let has_segment = |at: &Point| chains.iter().all(|it| it.root().at.index != at.index);
+        let Some(first) =
+            points.filter(|at| at.index > oldest && has_segment(at) && is_annotated(at)).min()
+        else {
+            return;
+        };
+        let (whole, bound) = (self.archive.objects.clone(), first.to_string());
+        self.archive.objects.retain(|name, _| {
+            name.contains("/tombstones/")
+                || (name.rsplit('/').next() >= Some(&bound)
+                    && !name.contains(&format!("/entries/{bound}")))
+        });
+        let is_noticed = !self.archive.missing().is_empty();
+        self.archive.objects = whole;
+        let unnoticed = format!("`verify` misses the loss of all objects before {first}");
+        self.require_of_archive(if is_noticed { Ok(()) } else { Err(unnoticed) });
     }
 
     /// Like [`World::check_restore`]. If a wrong clock or the remains of a failed pruning make the restore ask for a
@@ -579,6 +609,7 @@ impl World {
             self.run_until_passed(RECOVERY_US, World::find_unproven_end);
         }
         self.expect_nothing_missing();
+        self.expect_loss_is_noticed();
         *self.counts.entry("objects pruned").or_default() += self.archive.deleted;
     }
 

@@ -407,14 +407,15 @@ fn idle_time_before_another_leaders_untimed_writes_has_a_warning() {
 /// A wrong clock keeps the first range for longer than the objects after it, and their annotations stay with it.
 #[test]
 fn annotation_of_pruned_entries_is_no_fork_after_the_retention() {
-    for (date_ms, wanted) in [(25_000, "index 90."), (90_000, "cannot be compared")] {
-        let mut names = Names::run(30, 90, 10);
-        names.add(SnapshotName { writer: 4, ..snapshot(10) });
-        names.add(annotation(25, 2, 37..37, Event::Jump(25_000)));
-        let date = |writer: u32, ms: u64| if writer == 2 { date_ms } else { ms };
-        let found = restore_dated(&mut names, Target::Latest, &date);
-        assert!(found.contains(wanted), "{found}");
-    }
+    let mut names = Names::run(30, 90, 10);
+    names.add(SnapshotName { writer: 4, ms: 95_000, ..snapshot(10) });
+    names.add(snapshot(20)).add(segment(20, 25, 1)).add(segment(25, 30, 3));
+    names.add(annotation(25, 2, 37..37, Event::Jump(25_000)));
+    names.prune(point(90, 0), 90_000, 60_000);
+    let is_fork = |names: &mut Names| branches_of(names).iter().any(|it| it.tip.index == 25);
+    assert!(!is_fork(&mut names));
+    names.0.retain(|it| !it.contains("/tombstones/"));
+    assert!(is_fork(&mut names));
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn archive() -> Names {
     names
 }
 
-fn failures(names: &Names) -> Vec<String> {
+pub(super) fn failures(names: &Names) -> Vec<String> {
     let all = losses::losses(&names.timeline()).into_iter();
     all.filter(|it| !it.is_expected).map(|it| it.object.replace('*', "")).collect()
 }

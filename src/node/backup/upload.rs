@@ -606,6 +606,10 @@ impl Backup {
                 tracing::warn!(%error, "the backup cannot delete old objects; the archive keeps growing");
             }
         }
+        if let Err(error) = inventory.tombstones {
+            self.status.failures += 1;
+            tracing::warn!(%error, "the backup cannot write the tombstones that record its pruning");
+        }
         self.keep_measurement(node, inventory.measured.contains(&self.writer));
         let timeline = self.timeline_name();
         let Stage::Uploading(upload) = &mut self.stage else { return };

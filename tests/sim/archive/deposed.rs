@@ -51,8 +51,9 @@ fn expect_state_of_successor(world: &mut World) {
     let (_, new) = world.invariants.last_leader().expect("a successor");
     for second in 1..85 {
         world.run_until(world.now_us + SECOND_US);
-        let restored = world.archive.latest().expect("a restore").mvcc.current_revision();
-        assert_eq!(restored, revision(world, new), "after {second} s");
+        let restored = world.archive.latest().map(|it| it.mvcc.current_revision());
+        world.require_of_archive(restored.clone().map(drop));
+        assert_eq!(restored, Ok(revision(world, new)), "after {second} s");
         let status = world.process(new).server.node().backup_status();
         assert_eq!(status.expect("it backs up").gaps, 0, "after {second} s");
     }

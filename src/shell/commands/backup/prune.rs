@@ -108,8 +108,8 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
         .flat_map(|it| in_order(it, end_ms.is_some()))
         .filter(|it| !it.is_empty())
         .collect();
-    let annotations: usize = all.iter().map(|it| it.annotations.len()).sum();
-    let objects = batches.iter().map(Vec::len).sum::<usize>() - annotations;
+    let objects: usize = all.iter().map(Unneeded::objects).sum();
+    let annotations = batches.iter().map(Vec::len).sum::<usize>() - objects;
     let size = HumanBytes(all.iter().map(Unneeded::bytes).sum());
     let what = format!("{objects} objects with {size}, and {annotations} annotations");
     if !arguments.yes {

@@ -1,0 +1,135 @@
+//! Pruned objects are told from lost ones by the tombstones of the leader.
+
+use super::clocks::{annotation, restore};
+use super::missing::failures;
+use super::*;
+
+/// An archive from index 10 to 90, of a leader that writes tombstones.
+fn archive() -> Names {
+    let mut names = Names::run(10, 90, 10);
+    names.add(annotation(90, 1, 90..90, Event::Stop)).prune(point(90, 0), 90_000, HOUR_MS);
+    names
+}
+
+fn tombstones(names: &Names) -> usize {
+    names.0.iter().filter(|it| it.contains("/tombstones/")).count()
+}
+
+#[test]
+fn age_alone_excuses_no_loss() {
+    let mut names = archive();
+    assert_eq!(failures(&names).len(), 1, "the segment before the first snapshot");
+    names.prune(point(90, 0), 90_000, 60_000);
+    assert_eq!((ranges(&names.timeline()), failures(&names)), (vec![(30, 90)], Vec::new()));
+    for name in names.0.iter().filter(|it| !it.contains("/annotations/")) {
+        let mut damaged = names.clone();
+        damaged.0.remove(name);
+        assert_ne!(failures(&damaged), [""; 0], "{name}");
+    }
+}
+
+#[test]
+fn writer_that_has_lost_its_own_annotations_does_not_pass_for_release_0_3() {
+    let mut names = archive();
+    names.0.retain(|it| !it.ends_with("-stop"));
+    assert_eq!(failures(&names).len(), 1);
+    let mut upgraded = Names::run(10, 90, 10);
+    upgraded.add(annotation(90, 2, 90..90, Event::Stop)).prune(point(90, 0), 90_000, HOUR_MS);
+    assert_eq!(failures(&upgraded), [""; 0]);
+}
+
+#[test]
+fn object_with_a_longer_retention_may_outlast_later_ones() {
+    let mut names = archive();
+    let first = SnapshotName { retention_s: 70, at: Point::root(5, 1), writer: 2, ..snapshot(5) };
+    names.add(first).prune(point(90, 0), 90_000, 20_000);
+    assert_eq!(ranges(&names.timeline()), [(70, 90)]);
+    assert_eq!(failures(names.add(first)), [""; 0]);
+}
+
+#[test]
+fn tombstone_stays_until_it_is_replaced_or_its_writer_has_no_objects() {
+    let mut names = archive();
+    names.add(SnapshotName { writer: 2, ..snapshot(5) });
+    let counts = [60, 60, 40, 40, 3_600].map(|seconds| {
+        names.prune(point(90, 0), 90_000, seconds * 1_000);
+        assert_eq!(failures(&names), [""; 0], "{seconds}");
+        tombstones(&names)
+    });
+    assert_eq!(counts, [2, 1, 2, 1, 1]);
+}
+
+#[test]
+fn tombstones_hide_no_later_run_of_an_old_disk() {
+    let mut names = archive();
+    names.add(SnapshotName { at: Point::root(15, 1), ms: 80_000, writer: 2, ..snapshot(15) });
+    names.prune(point(90, 0), 90_000, 60_000);
+    assert!(tombstones(&names) > 0 && restore(&mut names, Target::Latest).contains("--range"));
+}
+
+#[test]
+fn idle_copy_does_not_let_its_own_last_state_expire() {
+    let mut names = archive();
+    names.prune(point(90, 0), 90_000, 60_000);
+    [12, 15].iter().for_each(|it| _ = names.add(SnapshotName { writer: 2, ..snapshot(*it) }));
+    names.add(segment(12, 15, 2)).add(annotation(15, 2, 15..90, Event::Idle));
+    names.prune(point(15, 0), 90_000, 60_000);
+    assert_eq!((ranges(&names.timeline()), tombstones(&names)), (vec![(15, 15), (30, 90)], 2));
+    assert!(restore(&mut names, Target::Latest).contains("--range"));
+}
+
+/// A store that holds at most `capacity` objects, and keeps its state after each change.
+struct Recording {
+    names: Names,
+    capacity: usize,
+    states: Vec<Names>,
+}
+
+impl Bucket for Recording {
+    fn list(&mut self, folder: &str, _: &str, visit: &mut dyn FnMut(&str, u64)) -> io::Result<()> {
+        self.names.list(folder, "", visit)
+    }
+    fn get(&mut self, _: &str, _: Range<u64>) -> io::Result<Bytes> {
+        unreachable!()
+    }
+    fn put(&mut self, name: &str, _: Bytes) -> io::Result<()> {
+        if self.names.0.len() >= self.capacity {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        self.states.push(self.names.add(name).clone());
+        Ok(())
+    }
+    fn put_part(&mut self, _: &str, _: Bytes, _: bool) -> io::Result<()> {
+        unreachable!()
+    }
+    fn delete(&mut self, names: &[String]) -> io::Result<()> {
+        for name in names {
+            self.names.0.remove(name);
+            self.states.push(self.names.clone());
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn pruning_shows_no_loss_after_any_request() {
+    let mut store = Recording { names: archive(), capacity: usize::MAX, states: Vec::new() };
+    inventory(&mut store, point(90, 0), (90_000, 0), 40_000);
+    assert_eq!((ranges(&store.names.timeline()), tombstones(&store.names)), (vec![(50, 90)], 1));
+    store.states.iter().for_each(|it| assert_eq!(failures(it), [""; 0], "{:?}", it.0));
+}
+
+#[test]
+fn full_store_is_pruned_first_and_then_gets_its_tombstone() {
+    for (capacity, has_room) in [(archive().0.len(), true), (0, false)] {
+        let mut store = Recording { names: archive(), capacity, states: Vec::new() };
+        // One failed request is no sign of a full store.
+        assert!(inventory(&mut store, point(90, 0), (90_000, 0), 40_000).has_more);
+        assert_eq!(store.names.0, archive().0);
+        let first = inventory(&mut store, point(90, 0), (99_000, 9_000), 40_000);
+        assert_eq!(ranges(&store.names.timeline()), [(50, 90)]);
+        assert_eq!((failures(&store.names).is_empty(), first.has_more), (has_room, !has_room));
+        store.names.prune(point(90, 0), 90_000, 40_000);
+        assert_eq!(failures(&store.names), [""; 0]);
+    }
+}
