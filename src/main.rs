@@ -3,6 +3,8 @@
 use ringd::config::{self, Command, Config, UsageError};
 use ringd::{shell, version};
 use std::ffi::OsStr;
+use std::fmt::Display;
+use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
@@ -76,10 +78,7 @@ fn main() -> ExitCode {
         Ok((Command::ReadFile(path), _)) => match shell::read_config(&path) {
             Ok(text) => Config::from_file_extended(&path, &text)
                 .map(|(config, extensions)| (Command::Run(Box::new(config)), extensions)),
-            Err(line) => {
-                eprintln!("{line}");
-                return ExitCode::from(EXIT_USAGE);
-            }
+            Err(line) => return refuse(line),
         },
         command => command,
     };
@@ -98,9 +97,12 @@ fn print(text: Result<String, UsageError>) -> ExitCode {
             shell::commands::out::print(text);
             ExitCode::SUCCESS
         }
-        Err(error) => {
-            eprintln!("{error}");
-            ExitCode::from(EXIT_USAGE)
-        }
+        Err(error) => refuse(error),
     }
+}
+
+fn refuse(line: impl Display) -> ExitCode {
+    // The exit code must tell the cause even if nobody reads the message.
+    let _ = writeln!(io::stderr(), "{line}");
+    ExitCode::from(EXIT_USAGE)
 }

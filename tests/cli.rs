@@ -57,6 +57,21 @@ fn bad_flags_print_one_line_and_exit_with_2() {
 }
 
 #[test]
+fn unwritable_output_changes_no_exit_code() {
+    let full = || std::fs::File::create("/dev/full").unwrap();
+    for (line, code) in [
+        ("--nope", 2),
+        ("--config-file /no/such/file", 2),
+        ("backup list file:///no/such/folder", 1),
+        ("check --help", 1),
+    ] {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_ringd"));
+        let status = command.args(line.split(' ')).stdout(full()).stderr(full()).status().unwrap();
+        assert_eq!(status.code(), Some(code), "{line}");
+    }
+}
+
+#[test]
 fn version_prints_the_same_four_lines_as_etcd() {
     let output = ringd(&["--version"], &[("ETCD_NAME", "not looked at")]);
     assert_eq!(output.status.code(), Some(0));

@@ -178,6 +178,7 @@ const EDGES: Edges = &[
 /// `src/shell/mod.rs` may import all of them, and none of them may import from it.
 const SHELL_EDGES: Edges = &[
     ("limits", &[]),
+    ("stderr", &[]),
     ("progress_bar", &[]),
     ("optional_syscalls", &[]),
     ("log", &["limits"]),

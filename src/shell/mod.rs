@@ -13,13 +13,17 @@
 //! network/      listeners, client connections, dialling, TLS
 //! disk/         the data directory, the log and the store
 //! runtime/      the async runtime: io_uring or epoll, clock, signals
-//! limits.rs, fatal.rs, log.rs, process_metrics.rs, progress_bar.rs, optional_syscalls.rs
+//! limits.rs, fatal.rs, log.rs, process_metrics.rs, progress_bar.rs, optional_syscalls.rs, stderr.rs
 //! ```
 //!
 //! Each of these folders imports only the ones listed below it (`SHELL_EDGES` in `tests/tidy.rs`).
 //!
 //! Invariants: the shell never interprets a request or decides what must be durable. A failed write or sync ends the
 //! process. Only `runtime` uses glommio.
+
+// The other modules get these macros only if they come after it.
+#[macro_use]
+mod stderr;
 
 mod archive;
 mod autopilot;

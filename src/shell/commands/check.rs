@@ -9,7 +9,7 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -58,7 +58,7 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     let arguments = match parse(args) {
         Ok(Some(arguments)) => arguments,
         Ok(None) => {
-            print!("{USAGE}");
+            super::out::print(USAGE);
             return ExitCode::SUCCESS;
         }
         Err(line) => {
@@ -69,7 +69,10 @@ pub fn run(args: impl Iterator<Item = OsString>) -> ExitCode {
     match check(&arguments) {
         Ok(report) => {
             let text = if arguments.json { report.json() } else { report.text() };
-            print!("{text}");
+            // `out::print` would exit with the code for damage.
+            if let Err(error) = io::stdout().write_all(text.as_bytes()) {
+                super::out::error(format!("cannot write the report: {error}"));
+            }
             ExitCode::from(if report.is_sound() { 0 } else { EXIT_DAMAGED })
         }
         Err(line) => {

@@ -1,9 +1,11 @@
 //! Reads passwords from a terminal, without echo, or from a pipe.
 
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsRawFd;
 
 use zeroize::Zeroize;
+
+use crate::shell::commands::out;
 
 /// The exit code that shells report after Ctrl-C.
 const EXIT_INTERRUPTED: i32 = 130;
@@ -14,14 +16,13 @@ const DELETE: u8 = 127;
 
 /// Prints `prompt` and reads one line, without surrounding whitespace. Exits the process on Ctrl-C.
 pub fn ask(prompt: &str) -> Result<String, String> {
-    print!("{prompt}");
-    let _ = io::stdout().flush();
+    out::print(prompt);
     let hidden = io::stdin().is_terminal().then(Hidden::new).flatten();
     let line = read_line(io::stdin().lock(), hidden.is_some());
     // Restore the terminal now, because `exit` runs no destructors.
     drop(hidden);
     // The user's Enter was not echoed.
-    println!();
+    out::print("\n");
     if line.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::Interrupted) {
         std::process::exit(EXIT_INTERRUPTED);
     }
