@@ -9,6 +9,7 @@ mod deposed;
 mod exact_times;
 mod forks;
 mod moves;
+mod outages;
 mod stale;
 mod stops;
 mod twins;
@@ -89,6 +90,8 @@ pub struct Archive {
     committed_ms: BTreeMap<u64, u64>,
     is_write_once: bool,
     forbids_deletion: bool,
+    /// A write fails if the objects would have more bytes than this.
+    quota_bytes: Option<usize>,
     /// The objects that a failed deletion has left.
     undeleted: Vec<String>,
     clocks: clocks::Clocks,
@@ -121,6 +124,7 @@ impl Archive {
             committed_ms: BTreeMap::new(),
             is_write_once: seed % 5 >= 3,
             forbids_deletion: seed % 10 == 9,
+            quota_bytes: None,
             undeleted: Vec::new(),
             clocks: clocks::Clocks::new(seed % 6 == 4),
             ranges: Vec::new(),
@@ -143,6 +147,10 @@ impl Archive {
     fn admit(&mut self, name: &str) -> io::Result<()> {
         let Some(at) = self.refused.iter().position(|it| name.contains(it)) else { return Ok(()) };
         Err(io::Error::other(self.refused.remove(at)))
+    }
+
+    fn bytes(&self) -> usize {
+        self.objects.values().map(|(content, _)| content.len()).sum()
     }
 
     fn store(&mut self, name: &str, content: Bytes) {
@@ -266,6 +274,9 @@ impl Bucket for Archive {
 
     fn put(&mut self, name: &str, content: Bytes) -> io::Result<()> {
         self.admit(name)?;
+        if self.quota_bytes.is_some_and(|max| self.bytes() + content.len() > max) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
         let result = self.request();
         if self.is_write_once && self.objects.contains_key(name) {
             self.store(name, content);

@@ -76,11 +76,8 @@ enum Stage {
     Listing,
     /// It compares these ends of the archive with its log, last first.
     Matching(Vec<Candidate>),
-    /// Its log continues nothing in the archive, so it must begin with a snapshot. While the store refuses writes, it
-    /// prunes at this time, because the store may be full.
-    NeedsSnapshot {
-        prune_ms: u64,
-    },
+    /// Its log continues nothing in the archive, so it must begin with a snapshot.
+    NeedsSnapshot,
     Uploading(Box<Upload>),
 }
 
@@ -121,6 +118,8 @@ pub(super) struct Backup {
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
     needs_probe: bool,
+    /// The earliest time of the next inventory that only prunes, because the store refuses writes.
+    prune_ms: u64,
     /// The monotonic times since which this member stops, since which it leads without a jump of its clock, and of its last upload.
     stopping_ms: Option<u64>,
     steady_since_ms: u64,
@@ -253,8 +252,8 @@ impl Backup {
     fn lose_track(&mut self, node: &mut Node) {
         self.broken_since_ms.get_or_insert(self.marks.oldest_ms().unwrap_or(node.unix_ms()));
         self.stop_reading(node);
-        self.stage =
-            Stage::NeedsSnapshot { prune_ms: node.now_ms + self.settings.inventory_interval_ms() };
+        self.stage = Stage::NeedsSnapshot;
+        self.prune_ms = node.now_ms + self.settings.inventory_interval_ms();
     }
 
     fn next_task(&mut self, node: &mut Node, lane: Lane) -> Option<Task> {
@@ -285,7 +284,7 @@ impl Backup {
             }
             Stage::Listing => Some(tail),
             Stage::Uploading(upload) => upload.next_task(),
-            Stage::Matching(_) | Stage::NeedsSnapshot { .. } => None,
+            Stage::Matching(_) | Stage::NeedsSnapshot => None,
         }
     }
 
@@ -378,6 +377,7 @@ impl Node {
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,
+            prune_ms: 0,
             stopping_ms: None,
             led_term: Term(0),
             committed_term: Term(0),

@@ -49,7 +49,7 @@ impl Backup {
             self.broken_since_ms.is_some() && (self.snapshot.is_some() || self.handover.is_none());
         self.stopping_ms.is_some()
             && match &self.stage {
-                Stage::NeedsSnapshot { .. } => self.handover.is_none(),
+                Stage::NeedsSnapshot => self.handover.is_none(),
                 Stage::Uploading(upload) => {
                     has_writes || can_mend || upload.is_unchecked() || upload.lacks_annotation()
                 }
@@ -120,7 +120,7 @@ impl Node {
             let is_uploaded = match backup.stage {
                 Stage::Following { .. } => has_entries,
                 // No entries can be uploaded before the snapshot has begun.
-                Stage::NeedsSnapshot { .. } => true,
+                Stage::NeedsSnapshot => true,
                 _ => has_entries && backup.is_stop_annotated(self),
             };
             backup.entries.is_refused()

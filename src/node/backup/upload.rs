@@ -404,20 +404,27 @@ impl Backup {
 
     /// The point to check, if an inventory is due.
     fn due_listing(&mut self, node: &Node) -> Option<Point> {
-        let upload = match &mut self.stage {
-            Stage::Uploading(upload) => upload,
-            Stage::NeedsSnapshot { prune_ms } if self.needs_probe && node.now_ms >= *prune_ms => {
-                *prune_ms = node.now_ms + self.settings.inventory_interval_ms();
-                return Some(Point::root(0, 0));
+        let (end, is_stuck) = match &self.stage {
+            // The entries before the last snapshot say nothing about what can be restored after it.
+            Stage::Uploading(upload) if upload.uploaded.index < upload.cut.index => {
+                (upload.uploaded, self.entries.is_refused())
             }
+            Stage::Uploading(upload) => {
+                let is_due = upload.inventory.is_none_or(|(ended_ms, pause_ms, checked)| {
+                    let is_idle = checked == upload.uploaded && !self.entries.is_refused();
+                    node.now_ms
+                        >= ended_ms + pause_ms * if is_idle { IDLE_LISTING_FACTOR } else { 1 }
+                });
+                return is_due.then_some(upload.uploaded);
+            }
+            Stage::NeedsSnapshot => (Point::root(0, 0), self.needs_probe),
             _ => return None,
         };
-        let is_due = upload.inventory.is_none_or(|(ended_ms, pause_ms, checked)| {
-            let factor = if checked == upload.uploaded { IDLE_LISTING_FACTOR } else { 1 };
-            node.now_ms >= ended_ms + pause_ms * factor
-        });
-        // The entries before the last snapshot say nothing about what can be restored after it.
-        (is_due && upload.uploaded.index >= upload.cut.index).then_some(upload.uploaded)
+        // The store may be full, and take nothing until it is pruned.
+        (is_stuck && node.now_ms >= self.prune_ms).then(|| {
+            self.prune_ms = node.now_ms + self.settings.inventory_interval_ms();
+            end
+        })
     }
 
     fn is_snapshot_due(&self, node: &Node, upload: &Upload) -> bool {
@@ -454,7 +461,7 @@ impl Backup {
             return;
         }
         match &self.stage {
-            Stage::NeedsSnapshot { .. } => {
+            Stage::NeedsSnapshot => {
                 let log = fingerprint(node, index, self.writer);
                 self.start_at(node, Point::root(index, log).of_writer(self.writer), Base::Missing);
             }
