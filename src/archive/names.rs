@@ -142,6 +142,8 @@ pub(crate) enum Event {
     Stop,
     /// The clock jumped to this time. Later objects have the next writer number.
     Jump(u64),
+    /// The writer has not led a majority in this time, so it does not count towards the retention.
+    Outage,
     /// A snapshot was made. This annotation shows its loss.
     Snapshot,
     /// The same for a snapshot whose writer has no annotations, as one of release 0.3.0.
@@ -172,7 +174,7 @@ impl Annotation {
 
     /// Whether this annotation is only about the clock of its writer, and says nothing about the state.
     pub(super) fn is_about_writer(&self) -> bool {
-        matches!(self.event, Event::Start | Event::Skew(_) | Event::Sync)
+        matches!(self.event, Event::Start | Event::Skew(_) | Event::Sync | Event::Outage)
     }
 
     pub(crate) fn is_measurement(&self) -> bool {
@@ -194,6 +196,7 @@ impl fmt::Display for Annotation {
         )?;
         match self.event {
             Event::Start => f.write_str("start"),
+            Event::Outage => f.write_str("outage"),
             Event::Idle => f.write_str("idle"),
             Event::Stop => f.write_str("stop"),
             Event::Jump(ms) => write!(f, "jump-{ms}"),
@@ -345,6 +348,7 @@ impl Name {
                 writer: fields.number(16)?,
                 event: match fields.0.next()? {
                     "start" => Event::Start,
+                    "outage" => Event::Outage,
                     "idle" => Event::Idle,
                     "stop" => Event::Stop,
                     "jump" => Event::Jump(fields.number(10)?),

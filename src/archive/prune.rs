@@ -217,9 +217,9 @@ fn unneeded_annotations(
     let writers: BTreeSet<u32> = timeline.states().map(|it| it.writer).collect();
     let (mut seen, mut synced) = (BTreeSet::new(), BTreeSet::new());
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
-        Event::Start | Event::Skew(_) | Event::Sync => {
+        Event::Start | Event::Skew(_) | Event::Sync | Event::Outage => {
             let is_old = it.at.index < first.min(base);
-            let is_replaced = it.event != Event::Start && synced.contains(&it.writer);
+            let is_replaced = it.is_measurement() && synced.contains(&it.writer);
             synced.extend((is_old && it.event == Event::Sync).then_some(it.writer));
             is_old && (is_replaced || !writers.contains(&it.writer))
         }

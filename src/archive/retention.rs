@@ -1,14 +1,15 @@
 //! Decides what is older than the retention, without trusting any one reading of a clock.
 //!
 //! The clock of one writer never jumps, so the time between its first and its last object has really passed. An object is
-//! old only if the leader's clock says so, and the writers after it have also run for the whole retention. Copies
-//! of a member run at the same time with different clocks, so the store's dates must agree too.
+//! old only if the leader's clock says so, and the writers after it have also run for the whole retention, apart from
+//! their outages. Copies of a member run at the same time with different clocks, so the store's dates must agree too.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use super::catalog::{Chain, Timeline};
 use super::listing::{Interval, Listing};
+use super::names::Event;
 
 /// The leader's view of the present.
 #[derive(Clone, Copy, Debug)]
@@ -67,6 +68,11 @@ impl Cutoff {
         present: Present,
     ) -> Cutoff {
         let mut later = Interval::default();
+        let mut outages = BTreeMap::<u32, Vec<(u64, u64)>>::new();
+        for it in listing.timeline.annotations.iter().filter(|it| it.event == Event::Outage) {
+            outages.entry(it.writer).or_default().push((it.since_ms, it.until_ms));
+        }
+        outages.values_mut().for_each(|it| it.sort_unstable());
         // After a start from an old disk, the original's objects have later indexes but earlier times.
         let own_from = own.map_or(present.index + 1, |chain| chain.root().at.index);
         let own_writers: BTreeSet<u32> = own.into_iter().flat_map(Chain::writers).collect();
@@ -79,7 +85,10 @@ impl Cutoff {
                 .filter(|(writer, _)| snapshot.at.index < own_from || own_writers.contains(writer))
                 .for_each(|(writer, times)| later.add_times(*writer, *times));
             let silence = (present.ms.saturating_sub(present.silent_ms), present.ms);
-            let age_ms = covered_ms(later.times.values().copied().chain([silence]).collect());
+            let running = later.times.iter().flat_map(|(writer, times)| {
+                without(*times, outages.get(writer).map_or(&[], Vec::as_slice))
+            });
+            let age_ms = covered_ms(running.chain([silence]).collect());
             if age_ms >= retention_ms && snapshot.at.index <= present.index {
                 let counted_ms = snapshot.ms.saturating_add(age_ms);
                 let applied = listing.timeline.states().filter(|it| it.at.index <= present.index);
@@ -120,6 +129,18 @@ pub(super) fn running_ms(timeline: &Timeline, indexes: RangeInclusive<u64>) -> u
         interval.add_times(it.writer, (it.since_ms, it.until_ms));
     }
     covered_ms(interval.times.into_values().collect())
+}
+
+/// The parts of a period that lie outside of the sorted `outages`.
+fn without((mut first_ms, last_ms): (u64, u64), outages: &[(u64, u64)]) -> Vec<(u64, u64)> {
+    let mut parts = Vec::new();
+    for (since_ms, until_ms) in outages {
+        parts.push((first_ms, last_ms.min(*since_ms)));
+        first_ms = first_ms.max(*until_ms);
+    }
+    parts.push((first_ms, last_ms));
+    parts.retain(|(first_ms, last_ms)| first_ms < last_ms);
+    parts
 }
 
 /// The length of the union of `times`. Copies of a member write at the same time.

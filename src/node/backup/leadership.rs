@@ -27,6 +27,8 @@ impl Moment {
 #[derive(Default)]
 pub(super) struct Leadership {
     proven: Moment,
+    /// The monotonic time of the proof at the last call of [`Leadership::take_gap_ms`].
+    taken_ms: u64,
     /// The last turn in which this member did not lead.
     followed: Moment,
     /// The linearizable read that is on its way. It proves the time of its request.
@@ -71,6 +73,11 @@ impl Leadership {
             self.proven = self.proven.max(self.requested.0);
         }
         is_own
+    }
+
+    /// How far the proof has advanced since the last call, and its monotonic time.
+    pub fn take_gap_ms(&mut self) -> (u64, u64) {
+        (self.proven.ms - std::mem::replace(&mut self.taken_ms, self.proven.ms), self.proven.ms)
     }
 
     /// The proven time since the monotonic time `ms`.

@@ -16,6 +16,7 @@ mod ends;
 mod leadership;
 mod link;
 mod marks;
+mod outages;
 mod retry;
 mod stop;
 mod upload;
@@ -135,6 +136,8 @@ pub(super) struct Backup {
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
     leadership: Leadership,
+    /// The length of an outage that is not annotated yet, and the monotonic time of its end.
+    outage: Option<(u64, u64)>,
     link: Link,
     status: BackupStatus,
 }
@@ -218,6 +221,7 @@ impl Backup {
         if self.handover.is_none() || !node.raft.is_leader() {
             self.leadership.observe(node);
         }
+        self.observe_outage(node);
         let is_following = matches!(self.stage, Stage::Following { .. });
         // A deposed leader uploads what it has until there is a new one: the cluster may have lost its majority.
         let is_replaced =
@@ -388,6 +392,7 @@ impl Node {
             uploaded_ms: 0,
             waiting: None,
             leadership: Leadership::default(),
+            outage: None,
             link: Link::default(),
             status: BackupStatus::default(),
         });
@@ -552,6 +557,7 @@ impl Node {
         self.with_backup(|backup, node| {
             let is_proof = backup.leadership.read_done(read, is_confirmed);
             if is_proof {
+                backup.observe_outage(node);
                 backup.date_objects(node);
             }
             is_proof || backup.link.read_done(node, &mut backup.marks, read, is_confirmed)

@@ -206,6 +206,7 @@ impl Backup {
         self.stage = Upload::at(end, base, pause);
         self.annotate_start(node);
         self.annotate_fork(node);
+        self.inherit_outage(node);
         propose_nothing(node);
     }
 
@@ -469,6 +470,7 @@ impl Backup {
                 if self.is_snapshot_due(node, upload)
                     && upload.queue.len() < SEALED_MAX
                     && upload.collected() == index
+                    && !upload.has_queued_outage()
                     && self.marks.next_jump().is_none() =>
             {
                 self.seal(node)

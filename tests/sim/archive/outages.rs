@@ -1,11 +1,13 @@
 //! Pruning while the store is full, and after the cluster was without a majority.
 
-use ringd::archive::Chain;
+use ringd::archive::{Chain, Target};
 
-use super::stops::cluster;
-use super::RECOVERY_US;
+use super::stops::{cluster, stop_all};
+use super::{RECOVERY_US, RETENTION_MS};
 use crate::runs::seeds;
 use crate::world::World;
+
+const RETENTION_US: u64 = RETENTION_MS * 1_000;
 
 fn restorable_index(world: &mut World) -> u64 {
     world.archive.chains().iter().map(Chain::last_index).max().expect("a range")
@@ -25,6 +27,58 @@ fn full_store_is_pruned_and_the_backup_goes_on() {
         assert!(restorable_index(&mut world) > full_index, "seed {seed}");
         world.archive.quota_bytes = None;
         world.run_until(world.now_us + RECOVERY_US);
+        world.expect_nothing_missing();
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Outage {
+    FollowersDown,
+    LeaderAndFollowerDown,
+    AllPaused,
+    StoppedWhilePaused,
+}
+
+#[test]
+fn time_without_a_majority_does_not_count_towards_the_retention() {
+    use Outage::*;
+    let outages = [FollowersDown, LeaderAndFollowerDown, AllPaused, StoppedWhilePaused];
+    for (outage, has_backlog) in outages.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut world = cluster(1, if outage == StoppedWhilePaused { 1 } else { 3 }, 300_000);
+        world.run_until(3_000_000);
+        let early = restorable_index(&mut world);
+        world.run_until(9_000_000);
+        world.archive.held = if has_backlog { world.member_ids() } else { Vec::new() };
+        world.run_until(10_000_000);
+        let leader = world.last_leader().expect("a leader");
+        let others = Vec::from_iter(world.member_ids().into_iter().filter(|id| *id != leader));
+        let end_us = world.now_us + 2 * RETENTION_US;
+        match outage {
+            FollowersDown => others.iter().for_each(|id| world.stop(*id)),
+            LeaderAndFollowerDown => [leader, others[0]].into_iter().for_each(|id| world.stop(id)),
+            AllPaused | StoppedWhilePaused => {
+                for id in world.member_ids() {
+                    world.process(id).paused_until_us = end_us;
+                }
+            }
+        }
+        world.run_until(end_us - 1_000);
+        world.archive.held.clear();
+        match outage {
+            FollowersDown | LeaderAndFollowerDown => world.start(others[0]),
+            AllPaused => {}
+            StoppedWhilePaused => {
+                stop_all(&mut world, [(leader, end_us - 1_000)].into(), 0);
+                world.start(leader);
+            }
+        }
+        world.run_until(world.now_us + 8_000_000);
+        for target in [Target::Index(early), Target::Latest] {
+            let restored = world.check_restore(target).map(drop);
+            world.require_of_archive(
+                restored.map_err(|why| format!("{outage:?}, {has_backlog}: {why}")),
+            );
+        }
         world.expect_nothing_missing();
     }
 }
