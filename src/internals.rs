@@ -40,7 +40,7 @@ pub fn run_dated(job: Job, bucket: &mut dyn DatedBucket) -> Outcome {
 
 /// The objects that `ringd backup verify` reports as missing.
 pub fn missing_objects(source: &mut Source<'_>, timeline: &Timeline) -> Vec<String> {
-    let all = losses::losses_of(&branches::split(source, timeline));
+    let all = losses::losses_of(&branches::split(source, timeline), 0);
     all.into_iter().filter(|it| !it.is_expected).map(|it| it.object).collect()
 }
 

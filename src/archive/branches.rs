@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use super::ancestors::{Ancestors, tips};
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::names::{Event, Point, SnapshotName};
+use super::old_pruning::last_old_state;
 use super::replay::Source;
 use super::same_log::{Reader, Unknown};
 
@@ -91,8 +92,12 @@ pub(super) fn passes_through(
 /// Whether `earlier` has only annotations from before a pruned beginning. Release 0.3.0 leaves these when it prunes.
 fn is_left_over(timeline: &Timeline, earlier: &Branch) -> bool {
     let first = timeline.snapshots.first().map(|it| it.at);
-    earlier.objects.objects() == 0
-        && first.is_some_and(|at| earlier.tip < at && !at.is_root() && !timeline.has_segment_to(at))
+    // Only that release may have pruned up to a gap without a tombstone.
+    let is_base = |at: Point| match at.is_root() {
+        true => last_old_state(timeline, at).is_some(),
+        false => !timeline.has_segment_to(at),
+    };
+    earlier.objects.objects() == 0 && first.is_some_and(|at| earlier.tip < at && is_base(at))
 }
 
 fn is_in_order(earlier: &Branch, later: &Timeline) -> bool {

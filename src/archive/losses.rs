@@ -21,16 +21,17 @@ pub(crate) struct Loss {
     pub is_latest: bool,
 }
 
-/// Checks each branch by itself, so that none hides a loss of another.
-pub(crate) fn losses_of(branches: &[Branch]) -> Vec<Loss> {
-    distinct(branches.iter().flat_map(|it| find(&it.objects)).collect())
+/// Checks each branch by itself, so that none hides a loss of another. `now_ms` is the Unix time.
+pub(crate) fn losses_of(branches: &[Branch], now_ms: u64) -> Vec<Loss> {
+    distinct(branches.iter().flat_map(|it| find(&it.objects, now_ms)).collect())
 }
 
+/// Without a time, this includes what an idle leader of release 0.3.0 may have pruned.
 pub(crate) fn losses(timeline: &Timeline) -> Vec<Loss> {
-    distinct(find(timeline))
+    distinct(find(timeline, 0))
 }
 
-fn find(timeline: &Timeline) -> Vec<Loss> {
+fn find(timeline: &Timeline, now_ms: u64) -> Vec<Loss> {
     let chains = timeline.chains();
     let last = chains.iter().max_by_key(|it| it.last_index());
     let settings = Settings::of_retention(
@@ -45,7 +46,9 @@ fn find(timeline: &Timeline) -> Vec<Loss> {
         let next = timeline.snapshots.iter().zip(&bases).find(|(it, _)| index < it.at.index);
         next.is_some_and(|(it, known)| {
             *known.get_or_init(|| {
-                timeline.is_pruned_before(it) || old_pruning::may_be_base(timeline, it, has_jumps)
+                timeline.is_pruned_before(it)
+                    || old_pruning::may_be_base(timeline, it, has_jumps)
+                    || old_pruning::may_have_pruned_all_before(timeline, it, now_ms)
             })
         })
     };

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::catalog::Timeline;
+use super::catalog::{State, Timeline};
 use super::clock_check::measures;
-use super::names::{Event, SnapshotName};
+use super::names::{Event, Point, SnapshotName};
 use super::retention::running_ms;
 use super::{IDLE_INTERVAL_MS, Settings};
 
@@ -16,9 +16,7 @@ pub(super) fn may_be_base(timeline: &Timeline, snapshot: &SnapshotName, has_jump
         let settings = Settings::of_retention(retention_s.max(snapshot.retention_s));
         age_ms.saturating_add(settings.idle_interval_ms()) >= settings.retention_ms
     };
-    let writers =
-        BTreeSet::from_iter(timeline.states().filter(|it| it.at >= at).map(|it| it.writer));
-    if !writers.iter().any(|it| may_be_old(timeline, *it))
+    if last_old_state(timeline, at).is_none()
         || is_promised(timeline, at.index, u64::from(snapshot.retention_s) * 1_000)
     {
         return false;
@@ -50,6 +48,33 @@ pub(super) fn may_be_base(timeline: &Timeline, snapshot: &SnapshotName, has_jump
         let elapsed_ms = next.max(last).filter(|_| counts_downtime).unwrap_or(0).saturating_sub(ms);
         exceeds(running_ms(timeline, at.index..=end).max(elapsed_ms), retention_s)
     })
+}
+
+/// Whether a leader of release 0.3.0 may have pruned all objects before `snapshot`, and left only their annotations. It goes
+/// by its wall clock, and uploads nothing while it is idle. So it may have run until the next writer, or until `now_ms`.
+pub(super) fn may_have_pruned_all_before(
+    timeline: &Timeline,
+    snapshot: &SnapshotName,
+    now_ms: u64,
+) -> bool {
+    let is_first = timeline.snapshots.first() == Some(snapshot)
+        && timeline.segments.first().is_none_or(|it| it.to.index > snapshot.at.index);
+    let Some(last) = last_old_state(timeline, snapshot.at).filter(|_| is_first) else {
+        return false;
+    };
+    let next = timeline.states().filter(|it| it.at.index > last.at.index).min_by_key(|it| it.at);
+    let own = timeline.segments.iter().filter(|it| it.writer == last.writer);
+    let retention_s = own.map(|it| it.retention_s).fold(snapshot.retention_s, u32::max);
+    let end_ms = next.map_or(now_ms, |it| it.since_ms.min(now_ms));
+    end_ms.saturating_sub(snapshot.ms) >= u64::from(retention_s) * 1_000
+}
+
+/// The last state at or after `from` that may be from release 0.3.0.
+pub(super) fn last_old_state(timeline: &Timeline, from: Point) -> Option<State> {
+    let later = || timeline.states().filter(|it| it.at >= from);
+    let mut writers = BTreeSet::from_iter(later().map(|it| it.writer));
+    writers.retain(|it| may_be_old(timeline, *it));
+    later().filter(|it| writers.contains(&it.writer)).max_by_key(|it| it.at)
 }
 
 /// Whether `writer` may be of release 0.3.0. The annotations of its snapshots count, because its first ones may be lost.

@@ -442,7 +442,7 @@ fn date_in_the_future_lets_no_recent_fork_expire() {
     assert!(branches::split(&mut source, &timeline).iter().any(|it| it.tip.index == 25));
 }
 
-fn branches_of(names: &mut Names) -> Vec<branches::Branch> {
+pub(super) fn branches_of(names: &mut Names) -> Vec<branches::Branch> {
     let timeline = dated(names, &|_, ms| ms);
     let mut source =
         Source { bucket: names, identities: &Identities::default(), progress: &|_| {} };
@@ -468,7 +468,7 @@ fn short_run_after_downtime_excuses_no_loss() {
         }
         names.add(annotation(50, 1, 50..50, Event::Stop)).add(shifted(last, 3_600));
         names.add(Annotation { at: last.to, ..annotation(0, 2, 3_651..3_651, Event::Stop) });
-        let found = losses::losses_of(&branches_of(&mut names));
+        let found = losses::losses_of(&branches_of(&mut names), 0);
         assert!(found.iter().any(|it| !it.is_expected), "{last}: {found:?}");
     }
 }

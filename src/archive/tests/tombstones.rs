@@ -1,6 +1,6 @@
 //! Pruned objects are told from lost ones by the tombstones of the leader.
 
-use super::clocks::{annotation, restore};
+use super::clocks::{annotation, branches_of, restore};
 use super::missing::failures;
 use super::*;
 
@@ -76,6 +76,56 @@ fn idle_copy_does_not_let_its_own_last_state_expire() {
     names.prune(point(15, 0), 90_000, 60_000);
     assert_eq!((ranges(&names.timeline()), tombstones(&names)), (vec![(15, 15), (30, 90)], 2));
     assert!(restore(&mut names, Target::Latest).contains("--range"));
+}
+
+/// What `verify` reports as missing at the Unix time `now_ms`, and its number of branches.
+fn verified(names: &mut Names, now_ms: u64) -> (usize, usize) {
+    let branches = branches_of(names);
+    (
+        losses::losses_of(&branches, now_ms).iter().filter(|it| !it.is_expected).count(),
+        branches.len(),
+    )
+}
+
+#[test]
+fn return_to_release_0_3_prunes_by_the_wall_clock() {
+    let mut names = Names::default();
+    names.add(annotation(10, 1, 10..10, Event::Snapshot)).add(annotation(
+        30,
+        1,
+        30..30,
+        Event::Stop,
+    ));
+    names.add(SnapshotName { retention_s: 70, ..snapshot(30) });
+    let old = SegmentName { retention_s: 70, ..segment(30, 40, 2) };
+    // An idle leader of that release uploads nothing.
+    assert_eq!(
+        [60_000, 100_000].map(|ms| verified(names.clone().add(old), ms).0 > 0),
+        [true, false]
+    );
+    assert!(verified(names.clone().add(old).add(segment(20, 30, 1)), 100_000).0 > 0);
+    for (upgraded_s, is_lost) in [(60, true), (100, false)] {
+        let first = SegmentName {
+            first_ms: upgraded_s * 1_000,
+            last_ms: upgraded_s * 1_000,
+            retention_s: 70,
+            ..segment(40, 50, 3)
+        };
+        let mut upgraded = names.clone();
+        upgraded.add(old).add(first).add(annotation(50, 3, upgraded_s..upgraded_s, Event::Start));
+        assert_eq!(verified(&mut upgraded, 500_000).0 > 0, is_lost, "{upgraded_s}");
+    }
+    assert!(verified(&mut names, 100_000).0 > 0, "without an object of that release");
+}
+
+#[test]
+fn release_0_3_may_prune_up_to_a_gap() {
+    let (mut names, root) = (Names::default(), Point::root(30, 1));
+    names.add(annotation(20, 1, 20..20, Event::Stop)).add(annotation(40, 2, 40..40, Event::Stop));
+    names.add(SnapshotName { at: root, writer: 2, ..snapshot(30) });
+    names.add(SegmentName { from: root, ..segment(30, 40, 2) });
+    assert_eq!(verified(&mut names, 90_000), (1, 2));
+    assert_eq!(verified(names.add(segment(40, 90, 3)), 90_000), (0, 1));
 }
 
 /// A store that holds at most `capacity` objects, and keeps its state after each change.

@@ -118,7 +118,7 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
 }
 
 fn missing(branches: &[Branch]) -> Vec<String> {
-    let unexpected = losses_of(branches).into_iter().filter(|it| !it.is_expected);
+    let unexpected = losses_of(branches, choose::now_ms()).into_iter().filter(|it| !it.is_expected);
     unexpected.map(|it| format!("the object {} is missing", it.object)).collect()
 }
 

@@ -99,7 +99,7 @@ fn verify_all(
             report(Ok(format!("note: one leader's times up to {time} may need --trust-clock")));
         }
         for Loss { object, ms, is_latest, .. } in
-            losses_of(&branches).into_iter().filter(|it| !it.is_expected)
+            losses_of(&branches, now_ms()).into_iter().filter(|it| !it.is_expected)
         {
             let line = format!("the object {object} is missing, which is needed for {}", show(ms));
             let is_harmless = arguments.latest && !is_latest;
