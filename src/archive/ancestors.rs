@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 
 use super::catalog::Timeline;
 use super::names::{Event, Point};
+use super::tombstones::Leftovers;
 
 /// A point that has no link to a later one, and the points that are known to precede it.
 pub(super) struct Ancestors {
@@ -21,7 +22,7 @@ struct Link {
     writer: u32,
     /// Whether a merged segment of the same writer may pass over this point.
     may_be_merged: bool,
-    /// False for an annotation that pruning may keep for longer than its segment.
+    /// False for an object that may outlast the pruning of the segments before it.
     may_be_tip: bool,
 }
 
@@ -38,6 +39,7 @@ pub(super) fn tips(timeline: &Timeline) -> impl Iterator<Item = Ancestors> {
 }
 
 fn links(timeline: &Timeline) -> Vec<Link> {
+    let leftovers = Leftovers::of(timeline);
     let link = |at: Point, writer: u32| Link {
         at,
         from: None,
@@ -49,6 +51,7 @@ fn links(timeline: &Timeline) -> Vec<Link> {
     let segments = timeline.segments.iter().zip(&timeline.merged_ms).map(|(it, merged)| Link {
         from: Some(it.from),
         may_be_merged: merged.is_some(),
+        may_be_tip: !leftovers.has_segment(it),
         ..link(it.to, it.writer)
     });
     // The writer of a fork's annotation does not have that point, and that of a start may only seem to.
@@ -58,10 +61,12 @@ fn links(timeline: &Timeline) -> Vec<Link> {
         .filter(|it| it.event != Event::Fork && !it.is_about_writer())
         .map(|it| Link {
             may_be_merged: true,
-            may_be_tip: it.jumped_to().is_none(),
+            may_be_tip: it.jumped_to().is_none() && !leftovers.has_annotation(it),
             ..link(it.at, it.writer)
         });
-    let trailing = timeline.trailing_annotations().map(|it| link(it.at, it.writer));
+    let trailing = timeline
+        .trailing_annotations()
+        .map(|it| Link { may_be_tip: !leftovers.has_annotation(it), ..link(it.at, it.writer) });
     let mut links = Vec::from_iter(snapshots.chain(segments).chain(annotations).chain(trailing));
     links.sort_unstable();
     links

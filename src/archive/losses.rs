@@ -7,6 +7,7 @@ use super::branches::Branch;
 use super::catalog::{Chain, Timeline, annotations_at};
 use super::clock_check::measures;
 use super::names::{self, Annotation, Event, Point, SegmentName};
+use super::tombstones::Leftovers;
 use super::{Settings, old_pruning, times};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -63,7 +64,9 @@ fn find(timeline: &Timeline, now_ms: u64) -> Vec<Loss> {
         let is_latest = last.is_none_or(|chain| it.at.index > chain.last_index());
         add(object_of(&it), it.until_ms, is_pruned(it.at.index), is_latest);
     }
-    for run in timeline.stranded(&chains) {
+    let leftovers = Leftovers::of(timeline);
+    for run in timeline.stranded(&chains).into_iter().filter(|it| !leftovers.has_segment(&it.last))
+    {
         // A failed snapshot is soon repeated.
         let is_short =
             run.last.last_ms.abs_diff(run.first.first_ms) < settings.snapshot_interval_ms() / 2;
@@ -149,9 +152,10 @@ pub(super) fn lost_ends(timeline: &Timeline, chains: &[Chain]) -> Vec<Annotation
         timeline.is_restorable(it.at)
             || timeline.segments.iter().any(|name| name.from < it.at && it.at <= name.to)
     };
-    let all = timeline.annotations.iter();
+    let (all, leftovers) = (timeline.annotations.iter(), Leftovers::of(timeline));
     all.filter(|it| (it.is_idle() || it.is_of_snapshot()) && !is_known(it))
         .chain(timeline.trailing_annotations().filter(|it| !is_passed(it)))
+        .filter(|it| !leftovers.has_annotation(it))
         .copied()
         .collect()
 }

@@ -8,7 +8,7 @@ use super::listing::{BATCH_MAX, Listing};
 use super::names::{Annotation, Event, Point, SegmentName, SnapshotName, Tombstone};
 use super::retention::Cutoff;
 use super::shared_points::is_foreign;
-use super::tombstones;
+use super::tombstones::{self, Leftovers};
 
 /// Objects to delete, each list in the order of its timeline.
 pub(crate) struct Unneeded {
@@ -216,12 +216,14 @@ fn unneeded_annotations(
         timeline.segments.iter().filter(|it| it.is_late).map(|it| it.from).collect();
     let writers: BTreeSet<u32> = timeline.states().map(|it| it.writer).collect();
     let (mut seen, mut synced) = (BTreeSet::new(), BTreeSet::new());
+    let leftovers = Leftovers::of(timeline);
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
         Event::Start | Event::Skew(_) | Event::Sync | Event::Outage => {
             let is_old = it.at.index < first.min(base);
             let is_replaced = it.is_measurement() && synced.contains(&it.writer);
             synced.extend((is_old && it.event == Event::Sync).then_some(it.writer));
-            is_old && (is_replaced || !writers.contains(&it.writer))
+            (is_old && is_replaced)
+                || ((is_old || leftovers.has_annotation(it)) && !writers.contains(&it.writer))
         }
         // These stay until the snapshots before them are really gone.
         Event::Jump(_) | Event::Fork => {
@@ -234,6 +236,7 @@ fn unneeded_annotations(
         Event::Idle | Event::Stop => {
             let is_between = |(from, to): &(u64, u64)| (from + 1..*to).contains(&it.at.index);
             !seen.insert((it.at, it.writer, it.event))
+                || leftovers.has_annotation(it)
                 || (indexes.get(&it.writer).is_some_and(is_between)
                     && !late.contains(&it.at)
                     && it.at.index > first)

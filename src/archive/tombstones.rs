@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::catalog::{Chain, Timeline};
 use super::expiry::Expiry;
 use super::listing::Listing;
-use super::names::{Event, Point, SnapshotName, Tombstone};
+use super::names::{Annotation, Event, Point, SegmentName, SnapshotName, Tombstone};
 use super::retention::Cutoff;
 
 impl Timeline {
@@ -20,6 +20,37 @@ impl Timeline {
     /// Whether a leader has given up the moments before `snapshot`.
     pub(super) fn is_pruned_before(&self, snapshot: &SnapshotName) -> bool {
         self.has_tombstone(snapshot.at.index, (snapshot.writer, snapshot.ms))
+    }
+}
+
+/// Finds the remains of an expired branch, which a lock or a failed deletion has kept for longer than its other objects.
+pub(super) struct Leftovers<'a> {
+    timeline: &'a Timeline,
+    /// The highest revision that can be restored.
+    revision: i64,
+}
+
+impl Leftovers<'_> {
+    pub fn of(timeline: &Timeline) -> Leftovers<'_> {
+        let snapshots = timeline.snapshots.iter().map(|it| it.revision);
+        let segments = timeline.segments.iter().filter(|it| timeline.is_restorable(it.to));
+        Leftovers {
+            timeline,
+            revision: snapshots.chain(segments.map(|it| it.revision)).max().unwrap_or(0),
+        }
+    }
+
+    /// Pruning keeps the range with the highest revision, however old it is.
+    pub fn has_segment(&self, it: &SegmentName) -> bool {
+        it.revision <= self.revision && self.has(it.to, (it.writer, it.last_ms))
+    }
+
+    pub fn has_annotation(&self, it: &Annotation) -> bool {
+        self.has(it.at, (it.writer, it.until_ms))
+    }
+
+    fn has(&self, at: Point, reading: (u32, u64)) -> bool {
+        self.timeline.has_tombstone(at.index, reading) && !self.timeline.is_restorable(at)
     }
 }
 

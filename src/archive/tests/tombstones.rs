@@ -87,6 +87,49 @@ fn verified(names: &mut Names, now_ms: u64) -> (usize, usize) {
     )
 }
 
+/// An original that is idle at index 20, and a copy that has run from there to index 30.
+fn idle_original_and_copy() -> Names {
+    let mut names = Names::default();
+    let (root, end) = (Point::root(10, 1), point(30, 1));
+    names.add(SnapshotName { at: root, ..snapshot(10) });
+    names.add(SegmentName { from: root, ..segment(10, 20, 1) });
+    names.add(annotation(20, 1, 20..90, Event::Idle));
+    names.add(SegmentName { from: root, to: end, revision: 15, ..segment(10, 30, 2) });
+    for event in [Event::Start, Event::Sync, Event::Idle, Event::Stop] {
+        names.add(Annotation { at: end, ..annotation(30, 2, 30..31, event) });
+    }
+    names
+}
+
+#[test]
+fn pruned_branch_leaves_no_fork_although_an_earlier_snapshot_stays() {
+    let mut names = idle_original_and_copy();
+    let (second_copy, first_copy) = (Names::run(40, 90, 10), names.clone());
+    for name in second_copy.0.iter().map(|it| it.replace("-00000001-0", "-00000003-0")) {
+        names.add(name);
+    }
+    names.prune(point(90, 0), 90_000, 20_000);
+    let mut locked = names.clone();
+    (0..3).for_each(|_| _ = names.prune(point(90, 0), 90_000, 20_000));
+    assert!(!names.0.iter().any(|it| it.contains("-00000002")), "{:#?}", names.0);
+    // A person prunes the second copy, while the bucket still locks the annotations of the first.
+    locked.0.retain(|it| !it.contains("-00000003"));
+    locked.0.extend(first_copy.0.into_iter().filter(|it| it.contains("/annotations/")));
+    assert_eq!((verified(&mut locked, 0), failures(&locked)), ((0, 1), Vec::new()));
+    locked.0.retain(|it| !it.contains("/tombstones/"));
+    assert_eq!(verified(&mut locked, 0), (1, 2));
+}
+
+#[test]
+fn expired_range_with_the_highest_revision_is_no_leftover() {
+    let mut names = archive();
+    names.prune(point(90, 0), 90_000, 60_000);
+    let other = SegmentName { from: point(12, 1), to: point(15, 1), ..segment(12, 15, 2) };
+    names.add(names::Tombstone { writer: 2, index: 15, ms: 15_000, timeline: 7 });
+    assert_eq!(verified(names.clone().add(other), 0).1, 1);
+    assert_eq!(verified(names.add(SegmentName { revision: 91, ..other }), 0).1, 2);
+}
+
 #[test]
 fn return_to_release_0_3_prunes_by_the_wall_clock() {
     let mut names = Names::default();
