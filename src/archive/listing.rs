@@ -13,11 +13,11 @@ use super::store_clock::StoreClock;
 
 /// More segments than there are between two snapshots, with the default settings.
 const NEWEST_MAX: usize = if cfg!(test) { 100 } else { 100_000 };
-/// The number of the oldest segments, of annotations, and of tombstones.
+/// The number of the oldest segments, of the oldest and of the newest annotations, and of tombstones.
 pub(super) const BATCH_MAX: usize = NEWEST_MAX / 5;
 
 pub(super) struct Listing {
-    /// All snapshots, and the newest other objects.
+    /// All snapshots, the newest other objects, and the oldest annotations.
     pub timeline: Timeline,
     /// The oldest of the segments that `timeline` lacks, sorted. It is empty if `timeline` has all.
     pub oldest: Vec<SegmentName>,
@@ -25,6 +25,8 @@ pub(super) struct Listing {
     pub intervals: Vec<Interval>,
     /// For each retention in seconds, the highest index and time that were uploaded with it.
     pub promises: BTreeMap<u32, (u64, u64)>,
+    /// Whether `timeline` lacks some annotations.
+    pub lacks_annotations: bool,
     pub has_encrypted: bool,
     pub objects: usize,
 }
@@ -128,15 +130,22 @@ impl Listing {
             oldest: oldest.into_sorted_vec(),
             intervals,
             promises,
+            lacks_annotations: false,
             has_encrypted,
             objects,
         })
     }
 
+    /// The writers that have recorded any time, including those whose names were left out.
+    pub fn writers(&self) -> impl Iterator<Item = u32> {
+        self.intervals.iter().flat_map(|it| it.times.keys().copied())
+    }
+
     /// Lists all objects, with the annotations and tombstones, for a member that has applied the index `own`.
     pub fn whole(lister: Lister<'_>, id: u64, own: u64) -> io::Result<Listing> {
         let (mut listing, mut newest) = (Listing::between(lister, id, 0, own)?, BinaryHeap::new());
-        let Listing { timeline, intervals, objects, .. } = &mut listing;
+        let Listing { timeline, intervals, objects, lacks_annotations, .. } = &mut listing;
+        let mut oldest = BinaryHeap::new();
         list((lister, &mut timeline.store_clock), names::annotations_folder(id), 0, |name| {
             let Name::Annotation(name) = name else { return };
             *objects += 1;
@@ -144,9 +153,15 @@ impl Listing {
                 let interval = &mut intervals[position(&timeline.snapshots, name.at.index)];
                 interval.add_times(name.writer, (name.since_ms, name.until_ms));
             }
-            push_bounded(&mut newest, Reverse((name.is_of_snapshot(), name)), BATCH_MAX);
+            // Those about idle time are many, and `intervals` has their summary.
+            let ranked = Reverse((name.is_of_snapshot(), !name.is_idle(), name));
+            // A bucket that locks young objects lets only the oldest go.
+            if let Some(Reverse((.., older))) = push_bounded(&mut newest, ranked, BATCH_MAX) {
+                *lacks_annotations |= push_bounded(&mut oldest, older, BATCH_MAX).is_some();
+            }
         })?;
-        timeline.annotations = newest.into_iter().map(|Reverse((_, name))| name).collect();
+        timeline.annotations =
+            newest.into_iter().map(|Reverse((.., name))| name).chain(oldest).collect();
         timeline.annotations.sort_unstable();
         let mut newest = BinaryHeap::new();
         lister(&names::tombstones_folder(id), "", &mut |text, _, _| {

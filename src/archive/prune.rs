@@ -114,7 +114,7 @@ pub(super) fn unneeded(
         true => unneeded_of_all(timeline, own, cutoff, merged_ms),
         false => unneeded_of_many(listing, own, cutoff, merged_ms),
     };
-    let annotations = unneeded_annotations(timeline, &snapshots, cutoff);
+    let annotations = unneeded_annotations(listing, &snapshots, cutoff);
     Unneeded { snapshots, segments, annotations, tombstones: tombstones::unneeded(listing) }
 }
 
@@ -196,10 +196,11 @@ fn unneeded_of_many(
 }
 
 fn unneeded_annotations(
-    timeline: &Timeline,
+    listing: &Listing,
     pruned: &[SnapshotName],
     cutoff: Cutoff,
 ) -> Vec<Annotation> {
+    let timeline = &listing.timeline;
     let first =
         timeline.snapshots.iter().find(|it| !pruned.contains(it)).map_or(0, |it| it.at.index);
     let base = timeline
@@ -214,7 +215,8 @@ fn unneeded_annotations(
     }
     let late: BTreeSet<Point> =
         timeline.segments.iter().filter(|it| it.is_late).map(|it| it.from).collect();
-    let writers: BTreeSet<u32> = timeline.states().map(|it| it.writer).collect();
+    let writers: BTreeSet<u32> =
+        timeline.states().map(|it| it.writer).chain(listing.writers()).collect();
     let (mut seen, mut synced) = (BTreeSet::new(), BTreeSet::new());
     let leftovers = Leftovers::of(timeline);
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {

@@ -89,9 +89,9 @@ pub(super) fn lacking(
         }
     }
     let listed = expired.into_iter().map(|(at, reading)| (at.index, reading));
-    // A long listing has only a summary of most old segments.
+    // A long listing has only a summary of most old segments and annotations.
     let summarized = (timeline.snapshots.iter().zip(&listing.intervals))
-        .filter(|_| !listing.oldest.is_empty())
+        .filter(|_| !listing.oldest.is_empty() || listing.lacks_annotations)
         .flat_map(|(next, it)| {
             it.times.iter().map(|(writer, (_, last_ms))| (next.at.index, (*writer, *last_ms)))
         })
@@ -111,7 +111,8 @@ pub(super) fn lacking(
 /// The tombstones that a later one replaces, or whose writer has no objects left.
 pub(super) fn unneeded(listing: &Listing) -> Vec<Tombstone> {
     let Timeline { segments, annotations, tombstones, .. } = &listing.timeline;
-    let writers: BTreeSet<u32> = (listing.intervals.iter().flat_map(|it| it.times.keys().copied()))
+    let writers: BTreeSet<u32> = listing
+        .writers()
         .chain(segments.iter().chain(&listing.oldest).map(|it| it.writer))
         .chain(annotations.iter().map(|it| it.writer))
         .collect();

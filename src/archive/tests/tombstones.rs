@@ -131,6 +131,29 @@ fn expired_range_with_the_highest_revision_is_no_leftover() {
 }
 
 #[test]
+fn annotations_beyond_the_limit_of_a_listing_get_tombstones_and_are_deleted() {
+    let mut names = archive();
+    names.add(snapshot(5)).add(segment(5, 8, 2));
+    let (idle, limit) = (
+        |index, writer, from_ms: u64, number: usize| Annotation {
+            until_ms: from_ms + number as u64,
+            ..annotation(index, writer, 0..0, Event::Idle)
+        },
+        listing::BATCH_MAX,
+    );
+    // The last annotation of the old writer is neither among the oldest nor among the newest.
+    (0..2 * limit).for_each(|number| _ = names.add(idle(8, 2, 9_000, number)));
+    let locked = Vec::from_iter((0..2 * limit).map(|number| idle(90, 1, 90_000, number)));
+    for round in 0..4 {
+        locked.iter().for_each(|it| _ = names.add(it));
+        names.prune(point(90, 0), 91_000, 60_000);
+        let last = (2, 9_000 + 2 * limit as u64 - 1);
+        assert!(round > 0 || names.timeline().has_tombstone(8, last));
+    }
+    assert!(!names.0.iter().any(|it| it.ends_with("-00000002-idle")), "{:#?}", names.0);
+}
+
+#[test]
 fn return_to_release_0_3_prunes_by_the_wall_clock() {
     let mut names = Names::default();
     names.add(annotation(10, 1, 10..10, Event::Snapshot)).add(annotation(
