@@ -71,7 +71,28 @@ impl Unneeded {
                 && !others.contains(&it.at)
                 && unneeded.segments.iter().any(passes)
         };
-        unneeded.annotations.retain(|it| own.contains(&it.at) || is_within(it));
+        // A leader keeps the measurements of a writer for longer than the segments around them.
+        let mut gone = BTreeSet::from_iter(unneeded.snapshots.iter().map(|it| it.writer));
+        gone.extend(unneeded.segments.iter().map(|it| it.writer));
+        let (snapshots, segments) = (&unneeded.snapshots, &unneeded.segments);
+        let kept =
+            (timeline.snapshots.iter().filter(|it| !snapshots.contains(it)).map(|it| it.writer))
+                .chain(
+                    timeline
+                        .segments
+                        .iter()
+                        .filter(|it| segments.binary_search(it).is_err())
+                        .map(|it| it.writer),
+                );
+        let kept = BTreeSet::from_iter(kept);
+        if kept.is_empty() {
+            return Unneeded::all(timeline);
+        }
+        gone.retain(|it| !kept.contains(it));
+        let is_gone = |it: &Annotation| {
+            it.is_about_writer() && gone.contains(&it.writer) && !others.contains(&it.at)
+        };
+        unneeded.annotations.retain(|it| own.contains(&it.at) || is_within(it) || is_gone(it));
         unneeded
     }
 

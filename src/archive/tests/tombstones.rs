@@ -154,6 +154,21 @@ fn annotations_beyond_the_limit_of_a_listing_get_tombstones_and_are_deleted() {
 }
 
 #[test]
+fn pruning_a_range_by_hand_leaves_nothing_of_its_writers() {
+    let mut names = archive();
+    names.add(annotation(12, 1, 12..12, Event::Sync)).prune(point(90, 0), 90_000, 60_000);
+    let left = |names: &Names| {
+        let timeline = names.timeline();
+        let chain = timeline.chains().into_iter().find(|it| it.last_index() == 90).unwrap();
+        let deleted = prune::Unneeded::only_of(&timeline, &chain, None).batches().concat();
+        Vec::from_iter(names.0.iter().filter(|it| !deleted.contains(it)).cloned())
+    };
+    assert_eq!(left(&names), [""; 0]);
+    let other = SnapshotName { at: Point::root(5, 1), writer: 2, ..snapshot(5) };
+    assert!(!left(names.add(other)).iter().any(|it| it.contains("/annotations/")));
+}
+
+#[test]
 fn return_to_release_0_3_prunes_by_the_wall_clock() {
     let mut names = Names::default();
     names.add(annotation(10, 1, 10..10, Event::Snapshot)).add(annotation(
