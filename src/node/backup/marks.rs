@@ -110,6 +110,11 @@ impl Marks {
         self.jumps.pop_front();
     }
 
+    /// Undoes [`Marks::pass_jump`].
+    pub fn take_back(&mut self, jump: Jump) {
+        self.jumps.push_front(jump);
+    }
+
     pub fn has_lost_jump_after(&self, index: u64) -> bool {
         self.lost_jump > index
     }

@@ -184,6 +184,10 @@ impl Backup {
         if !matches!(self.stage, Stage::Following { .. }) {
             self.marks.doubt_after(self.leadership.successor_ms(node));
         }
+        if let Stage::Uploading(upload) = &self.stage {
+            // This member may lead again, and upload the entries around these jumps.
+            upload.queued_jumps().rev().for_each(|jump| self.marks.take_back(jump));
+        }
         if self.stopping_ms.is_some() && self.broken_since_ms.is_some() {
             self.abandoned = node.applier.applied_index();
         }

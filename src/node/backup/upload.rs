@@ -8,6 +8,7 @@ use bytes::Bytes;
 use super::annotations::{FIRST_IDLE_MS, Pause, TAKEOVER_MS};
 use super::clock::{Clock, Sample};
 use super::copies::Copies;
+use super::marks::Jump;
 use super::{Backup, KEPT_BEFORE_END, Stage, propose_nothing};
 use crate::apply::checksum::mix;
 use crate::archive::{
@@ -149,6 +150,16 @@ impl Upload {
     pub fn lacks_annotation(&self) -> bool {
         (!self.pause.is_stopped && !matches!(self.base, Base::Missing))
             || self.queue.iter().any(|it| matches!(it, Queued::Annotation(_)))
+    }
+
+    /// The jumps of the clock whose annotations wait for their upload.
+    pub fn queued_jumps(&self) -> impl DoubleEndedIterator<Item = Jump> {
+        self.queue.iter().filter_map(|it| match it {
+            Queued::Annotation(Annotation { at, until_ms, event: Event::Jump(to_ms), .. }) => {
+                Some(Jump { index: at.index, from_ms: *until_ms, to_ms: *to_ms })
+            }
+            _ => None,
+        })
     }
 
     /// The index of the last entry that was read from the log.
