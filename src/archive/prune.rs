@@ -71,29 +71,34 @@ impl Unneeded {
                 && !others.contains(&it.at)
                 && unneeded.segments.iter().any(passes)
         };
-        // A leader keeps the measurements of a writer for longer than the segments around them.
-        let mut gone = BTreeSet::from_iter(unneeded.snapshots.iter().map(|it| it.writer));
-        gone.extend(unneeded.segments.iter().map(|it| it.writer));
-        let (snapshots, segments) = (&unneeded.snapshots, &unneeded.segments);
-        let kept =
-            (timeline.snapshots.iter().filter(|it| !snapshots.contains(it)).map(|it| it.writer))
-                .chain(
-                    timeline
-                        .segments
-                        .iter()
-                        .filter(|it| segments.binary_search(it).is_err())
-                        .map(|it| it.writer),
-                );
-        let kept = BTreeSet::from_iter(kept);
+        let kept = unneeded.last_kept_indexes(timeline);
         if kept.is_empty() {
             return Unneeded::all(timeline);
         }
-        gone.retain(|it| !kept.contains(it));
-        let is_gone = |it: &Annotation| {
-            it.is_about_writer() && gone.contains(&it.writer) && !others.contains(&it.at)
-        };
-        unneeded.annotations.retain(|it| own.contains(&it.at) || is_within(it) || is_gone(it));
+        let snapshots = unneeded.snapshots.iter().map(|it| it.writer);
+        let writers =
+            BTreeSet::from_iter(snapshots.chain(unneeded.segments.iter().map(|it| it.writer)));
+        unneeded.annotations.retain(|it| match kept.get(&it.writer) {
+            // What is known about a writer's clock also holds for its later objects.
+            Some(last) if it.is_about_writer() && it.at.index < *last => false,
+            None if it.is_about_writer() && writers.contains(&it.writer) => {
+                !others.contains(&it.at)
+            }
+            _ => own.contains(&it.at) || is_within(it),
+        });
         unneeded
+    }
+
+    /// For each writer, the highest index of its snapshots and segments that stay.
+    fn last_kept_indexes(&self, timeline: &Timeline) -> BTreeMap<u32, u64> {
+        let snapshots = timeline.snapshots.iter().filter(|it| !self.snapshots.contains(it));
+        let segments =
+            timeline.segments.iter().filter(|it| self.segments.binary_search(it).is_err());
+        let all = snapshots
+            .map(|it| (it.writer, it.at.index))
+            .chain(segments.map(|it| (it.writer, it.to.index)));
+        // Of the pairs with one writer, the last one counts.
+        BTreeSet::from_iter(all).into_iter().collect()
     }
 
     /// The number of snapshots and segments.

@@ -169,6 +169,16 @@ fn pruning_a_range_by_hand_leaves_nothing_of_its_writers() {
 }
 
 #[test]
+fn pruning_a_range_by_hand_keeps_the_measurements_that_a_later_one_needs() {
+    let mut names = Names::run(10, 20, 99);
+    let sync = annotation(10, 1, 10..10, Event::Sync);
+    let timeline = names.add(sync).add(snapshot(30)).add(segment(30, 40, 1)).timeline();
+    let deleted =
+        prune::Unneeded::only_of(&timeline, &timeline.chains()[0], None).batches().concat();
+    assert_eq!(deleted, [snapshot(10).to_string(), segment(10, 20, 1).to_string()]);
+}
+
+#[test]
 fn return_to_release_0_3_prunes_by_the_wall_clock() {
     let mut names = Names::default();
     names.add(annotation(10, 1, 10..10, Event::Snapshot)).add(annotation(
