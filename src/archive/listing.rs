@@ -26,7 +26,7 @@ pub(super) struct Listing {
     /// For each retention in seconds, the highest index and time that were uploaded with it.
     pub promises: BTreeMap<u32, (u64, u64)>,
     /// Whether `timeline` lacks some annotations.
-    pub lacks_annotations: bool,
+    lacks_annotations: bool,
     pub has_encrypted: bool,
     pub objects: usize,
 }
@@ -134,6 +134,11 @@ impl Listing {
             has_encrypted,
             objects,
         })
+    }
+
+    /// Whether only `intervals` knows of some objects.
+    pub fn lacks_names(&self) -> bool {
+        !self.oldest.is_empty() || self.lacks_annotations
     }
 
     /// The writers that have recorded any time, including those whose names were left out.

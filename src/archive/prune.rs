@@ -136,9 +136,9 @@ pub(super) fn unneeded(
     merged_ms: u64,
 ) -> Unneeded {
     let timeline = &listing.timeline;
-    let (snapshots, segments) = match listing.oldest.is_empty() {
-        true => unneeded_of_all(timeline, own, cutoff, merged_ms),
-        false => unneeded_of_many(listing, own, cutoff, merged_ms),
+    let (snapshots, segments) = match listing.lacks_names() {
+        false => unneeded_of_all(timeline, own, cutoff, merged_ms),
+        true => unneeded_of_many(listing, own, cutoff, merged_ms),
     };
     let annotations = unneeded_annotations(listing, &snapshots, cutoff);
     Unneeded { snapshots, segments, annotations, tombstones: tombstones::unneeded(listing) }

@@ -91,7 +91,7 @@ pub(super) fn lacking(
     let listed = expired.into_iter().map(|(at, reading)| (at.index, reading));
     // A long listing has only a summary of most old segments and annotations.
     let summarized = (timeline.snapshots.iter().zip(&listing.intervals))
-        .filter(|_| !listing.oldest.is_empty() || listing.lacks_annotations)
+        .filter(|_| listing.lacks_names())
         .flat_map(|(next, it)| {
             it.times.iter().map(|(writer, (_, last_ms))| (next.at.index, (*writer, *last_ms)))
         })

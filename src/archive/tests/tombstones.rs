@@ -154,6 +154,18 @@ fn annotations_beyond_the_limit_of_a_listing_get_tombstones_and_are_deleted() {
 }
 
 #[test]
+fn range_whose_last_annotation_a_listing_lacks_is_not_pruned_early() {
+    let mut names = archive();
+    names.add(SnapshotName { writer: 2, ..snapshot(5) }).add(segment(5, 8, 2));
+    for ms in 0..2 * listing::BATCH_MAX as u64 {
+        names.add(Annotation { until_ms: 9_000 + ms, ..annotation(8, 2, 8..8, Event::Idle) });
+        names.add(Annotation { until_ms: 90_000 + ms, ..annotation(90, 1, 90..90, Event::Idle) });
+    }
+    names.add(annotation(8, 2, 8..50, Event::Idle)).prune(point(90, 0), 91_000, 60_000);
+    assert_eq!(ranges(&names.timeline())[0], (5, 8));
+}
+
+#[test]
 fn pruning_a_range_by_hand_leaves_nothing_of_its_writers() {
     let mut names = archive();
     names.add(annotation(12, 1, 12..12, Event::Sync)).prune(point(90, 0), 90_000, 60_000);
