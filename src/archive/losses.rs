@@ -4,7 +4,7 @@ use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
 use super::branches::Branch;
-use super::catalog::{Chain, Timeline, annotations_at};
+use super::catalog::{Chain, Stranded, Timeline, annotations_at};
 use super::clock_check::measures;
 use super::names::{self, Annotation, Event, Point, SegmentName};
 use super::tombstones::Leftovers;
@@ -64,9 +64,7 @@ fn find(timeline: &Timeline, now_ms: u64) -> Vec<Loss> {
         let is_latest = last.is_none_or(|chain| it.at.index > chain.last_index());
         add(object_of(&it), it.until_ms, is_pruned(it.at.index), is_latest);
     }
-    let leftovers = Leftovers::of(timeline);
-    for run in timeline.stranded(&chains).into_iter().filter(|it| !leftovers.has_segment(&it.last))
-    {
+    for run in orphaned(timeline, &chains) {
         // A failed snapshot is soon repeated.
         let is_short =
             run.last.last_ms.abs_diff(run.first.first_ms) < settings.snapshot_interval_ms() / 2;
@@ -111,6 +109,13 @@ fn find(timeline: &Timeline, now_ms: u64) -> Vec<Loss> {
         }
     }
     found
+}
+
+/// The entries outside of all `chains`, apart from the remains of a pruning.
+pub(crate) fn orphaned(timeline: &Timeline, chains: &[Chain]) -> Vec<Stranded> {
+    let (mut runs, leftovers) = (timeline.stranded(chains), Leftovers::of(timeline));
+    runs.retain(|it| !leftovers.has_segment(&it.last));
+    runs
 }
 
 /// The segments whose predecessor is missing, while a late segment of another writer has its entries. Their times are lost.

@@ -127,6 +127,8 @@ fn expired_range_with_the_highest_revision_is_no_leftover() {
     let other = SegmentName { from: point(12, 1), to: point(15, 1), ..segment(12, 15, 2) };
     names.add(names::Tombstone { writer: 2, index: 15, ms: 15_000, timeline: 7 });
     assert_eq!(verified(names.clone().add(other), 0).1, 1);
+    let timeline = names.clone().add(other).timeline();
+    assert_eq!(losses::orphaned(&timeline, &timeline.chains()), []);
     assert_eq!(verified(names.add(SegmentName { revision: 91, ..other }), 0).1, 2);
 }
 

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::archive::Archive;
 use super::choose::show;
-use crate::archive::losses::losses;
+use crate::archive::losses::{losses, orphaned};
 use crate::archive::ranges::RangeId;
 use crate::archive::{Timeline, times};
 
@@ -72,7 +72,7 @@ fn lines(timeline: &Timeline) -> Vec<String> {
             lines.push(format!("    the clock jumped from {} to {}", show(from_ms), show(to_ms)));
         }
     }
-    for run in timeline.stranded(&chains) {
+    for run in orphaned(timeline, &chains) {
         let times = format!("{} to {}", show(run.first.first_ms), show(run.last.last_ms));
         lines.push(format!("  not restorable: {times}, because {} is missing", run.missing()));
     }
@@ -95,7 +95,8 @@ fn as_json(timeline: &Timeline) -> Value {
             "clock_jumps": jumps.map(|(from, to)| json!({ "from": show(from), "to": show(to) })).collect::<Value>(),
         })
     });
-    let missing: Vec<String> = timeline.stranded(&chains).iter().map(|run| run.missing()).collect();
+    let missing: Vec<String> =
+        orphaned(timeline, &chains).iter().map(|run| run.missing()).collect();
     json!({
         "id": format!("{:016x}", timeline.id()),
         "cluster": timeline.origin().map(|(cluster, _)| format!("{cluster:x}")),
