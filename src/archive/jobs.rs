@@ -380,7 +380,7 @@ fn inventory(
     })
 }
 
-/// Leaves those in `lacking` that were not written.
+/// Uploads the tombstones in `lacking`. After an error, it still holds the unwritten ones.
 fn write_tombstones(bucket: &mut dyn Bucket, lacking: &mut Vec<Tombstone>) -> io::Result<()> {
     while let Some(last) = lacking.last() {
         Writes::default().put(bucket, last.to_string(), PLACEHOLDER)?;

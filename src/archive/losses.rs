@@ -111,7 +111,7 @@ fn find(timeline: &Timeline, now_ms: u64) -> Vec<Loss> {
     found
 }
 
-/// The entries outside of all `chains`, apart from the remains of a pruning.
+/// Returns the entries that no restorable range contains, except those that a tombstone covers.
 pub(crate) fn orphaned(timeline: &Timeline, chains: &[Chain]) -> Vec<Stranded> {
     let (mut runs, leftovers) = (timeline.stranded(chains), Leftovers::of(timeline));
     runs.retain(|it| !leftovers.has_segment(&it.last));

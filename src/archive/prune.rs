@@ -79,7 +79,7 @@ impl Unneeded {
         let writers =
             BTreeSet::from_iter(snapshots.chain(unneeded.segments.iter().map(|it| it.writer)));
         unneeded.annotations.retain(|it| match kept.get(&it.writer) {
-            // What is known about a writer's clock also holds for its later objects.
+            // The writer's remaining objects still need its clock measurements.
             Some(last) if it.is_about_writer() && it.at.index < *last => false,
             None if it.is_about_writer() && writers.contains(&it.writer) => {
                 !others.contains(&it.at)
@@ -97,7 +97,7 @@ impl Unneeded {
         let all = snapshots
             .map(|it| (it.writer, it.at.index))
             .chain(segments.map(|it| (it.writer, it.to.index)));
-        // Of the pairs with one writer, the last one counts.
+        // The pairs are sorted, so the map keeps the highest index of each writer.
         BTreeSet::from_iter(all).into_iter().collect()
     }
 

@@ -17,7 +17,7 @@ impl Timeline {
         of_writer(&self.tombstones, writer).iter().rev().any(|it| index <= it.index && ms <= it.ms)
     }
 
-    /// Whether a leader has given up the moments before `snapshot`.
+    /// Whether a tombstone allows the objects before `snapshot` to be missing.
     pub(super) fn is_pruned_before(&self, snapshot: &SnapshotName) -> bool {
         self.has_tombstone(snapshot.at.index, (snapshot.writer, snapshot.ms))
     }
