@@ -133,6 +133,18 @@ fn expired_range_with_the_highest_revision_is_no_leftover() {
 }
 
 #[test]
+fn locked_segment_before_the_first_snapshot_lacks_nothing() {
+    let mut names = archive();
+    names.prune(point(90, 0), 90_000, 60_000);
+    let orphans = [true, false].map(|has_tombstones| {
+        names.0.retain(|it| has_tombstones || !it.contains("/tombstones/"));
+        let timeline = names.add(segment(20, 30, 1)).timeline();
+        losses::orphaned(&timeline, &timeline.chains()).len()
+    });
+    assert_eq!(orphans, [0, 1]);
+}
+
+#[test]
 fn annotations_beyond_the_limit_of_a_listing_get_tombstones_and_are_deleted() {
     let mut names = archive();
     names.add(snapshot(5)).add(segment(5, 8, 2));
