@@ -477,6 +477,7 @@ impl World {
         });
         let is_noticed = !self.archive.missing().is_empty();
         self.archive.objects = whole;
+        self.count("losses that `verify` had to notice");
         let unnoticed = format!("`verify` misses the loss of all objects before {first}");
         self.require_of_archive(if is_noticed { Ok(()) } else { Err(unnoticed) });
     }

@@ -104,6 +104,7 @@ impl Report {
             "outcomes unknown",
             "moments restored from the archive",
             "objects pruned",
+            "losses that `verify` had to notice",
             "progress told",
             "requests cancelled",
             "requests timed out",
