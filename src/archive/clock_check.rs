@@ -9,7 +9,7 @@ use super::catalog::Timeline;
 use super::names::{Annotation, Event};
 use super::store_clock::MERGED_LATE_MS;
 use super::times::{TOLERANCE_MS, has_wrong_clock};
-use super::{IDLE_INTERVAL_MS, idle_interval_ms};
+use super::{IDLE_INTERVAL_MS, earlier_jumps, idle_interval_ms};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
@@ -108,6 +108,7 @@ pub(crate) fn has_doubted_times(timeline: &Timeline, now_ms: u64) -> bool {
     has_skew(timeline)
         || writers.into_iter().any(|it| !measures(timeline, it))
         || has_jump(timeline)
+        || earlier_jumps::any_is_back(timeline)
         || timeline.chains().iter().any(|it| has_wrong_clock(it, now_ms))
         || !doubted_ends(timeline).is_empty()
 }

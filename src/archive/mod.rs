@@ -61,6 +61,7 @@ mod collector;
 mod contradictions;
 pub(crate) mod dates;
 pub(crate) mod dependents;
+pub(crate) mod earlier_jumps;
 mod expiry;
 mod header;
 pub(crate) mod hidden_writes;

@@ -142,6 +142,8 @@ pub(crate) enum Event {
     Stop,
     /// The clock jumped to this time. Later objects have the next writer number.
     Jump(u64),
+    /// The clock jumped from the first to the second time, and no `Jump` may show that. It was before the next segment.
+    EarlierJump(u64, u64),
     /// The writer has not led a majority in this time, so it does not count towards the retention.
     Outage,
     /// A snapshot was made. This annotation shows its loss.
@@ -174,7 +176,8 @@ impl Annotation {
 
     /// Whether this annotation is only about the clock of its writer, and says nothing about the state.
     pub(super) fn is_about_writer(&self) -> bool {
-        matches!(self.event, Event::Start | Event::Skew(_) | Event::Sync | Event::Outage)
+        self.is_measurement()
+            || matches!(self.event, Event::Start | Event::Outage | Event::EarlierJump(..))
     }
 
     pub(crate) fn is_measurement(&self) -> bool {
@@ -200,6 +203,7 @@ impl fmt::Display for Annotation {
             Event::Idle => f.write_str("idle"),
             Event::Stop => f.write_str("stop"),
             Event::Jump(ms) => write!(f, "jump-{ms}"),
+            Event::EarlierJump(from_ms, to_ms) => write!(f, "jumped-{from_ms}-{to_ms}"),
             Event::Fork => f.write_str("fork"),
             Event::Skew(ms @ 0..) => write!(f, "behind-{ms}"),
             Event::Skew(ms) => write!(f, "ahead-{}", ms.unsigned_abs()),
@@ -352,6 +356,7 @@ impl Name {
                     "idle" => Event::Idle,
                     "stop" => Event::Stop,
                     "jump" => Event::Jump(fields.number(10)?),
+                    "jumped" => Event::EarlierJump(fields.number(10)?, fields.number(10)?),
                     "fork" => Event::Fork,
                     "behind" => Event::Skew(fields.number(10)?),
                     "ahead" => Event::Skew(-fields.number::<i64>(10)?),

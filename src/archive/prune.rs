@@ -246,7 +246,7 @@ fn unneeded_annotations(
     let (mut seen, mut synced) = (BTreeSet::new(), BTreeSet::new());
     let leftovers = Leftovers::of(timeline);
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
-        Event::Start | Event::Skew(_) | Event::Sync | Event::Outage => {
+        Event::Start | Event::Skew(_) | Event::Sync | Event::Outage | Event::EarlierJump(..) => {
             let is_old = it.at.index < first.min(base);
             let is_replaced = it.is_measurement() && synced.contains(&it.writer);
             synced.extend((is_old && it.event == Event::Sync).then_some(it.writer));

@@ -9,6 +9,7 @@ use super::branches::{self, Branch};
 use super::catalog::{Chain, Timeline, annotations_at, newest};
 use super::choice::{self, Found};
 use super::clock_check::{self, Verdict};
+use super::earlier_jumps;
 use super::hidden_writes;
 use super::losses;
 use super::moment::{show, unix_ms};
@@ -83,8 +84,9 @@ pub fn select(
         )));
     }
     if let Target::Time(ms) = target {
-        let is_wrong = |writer: u32, ms: u64| {
-            clock_check::is_overruled(timeline, writer, ms).unwrap_or(trusts_clock)
+        let is_wrong = |writer: u32, reading_ms: u64| {
+            clock_check::is_overruled(timeline, writer, reading_ms).unwrap_or(trusts_clock)
+                || earlier_jumps::skips(timeline, writer, ms)
         };
         for chain in &mut chains {
             chain.false_downtime = times::false_downtime(chain, ms, is_wrong);
@@ -271,6 +273,9 @@ fn check_clock(
     // A directory on the same machine has the same clock, so its dates do not settle these two doubts.
     if pause.is_some() && has_wrong_clock {
         return doubt("a clock was wrong", false);
+    }
+    if let Some(jump) = earlier_jumps::contradicting(timeline, chain, &period, ms) {
+        return doubt(&earlier_jumps::describe(jump, zone), false);
     }
     let is_correction = |jump: &Annotation| {
         period.readings.iter().any(|(writer, _)| *writer == jump.writer)

@@ -277,7 +277,7 @@ impl Server {
     /// for times that other programs see, such as the expiry of a JWT.
     pub fn set_wall_clock(&mut self, unix_ms: u64, now_ms: u64) {
         self.core.unix_ms_at_zero = unix_ms.saturating_sub(now_ms);
-        self.core.node.set_wall_clock(self.core.unix_ms_at_zero);
+        self.core.node.set_wall_clock(self.core.unix_ms_at_zero, now_ms);
     }
 
     /// Sets how far the monotonic clock is ahead of the hardware's, because its speed was adjusted.

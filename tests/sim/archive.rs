@@ -10,6 +10,7 @@ mod exact_times;
 mod forks;
 mod moves;
 mod outages;
+mod shared_clock;
 mod stale;
 mod stops;
 mod twins;

@@ -1,6 +1,5 @@
 //! The leader records starts, idle periods, shutdowns, clock jumps and forks as annotations.
 
-use super::clock::Clock;
 use super::upload::Queued;
 use super::{Backup, Stage};
 use crate::archive::{Annotation, Event};
@@ -34,18 +33,43 @@ impl Pause {
 impl Backup {
     /// Ends the open segment at each jump of the clock after the entry at `index`, which is its last one.
     pub(super) fn annotate_jumps(&mut self, node: &Node, index: u64) {
-        while let Some(jump) = self.marks.next_jump().filter(|jump| jump.index <= index) {
+        while let Some(jump) = self.marks.jumps.next().filter(|jump| jump.index <= index) {
             self.seal(node);
             let Stage::Uploading(upload) = &mut self.stage else { return };
-            upload.clock = Clock::default();
+            // Unless a measurement has shown an error, the store's clock may have jumped back too.
+            let is_wrong = std::mem::take(&mut upload.clock).is_wrong();
+            let is_dated_back = jump.monotonic_ms < jump.between_ms.0;
+            upload.may_repeat_times |= jump.to_ms < jump.from_ms && (!is_wrong || is_dated_back);
             let before = std::mem::replace(&mut upload.pause, Pause::new(jump.to_ms, node.now_ms));
             self.annotate(
                 (before.since_ms.min(jump.from_ms), jump.from_ms),
                 Event::Jump(jump.to_ms),
             );
-            self.marks.pass_jump();
+            self.marks.jumps.pass();
             self.writer = self.writer.wrapping_add(1);
         }
+    }
+
+    /// Records the times that the clock has shown or skipped before the next segment. The annotation of a jump covers only
+    /// the time in which this member has led.
+    pub(super) fn annotate_earlier_jumps(&mut self, node: &Node) {
+        let Stage::Uploading(upload) = &mut self.stage else { return };
+        upload.may_repeat_times = false;
+        let first_ms = self.marks.of(upload.sealed_to.index + 1).map_or(u64::MAX, |it| it.ms);
+        for event in self.marks.jumps.summary(first_ms.min(node.unix_ms())) {
+            self.annotate_now(node, event);
+        }
+    }
+
+    /// The last monotonic time and Unix time of the current writer. Its clock ends at the next jump.
+    pub(super) fn last_reading(&self, node: &Node) -> (u64, u64) {
+        let jump = self.marks.jumps.next();
+        jump.map_or((node.now_ms, node.unix_ms()), |it| (it.monotonic_ms, it.from_ms))
+    }
+
+    fn annotate_now(&mut self, node: &Node, event: Event) {
+        let (_, ms) = self.last_reading(node);
+        self.annotate((ms, ms), event);
     }
 
     /// Records that the uploaded state is still current, if that is due.
@@ -56,7 +80,7 @@ impl Backup {
             Some(_) => !upload.pause.is_stopped,
             None => node.now_ms >= upload.pause.due_ms,
         };
-        if !is_due || !upload.is_idle(index) || self.marks.next_jump().is_some() {
+        if !is_due || !upload.is_idle(index) || self.marks.jumps.next().is_some() {
             return;
         }
         // Each leader needs a point of its own, which orders their clocks, even if its proposal has failed.
@@ -93,8 +117,8 @@ impl Backup {
 
     pub(super) fn annotate_start(&mut self, node: &Node) {
         // Otherwise the present belongs to a later writer.
-        if self.marks.next_jump().is_none() {
-            self.annotate((node.unix_ms(), node.unix_ms()), Event::Start);
+        if self.marks.jumps.next().is_none() {
+            self.annotate_now(node, Event::Start);
         }
     }
 

@@ -54,6 +54,10 @@ impl Clock {
             && (self.pending.is_some() || (self.next.is_some() && self.due_ms == 0))
     }
 
+    pub fn is_wrong(&self) -> bool {
+        self.state == State::Wrong
+    }
+
     /// Returns the times and the event of an annotation, if the state has changed.
     fn measure(&mut self, sample: &Sample, date_ms: u64) -> Option<((u64, u64), Event)> {
         let lowest_ms = date_ms.wrapping_sub(sample.acknowledged_ms) as i64;
@@ -88,7 +92,7 @@ impl Clock {
 impl Backup {
     /// Whether the clock has not jumped since `writer` began.
     fn is_current(&self, writer: u32) -> bool {
-        writer == self.writer && self.marks.next_jump().is_none()
+        writer == self.writer && self.marks.jumps.next().is_none()
     }
 
     /// A clock that was right needs no measurement while nothing `is_written`, because all times then have one state.
@@ -133,7 +137,7 @@ impl Backup {
     }
 
     pub(super) fn date_found(&mut self, date_ms: Option<u64>) {
-        let has_jumped = self.marks.next_jump().is_some();
+        let has_jumped = self.marks.jumps.next().is_some();
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let sample = upload.clock.pending.take().filter(|_| !has_jumped);
         let Some((times, event)) =

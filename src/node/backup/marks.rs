@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use super::jumps::{Jump, Jumps};
 use crate::apply::Applier;
 use crate::archive::Mark;
 use crate::raft::Body;
@@ -18,31 +19,15 @@ pub(super) const LAG_MS: u64 = 200;
 /// so for the length of that.
 const DOUBT_MS: u64 = 2_000;
 
-/// A change of the wall clock by more than this is a jump.
-pub(super) const JUMP_MS: u64 = 500;
-/// Maximum number of jumps that wait for their upload. More leave a gap.
-const JUMPS_MAX: usize = 4_096;
-
 /// A whole second belongs to the slot that ends with it, so that a restore to that second is exact.
 pub(super) fn is_same_slot(one_ms: u64, other_ms: u64) -> bool {
     one_ms.div_ceil(SLOT_MS) == other_ms.div_ceil(SLOT_MS)
 }
 
-/// A jump of the wall clock after the entry at `index`.
-#[derive(Clone, Copy)]
-pub(super) struct Jump {
-    pub index: u64,
-    pub from_ms: u64,
-    pub to_ms: u64,
-}
-
 #[derive(Default)]
 pub(super) struct Marks {
     marks: VecDeque<Mark>,
-    /// The jumps that no segment has reached yet.
-    jumps: VecDeque<Jump>,
-    /// The index of the last jump that did not fit.
-    lost_jump: u64,
+    pub jumps: Jumps,
     /// The index of the last mark that was dropped.
     dropped: u64,
     /// Marks up to this index are part of a segment, and no longer change.
@@ -56,6 +41,10 @@ pub(super) struct Marks {
 }
 
 impl Marks {
+    pub fn new(jumps: Jumps) -> Marks {
+        Marks { jumps, ..Marks::default() }
+    }
+
     /// Notes from a Raft message whether this member keeps up with the leader.
     pub fn heard(&mut self, message: &Body, now_ms: u64) {
         let is_behind = match message {
@@ -94,35 +83,14 @@ impl Marks {
         // The wall clock also gains on the monotonic one while the machine is suspended.
         self.heard_ms.take_if(|_| jump.to_ms > jump.from_ms);
         (self.sealed, self.written_ms) = (self.sealed.max(jump.index), jump.to_ms);
-        if self.jumps.len() >= JUMPS_MAX
-            && let Some(lost) = self.jumps.pop_front()
-        {
-            self.lost_jump = lost.index;
-        }
-        self.jumps.push_back(jump);
+        self.jumps.add(jump);
     }
 
-    pub fn next_jump(&self) -> Option<Jump> {
-        self.jumps.front().copied()
-    }
-
-    pub fn pass_jump(&mut self) {
-        self.jumps.pop_front();
-    }
-
-    /// Undoes [`Marks::pass_jump`].
-    pub fn take_back(&mut self, jump: Jump) {
-        self.jumps.push_front(jump);
-    }
-
-    pub fn has_lost_jump_after(&self, index: u64) -> bool {
-        self.lost_jump > index
-    }
-
-    /// Forgets the marks and jumps up to `index`, at which the uploads of others end.
-    pub fn begin_after(&mut self, index: u64) {
-        while self.jumps.pop_front_if(|jump| jump.index <= index).is_some() {}
-        self.drop_to(index);
+    /// Forgets the jumps that precede an entry up to `index`, at which a segment of another member ends. A late mark
+    /// does not show whether its entries came before a jump.
+    pub fn drop_jumps_before(&mut self, index: u64) {
+        let last = self.marks.iter().rfind(|mark| mark.index <= index && !mark.is_late);
+        self.jumps.drop_before(last.map_or(0, |mark| mark.index));
     }
 
     /// Whether a mark after `index` was dropped, because a listing seemed to have it.
@@ -197,7 +165,7 @@ impl Marks {
     /// The mark that gives the entry at `index` its time: its own, or the next one before a jump.
     pub fn of(&self, index: u64) -> Option<&Mark> {
         let mark = self.marks.get(self.marks.partition_point(|mark| mark.index < index));
-        mark.filter(|mark| self.next_jump().is_none_or(|jump| mark.index <= jump.index))
+        mark.filter(|mark| self.jumps.next().is_none_or(|jump| mark.index <= jump.index))
     }
 
     /// Returns the marks of the entries after `from` and up to `to`.
@@ -242,7 +210,7 @@ mod tests {
         }
 
         assert!(!marks.may_be_behind(5_000));
-        marks.jumped(Jump { index: 3, from_ms: 5_000, to_ms: 65_000 });
+        marks.jumped(Jump { index: 3, from_ms: 5_000, to_ms: 65_000, ..Jump::default() });
         marks.heard(&Body::Heartbeat { commit: LogIndex(9), round: 0 }, 5_001);
         assert!(marks.may_be_behind(5_002));
     }

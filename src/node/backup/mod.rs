@@ -13,6 +13,7 @@ mod commits;
 mod copies;
 mod drift;
 mod ends;
+mod jumps;
 mod leadership;
 mod link;
 mod marks;
@@ -33,9 +34,10 @@ use crate::node::log::consumers::ConsumerId;
 use crate::raft::{self, LogIndex, Term};
 use commits::{Commit, Commits};
 use drift::Drift;
+use jumps::{JUMP_MS, Jump, Jumps};
 use leadership::Leadership;
 use link::Link;
-use marks::{JUMP_MS, Jump, Marks};
+use marks::Marks;
 use retry::Retry;
 use stop::Handover;
 use upload::{Snapshot, Upload};
@@ -184,10 +186,6 @@ impl Backup {
         if !matches!(self.stage, Stage::Following { .. }) {
             self.marks.doubt_after(self.leadership.successor_ms(node));
         }
-        if let Stage::Uploading(upload) = &self.stage {
-            // This member may lead again, and upload the entries around these jumps.
-            upload.queued_jumps().rev().for_each(|jump| self.marks.take_back(jump));
-        }
         if self.stopping_ms.is_some() && self.broken_since_ms.is_some() {
             self.abandoned = node.applier.applied_index();
         }
@@ -329,7 +327,10 @@ impl Backup {
                     .map(|it| it.at.index)
                     .filter(|it| *it <= node.applier.applied_index());
                 let end = applied.fold(end, u64::max);
-                self.marks.begin_after(end);
+                let uploaded = ends.iter().filter(|it| !it.lacks_segment && !it.at.is_root());
+                let last = uploaded.map(|it| it.at.index).filter(|it| *it <= end).max();
+                self.marks.drop_jumps_before(last.unwrap_or(0));
+                self.marks.drop_to(end);
                 // If the leader crashes before it uploads the entries before its snapshot, its successor must do that.
                 let reached = ends.iter().filter(|it| !it.lacks_segment).map(|it| it.at.index);
                 self.hold_log(node, reached.filter(|it| *it <= end).max().unwrap_or(end));
@@ -370,7 +371,7 @@ impl Node {
             stage: Stage::Following { listed_ms: None },
             consumer: None,
             commits: Commits::default(),
-            marks: Marks::default(),
+            marks: Marks::new(Jumps::new(self.unix_ms())),
             drift: Drift::default(),
             unlisted_bytes: 0,
             broken_since_ms: None,
@@ -423,8 +424,8 @@ impl Node {
         })
     }
 
-    /// Sets the Unix time in milliseconds at which the monotonic clock was 0.
-    pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64) {
+    /// Sets the Unix time in milliseconds at which the monotonic clock was 0. That clock now shows `now_ms`.
+    pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64, now_ms: u64) {
         let before = std::mem::replace(&mut self.unix_ms_at_zero, unix_ms_at_zero);
         let Some(backup) = &mut self.backup else { return };
         let [from_ms, to_ms] = [before, unix_ms_at_zero].map(|ms| ms.saturating_add(self.now_ms));
@@ -437,20 +438,22 @@ impl Node {
             _ => 0,
         };
         let [from_ms, to_ms] = [from_ms, to_ms].map(|ms| ms.saturating_sub(unproven_ms));
-        let index = self.applier.applied_index();
+        let (index, monotonic_ms) = (self.applier.applied_index(), self.now_ms - unproven_ms);
+        let between_ms = (self.now_ms, now_ms.max(self.now_ms));
+        let jump = Jump { index, from_ms, to_ms, monotonic_ms, between_ms };
         if from_ms.abs_diff(to_ms) > JUMP_MS {
             let by_ms = to_ms.wrapping_sub(from_ms) as i64;
             tracing::warn!(
                 by_ms,
                 "the clock has jumped; the backup refuses times that it skips or repeats"
             );
-            backup.marks.jumped(Jump { index, from_ms, to_ms });
+            backup.marks.jumped(jump);
             backup.commits.jumped(to_ms + unproven_ms);
             backup.drift.reset();
             backup.status.clock_jumps += 1;
             backup.steady_since_ms = self.now_ms;
         } else if backup.drift.exceeds_limit(unix_ms_at_zero, self.now_ms) {
-            backup.marks.jumped(Jump { index, from_ms, to_ms: from_ms });
+            backup.marks.jumped(Jump { to_ms: from_ms, ..jump });
             backup.commits.jumped(from_ms + unproven_ms);
         }
     }
@@ -575,7 +578,9 @@ impl Node {
     /// Forgets everything about the old store and log, after a snapshot from the leader has replaced them.
     pub(super) fn restart_backup(&mut self) {
         self.with_backup(|backup, node| {
-            (backup.snapshot, backup.marks) = (None, Marks::default());
+            let mut jumps = std::mem::take(&mut backup.marks.jumps);
+            jumps.forget_indexes();
+            (backup.snapshot, backup.marks) = (None, Marks::new(jumps));
             backup.follow(node);
         });
     }

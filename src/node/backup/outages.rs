@@ -47,7 +47,7 @@ impl Backup {
     fn annotate_outage(&mut self, node: &Node) {
         let Stage::Uploading(upload) = &mut self.stage else { return };
         // Until a jump of the clock is annotated, the present belongs to a later writer.
-        let Some((length_ms, end_ms)) = self.outage.take_if(|_| self.marks.next_jump().is_none())
+        let Some((length_ms, end_ms)) = self.outage.take_if(|_| self.marks.jumps.next().is_none())
         else {
             return;
         };

@@ -8,7 +8,6 @@ use bytes::Bytes;
 use super::annotations::{FIRST_IDLE_MS, Pause, TAKEOVER_MS};
 use super::clock::{Clock, Sample};
 use super::copies::Copies;
-use super::marks::Jump;
 use super::{Backup, KEPT_BEFORE_END, Stage, propose_nothing};
 use crate::apply::checksum::mix;
 use crate::archive::{
@@ -61,6 +60,8 @@ pub(super) struct Upload {
     /// The object of the first segment in the queue, once a job has made it.
     encoded: Arc<OnceLock<Bytes>>,
     pub pause: Pause,
+    /// Whether the clock was set back after the last segment.
+    pub may_repeat_times: bool,
     pub clock: Clock,
     pub copies: Copies,
     pub next_seal_ms: u64,
@@ -125,6 +126,7 @@ impl Upload {
             queue: VecDeque::new(),
             encoded: Arc::default(),
             pause,
+            may_repeat_times: false,
             clock: Clock::default(),
             copies: Copies::default(),
             next_seal_ms: 0,
@@ -150,16 +152,6 @@ impl Upload {
     pub fn lacks_annotation(&self) -> bool {
         (!self.pause.is_stopped && !matches!(self.base, Base::Missing))
             || self.queue.iter().any(|it| matches!(it, Queued::Annotation(_)))
-    }
-
-    /// The jumps of the clock whose annotations wait for their upload.
-    pub fn queued_jumps(&self) -> impl DoubleEndedIterator<Item = Jump> {
-        self.queue.iter().filter_map(|it| match it {
-            Queued::Annotation(Annotation { at, until_ms, event: Event::Jump(to_ms), .. }) => {
-                Some(Jump { index: at.index, from_ms: *until_ms, to_ms: *to_ms })
-            }
-            _ => None,
-        })
     }
 
     /// The index of the last entry that was read from the log.
@@ -207,7 +199,8 @@ impl Backup {
         let skipped = u64::from(mutants::is_on(Mutant::BackupSkipsEntry));
         self.read_from(node, end.index + skipped);
         self.release(node, end);
-        self.marks.begin_after(end.index);
+        self.marks.drop_to(end.index);
+        self.marks.jumps.begin_after(end.index);
 
         self.writer = self.writer.wrapping_add(1);
         let pause = Pause::new(
@@ -215,6 +208,7 @@ impl Backup {
             node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
         );
         self.stage = Upload::at(end, base, pause);
+        self.annotate_earlier_jumps(node);
         self.annotate_start(node);
         self.annotate_fork(node);
         self.inherit_outage(node);
@@ -237,7 +231,7 @@ impl Backup {
         {
             let collected = upload.collected();
             let mut entries = match node.poll_entries(id) {
-                Ok(entries) if !self.marks.has_lost_jump_after(collected) => entries,
+                Ok(entries) if !self.marks.jumps.has_lost_after(collected) => entries,
                 Ok(_) | Err(Compacted) => return self.record_gap(node),
             };
             entries.retain(|entry| entry.index.0 <= self.index_max());
@@ -275,7 +269,12 @@ impl Backup {
     pub(super) fn seal(&mut self, node: &Node) {
         // The last time at which the applied state is known to have been the cluster's.
         let now_ms = self.leadership.unix_ms(node).max(self.marks.written_ms());
-        let now_ms = self.marks.next_jump().map_or(now_ms, |jump| jump.from_ms);
+        let now_ms = self.marks.jumps.next().map_or(now_ms, |jump| jump.from_ms);
+        // This waits for a segment, so that the jump of a deposed leader costs its successor no time.
+        if matches!(&self.stage, Stage::Uploading(it) if it.may_repeat_times && it.open.last_index().is_some())
+        {
+            self.annotate_earlier_jumps(node);
+        }
         let applier = &node.applier;
         let Stage::Uploading(upload) = &mut self.stage else { return };
         let log = fingerprint(node, upload.collected(), self.writer);
@@ -482,7 +481,7 @@ impl Backup {
                     && upload.queue.len() < SEALED_MAX
                     && upload.collected() == index
                     && !upload.has_queued_outage()
-                    && self.marks.next_jump().is_none() =>
+                    && self.marks.jumps.next().is_none() =>
             {
                 self.seal(node)
             }
@@ -596,6 +595,7 @@ impl Backup {
             None => upload.spare = segment.into_body(),
         }
         self.marks.drop_to(to.index);
+        self.marks.jumps.drop_before(to.index);
         self.release(node, to);
     }
 

@@ -115,7 +115,8 @@ pub fn server(
     }
     if let Some(settings) = &extensions.audit {
         let (log, last) = log::audit::start(settings)?;
-        node.set_wall_clock(unix_ms().saturating_sub(clock.now_ms()));
+        let now_ms = clock.now_ms();
+        node.set_wall_clock(unix_ms().saturating_sub(now_ms), now_ms);
         node.audit_to(log, last);
     }
     node.set_memory(memory::free_bytes());

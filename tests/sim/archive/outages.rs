@@ -1,9 +1,7 @@
 //! Pruning while the store is full, and after the cluster was without a majority.
 
 use ringd::archive::{Chain, Target};
-use ringd::raft::NodeId;
 
-use super::deposed::cut_off;
 use super::stops::{cluster, stop_all};
 use super::{RECOVERY_US, RETENTION_MS};
 use crate::runs::seeds;
@@ -83,30 +81,4 @@ fn time_without_a_majority_does_not_count_towards_the_retention() {
         }
         world.expect_nothing_missing();
     }
-}
-
-#[test]
-fn jump_that_waits_for_its_upload_outlasts_a_change_of_the_leader() {
-    let mut world = cluster(1, 3, 300_000);
-    world.run_until(5_000_000);
-    let first = world.last_leader().expect("a leader");
-    // Only the entries fail, so the jump waits behind them.
-    world.archive.refused = vec!["/entries/"; 1_000];
-    world.run_until(5_600_000);
-    world.members.values_mut().for_each(|it| it.wall_jump_ms = 8_000);
-    world.archive.clocks.store_ahead_ms = 8_000;
-    world.run_until(7_000_000);
-    cut_off(&mut world, first);
-    world.run_until(11_000_000);
-    world.net.cut.clear();
-    world.run_until(14_000_000);
-    let second = world.last_leader().expect("a leader");
-    assert_ne!(second, first);
-    world.process(second).server.node_mut().transfer_leadership(NodeId(first)).expect("it leads");
-    world.wake_member(second);
-    world.run_until(16_000_000);
-    assert_eq!(world.last_leader(), Some(first));
-    world.archive.refused.clear();
-    world.run_until(22_000_000);
-    assert!(world.archive.objects.keys().any(|it| it.contains("-jump-")));
 }

@@ -2,13 +2,14 @@
 
 use clap::Args;
 use indicatif::HumanBytes;
+use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
 use super::archive::Archive;
 use super::choose::show;
 use crate::archive::losses::{losses, orphaned};
 use crate::archive::ranges::RangeId;
-use crate::archive::{Timeline, times};
+use crate::archive::{Timeline, earlier_jumps, times};
 
 #[derive(Debug, Args)]
 pub struct Arguments {
@@ -71,6 +72,9 @@ fn lines(timeline: &Timeline) -> Vec<String> {
         for (from_ms, to_ms) in times::jumps(chain) {
             lines.push(format!("    the clock jumped from {} to {}", show(from_ms), show(to_ms)));
         }
+        for jump in earlier_jumps::of_chain(timeline, chain) {
+            lines.push(format!("    {}", earlier_jumps::describe(jump, &TimeZone::system())));
+        }
     }
     for run in orphaned(timeline, &chains) {
         let times = format!("{} to {}", show(run.first.first_ms), show(run.last.last_ms));
@@ -82,7 +86,7 @@ fn lines(timeline: &Timeline) -> Vec<String> {
 fn as_json(timeline: &Timeline) -> Value {
     let chains = timeline.chains();
     let ranges = chains.iter().map(|chain| {
-        let jumps = times::jumps(chain).into_iter();
+        let jumps = times::jumps(chain).into_iter().chain(earlier_jumps::of_chain(timeline, chain));
         json!({
             "id": RangeId::of(chain).to_string(),
             "first_time": show(chain.root().ms),

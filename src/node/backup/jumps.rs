@@ -1,0 +1,156 @@
+//! The jumps of this member's clock that the archive may still lack.
+//!
+//! Every member keeps a jump until the archive has a later entry. The uploader of that entry has recorded its own jumps
+//! before it. So a jump outlasts failed uploads and leader changes, whichever member leads next.
+
+use std::collections::VecDeque;
+
+use crate::archive::{Event, IDLE_INTERVAL_MS};
+
+/// A change of the wall clock by more than this is a jump.
+pub(super) const JUMP_MS: u64 = 500;
+/// Maximum number of jumps that wait for their upload. More leave a gap.
+const JUMPS_MAX: usize = 4_096;
+/// The clock is assumed to have run for this long before the process began. The last leader may not have recorded that time.
+const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
+
+/// A jump of the wall clock after the entry at `index`.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Jump {
+    pub index: u64,
+    /// The Unix times before and after the jump, as if it had happened at this monotonic time. A leader without a majority
+    /// dates it back to its last proof.
+    pub from_ms: u64,
+    pub to_ms: u64,
+    pub monotonic_ms: u64,
+    /// The monotonic times between which it has really happened. They are far apart if the process was paused.
+    pub between_ms: (u64, u64),
+}
+
+impl Jump {
+    /// The earliest and the latest reading at the real time of the jump, of the clock that shows `ms` at `monotonic_ms`.
+    fn readings(&self, ms: u64) -> [u64; 2] {
+        <[u64; 2]>::from(self.between_ms).map(|it| ms.saturating_add(it - self.monotonic_ms))
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Jumps {
+    /// Each jump, and the Unix time since which the clock had run up to it.
+    jumps: VecDeque<(Jump, u64)>,
+    /// How many of them the current run of uploads has passed.
+    passed: usize,
+    /// The index of the last jump that did not fit.
+    lost: u64,
+    /// The Unix time since which the clock runs without a jump.
+    since_ms: u64,
+}
+
+impl Jumps {
+    /// `unix_ms` is the time at which the process begins.
+    pub fn new(unix_ms: u64) -> Jumps {
+        Jumps { since_ms: unix_ms.saturating_sub(BEFORE_START_MS), ..Jumps::default() }
+    }
+
+    pub fn add(&mut self, jump: Jump) {
+        if self.jumps.len() >= JUMPS_MAX {
+            self.lost = self.pop().map_or(self.lost, |it| it.index);
+        }
+        self.jumps.push_back((jump, self.since_ms));
+        if jump.from_ms != jump.to_ms {
+            self.since_ms = jump.readings(jump.to_ms)[0];
+        }
+    }
+
+    fn pop(&mut self) -> Option<Jump> {
+        self.passed = self.passed.saturating_sub(1);
+        self.jumps.pop_front().map(|(jump, _)| jump)
+    }
+
+    /// The first jump that the uploads have not passed.
+    pub fn next(&self) -> Option<Jump> {
+        self.jumps.get(self.passed).map(|(jump, _)| *jump)
+    }
+
+    pub fn pass(&mut self) {
+        self.passed += 1;
+    }
+
+    /// Begins a run of uploads after `index`. The jumps up to there get no annotation of their own.
+    pub fn begin_after(&mut self, index: u64) {
+        self.passed = self.jumps.partition_point(|(jump, _)| jump.index <= index);
+    }
+
+    /// Sums up the passed jumps for uploads that go on at the Unix time `first_ms`. There is one event for each period that
+    /// the uploads may repeat, and one for all times that were skipped.
+    pub fn summary(&self, first_ms: u64) -> Vec<Event> {
+        let pending = self.jumps.range(self.passed..).map(|(jump, _)| jump.to_ms);
+        let first_ms = pending.fold(first_ms, u64::min);
+        let (mut lowest_ms, mut repeated, mut skipped) = (first_ms, Vec::new(), None);
+        for (jump, since_ms) in self.jumps.range(..self.passed).rev() {
+            let (from_ms, to_ms) = (jump.readings(jump.from_ms), jump.readings(jump.to_ms));
+            lowest_ms = lowest_ms.min(to_ms[0]);
+            if from_ms[1] > first_ms {
+                repeated.push((lowest_ms.max(*since_ms), from_ms[1]));
+            }
+            if jump.from_ms < jump.to_ms {
+                let (low_ms, high_ms) = skipped.unwrap_or((u64::MAX, 0));
+                skipped = Some((low_ms.min(from_ms[0]), high_ms.max(to_ms[1])));
+            }
+        }
+        repeated.retain(|(low_ms, high_ms)| low_ms < high_ms);
+        repeated.sort_unstable();
+        repeated.dedup_by(|later, earlier| {
+            let overlaps = later.0 <= earlier.1;
+            earlier.1 = if overlaps { earlier.1.max(later.1) } else { earlier.1 };
+            overlaps
+        });
+        let back = repeated.into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
+        back.chain(skipped).map(|(from_ms, to_ms)| Event::EarlierJump(from_ms, to_ms)).collect()
+    }
+
+    /// Forgets the jumps before the entry at `index`, which was written after them and is in a segment of the archive.
+    pub fn drop_before(&mut self, index: u64) {
+        while self.jumps.front().is_some_and(|(jump, _)| jump.index < index) {
+            self.pop();
+        }
+    }
+
+    /// Notes that the log was replaced, so that all jumps precede any entry that this member can upload.
+    pub fn forget_indexes(&mut self) {
+        self.jumps.iter_mut().for_each(|(jump, _)| jump.index = 0);
+        self.lost = 0;
+    }
+
+    pub fn has_lost_after(&self, index: u64) -> bool {
+        self.lost > index
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_uploads_record_the_times_that_they_may_repeat_and_those_that_were_skipped() {
+        type Pairs = &'static [(u64, u64)];
+        // The jumps and the events, in seconds. The process has begun at 1,000.
+        let cases: [(Pairs, u64, Pairs); 6] = [
+            (&[(1_100, 1_085)], 1_090, &[(1_100, 1_085)]),
+            (&[(1_100, 1_085)], 1_100, &[]),
+            (&[(1_005, 100)], 110, &[(1_005, 940)]),
+            (&[(1_100, 9_000), (9_003, 1_103)], 1_110, &[(9_003, 9_000), (1_100, 9_000)]),
+            (&[(1_100, 1_095), (1_096, 1_000)], 1_001, &[(1_100, 1_000)]),
+            (&[(1_100, 1_100), (1_101, 1_050)], 1_051, &[(1_101, 1_050)]),
+        ];
+        for (seen, first_s, wanted) in cases {
+            let mut jumps = Jumps::new(1_000_000);
+            for (from_s, to_s) in seen {
+                jumps.add(Jump { from_ms: from_s * 1_000, to_ms: to_s * 1_000, ..Jump::default() });
+            }
+            let wanted = wanted.iter().map(|it| Event::EarlierJump(it.0 * 1_000, it.1 * 1_000));
+            jumps.begin_after(0);
+            assert_eq!(jumps.summary(first_s * 1_000), Vec::from_iter(wanted), "{seen:?}");
+        }
+    }
+}

@@ -1,0 +1,240 @@
+//! The clocks of all members and of the store jump together, as with a directory on one machine. No measurement shows
+//! that, so a jump must reach the archive through failing uploads and leader changes.
+
+use ringd::archive::{Chain, Target};
+
+use super::EPOCH_MS;
+use super::deposed::cut_off;
+use super::exact_times::{Run, Step};
+use crate::random::Random;
+use crate::runs::seeds;
+use crate::world::World;
+
+/// A restored state may be this far from the wanted time.
+const PRECISION_MS: u64 = 1_000;
+
+pub(super) fn shift_all_clocks(world: &mut World, by_ms: i64) {
+    world.members.values_mut().for_each(|it| it.wall_jump_ms += by_ms);
+    world.archive.clocks.store_ahead_ms += by_ms;
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Jump(i64),
+    FailUploads,
+    AllowUploads,
+    LoseMajority,
+    /// All members are paused for 4 s before the jump, and for 1 s after it.
+    JumpInPause(i64),
+    /// The leader takes this step.
+    Leader(Step),
+}
+
+struct Cluster {
+    run: Run,
+    /// The true time of each jump, and the error of the clocks from then on.
+    offsets: Vec<(u64, i64)>,
+}
+
+impl Cluster {
+    fn idle(seed: u64, ms: u64) -> Cluster {
+        let mut run = Run::idle(seed, 0);
+        run.world.archive.forbids_deletion = true;
+        run.wait(ms);
+        Cluster { run, offsets: vec![(EPOCH_MS, 0)] }
+    }
+
+    /// Makes each fault, and waits for its time in milliseconds.
+    fn suffer(&mut self, faults: &[(Fault, u64)]) {
+        for (fault, wait_ms) in faults {
+            let world = &mut self.run.world;
+            let leader = world.last_leader().expect("a leader");
+            match *fault {
+                Fault::Jump(by_ms) => {
+                    shift_all_clocks(world, by_ms);
+                    self.offsets.push((world.unix_ms(), world.archive.clocks.store_ahead_ms));
+                }
+                Fault::FailUploads => world.archive.quota_bytes = Some(0),
+                Fault::AllowUploads => world.archive.quota_bytes = None,
+                Fault::LoseMajority => (1..=3).for_each(|id| cut_off(world, id)),
+                Fault::JumpInPause(by_ms) => {
+                    let running = world.members.values_mut().filter_map(|it| it.process.as_mut());
+                    running.for_each(|it| it.paused_until_us = world.now_us + 5_000_000);
+                    self.run.wait(4_000);
+                    self.suffer(&[(Fault::Jump(by_ms), 1_000)]);
+                }
+                // A member that starts again knows of no jump.
+                Fault::Leader(_) if !world.members[&leader].is_running() => {}
+                Fault::Leader(step) => self.run.take(step, leader),
+            }
+            self.run.wait(*wait_ms);
+        }
+    }
+
+    /// Ends all faults, and writes once a second.
+    fn recover(&mut self, seconds: usize) {
+        self.run.world.net.cut.clear();
+        self.suffer(&[(Fault::AllowUploads, 0)]);
+        self.suffer(&vec![(Fault::Leader(Step::Put), 1_000); seconds]);
+    }
+
+    /// The true time at which the clocks have first shown `ms`. If they never have, these are the times of all jumps: a
+    /// paused member cannot tell which times a jump has skipped.
+    fn true_times(&self, ms: u64) -> Vec<u64> {
+        let jumps = || self.offsets.iter().skip(1).map(|it| it.0);
+        let mut periods = self.offsets.iter().zip(jumps().chain([u64::MAX]));
+        let shown = periods.find_map(|((start_ms, offset_ms), end_ms)| {
+            Some(ms.saturating_add_signed(-offset_ms)).filter(|it| (*start_ms..end_ms).contains(it))
+        });
+        shown.map_or_else(|| jumps().collect(), |it| vec![it])
+    }
+
+    /// Returns whether the time is restored. The state must be that of one of its true times.
+    fn check(&mut self, ms: u64) -> Result<bool, String> {
+        let world = &mut self.run.world;
+        world.archive.now_ms =
+            world.unix_ms().saturating_add_signed(world.archive.clocks.store_ahead_ms);
+        let Ok(chosen) = world.archive.choose(Target::Time(ms)) else { return Ok(false) };
+        let replay = world.archive.reliably(|it| it.restore(&chosen.plan))?;
+        if replay.doubt(ms).is_some() {
+            return Ok(false);
+        }
+        let (found, archive) = (replay.applier.mvcc.current_revision(), &self.run.world.archive);
+        let wanted = Vec::from_iter(self.true_times(ms).into_iter().map(|true_ms| {
+            self.run.revision_at(&archive.applied_ms, true_ms - PRECISION_MS)
+                ..=self.run.revision_at(&archive.committed_ms, true_ms + PRECISION_MS)
+        }));
+        match wanted.iter().any(|it| it.contains(&found)) {
+            true => Ok(true),
+            false => Err(format!(
+                "{} ms: revision {found}, not {wanted:?}\n{:#?}",
+                ms - EPOCH_MS,
+                archive.objects.keys()
+            )),
+        }
+    }
+}
+
+#[test]
+fn jump_back_outlasts_failing_uploads_and_leader_changes() {
+    use Fault::*;
+    let (back, transfer) = (Jump(-15_000), (Leader(Step::Transfer), 1_000));
+    let scripts: [&[(Fault, u64)]; 5] = [
+        &[(FailUploads, 0), (Leader(Step::Crash), 0), (back, 3_000)],
+        &[(FailUploads, 5_000), (back, 500), transfer, transfer, transfer],
+        &[(FailUploads, 0), (Leader(Step::Put), 5_000), (back, 500), transfer, transfer, transfer],
+        // The leader dates this jump back to its last majority.
+        &[(LoseMajority, 1_500), (Jump(-3_000), 200)],
+        &[(JumpInPause(-4_000), 200)],
+    ];
+    for (seed, script) in (1..).zip(scripts) {
+        let mut cluster = Cluster::idle(seed, 20_000);
+        cluster.suffer(script);
+        cluster.recover(25);
+        let jump_ms = cluster.offsets[1].0;
+        assert_eq!(cluster.check(jump_ms - 100), Ok(false), "seed {seed}");
+        for ms in [jump_ms - 16_000, jump_ms + 5_000] {
+            assert_eq!(cluster.check(ms), Ok(true), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn jump_ahead_during_an_election_is_no_downtime() {
+    let mut cluster = Cluster::idle(1, 10_000);
+    cluster.suffer(&[(Fault::Leader(Step::Crash), 0), (Fault::Jump(3_600_000), 3_000)]);
+    cluster.recover(5);
+    let jump_ms = cluster.offsets[1].0;
+    assert_eq!(cluster.check(jump_ms + 60_000), Ok(false));
+    cluster.suffer(&[(Fault::Jump(-3_600_000), 0)]);
+    cluster.recover(10);
+    assert_eq!(cluster.check(jump_ms + 14_000), Ok(true));
+}
+
+#[test]
+fn jump_back_before_a_first_snapshot_is_recorded() {
+    let mut cluster = Cluster::idle(1, 20_000);
+    cluster.suffer(&[(Fault::FailUploads, 5_000), (Fault::Jump(-15_000), 500)]);
+    cluster.run.world.archive.objects.clear();
+    cluster.suffer(&[(Fault::Leader(Step::Transfer), 1_000)]);
+    cluster.recover(25);
+    let jump_ms = cluster.offsets[1].0;
+    assert!(cluster.run.world.archive.chains()[0].root().ms < jump_ms - 5_000);
+    assert_eq!(cluster.check(jump_ms - 2_000), Ok(false));
+    assert_eq!(cluster.check(jump_ms + 5_000), Ok(true));
+}
+
+#[test]
+fn last_times_of_a_crashed_leader_are_refused_if_all_clocks_go_back_before_the_restart() {
+    let mut cluster = Cluster::idle(1, 20_000);
+    cluster.suffer(&[(Fault::FailUploads, 2_500)]);
+    (1..=3).for_each(|id| cluster.run.world.stop(id));
+    cluster.suffer(&[(Fault::Jump(-15_000), 0)]);
+    (1..=3).for_each(|id| cluster.run.world.start(id));
+    cluster.run.wait(3_000);
+    cluster.recover(25);
+    let jump_ms = cluster.offsets[1].0;
+    assert_eq!(cluster.check(jump_ms - 100), Ok(false));
+    assert_eq!(cluster.check(jump_ms + 6_000), Ok(true));
+}
+
+#[test]
+fn corrected_clock_of_a_follower_costs_no_time_when_it_leads() {
+    for (seed, is_busy) in [(1, false), (2, true)] {
+        let mut cluster = Cluster::idle(seed, 5_000);
+        let next = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
+        // The clock of a busy cluster stays ahead for so long that the leader's will show the same times.
+        let (ahead_ms, seconds) = if is_busy { (20_000, 10) } else { (3_600_000, 0) };
+        for by_ms in [ahead_ms, -ahead_ms] {
+            cluster.run.world.member(next).wall_jump_ms += by_ms;
+            cluster.run.wait(1_000);
+            cluster.recover(seconds);
+        }
+        cluster.suffer(&[(Fault::Leader(Step::Transfer), 1_000)]);
+        assert_eq!(cluster.run.world.last_leader(), Some(next));
+        cluster.recover(15);
+        for ms in (EPOCH_MS + 4_500..cluster.run.world.unix_ms() - 4_000).step_by(1_000) {
+            assert_eq!(cluster.check(ms), Ok(true), "seed {seed}: {} ms", ms - EPOCH_MS);
+        }
+    }
+}
+
+#[test]
+fn time_of_a_shared_clock_gives_its_first_state_or_is_refused() {
+    let (mut tried, mut restored) = (0, 0);
+    for seed in seeds(60) {
+        let random = &mut Random::new(seed);
+        let mut cluster = Cluster::idle(seed, random.between(15_000, 18_000));
+        let faults = Vec::from_iter((0..random.between(3, 10)).map(|_| {
+            let by_ms = random.pick(&[-15_000, -6_000, -6_000, 5_000, 12_000]);
+            let fault = random.pick(&[
+                Fault::Jump(by_ms),
+                Fault::Jump(by_ms),
+                Fault::FailUploads,
+                Fault::FailUploads,
+                Fault::AllowUploads,
+                Fault::LoseMajority,
+                Fault::JumpInPause(by_ms),
+                Fault::Leader(Step::Put),
+                Fault::Leader(Step::Transfer),
+                Fault::Leader(Step::Transfer),
+                Fault::Leader(Step::Reconnect),
+            ]);
+            (fault, random.pick(&[150, 600, 1_500, 5_000]))
+        }));
+        let crash = [(Fault::Leader(Step::Crash), random.below(1_500))];
+        let (before, after) = faults.split_at(random.below(faults.len() as u64) as usize);
+        let crashes = usize::from(random.one_in(2));
+        let faults = [before, &crash[..crashes], after].concat();
+        cluster.suffer(&faults);
+        cluster.recover(25);
+        let chains = cluster.run.world.archive.chains();
+        let end_ms = chains.iter().map(Chain::last_ms).max().expect("a range");
+        for ms in (EPOCH_MS + 4_000..end_ms).step_by(1_700) {
+            let result = cluster.check(ms);
+            let result = result.unwrap_or_else(|why| panic!("seed {seed}, {faults:?}: {why}"));
+            (tried, restored) = (tried + 1, restored + u64::from(result));
+        }
+    }
+    assert!(tried < 100 || restored > tried / 2, "only {restored} of {tried} times are restored");
+}
