@@ -47,6 +47,7 @@ impl Backup {
             );
             self.marks.jumps.pass();
             self.writer = self.writer.wrapping_add(1);
+            self.annotate_outage(node);
         }
     }
 

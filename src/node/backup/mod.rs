@@ -22,6 +22,7 @@ mod retry;
 mod stop;
 mod upload;
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::apply::envelope::Kind;
@@ -138,8 +139,8 @@ pub(super) struct Backup {
     /// The monotonic time since which [`Backup::behind_since_ms`] has this value.
     waiting: Option<(u64, u64)>,
     leadership: Leadership,
-    /// The length of an outage that is not annotated yet, and the monotonic time of its end.
-    outage: Option<(u64, u64)>,
+    /// The monotonic times of an outage that the next writer must annotate.
+    outage: Option<Range<u64>>,
     link: Link,
     status: BackupStatus,
 }

@@ -98,6 +98,10 @@ impl Snapshot {
     pub fn is_in_job(&self) -> bool {
         self.writer.is_none()
     }
+
+    pub fn is_undated(&self) -> bool {
+        self.undated.is_some()
+    }
 }
 
 /// The data that the archive keeps of an entry. A restore has other members, so it needs no membership change.

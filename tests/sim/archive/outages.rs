@@ -1,9 +1,12 @@
 //! Pruning while the store is full, and after the cluster was without a majority.
 
 use ringd::archive::{Chain, Target};
+use ringd::raft::NodeId;
 
+use super::shared_clock::shift_all_clocks;
 use super::stops::{cluster, stop_all};
 use super::{RECOVERY_US, RETENTION_MS};
+use crate::random::Random;
 use crate::runs::seeds;
 use crate::world::World;
 
@@ -80,5 +83,46 @@ fn time_without_a_majority_does_not_count_towards_the_retention() {
             );
         }
         world.expect_nothing_missing();
+    }
+}
+
+#[test]
+fn no_jump_or_leader_change_makes_an_outage_count_towards_the_retention() {
+    for seed in seeds(40) {
+        let (mut world, random) = (cluster(seed, 3, 300_000), &mut Random::new(seed));
+        world.run_until(3_000_000);
+        let early = restorable_index(&mut world);
+        world.run_until(7_000_000);
+        world.archive.quota_bytes = Some(0);
+        let (outage_at, mut steps) = (random.below(6), Vec::new());
+        for at in 0..6 {
+            world.run_until(world.now_us + 700_000);
+            let (leader, step) = (world.last_leader().expect("a leader"), random.below(5));
+            match step {
+                0 | 1 => shift_all_clocks(&mut world, random.pick(&[-50_000, -1_000, 1_000])),
+                2 if world.process(leader).server.node().raft().is_leader() => {
+                    let node = world.process(leader).server.node_mut();
+                    node.transfer_leadership(NodeId(leader % 3 + 1)).ok();
+                    world.wake_member(leader);
+                }
+                _ => {}
+            }
+            steps.push(step);
+            if at == outage_at {
+                world.run_until(world.now_us + random.pick(&[0, 300_000]));
+                let (end_us, pauses_leader) = (world.now_us + 2 * RETENTION_US, random.one_in(2));
+                for id in world.member_ids().into_iter().filter(|id| pauses_leader || *id != leader)
+                {
+                    world.process(id).paused_until_us = end_us;
+                }
+                world.run_until(end_us);
+            }
+        }
+        world.archive.quota_bytes = None;
+        world.run_until(world.now_us + 11_000_000);
+        let restored = world.check_restore(Target::Index(early)).map(drop);
+        world.require_of_archive(
+            restored.map_err(|why| format!("{steps:?}, outage after step {outage_at}: {why}")),
+        );
     }
 }
