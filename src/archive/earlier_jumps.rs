@@ -32,7 +32,7 @@ pub(crate) fn describe((from_ms, to_ms): (u64, u64), zone: &TimeZone) -> String 
     let [from, to] = [from_ms, to_ms].map(|ms| show(ms, zone));
     match to_ms < from_ms {
         true => {
-            format!("a leader's clock was set back, and may repeat the times from {to} to {from}")
+            format!("a leader's clock has jumped, and may show the times from {to} to {from} twice")
         }
         false => format!("a leader's clock jumped ahead between {from} and {to}"),
     }

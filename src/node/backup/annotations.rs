@@ -38,8 +38,8 @@ impl Backup {
             let Stage::Uploading(upload) = &mut self.stage else { return };
             // Unless a measurement has shown an error, the store's clock may have jumped back too.
             let is_wrong = std::mem::take(&mut upload.clock).is_wrong();
-            let is_dated_back = jump.monotonic_ms < jump.between_ms.0;
-            upload.may_repeat_times |= jump.to_ms < jump.from_ms && (!is_wrong || is_dated_back);
+            upload.may_repeat_times |= (jump.to_ms < jump.from_ms && !is_wrong)
+                || (jump.to_ms != jump.from_ms && jump.is_dated_back());
             let before = std::mem::replace(&mut upload.pause, Pause::new(jump.to_ms, node.now_ms));
             self.annotate(
                 (before.since_ms.min(jump.from_ms), jump.from_ms),

@@ -28,6 +28,11 @@ pub(super) struct Jump {
 }
 
 impl Jump {
+    /// Whether the clock may have run on for some time after `from_ms`.
+    pub fn is_dated_back(&self) -> bool {
+        self.between_ms.1 - self.monotonic_ms > JUMP_MS
+    }
+
     /// The earliest and the latest reading at the real time of the jump, of the clock that shows `ms` at `monotonic_ms`.
     fn readings(&self, ms: u64) -> [u64; 2] {
         <[u64; 2]>::from(self.between_ms).map(|it| ms.saturating_add(it - self.monotonic_ms))
@@ -92,6 +97,10 @@ impl Jumps {
             lowest_ms = lowest_ms.min(to_ms[0]);
             if from_ms[1] > first_ms {
                 repeated.push((lowest_ms.max(*since_ms), from_ms[1]));
+            }
+            // These times look skipped, so nothing else would show that a later jump repeats them.
+            if jump.from_ms < jump.to_ms && jump.is_dated_back() {
+                repeated.push((jump.from_ms, from_ms[1]));
             }
             if jump.from_ms < jump.to_ms {
                 let (low_ms, high_ms) = skipped.unwrap_or((u64::MAX, 0));

@@ -60,7 +60,7 @@ pub(super) struct Upload {
     /// The object of the first segment in the queue, once a job has made it.
     encoded: Arc<OnceLock<Bytes>>,
     pub pause: Pause,
-    /// Whether the clock was set back after the last segment.
+    /// Whether a jump after the last segment may let the clock show a time again that no object has recorded.
     pub may_repeat_times: bool,
     pub clock: Clock,
     pub copies: Copies,

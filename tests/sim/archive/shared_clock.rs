@@ -24,6 +24,7 @@ enum Fault {
     FailUploads,
     AllowUploads,
     LoseMajority,
+    CutOffLeader,
     /// All members are paused for 4 s before the jump, and for 1 s after it.
     JumpInPause(i64),
     /// The leader takes this step.
@@ -55,8 +56,11 @@ impl Cluster {
                     self.offsets.push((world.unix_ms(), world.archive.clocks.store_ahead_ms));
                 }
                 Fault::FailUploads => world.archive.quota_bytes = Some(0),
-                Fault::AllowUploads => world.archive.quota_bytes = None,
+                Fault::AllowUploads => {
+                    (world.archive.quota_bytes, world.archive.held) = (None, Vec::new())
+                }
                 Fault::LoseMajority => (1..=3).for_each(|id| cut_off(world, id)),
+                Fault::CutOffLeader => cut_off(world, leader),
                 Fault::JumpInPause(by_ms) => {
                     let running = world.members.values_mut().filter_map(|it| it.process.as_mut());
                     running.for_each(|it| it.paused_until_us = world.now_us + 5_000_000);
@@ -140,6 +144,16 @@ fn jump_back_outlasts_failing_uploads_and_leader_changes() {
 }
 
 #[test]
+fn time_of_a_pause_is_not_taken_for_skipped_when_the_clock_repeats_it() {
+    let mut cluster = Cluster::idle(1, 5_000);
+    cluster.suffer(&[(Fault::JumpInPause(10_000), 1_000)]);
+    cluster.recover(3);
+    cluster.suffer(&[(Fault::Jump(-25_000), 0)]);
+    cluster.recover(15);
+    assert_eq!(cluster.check(cluster.offsets[1].0 - 1_000), Ok(false));
+}
+
+#[test]
 fn jump_ahead_during_an_election_is_no_downtime() {
     let mut cluster = Cluster::idle(1, 10_000);
     cluster.suffer(&[(Fault::Leader(Step::Crash), 0), (Fault::Jump(3_600_000), 3_000)]);
@@ -206,7 +220,7 @@ fn time_of_a_shared_clock_gives_its_first_state_or_is_refused() {
         let random = &mut Random::new(seed);
         let mut cluster = Cluster::idle(seed, random.between(15_000, 18_000));
         let faults = Vec::from_iter((0..random.between(3, 10)).map(|_| {
-            let by_ms = random.pick(&[-15_000, -6_000, -6_000, 5_000, 12_000]);
+            let by_ms = random.pick(&[-15_000, -6_000, -3_000, -1_500, 1_000, 5_000, 12_000]);
             let fault = random.pick(&[
                 Fault::Jump(by_ms),
                 Fault::Jump(by_ms),
@@ -218,6 +232,8 @@ fn time_of_a_shared_clock_gives_its_first_state_or_is_refused() {
                 Fault::Leader(Step::Put),
                 Fault::Leader(Step::Transfer),
                 Fault::Leader(Step::Transfer),
+                Fault::CutOffLeader,
+                Fault::Leader(Step::HoldUploads),
                 Fault::Leader(Step::Reconnect),
             ]);
             (fault, random.pick(&[150, 600, 1_500, 5_000]))
