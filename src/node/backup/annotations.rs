@@ -38,8 +38,12 @@ impl Backup {
             let Stage::Uploading(upload) = &mut self.stage else { return };
             // Unless a measurement has shown an error, the store's clock may have jumped back too.
             let is_wrong = std::mem::take(&mut upload.clock).is_wrong();
-            upload.may_repeat_times |= (jump.to_ms < jump.from_ms && !is_wrong)
-                || (jump.to_ms != jump.from_ms && jump.is_dated_back());
+            if (jump.to_ms < jump.from_ms && !is_wrong)
+                || (jump.to_ms != jump.from_ms && jump.is_dated_back())
+            {
+                upload.repeats_from_ms =
+                    Some(jump.to_ms.min(upload.repeats_from_ms.unwrap_or(u64::MAX)));
+            }
             let before = std::mem::replace(&mut upload.pause, Pause::new(jump.to_ms, node.now_ms));
             self.annotate(
                 (before.since_ms.min(jump.from_ms), jump.from_ms),
@@ -51,14 +55,20 @@ impl Backup {
         }
     }
 
-    /// Records the times that the clock has shown or skipped before the next segment. The annotation of a jump covers only
-    /// the time in which this member has led.
-    pub(super) fn annotate_earlier_jumps(&mut self, node: &Node) {
-        let Stage::Uploading(upload) = &mut self.stage else { return };
-        upload.may_repeat_times = false;
-        let first_ms = self.marks.of(upload.sealed_to.index + 1).map_or(u64::MAX, |it| it.ms);
-        for event in self.marks.jumps.summary(first_ms.min(node.unix_ms())) {
+    /// Records the times that the clock has shown or skipped, for uploads that go on at the Unix time `first_ms`.
+    pub(super) fn annotate_earlier_jumps(&mut self, node: &Node, first_ms: u64) {
+        for event in self.marks.jumps.summary(first_ms) {
             self.annotate_now(node, event);
+        }
+    }
+
+    /// The annotation of a jump covers only the time in which this member has led, so this adds the rest. It waits for an
+    /// object with a later time, so that the jump of a deposed leader costs its successor no time.
+    pub(super) fn annotate_repeated_times(&mut self, node: &Node) {
+        if let Stage::Uploading(upload) = &mut self.stage
+            && let Some(first_ms) = upload.repeats_from_ms.take()
+        {
+            self.annotate_earlier_jumps(node, first_ms);
         }
     }
 
@@ -105,6 +115,7 @@ impl Backup {
             self.annotate(unproven, Event::Stop);
         }
         if has_advanced {
+            self.annotate_repeated_times(node);
             self.annotate((since_ms, proven_ms), Event::Idle);
         }
         // Without a majority these times are old, so the dates of their objects cannot confirm the clock.

@@ -60,8 +60,8 @@ pub(super) struct Upload {
     /// The object of the first segment in the queue, once a job has made it.
     encoded: Arc<OnceLock<Bytes>>,
     pub pause: Pause,
-    /// Whether a jump after the last segment may let the clock show a time again that no object has recorded.
-    pub may_repeat_times: bool,
+    /// The lowest Unix time after the jumps that may repeat a time which no object has recorded.
+    pub repeats_from_ms: Option<u64>,
     pub clock: Clock,
     pub copies: Copies,
     pub next_seal_ms: u64,
@@ -130,7 +130,7 @@ impl Upload {
             queue: VecDeque::new(),
             encoded: Arc::default(),
             pause,
-            may_repeat_times: false,
+            repeats_from_ms: None,
             clock: Clock::default(),
             copies: Copies::default(),
             next_seal_ms: 0,
@@ -212,7 +212,8 @@ impl Backup {
             node.now_ms + self.settings.upload_interval_ms.min(TAKEOVER_MS),
         );
         self.stage = Upload::at(end, base, pause);
-        self.annotate_earlier_jumps(node);
+        let first_ms = self.marks.oldest_ms().unwrap_or(u64::MAX).min(node.unix_ms());
+        self.annotate_earlier_jumps(node, first_ms);
         self.annotate_start(node);
         self.annotate_fork(node);
         self.inherit_outage(node);
@@ -274,10 +275,8 @@ impl Backup {
         // The last time at which the applied state is known to have been the cluster's.
         let now_ms = self.leadership.unix_ms(node).max(self.marks.written_ms());
         let now_ms = self.marks.jumps.next().map_or(now_ms, |jump| jump.from_ms);
-        // This waits for a segment, so that the jump of a deposed leader costs its successor no time.
-        if matches!(&self.stage, Stage::Uploading(it) if it.may_repeat_times && it.open.last_index().is_some())
-        {
-            self.annotate_earlier_jumps(node);
+        if matches!(&self.stage, Stage::Uploading(it) if it.open.last_index().is_some()) {
+            self.annotate_repeated_times(node);
         }
         let applier = &node.applier;
         let Stage::Uploading(upload) = &mut self.stage else { return };

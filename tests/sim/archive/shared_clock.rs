@@ -7,7 +7,7 @@ use super::EPOCH_MS;
 use super::deposed::cut_off;
 use super::exact_times::{Run, Step};
 use crate::random::Random;
-use crate::runs::seeds;
+use crate::runs::{seeds, setting};
 use crate::world::World;
 
 /// A restored state may be this far from the wanted time.
@@ -216,7 +216,8 @@ fn corrected_clock_of_a_follower_costs_no_time_when_it_leads() {
 #[test]
 fn time_of_a_shared_clock_gives_its_first_state_or_is_refused() {
     let (mut tried, mut restored) = (0, 0);
-    for seed in seeds(60) {
+    // In the last two runs, late uploads make a right clock look wrong.
+    for seed in seeds(60).chain(setting::<u64>("SIM_SEED").map_or(vec![83, 393], |_| Vec::new())) {
         let random = &mut Random::new(seed);
         let mut cluster = Cluster::idle(seed, random.between(15_000, 18_000));
         let faults = Vec::from_iter((0..random.between(3, 10)).map(|_| {
