@@ -36,6 +36,7 @@ fn log_names_the_moment_before_a_large_deletion() {
     assert_eq!(lab.dump(&lab.restore(flag, &[])), before);
     assert_eq!(lab.run("backup log URL --deleted-only --all-keys").matches(" delete ").count(), 30);
     assert_eq!(lab.run(&format!("backup log URL --until {since}")).matches(" create ").count(), 30);
+    lab.refuses(&format!("backup log URL --since now --until {since}"), "later than --until");
 }
 
 #[test]

@@ -63,6 +63,9 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     let since_ms = arguments.since.as_ref().map_or(Ok(0), |it| choose::time("--since", it))?;
     let until_ms =
         arguments.until.as_ref().map_or(Ok(u64::MAX), |it| choose::time("--until", it))?;
+    if since_ms > until_ms {
+        return Err("--since is later than --until".to_owned());
+    }
     let (mut archive, catalog) = Archive::open(&arguments.url, &arguments.access.identity)?;
     let timeline = choose::only(&arguments.access.timelines(&catalog)?)?;
     let (chains, is_json) = (timeline.chains(), arguments.write_out == "json");
