@@ -25,12 +25,17 @@ impl Backup {
             // The successor has uploaded more than this member has applied, which is no gap.
             return self.follow(node);
         }
-        while let Some(Candidate { at, later, .. }) = ends.last_mut() {
+        while let Some(Candidate { at, later, lacks_segment }) = ends.last_mut() {
             let Some(found) = self.compare(node, *later.last().unwrap_or(at)) else {
                 return self.stage = Stage::Matching(ends);
             };
             match (later.pop(), found) {
-                (None, Comparison::Same) => return self.resume(node, *at),
+                (None, Comparison::Same) => {
+                    if !*lacks_segment && !at.is_root() {
+                        self.marks.drop_jumps_before(at.index);
+                    }
+                    return self.resume(node, *at);
+                }
                 (None, Comparison::Differs) => self.contradicted = self.contradicted.max(Some(*at)),
                 (None, Comparison::MayBeSame | Comparison::Unproven) => {}
                 // The entries up to there would be uploaded again, without their times.
