@@ -246,7 +246,7 @@ fn unneeded_annotations(
     let (mut seen, mut synced) = (BTreeSet::new(), BTreeSet::new());
     let leftovers = Leftovers::of(timeline);
     let unneeded = timeline.annotations.iter().rev().filter(|it| match it.event {
-        Event::Start | Event::Skew(_) | Event::Sync | Event::Outage | Event::EarlierJump(..) => {
+        Event::Start | Event::Skew(_) | Event::Sync | Event::Outage => {
             let is_old = it.at.index < first.min(base);
             let is_replaced = it.is_measurement() && synced.contains(&it.writer);
             synced.extend((is_old && it.event == Event::Sync).then_some(it.writer));
@@ -254,7 +254,7 @@ fn unneeded_annotations(
                 || ((is_old || leftovers.has_annotation(it)) && !writers.contains(&it.writer))
         }
         // These stay until the snapshots before them are really gone.
-        Event::Jump(_) | Event::Fork => {
+        Event::Jump(_) | Event::EarlierJump(..) | Event::Fork => {
             timeline.snapshots.first().is_some_and(|first| it.at.index < first.at.index.min(base))
         }
         _ if it.at.index < first.min(base) => true,
