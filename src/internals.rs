@@ -63,6 +63,10 @@ pub fn lacks_backup(node: &Node) -> bool {
     node.lacks_backup()
 }
 
+pub fn set_log_date(node: &mut Node, written_ms: u64) {
+    node.set_log_date(written_ms);
+}
+
 pub fn repeat_commit(store: &mut crate::store::Store) {
     store.repeat_commit();
 }

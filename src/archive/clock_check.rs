@@ -82,8 +82,7 @@ pub(super) fn was_never_right(timeline: &Timeline, writer: u32) -> bool {
 /// Whether the Unix time `ms` of `writer` yields to a time that the store confirms. `None` if the archive does not show that.
 pub(super) fn is_overruled(timeline: &Timeline, writer: u32, ms: u64) -> Option<bool> {
     match judge(timeline, writer, ms) {
-        // A late upload looks ahead if the store's clock has jumped back with that of the writer.
-        Verdict::Wrong(_) if has_skew(timeline) || !measures(timeline, writer) => Some(true),
+        Verdict::Wrong(_) => Some(true),
         Verdict::Unconfirmed if has_skew(timeline) => Some(true),
         Verdict::Right if has_skew(timeline) => Some(false),
         _ => None,

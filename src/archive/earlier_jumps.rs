@@ -3,6 +3,8 @@
 //! The previous leader may have ended before it recorded them, or the archive may have a gap there. The archive then
 //! seems to have a repeated time only once, and a skipped time looks like downtime.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use jiff::tz::TimeZone;
 
 use super::catalog::{Chain, Timeline, annotations_at};
@@ -38,9 +40,9 @@ pub(crate) fn describe((from_ms, to_ms): (u64, u64), zone: &TimeZone) -> String 
     }
 }
 
-/// Whether any such jump has set a clock back.
+/// Whether any such jump has set a clock back by more than the clocks of two leaders may differ.
 pub(super) fn any_is_back(timeline: &Timeline) -> bool {
-    all(timeline).any(|(_, (from_ms, to_ms))| to_ms < from_ms)
+    all(timeline).any(|(_, (from_ms, to_ms))| from_ms.saturating_sub(to_ms) > TOLERANCE_MS)
 }
 
 /// Whether the clock of `writer` has jumped over the time `ms`.
@@ -56,14 +58,29 @@ pub(super) fn contradicting(
     ms: u64,
 ) -> Option<(u64, u64)> {
     let found = all(timeline).find(|(it, (from_ms, to_ms))| {
-        // Otherwise the state is that of the first reading of this time. A gap may hide that state.
-        let is_after = it.at.index < period.last + u64::from(period.is_after_jump)
-            || it.at.index <= chain.root().at.index;
+        // The first reading of a time at the point of the jump had another state only before the last write, or in a gap.
+        let may_differ = period.is_after_jump || period.last == chain.root().at.index;
+        let is_second = |(writer, _): &(u32, u64)| follows_jump(chain, (it, *from_ms), *writer);
+        let is_after = it.at.index < period.last
+            || (it.at.index == period.last && may_differ && period.readings.iter().any(is_second));
         let is_downtime = period.unobserved.is_some() && it.at.index == period.last;
         (is_after && (*to_ms..=*from_ms).contains(&ms))
             || (is_downtime && *from_ms < ms && ms < *to_ms)
     });
     found.map(|(_, jump)| jump).or_else(|| after_crash(timeline, chain, period, ms))
+}
+
+/// Whether `writer` belongs to the process that has made `annotation`, and has begun after its jump from the time `from_ms`.
+fn follows_jump(chain: &Chain, (annotation, from_ms): (&Annotation, u64), writer: u32) -> bool {
+    let jumps =
+        || annotations_at(&chain.annotations, annotation.at).iter().filter(|it| !it.is_idle());
+    let distance = (writer.wrapping_sub(annotation.writer) as i32).unsigned_abs() as usize;
+    let has_made_it =
+        |it: &Annotation| it.writer == writer && it.until_ms.abs_diff(from_ms) <= TOLERANCE_MS;
+    distance == 0
+        || (distance <= jumps().count()
+            && jumps().any(|it| it.writer.wrapping_add(1) == writer)
+            && !jumps().any(has_made_it))
 }
 
 /// Finds a leader whose last record is shortly before `ms`, and whose successor began at an earlier time. The leader may
@@ -72,20 +89,34 @@ fn after_crash(timeline: &Timeline, chain: &Chain, period: &Period, ms: u64) -> 
     let unrecorded_ms =
         timeline.retention_ms().map_or(IDLE_INTERVAL_MS, idle_interval_ms) + TOLERANCE_MS;
     let root = chain.root();
-    let ends = chain.segments.iter().map(|it| (it.last_ms, it.writer));
-    let pairs = std::iter::once((root.ms, root.writer)).chain(ends).zip(&chain.segments);
+    let written = chain.segments.iter().map(|it| (it.writer, it.last_ms));
+    let pairs = std::iter::once((root.writer, root.ms)).chain(written).zip(&chain.segments);
+    // If the store's clock contradicts one of the two, that one was wrong, and the true time occurs only once.
+    let is_wrong = |writer: u32, ms: u64| is_overruled(timeline, writer, ms) == Some(true);
     pairs.take_while(|(_, next)| next.from.index < period.last).find_map(|(written, next)| {
-        let annotations = annotations_at(&chain.annotations, next.from);
-        let (last_ms, writer) =
-            annotations.iter().map(|it| (it.until_ms, it.writer)).fold(written, Ord::max);
-        let end_ms = last_ms.saturating_add(unrecorded_ms);
-        // If the store's clock contradicts one of the two, that one was wrong, and the true time occurs only once.
-        let is_wrong = |writer: u32, ms: u64| is_overruled(timeline, writer, ms) == Some(true);
-        let may_repeat = (last_ms..=end_ms).contains(&ms)
-            && last_ms.saturating_sub(next.first_ms) > TOLERANCE_MS
-            && annotations.iter().all(|it| it.event == Event::Idle)
-            && !is_wrong(writer, last_ms)
-            && !is_wrong(next.writer, next.first_ms);
-        may_repeat.then_some((end_ms, next.first_ms))
+        let ends = open_ends(written, annotations_at(&chain.annotations, next.from));
+        ends.into_iter().find_map(|(writer, last_ms)| {
+            let end_ms = last_ms.saturating_add(unrecorded_ms);
+            let may_repeat = (last_ms..=end_ms).contains(&ms)
+                && last_ms.saturating_sub(next.first_ms) > TOLERANCE_MS
+                && !is_wrong(writer, last_ms)
+                && !is_wrong(next.writer, next.first_ms);
+            may_repeat.then_some((end_ms, next.first_ms))
+        })
     })
+}
+
+/// The last time of each writer at one point that has recorded neither a stop nor a jump. `written` is the writer and
+/// the time of the object that leads there.
+fn open_ends(written: (u32, u64), annotations: &[Annotation]) -> BTreeMap<u32, u64> {
+    let readings = annotations.iter().map(|it| match it.event {
+        Event::Jump(to_ms) => (it.writer.wrapping_add(1), to_ms),
+        _ => (it.writer, it.until_ms),
+    });
+    // The pairs are sorted, so the map keeps the highest time of each writer.
+    let mut ends = BTreeMap::from_iter(BTreeSet::from_iter(readings.chain([written])));
+    for it in annotations.iter().filter(|it| it.event != Event::Idle) {
+        ends.remove(&it.writer);
+    }
+    ends
 }

@@ -186,6 +186,8 @@ fn serve(
             })?;
     let is_restart = is_restart && !has_waited;
     announce::starting(config, is_restart);
+    // Recovery may write to the log.
+    let log_date_ms = disk::segments::last_modified_ms(data_dir.wal_path());
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     // Self-signed certificates are stored in the data directory, which exists only now.
@@ -211,6 +213,7 @@ fn serve(
         let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
         tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
         server.node_mut().back_up(settings);
+        server.node_mut().set_log_date(log_date_ms);
         location
     });
     announce::loaded(config, server.node(), is_restart);

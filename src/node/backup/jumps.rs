@@ -13,6 +13,10 @@ pub(super) const JUMP_MS: u64 = 500;
 const JUMPS_MAX: usize = 4_096;
 /// The clock is assumed to have run for this long before the process began. The last leader may not have recorded that time.
 const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
+/// The archive may lack the times of the log's last writes for this long: the longest upload interval, and its upload.
+const UNRECORDED_WRITES_MS: u64 = 360_000;
+/// Times that a shorter jump has skipped count as shown, so that one period covers the times before and after it.
+const SKIPPED_MAX_MS: u64 = 60_000;
 
 /// A jump of the wall clock after the entry at `index`.
 #[derive(Clone, Copy, Default)]
@@ -41,13 +45,13 @@ impl Jump {
 
 #[derive(Default)]
 pub(super) struct Jumps {
-    /// Each jump, and the Unix time since which the clock had run up to it.
+    /// Each jump, and the value of `since_ms` before it.
     jumps: VecDeque<(Jump, u64)>,
     /// How many of them the current run of uploads has passed.
     passed: usize,
     /// The index of the last jump that did not fit.
     lost: u64,
-    /// The Unix time since which the clock runs without a jump.
+    /// The clock may have shown all times from this Unix time up to now.
     since_ms: u64,
 }
 
@@ -57,14 +61,20 @@ impl Jumps {
         Jumps { since_ms: unix_ms.saturating_sub(BEFORE_START_MS), ..Jumps::default() }
     }
 
+    /// Notes that the clock was set back before this process began: an earlier one has written at the Unix time `from_ms`.
+    pub fn add_before_start(&mut self, from_ms: u64, to_ms: u64) {
+        let jump = Jump { from_ms, to_ms, ..Jump::default() };
+        self.jumps.push_front((jump, from_ms.saturating_sub(UNRECORDED_WRITES_MS)));
+    }
+
     pub fn add(&mut self, jump: Jump) {
         if self.jumps.len() >= JUMPS_MAX {
             self.lost = self.pop().map_or(self.lost, |it| it.index);
         }
         self.jumps.push_back((jump, self.since_ms));
-        if jump.from_ms != jump.to_ms {
-            self.since_ms = jump.readings(jump.to_ms)[0];
-        }
+        let [to_ms, _] = jump.readings(jump.to_ms);
+        let is_far_ahead = jump.to_ms.saturating_sub(jump.from_ms) > SKIPPED_MAX_MS;
+        self.since_ms = if is_far_ahead { to_ms } else { to_ms.min(self.since_ms) };
     }
 
     fn pop(&mut self) -> Option<Jump> {

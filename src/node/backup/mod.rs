@@ -459,6 +459,18 @@ impl Node {
         }
     }
 
+    /// Tells the backup the Unix time at which an earlier process has last written to the log. Call it before the first turn.
+    pub(crate) fn set_log_date(&mut self, written_ms: u64) {
+        let unix_ms = self.unix_ms();
+        if let Some(backup) = self.backup.as_mut().filter(|_| written_ms > unix_ms + JUMP_MS) {
+            tracing::warn!(
+                behind_ms = written_ms - unix_ms,
+                "the clock is behind the date of the log; the backup refuses times that it repeats"
+            );
+            backup.marks.jumps.add_before_start(written_ms, unix_ms);
+        }
+    }
+
     /// Sets how far the monotonic clock is ahead of the hardware's, because its speed was adjusted.
     pub(crate) fn set_slew(&mut self, slewed_ms: i64) {
         if let Some(backup) = &mut self.backup {

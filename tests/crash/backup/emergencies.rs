@@ -375,6 +375,27 @@ fn copy_of_an_archive_keeps_its_times_but_dates_that_contradict_them_need_trust(
 }
 
 #[test]
+fn times_up_to_the_date_of_the_log_need_trust() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    let date = SystemTime::now() + Duration::from_secs(300);
+    for entry in std::fs::read_dir(lab.path("data/member/ringd/wal")).expect("a log") {
+        let file = std::fs::File::open(entry.expect("an entry").path());
+        file.and_then(|it| it.set_modified(date)).expect("a file");
+    }
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "2"));
+    let flag = format!("--to-time {}", moment());
+    lab.wait_for(lab.put(&server, "a", "3"));
+    server.stop();
+    lab.refuses(&format!("backup restore URL {flag}"), "may show the times");
+    assert!(lab.run("backup list URL").contains("may show the times"));
+    assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 2");
+}
+
+#[test]
 fn verify_fails_if_only_the_start_of_a_timeline_was_uploaded() {
     let lab = Lab::new();
     let mut server = lab.server(&[]);

@@ -50,8 +50,10 @@ fn lose_segments(world: &mut World) {
 
 #[test]
 fn wrong_clocks_cost_no_time_at_which_all_clocks_were_right() {
-    // In the last run, a range before a gap has objects with future dates.
-    for seed in seeds(64).chain(setting::<u64>("SIM_SEED").is_none().then_some(173)) {
+    // In the last runs, several jumps share a point, two ranges have a time, or a range before a gap has future times.
+    let more = setting::<u64>("SIM_SEED")
+        .map_or(vec![70, 166, 173], |_| Vec::new());
+    for seed in seeds(64).chain(more) {
         let random = &mut Random::new(seed);
         let mut world = cluster(seed, random.pick(&[1, 3]), 300_000);
         // A directory has the leader's clock, so only the operator can tell which times are true.
@@ -112,6 +114,19 @@ fn time_that_a_shared_clock_has_shown_before_and_after_a_gap_is_refused() {
     world.run_until(30_000_000);
     let result = world.check_restore(Target::Time(EPOCH_MS + 12_000));
     assert!(result.as_ref().is_err_and(|it| it.starts_with("refused")), "{result:?}");
+}
+
+#[test]
+fn start_with_a_clock_that_is_ahead_and_without_the_store_costs_no_later_time() {
+    let mut world = cluster(1, 1, 100_000);
+    world.run_until(5_000_000);
+    world.stop(1);
+    (world.member(1).wall_jump_ms, world.archive.quota_bytes) = (86_400_000, Some(0));
+    world.start(1);
+    world.run_until(8_000_000);
+    (world.member(1).wall_jump_ms, world.archive.quota_bytes) = (0, None);
+    world.run_until(20_000_000);
+    assert_eq!(world.check_restore(Target::Time(EPOCH_MS + 17_000)).map(drop), Ok(()));
 }
 
 #[test]

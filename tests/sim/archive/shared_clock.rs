@@ -75,6 +75,10 @@ impl Cluster {
         }
     }
 
+    fn clock_ms(&self) -> u64 {
+        self.run.world.unix_ms().saturating_add_signed(self.run.world.archive.clocks.store_ahead_ms)
+    }
+
     /// Ends all faults, and writes once a second.
     fn recover(&mut self, seconds: usize) {
         self.run.world.net.cut.clear();
@@ -95,9 +99,8 @@ impl Cluster {
 
     /// Returns whether the time is restored. The state must be that of one of its true times.
     fn check(&mut self, ms: u64) -> Result<bool, String> {
+        self.run.world.archive.now_ms = self.clock_ms();
         let world = &mut self.run.world;
-        world.archive.now_ms =
-            world.unix_ms().saturating_add_signed(world.archive.clocks.store_ahead_ms);
         let Ok(chosen) = world.archive.choose(Target::Time(ms)) else { return Ok(false) };
         let replay = world.archive.reliably(|it| it.restore(&chosen.plan))?;
         if replay.doubt(ms).is_some() {
@@ -179,17 +182,39 @@ fn jump_back_before_a_first_snapshot_is_recorded() {
 }
 
 #[test]
-fn last_times_of_a_crashed_leader_are_refused_if_all_clocks_go_back_before_the_restart() {
-    let mut cluster = Cluster::idle(1, 20_000);
-    cluster.suffer(&[(Fault::FailUploads, 2_500)]);
-    (1..=3).for_each(|id| cluster.run.world.stop(id));
-    cluster.suffer(&[(Fault::Jump(-15_000), 0)]);
-    (1..=3).for_each(|id| cluster.run.world.start(id));
-    cluster.run.wait(3_000);
-    cluster.recover(25);
-    let jump_ms = cluster.offsets[1].0;
-    assert_eq!(cluster.check(jump_ms - 100), Ok(false));
-    assert_eq!(cluster.check(jump_ms + 6_000), Ok(true));
+fn last_times_of_a_crashed_cluster_are_refused_if_all_clocks_go_back_before_the_restart() {
+    use Fault::*;
+    let put = (Leader(Step::Put), 5_000);
+    let scripts: [&[(Fault, u64)]; 3] = [
+        &[(FailUploads, 2_500)],
+        &[(Jump(1_000), 4_000), (FailUploads, 2_500)],
+        // The clocks stay ahead of the archive's end, so only the date of the log shows the jump.
+        &[(FailUploads, 0), put, put, put, put, (Leader(Step::Put), 50)],
+    ];
+    for (seed, script) in (1..).zip(scripts) {
+        let mut cluster = Cluster::idle(seed, 20_000);
+        cluster.suffer(script);
+        let ms = cluster.clock_ms() - 100;
+        (1..=3).for_each(|id| cluster.run.world.stop(id));
+        cluster.suffer(&[(Jump(-15_000), 0)]);
+        (1..=3).for_each(|id| cluster.run.world.start(id));
+        cluster.run.wait(3_000);
+        cluster.recover(25);
+        assert_eq!(cluster.check(ms), Ok(false), "seed {seed}");
+        assert_eq!(cluster.check(ms + 6_000), Ok(true), "seed {seed}");
+    }
+}
+
+#[test]
+fn record_of_a_jump_is_pruned_with_the_history_before_it() {
+    let mut cluster = Cluster::idle(1, 1_000);
+    cluster.run.world.archive.forbids_deletion = false;
+    cluster.suffer(&[(Fault::Jump(-3_000), 0)]);
+    for (seconds, is_recorded) in [(5, true), (45, false)] {
+        cluster.recover(seconds);
+        let mut names = cluster.run.world.archive.objects.keys();
+        assert_eq!(names.any(|it| it.contains("-jumped-")), is_recorded);
+    }
 }
 
 #[test]
@@ -199,11 +224,15 @@ fn corrected_clock_of_a_follower_costs_no_time_when_it_leads() {
         let next = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
         // The clock of a busy cluster stays ahead for so long that the leader's will show the same times.
         let (ahead_ms, seconds) = if is_busy { (20_000, 10) } else { (3_600_000, 0) };
-        for by_ms in [ahead_ms, -ahead_ms] {
-            cluster.run.world.member(next).wall_jump_ms += by_ms;
-            cluster.run.wait(1_000);
-            cluster.recover(seconds);
-        }
+        cluster.run.world.member(next).wall_jump_ms += ahead_ms;
+        cluster.run.wait(1_000);
+        cluster.recover(seconds);
+        // It lists the archive next when it leads.
+        cluster.run.world.archive.held = vec![next];
+        cluster.run.wait(3_000);
+        cluster.run.world.member(next).wall_jump_ms -= ahead_ms;
+        cluster.run.wait(3_000);
+        cluster.suffer(&vec![(Fault::Leader(Step::Put), 1_000); seconds.min(2)]);
         cluster.suffer(&[(Fault::Leader(Step::Transfer), 1_000)]);
         assert_eq!(cluster.run.world.last_leader(), Some(next));
         cluster.recover(15);
