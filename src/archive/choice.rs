@@ -144,8 +144,14 @@ fn find_in(timeline: &Timeline, branch: &Branch, chains: &[Chain], target: Targe
     let plans = || own().filter_map(|(at, chain)| Some((at, Plan::new(chain, target)?)));
     // A snapshot at the wanted revision may have later leases and users.
     let is_exact = |plan: &Plan| target != Target::Revision(plan.snapshot.revision);
-    let Some((at, plan)) =
-        plans().max_by_key(|(at, plan)| (is_exact(plan), chains[*at].last_index()))
+    // A later range may have the time only as downtime, or by a clock that nobody has measured.
+    let is_proven = |plan: &Plan| {
+        plan.period.is_some_and(|it| {
+            it.unobserved.is_none() && contradictions::is_confirmed(timeline, &it)
+        })
+    };
+    let Some((at, plan)) = plans()
+        .max_by_key(|(at, plan)| (is_exact(plan), is_proven(plan), chains[*at].last_index()))
     else {
         return Found::Nothing;
     };

@@ -8,6 +8,11 @@ use super::names::Point;
 use super::plan::{Plan, Target};
 use super::times::{Period, TOLERANCE_MS};
 
+/// Whether the store's clock confirms the readings of `period`.
+pub(super) fn is_confirmed(timeline: &Timeline, period: &Period) -> bool {
+    period.readings.iter().all(|(writer, ms)| judge(timeline, *writer, *ms) == Verdict::Right)
+}
+
 /// Returns a point of `branch` whose clock contradicts the time of `plan`. Only `timeline` has all measurements.
 pub(super) fn find(
     timeline: &Timeline,
@@ -16,31 +21,65 @@ pub(super) fn find(
     plan: &Plan,
 ) -> Option<Point> {
     let (Target::Time(ms), Some(period)) = (plan.target, plan.period) else { return None };
-    let is_confirmed =
-        period.readings.iter().all(|(writer, ms)| judge(timeline, *writer, *ms) == Verdict::Right);
-    let mut found = before_or_after(branch, chain, ms)
-        .into_iter()
-        .chain(overlapping(branch, chain, &period, ms));
+    let is_confirmed = is_confirmed(timeline, &period);
+    let outside = before(branch, chain, ms).into_iter().chain(after(branch, chain, &period, ms));
+    let mut found =
+        BTreeMap::from_iter(outside).into_iter().chain(overlapping(branch, chain, &period, ms));
     found.find(|(writer, _)| !is_confirmed || !was_never_right(timeline, *writer)).map(|(_, at)| at)
 }
 
-/// The writers that have passed the time `ms` before `chain`, or have not reached it afterwards.
-fn before_or_after(branch: &Timeline, chain: &Chain, ms: u64) -> BTreeMap<u32, Point> {
-    let (root, last) = (chain.root(), chain.last_index());
-    let readings = || branch.states().map(|it| (it.at, (it.writer, it.until_ms)));
-    let earlier = || readings().filter(|(at, _)| *at != root.at && at.index <= root.at.index);
-    let later = || readings().filter(|(at, _)| at.index > last);
+/// The writers that have passed the time `ms` before `chain`.
+fn before(branch: &Timeline, chain: &Chain, ms: u64) -> Vec<(u32, Point)> {
+    let root = chain.root();
+    // If the segment before a snapshot is lost, a successor uploads its entries again, with a later time.
+    let again = branch
+        .segments
+        .iter()
+        .filter(|it| it.is_late && it.to.index == root.at.index && !root.at.is_root());
+    let own = BTreeSet::from_iter(again.map(|it| it.to).chain([root.at]));
+    let earlier =
+        || branch.states().filter(|it| !own.contains(&it.at) && it.at.index <= root.at.index);
+    // A writer that begins with a jump over the time, and ends with one back, has never shown it.
+    let jumps = branch.annotations.iter().filter_map(|it| Some((it.writer, it.jumped_to()?)));
+    let targets = BTreeMap::from_iter(jumps);
+    let has_skipped = |writer: u32| {
+        targets.get(&writer.wrapping_sub(1)).is_some_and(|to_ms| *to_ms > ms)
+            && targets.get(&writer).is_some_and(|to_ms| *to_ms <= ms)
+    };
     // The clock may also have shown the time in a gap.
-    let gap_end = earlier().find(|(_, it)| it.1 < ms).map(|(at, _)| (at, (root.writer, root.ms)));
+    let gap_end = earlier().find(|it| it.until_ms < ms).map(|it| (it.at, (root.writer, root.ms)));
+    let readings =
+        earlier().filter(|it| !has_skipped(it.writer)).map(|it| (it.at, (it.writer, it.until_ms)));
+    let ahead = readings.chain(gap_end).filter(|(_, it)| it.1.saturating_sub(ms) > TOLERANCE_MS);
+    ahead.map(|(at, (writer, _))| (writer, at)).collect()
+}
+
+/// The writers that have not reached the time `ms` after `chain`, which has it in `period`.
+fn after(branch: &Timeline, chain: &Chain, period: &Period, ms: u64) -> Vec<(u32, Point)> {
+    let last = chain.last_index();
+    let later = || {
+        branch.states().filter(|it| it.at.index > last).map(|it| (it.at, (it.writer, it.until_ms)))
+    };
+    // The clock may also have shown the time in a gap.
     let gap_start = later().next().map(|(at, _)| (at, chain.last_reading()));
-    let jumps = branch.annotations.iter().filter(|it| it.at.index >= last && gap_start.is_some());
-    let jumps = jumps.filter_map(|it| Some((it.at, (it.writer.wrapping_add(1), it.jumped_to()?))));
+    let jumps =
+        || branch.annotations.iter().filter(|it| it.at.index >= last && it.jumped_to().is_some());
+    // A writer shows a time only once. It has had no later state then if it ends at the wanted index, or leaves it later.
+    let ended = jumps().filter(|it| it.at.index == period.first).map(|it| it.writer);
+    let observer = period.readings.iter().filter(|it| it.1 == ms).map(|it| it.0);
+    let leaving = branch
+        .segments
+        .iter()
+        .filter(|it| it.from.index == period.first && !it.is_late && it.first_ms > ms);
+    let known = BTreeSet::from_iter(ended.chain(observer).chain(leaving.map(|it| it.writer)));
+    let begun =
+        jumps().filter_map(|it| Some((it.at, (it.writer.wrapping_add(1), it.jumped_to()?))));
+    let begun = begun.filter(|(_, (writer, _))| gap_start.is_some() && !known.contains(writer));
     let behind = later()
         .chain(gap_start)
-        .chain(jumps)
+        .chain(begun)
         .filter(|(_, it)| ms.saturating_sub(it.1) > TOLERANCE_MS);
-    let ahead = earlier().chain(gap_end).filter(|(_, it)| it.1.saturating_sub(ms) > TOLERANCE_MS);
-    ahead.chain(behind).map(|(at, (writer, _))| (writer, at)).collect()
+    behind.map(|(at, (writer, _))| (writer, at)).collect()
 }
 
 /// The writers that `chain` bypasses, and that had an index at the time `ms` which `chain` has at another time.

@@ -52,7 +52,7 @@ fn lose_segments(world: &mut World) {
 fn wrong_clocks_cost_no_time_at_which_all_clocks_were_right() {
     // In the last runs, several jumps share a point, two ranges have a time, or a range before a gap has future times.
     let more = setting::<u64>("SIM_SEED")
-        .map_or(vec![70, 166, 173], |_| Vec::new());
+        .map_or(vec![70, 92, 136, 166, 173, 238, 275, 417], |_| Vec::new());
     for seed in seeds(64).chain(more) {
         let random = &mut Random::new(seed);
         let mut world = cluster(seed, random.pick(&[1, 3]), 300_000);
