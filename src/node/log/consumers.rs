@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use crate::node::Node;
-use crate::node::limits::{CONSUMERS_MAX, LOG_UNREAD_BYTES_MAX};
+use crate::node::limits::{CONSUMERS_MAX, LOG_KEPT_BYTES_MAX, LOG_UNREAD_BYTES_MAX};
 use crate::raft::limits::APPEND_BYTES_MAX;
 use crate::raft::{Entry, LogIndex};
 
@@ -124,7 +124,10 @@ impl Node {
     /// local reader, such as a backup, has yet to fetch. This saves disk reads for readers that keep up. Returns
     /// `u64::MAX` (no limit) if there is no such reader, or if the in-memory log has grown too large.
     pub(in crate::node) fn read_by_consumers(&self) -> u64 {
-        if self.log.consumers.by_id.is_empty() || self.raft.log_bytes() > LOG_UNREAD_BYTES_MAX {
+        // The first turn after a start runs before the driver has offered to read from the disk.
+        let is_served = self.log.read_back.reads.is_served();
+        let bytes_max = if is_served { LOG_UNREAD_BYTES_MAX } else { LOG_KEPT_BYTES_MAX };
+        if self.log.consumers.by_id.is_empty() || self.raft.log_bytes() > bytes_max {
             return u64::MAX;
         }
         let delivered = self.log.consumers.by_id.values().map(|consumer| consumer.delivered);

@@ -51,6 +51,10 @@ impl LogReads {
         self.done.replace(Some(data));
     }
 
+    pub(super) fn is_served(&self) -> bool {
+        self.is_served.get()
+    }
+
     fn is_done(&self) -> bool {
         self.done.borrow().is_some()
     }

@@ -124,6 +124,27 @@ fn emptied_archive_is_noticed_and_gets_a_new_snapshot() {
 }
 
 #[test]
+fn crash_of_a_sole_member_with_a_large_log_leaves_no_gap() {
+    let lab = Lab::new();
+    let start = |flags: &[&str]| {
+        let url = lab.flag();
+        let flags = [&[url.as_str()], flags].concat();
+        Server::start_at(crate::server::Kind::Ringd, &flags, &lab.path("data"))
+    };
+    let mut server = start(&["--ringd-backup-interval=5m"]);
+    lab.wait_for(1);
+    lab.run(&format!(
+        "bench put --endpoints={} --total=10 --keys=1 --value-size=1000000 --quiet",
+        server.endpoint()
+    ));
+    let revision = lab.put(&server, "a", "1");
+    server.kill();
+    let server = start(&[]);
+    lab.wait_for(revision);
+    assert_eq!(metric(&server, "gaps_total"), 0.0);
+}
+
+#[test]
 fn writes_without_the_flag_leave_a_gap_that_is_listed() {
     let lab = Lab::new();
     let start =
