@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use jiff::tz::TimeZone;
 
 use super::catalog::{Chain, Timeline, annotations_at};
-use super::clock_check::is_overruled;
+use super::clock_check::{has_skew, is_overruled};
 use super::moment::show;
 use super::names::{Annotation, Event};
 use super::times::{self, Period, TOLERANCE_MS};
@@ -99,7 +99,8 @@ fn after_crash(timeline: &Timeline, chain: &Chain, period: &Period, ms: u64) -> 
             let end_ms = last_ms.saturating_add(unrecorded_ms);
             let may_repeat = (last_ms..=end_ms).contains(&ms)
                 && last_ms.saturating_sub(next.first_ms) > TOLERANCE_MS
-                && !is_wrong(writer, last_ms)
+                // A late upload seems to be ahead if the store's clock has jumped back too.
+                && !(has_skew(timeline) && is_wrong(writer, last_ms))
                 && !is_wrong(next.writer, next.first_ms);
             may_repeat.then_some((end_ms, next.first_ms))
         })

@@ -206,6 +206,22 @@ fn last_times_of_a_crashed_cluster_are_refused_if_all_clocks_go_back_before_the_
 }
 
 #[test]
+fn upload_that_is_dated_after_the_jump_does_not_hide_the_last_times_of_a_crashed_leader() {
+    let mut cluster = Cluster::idle(1, 20_000);
+    cluster.suffer(&[(Fault::FailUploads, 2_500)]);
+    let ms = cluster.clock_ms() - 100;
+    (1..=3).for_each(|id| cluster.run.world.stop(id));
+    cluster.suffer(&[(Fault::Jump(-15_000), 0)]);
+    let (date_ms, objects) = (cluster.clock_ms(), &mut cluster.run.world.archive.objects);
+    let last = objects.iter_mut().rfind(|(name, _)| name.ends_with("-idle"));
+    last.expect("an annotation").1.1 = date_ms;
+    (1..=3).for_each(|id| cluster.run.world.start(id));
+    cluster.run.wait(3_000);
+    cluster.recover(25);
+    assert_eq!(cluster.check(ms), Ok(false));
+}
+
+#[test]
 fn record_of_a_jump_is_pruned_with_the_history_before_it() {
     let mut cluster = Cluster::idle(1, 1_000);
     cluster.run.world.archive.forbids_deletion = false;
