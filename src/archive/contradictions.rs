@@ -64,7 +64,8 @@ fn after(branch: &Timeline, chain: &Chain, period: &Period, ms: u64) -> Vec<(u32
     let gap_start = later().next().map(|(at, _)| (at, chain.last_reading()));
     let jumps =
         || branch.annotations.iter().filter(|it| it.at.index >= last && it.jumped_to().is_some());
-    // A writer shows a time only once. It has had no later state then if it ends at the wanted index, or leaves it later.
+    // These writers cannot have had a later state at `ms`: one that ends at the wanted index, the one that has recorded
+    // `ms`, and one whose next write came after `ms`.
     let ended = jumps().filter(|it| it.at.index == period.first).map(|it| it.writer);
     let observer = period.readings.iter().filter(|it| it.1 == ms).map(|it| it.0);
     let leaving = branch

@@ -114,10 +114,8 @@ fn find(timeline: &Timeline, now_ms: u64) -> Vec<Loss> {
 /// Returns the entries that no restorable range contains, except those that a tombstone covers.
 pub(crate) fn orphaned(timeline: &Timeline, chains: &[Chain]) -> Vec<Stranded> {
     let (mut runs, leftovers) = (timeline.stranded(chains), Leftovers::of(timeline));
-    let leads_to_base = |run: &Stranded| {
-        timeline.snapshots.iter().any(|it| it.at == run.last.to && timeline.is_pruned_before(it))
-    };
-    runs.retain(|it| !leftovers.has_segment(&it.last) && !leads_to_base(it));
+    let bases = || timeline.snapshots.iter().filter(|it| timeline.is_pruned_before(it));
+    runs.retain(|run| !leftovers.has_segment(&run.last) && bases().all(|it| it.at != run.last.to));
     runs
 }
 

@@ -1,7 +1,7 @@
 //! The jumps of this member's clock that the archive may still lack.
 //!
 //! Every member keeps a jump until the archive has a later entry. The uploader of that entry has recorded its own jumps
-//! before it. So a jump outlasts failed uploads and leader changes, whichever member leads next.
+//! before it. So a jump outlasts failed uploads and leader changes. It does not outlast a restart.
 
 use std::collections::VecDeque;
 
@@ -15,7 +15,7 @@ const JUMPS_MAX: usize = 4_096;
 const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
 /// The archive may lack the times of the log's last writes for this long: the longest upload interval, and its upload.
 const UNRECORDED_WRITES_MS: u64 = 360_000;
-/// Times that a shorter jump has skipped count as shown, so that one period covers the times before and after it.
+/// A jump ahead by at most this does not begin a new period of `Jumps::since_ms`.
 const SKIPPED_MAX_MS: u64 = 60_000;
 
 /// A jump of the wall clock after the entry at `index`.

@@ -67,7 +67,7 @@ impl Cluster {
                     self.run.wait(4_000);
                     self.suffer(&[(Fault::Jump(by_ms), 1_000)]);
                 }
-                // A member that starts again knows of no jump.
+                // A crashed leader stays down, because a restart loses the jumps that are not uploaded.
                 Fault::Leader(_) if !world.members[&leader].is_running() => {}
                 Fault::Leader(step) => self.run.take(step, leader),
             }
@@ -238,12 +238,12 @@ fn corrected_clock_of_a_follower_costs_no_time_when_it_leads() {
     for (seed, is_busy) in [(1, false), (2, true)] {
         let mut cluster = Cluster::idle(seed, 5_000);
         let next = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
-        // The clock of a busy cluster stays ahead for so long that the leader's will show the same times.
+        // In the busy run, the correct clock later repeats the times at which the follower's clock was ahead.
         let (ahead_ms, seconds) = if is_busy { (20_000, 10) } else { (3_600_000, 0) };
         cluster.run.world.member(next).wall_jump_ms += ahead_ms;
         cluster.run.wait(1_000);
         cluster.recover(seconds);
-        // It lists the archive next when it leads.
+        // The follower cannot list the archive until it leads.
         cluster.run.world.archive.held = vec![next];
         cluster.run.wait(3_000);
         cluster.run.world.member(next).wall_jump_ms -= ahead_ms;
