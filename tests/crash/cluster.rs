@@ -16,7 +16,7 @@ use tempfile::TempDir;
 use crate::client::Client;
 use crate::ports::free_ports;
 use crate::proxy::{self, Net};
-use crate::server::{Kind, TIMEOUT, choose_io};
+use crate::server::{Kind, TIMEOUT, WAKE_INTERVAL, choose_io, wake_earlier_release};
 
 const READY: &str = "ready to serve client requests";
 
@@ -233,13 +233,24 @@ impl Cluster {
 
     pub fn wait_for_line(&self, at: usize, text: &str) {
         let tries = TIMEOUT.as_millis() / 10;
-        for _ in 0..tries {
+        for tried in 1..=tries {
             if self.log(at).iter().any(|line| line.contains(text)) {
                 return;
+            }
+            if tried % (WAKE_INTERVAL.as_millis() / 10) == 0 {
+                self.wake_starting_members();
             }
             std::thread::sleep(Duration::from_millis(10));
         }
         panic!("{} never said {text:?}: {:#?}", self.members[at].name, self.log(at));
+    }
+
+    fn wake_starting_members(&self) {
+        for running in self.members.iter().filter_map(|member| member.running.as_ref()) {
+            if !running.log.lock().expect("no poison").iter().any(|line| line.contains(READY)) {
+                wake_earlier_release(running.child.id());
+            }
+        }
     }
 
     pub fn log(&self, at: usize) -> Vec<String> {

@@ -20,6 +20,8 @@ use crate::ports::free_ports;
 
 /// Timeout for all waits in tests. It only guards against hangs; a healthy server needs a fraction of it.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time between two calls of [`wake_earlier_release`] for a server that is not ready.
+pub const WAKE_INTERVAL: Duration = Duration::from_secs(5);
 /// Placeholder in server arguments, which is replaced with the server's client address.
 pub const CLIENT: &str = "{client}";
 /// Environment variable that selects ringd's I/O backend, io_uring or epoll.
@@ -135,6 +137,25 @@ fn has_full_segments(test: &str) -> bool {
         .any(|module| test.starts_with(module))
 }
 
+/// Interrupts the child `pid` if it runs an earlier release, and sleeps. The caller must not have waited for the child.
+///
+/// On a busy machine, releases up to 0.3.0 can sleep in io_uring for ever at their start, although tasks are runnable
+/// (`src/shell/runtime/parking.rs`). The current build is never interrupted, so the same fault would fail its tests.
+pub fn wake_earlier_release(pid: u32) {
+    let program = std::fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let is_affected =
+        ["ringd-0a01d17", "ringd-822dbac", "ringd-b46aeed"].iter().any(|it| program.ends_with(it));
+    if is_affected && status.contains("State:\tS") {
+        let pid = libc::pid_t::try_from(pid).expect("a process id");
+        for signal in [libc::SIGSTOP, libc::SIGCONT] {
+            // SAFETY: plain system call; the child has not been waited for, so the id is still its own.
+            assert_eq!(unsafe { libc::kill(pid, signal) }, 0, "a signal to a child");
+            std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+}
+
 /// A hook that modifies the server's command before each start.
 pub type Prepare = Arc<dyn Fn(&mut Command) + Send + Sync>;
 
@@ -238,7 +259,14 @@ impl Server {
         let (mut running, ready) = launch(&mut self.command());
         self.starts += 1;
         begun(running.child.id());
-        match ready.recv_timeout(TIMEOUT) {
+        let mut result = ready.recv_timeout(WAKE_INTERVAL);
+        for _ in 1..TIMEOUT.as_secs() / WAKE_INTERVAL.as_secs() {
+            if result == Err(RecvTimeoutError::Timeout) {
+                wake_earlier_release(running.child.id());
+                result = ready.recv_timeout(WAKE_INTERVAL);
+            }
+        }
+        match result {
             Ok(()) => {
                 self.running = Some(running);
                 Ok(())
