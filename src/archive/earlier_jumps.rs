@@ -57,7 +57,8 @@ pub(super) fn contradicting(
     period: &Period,
     ms: u64,
 ) -> Option<(u64, u64)> {
-    let found = all(timeline).find(|(it, (from_ms, to_ms))| {
+    let mut jumps = all(timeline).filter(|(it, _)| !is_overtaken(timeline, chain, it));
+    let found = jumps.find(|(it, (from_ms, to_ms))| {
         // The first reading of a time at the point of the jump had another state only before the last write, or in a gap.
         let may_differ = period.is_after_jump || period.last == chain.root().at.index;
         let is_second = |(writer, _): &(u32, u64)| follows_jump(chain, (it, *from_ms), *writer);
@@ -68,6 +69,15 @@ pub(super) fn contradicting(
             || (is_downtime && *from_ms < ms && ms < *to_ms)
     });
     found.map(|(_, jump)| jump).or_else(|| after_crash(timeline, chain, period, ms))
+}
+
+/// Whether all of `chain` is older than `annotation`, although it has higher indexes. That is so if the segments before
+/// the chain were missing, and the annotation's writer has uploaded its entries again.
+fn is_overtaken(timeline: &Timeline, chain: &Chain, annotation: &Annotation) -> bool {
+    let mut own = timeline.segments.iter().filter(|it| it.writer == annotation.writer);
+    annotation.at.index < chain.root().at.index
+        && chain.writers().all(|it| it != annotation.writer)
+        && own.any(|it| it.to.index > chain.last_index())
 }
 
 /// Whether `writer` belongs to the process that has made `annotation`, and has begun after its jump from the time `from_ms`.
