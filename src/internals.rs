@@ -14,7 +14,7 @@ use crate::archive::{
     prune_range,
 };
 use crate::autopilot::Report;
-use crate::node::Node;
+use crate::node::{Node, Uptime};
 use crate::raft::NodeId;
 
 /// The type of the alarm for a second cluster or a forked history.
@@ -63,8 +63,14 @@ pub fn lacks_backup(node: &Node) -> bool {
     node.lacks_backup()
 }
 
-pub fn set_log_date(node: &mut Node, written_ms: u64) {
-    node.set_log_date(written_ms);
+pub const CLOCK_RECORD_INTERVAL_MS: u64 = crate::node::CLOCK_RECORD_INTERVAL_MS;
+
+pub fn clock_record(node: &Node, now_ms: u64, (boot, ms): (u32, u64)) -> Option<Vec<u8>> {
+    node.clock_record(now_ms, Uptime { boot, ms }).map(Vec::from)
+}
+
+pub fn restore_clock_record(node: &mut Node, bytes: &[u8], now_ms: u64, (boot, ms): (u32, u64)) {
+    node.restore_clock_record(bytes, now_ms, Uptime { boot, ms });
 }
 
 pub fn repeat_commit(store: &mut crate::store::Store) {

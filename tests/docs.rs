@@ -42,6 +42,7 @@ const FORMAT_FILES: &[&str] = &[
     "src/peer/claims.rs",
     "src/peer/frame.rs",
     "src/peer/hello.rs",
+    "src/node/backup/clock_record.rs",
     "src/peer/codec.rs",
 ];
 

@@ -36,6 +36,7 @@ pub(crate) use crate::apply::terms::KeptTerms;
 pub use background::compactor::Retention;
 pub use background::defrag::DefragCounts;
 pub use backup::BackupStatus;
+pub(crate) use backup::{CLOCK_RECORD_BYTES, CLOCK_RECORD_INTERVAL_MS, Uptime};
 pub use cluster::leadership::Leadership;
 pub use cluster::level::SUPPORTED_LEVEL;
 pub use cluster::members::{change_entry, limited_change_entry};

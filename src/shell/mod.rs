@@ -53,6 +53,7 @@ use autopilot::round::ReportClient;
 use autopilot::volume::Directory;
 use commands::adopt;
 use commands::backup::founding;
+use disk::clock_file::ClockFile;
 use disk::data_dir::DataDir;
 use disk::log_disk::{self, LogDisk};
 use disk::snapshot_disk::SnapshotDisk;
@@ -186,8 +187,6 @@ fn serve(
             })?;
     let is_restart = is_restart && !has_waited;
     announce::starting(config, is_restart);
-    // Recovery may write to the log.
-    let log_date_ms = disk::segments::last_modified_ms(data_dir.wal_path());
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     // Self-signed certificates are stored in the data directory, which exists only now.
@@ -209,11 +208,19 @@ fn serve(
         clock,
     )
     .map_err(|failure| failed(failure, &directory))?;
+    let clock_file =
+        ClockFile { path: data_dir.clock_path(), unsafe_no_fsync: config.unsafe_no_fsync };
     let archive = backup.map(|(location, settings)| {
         let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
         tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
         server.node_mut().back_up(settings);
-        server.node_mut().set_log_date(log_date_ms);
+        if let Some(record) = clock_file.read() {
+            server.node_mut().restore_clock_record(
+                &record,
+                clock.now_ms(),
+                runtime::clock::uptime(),
+            );
+        }
         location
     });
     announce::loaded(config, server.node(), is_restart);
@@ -233,6 +240,8 @@ fn serve(
             let started = reactor.start_archive(location);
             started.map_err(|error| format!("cannot start the threads of the backup: {error}"))?;
         }
+        let _saving_clock =
+            runtime::spawn(reactor::clock::save_regularly(reactor.clone(), clock_file));
         let _saving =
             runtime::spawn(autopilot::member::save_files(reactor.clone(), directory.files.clone()));
         let _exchanging =

@@ -16,6 +16,7 @@
 //! requests or data.
 
 pub mod accept;
+pub(super) mod clock;
 mod io;
 pub mod peers;
 

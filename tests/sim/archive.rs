@@ -334,6 +334,21 @@ impl World {
                 wall_clock(id, self.now_us).saturating_add_signed(self.members[&id].wall_jump_ms);
             let own_ms = self.own_ms(id);
             self.process(id).server.set_wall_clock(unix_ms, own_ms);
+            self.save_clock_record(id);
+        }
+    }
+
+    fn save_clock_record(&mut self, id: u64) {
+        let (now_us, own_ms) = (self.now_us, self.own_ms(id));
+        let member = self.member(id);
+        let uptime = (member.boots, now_us / 1_000);
+        if now_us >= member.clock_record_due_us
+            && let Some(record) =
+                member.node().and_then(|it| ringd::internals::clock_record(it, own_ms, uptime))
+        {
+            member.clock_record = Some(record);
+            member.clock_record_due_us =
+                now_us + ringd::internals::CLOCK_RECORD_INTERVAL_MS * 1_000;
         }
     }
 

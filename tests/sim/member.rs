@@ -163,8 +163,11 @@ pub struct Member {
     /// Until then, clients could read bits that have flipped after they were verified. They stay away.
     pub trusts_until_us: u64,
     pub wall_jump_ms: i64,
-    /// The wall clock at the last write to the log.
-    pub log_date_ms: u64,
+    /// The saved record of the clock, and the time at which the next one is due.
+    pub clock_record: Option<Vec<u8>>,
+    pub clock_record_due_us: u64,
+    /// The number of times that the host has booted.
+    pub boots: u32,
     /// The host cannot start before this time.
     pub down_until_us: u64,
     pub incarnation: u64,
@@ -248,7 +251,9 @@ impl Member {
             last_served_us: 0,
             trusts_until_us: 0,
             wall_jump_ms: 0,
-            log_date_ms: 0,
+            clock_record: None,
+            clock_record_due_us: 0,
+            boots: 1,
             down_until_us: 0,
             incarnation: 0,
             log_disk: LogDisk::default(),
@@ -381,7 +386,15 @@ impl Member {
                 archive::wall_clock(self.id, now_us).saturating_add_signed(self.wall_jump_ms);
             server.set_wall_clock(unix_ms, now_ms);
             server.node_mut().back_up(archive::settings());
-            ringd::internals::set_log_date(server.node_mut(), self.log_date_ms);
+            if let Some(record) = &self.clock_record {
+                ringd::internals::restore_clock_record(
+                    server.node_mut(),
+                    record,
+                    now_ms,
+                    (self.boots, now_us / 1_000),
+                );
+            }
+            self.clock_record_due_us = 0;
         }
         let own = Identity { cluster: metadata.cluster_id, member: NodeId(metadata.member_id) };
         self.process = Some(Process {

@@ -85,7 +85,7 @@ impl Member {
             facts: self.facts,
         } = image;
         self.store_disk.detach();
-        self.has_data = true;
+        (self.has_data, self.clock_record) = (true, None);
     }
 
     /// Replaces only what `--wal-dir` holds.
@@ -101,6 +101,7 @@ impl Member {
         self.store_disk = empty_store(&mut self.random);
         (self.log_disk, self.shadow, self.kept_index, self.facts) = Default::default();
         self.files.retain(|file, _| *file == File::Joining);
+        self.clock_record = None;
     }
 }
 

@@ -703,8 +703,6 @@ impl World {
                 match member.log_disk.complete(op) {
                     Done::Done => {
                         member.shadow.write_done(op);
-                        member.log_date_ms = crate::archive::wall_clock(id, now_us)
-                            .saturating_add_signed(member.wall_jump_ms);
                         Input::Io(io::Done::Log(op))
                     }
                     Done::NoSpace => Input::Io(io::Done::LogNoSpace(op)),

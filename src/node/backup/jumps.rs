@@ -1,10 +1,11 @@
 //! The jumps of this member's clock that the archive may still lack.
 //!
 //! Every member keeps a jump until the archive has a later entry. The uploader of that entry has recorded its own jumps
-//! before it. So a jump outlasts failed uploads and leader changes. It does not outlast a restart.
+//! before it. So a jump outlasts failed uploads and leader changes. A [`ClockRecord`] takes it across a restart.
 
 use std::collections::VecDeque;
 
+use super::clock_record::{CLOCK_RECORD_INTERVAL_MS, ClockRecord, Period, Uptime, merged};
 use crate::archive::{Event, IDLE_INTERVAL_MS};
 
 /// A change of the wall clock by more than this is a jump.
@@ -13,8 +14,8 @@ pub(super) const JUMP_MS: u64 = 500;
 const JUMPS_MAX: usize = 4_096;
 /// The clock is assumed to have run for this long before the process began. The last leader may not have recorded that time.
 const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
-/// The archive may lack the times of the log's last writes for this long: the longest upload interval, and its upload.
-const UNRECORDED_WRITES_MS: u64 = 360_000;
+/// Before a reboot, a process may have run for this long after the time of its last record.
+const AFTER_RECORD_MS: u64 = 2 * CLOCK_RECORD_INTERVAL_MS;
 /// A jump ahead by at most this does not begin a new period of `Jumps::since_ms`.
 const SKIPPED_MAX_MS: u64 = 60_000;
 
@@ -61,10 +62,39 @@ impl Jumps {
         Jumps { since_ms: unix_ms.saturating_sub(BEFORE_START_MS), ..Jumps::default() }
     }
 
-    /// Notes that the clock was set back before this process began: an earlier one has written at the Unix time `from_ms`.
-    pub fn add_before_start(&mut self, from_ms: u64, to_ms: u64) {
-        let jump = Jump { from_ms, to_ms, ..Jump::default() };
-        self.jumps.push_front((jump, from_ms.saturating_sub(UNRECORDED_WRITES_MS)));
+    /// What a later process must know, if this one ends at the Unix time `unix_ms`.
+    pub fn record(&self, unix_ms: u64, uptime: Uptime) -> ClockRecord {
+        let earlier =
+            self.jumps.iter().map(|(it, since_ms)| (*since_ms, it.readings(it.from_ms)[1]));
+        ClockRecord {
+            skipped: self.skipped(self.jumps.len()),
+            current: (self.since_ms, unix_ms),
+            earlier: earlier.collect(),
+            uptime,
+        }
+    }
+
+    /// Takes over the record of an earlier process, at the Unix time `unix_ms`. Each of its periods ends with a jump to
+    /// that time, or with a jump of no length if it is in the past. Returns how far the clock was set back meanwhile.
+    pub fn restore(&mut self, record: ClockRecord, unix_ms: u64, uptime: Uptime) -> Option<u64> {
+        let ClockRecord { skipped, current: (first_ms, saved_ms), mut earlier, .. } = record;
+        // The clock has run on without a process, and other members may have led by the same clock.
+        let down_ms = uptime.since(record.uptime);
+        let reached_ms = saved_ms.saturating_add(down_ms.unwrap_or(0));
+        let behind_ms = reached_ms.checked_sub(unix_ms).filter(|ms| *ms > JUMP_MS);
+        let last_ms = saved_ms.saturating_add(down_ms.unwrap_or(AFTER_RECORD_MS));
+        earlier.push((first_ms, if behind_ms.is_some() { last_ms } else { last_ms.min(unix_ms) }));
+        for (first_ms, last_ms) in merged(earlier, usize::MAX).into_iter().rev() {
+            let jump = Jump { from_ms: last_ms, to_ms: last_ms.min(unix_ms), ..Jump::default() };
+            self.jumps.push_front((jump, first_ms));
+            if last_ms >= self.since_ms {
+                self.since_ms = self.since_ms.min(first_ms);
+            }
+        }
+        if let Some((from_ms, to_ms)) = skipped {
+            self.jumps.push_front((Jump { from_ms, to_ms, ..Jump::default() }, from_ms));
+        }
+        behind_ms
     }
 
     pub fn add(&mut self, jump: Jump) {
@@ -101,7 +131,7 @@ impl Jumps {
     pub fn summary(&self, first_ms: u64) -> Vec<Event> {
         let pending = self.jumps.range(self.passed..).map(|(jump, _)| jump.to_ms);
         let first_ms = pending.fold(first_ms, u64::min);
-        let (mut lowest_ms, mut repeated, mut skipped) = (first_ms, Vec::new(), None);
+        let (mut lowest_ms, mut repeated) = (first_ms, Vec::new());
         for (jump, since_ms) in self.jumps.range(..self.passed).rev() {
             let (from_ms, to_ms) = (jump.readings(jump.from_ms), jump.readings(jump.to_ms));
             lowest_ms = lowest_ms.min(to_ms[0]);
@@ -112,20 +142,18 @@ impl Jumps {
             if jump.from_ms < jump.to_ms && jump.is_dated_back() {
                 repeated.push((jump.from_ms, from_ms[1]));
             }
-            if jump.from_ms < jump.to_ms {
-                let (low_ms, high_ms) = skipped.unwrap_or((u64::MAX, 0));
-                skipped = Some((low_ms.min(from_ms[0]), high_ms.max(to_ms[1])));
-            }
         }
-        repeated.retain(|(low_ms, high_ms)| low_ms < high_ms);
-        repeated.sort_unstable();
-        repeated.dedup_by(|later, earlier| {
-            let overlaps = later.0 <= earlier.1;
-            earlier.1 = if overlaps { earlier.1.max(later.1) } else { earlier.1 };
-            overlaps
-        });
-        let back = repeated.into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
-        back.chain(skipped).map(|(from_ms, to_ms)| Event::EarlierJump(from_ms, to_ms)).collect()
+        let back =
+            merged(repeated, usize::MAX).into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
+        let all = back.chain(self.skipped(self.passed));
+        all.map(|(from_ms, to_ms)| Event::EarlierJump(from_ms, to_ms)).collect()
+    }
+
+    /// The period that has all times which the first `count` jumps have skipped.
+    fn skipped(&self, count: usize) -> Option<Period> {
+        let ahead = self.jumps.range(..count).map(|it| it.0).filter(|it| it.from_ms < it.to_ms);
+        let periods = ahead.map(|it| (it.readings(it.from_ms)[0], it.readings(it.to_ms)[1]));
+        periods.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
     }
 
     /// Forgets the jumps before the entry at `index`, which was written after them and is in a segment of the archive.

@@ -9,6 +9,7 @@
 
 mod annotations;
 mod clock;
+mod clock_record;
 mod commits;
 mod copies;
 mod drift;
@@ -33,6 +34,8 @@ use crate::archive::{
 use crate::node::Node;
 use crate::node::log::consumers::ConsumerId;
 use crate::raft::{self, LogIndex, Term};
+use clock_record::ClockRecord;
+pub(crate) use clock_record::{CLOCK_RECORD_BYTES, CLOCK_RECORD_INTERVAL_MS, Uptime};
 use commits::{Commit, Commits};
 use drift::Drift;
 use jumps::{JUMP_MS, Jump, Jumps};
@@ -459,15 +462,31 @@ impl Node {
         }
     }
 
-    /// Tells the backup the Unix time at which an earlier process has last written to the log. Call it before the first turn.
-    pub(crate) fn set_log_date(&mut self, written_ms: u64) {
-        let unix_ms = self.unix_ms();
-        if let Some(backup) = self.backup.as_mut().filter(|_| written_ms > unix_ms + JUMP_MS) {
-            tracing::warn!(
-                behind_ms = written_ms - unix_ms,
-                "the clock is behind the date of the log; the backup refuses times that it repeats"
+    /// The record that the driver must save at the monotonic time `now_ms`. `None` if the backup is off.
+    pub(crate) fn clock_record(
+        &self,
+        now_ms: u64,
+        uptime: Uptime,
+    ) -> Option<[u8; CLOCK_RECORD_BYTES]> {
+        let unix_ms = self.unix_ms_at_zero.saturating_add(now_ms);
+        Some(self.backup.as_ref()?.marks.jumps.record(unix_ms, uptime).encode())
+    }
+
+    /// Gives the backup the last [`Node::clock_record`] of an earlier process. Call it before the first turn.
+    pub(crate) fn restore_clock_record(&mut self, bytes: &[u8], now_ms: u64, uptime: Uptime) {
+        let unix_ms = self.unix_ms_at_zero.saturating_add(now_ms);
+        let Some(backup) = &mut self.backup else { return };
+        let Some(record) = ClockRecord::decode(bytes) else {
+            return tracing::warn!(
+                "the record of the clock is damaged; the backup cannot tell whether the clock was set back"
             );
-            backup.marks.jumps.add_before_start(written_ms, unix_ms);
+        };
+        if let Some(behind_ms) = backup.marks.jumps.restore(record, unix_ms, uptime) {
+            tracing::warn!(
+                behind_ms,
+                "the clock was set back since the last run; the backup refuses times that it repeats"
+            );
+            backup.status.clock_jumps += 1;
         }
     }
 

@@ -10,6 +10,7 @@
 //! <data-dir>/member/ringd/running     exists while a process runs; found at startup, it means an unclean stop
 //! <data-dir>/member/ringd/stopped     the same file, renamed by a clean stop (one without a failed write)
 //! <data-dir>/member/ringd/store       the B+tree
+//! <data-dir>/member/ringd/clock       with a continuous backup: the times that the member's clock has shown
 //! <data-dir>/member/ringd/wal/        the log, or --wal-dir
 //! <wal>/format                        the same identity, so that a log and a store of different
 //!                                     members are never opened together
@@ -235,6 +236,10 @@ impl DataDir {
 
     pub fn store_path(&self) -> PathBuf {
         self.root.join("store")
+    }
+
+    pub(crate) fn clock_path(&self) -> PathBuf {
+        self.root.join("clock")
     }
 
     pub fn wal_path(&self) -> &Path {

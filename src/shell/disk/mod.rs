@@ -1,5 +1,6 @@
 //! File I/O: the data directory, the log's segments, the store file, and snapshots received from other members.
 
+pub(crate) mod clock_file;
 pub mod data_dir;
 pub mod files;
 pub mod import;

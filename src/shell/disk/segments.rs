@@ -274,15 +274,6 @@ pub fn list(dir: &Path) -> io::Result<Vec<(SegmentId, u64)>> {
     Ok(found)
 }
 
-/// The Unix time in milliseconds at which a segment in `dir` was last modified; 0 if that is unknown.
-pub(crate) fn last_modified_ms(dir: &Path) -> u64 {
-    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let segments = entries.filter(|it| parse(&it.file_name()).is_some());
-    let dates = segments.filter_map(|it| it.metadata().ok()?.modified().ok());
-    let last = dates.max().and_then(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
-    last.and_then(|it| it.as_millis().try_into().ok()).unwrap_or(0)
-}
-
 /// Reads the WAL's segment files during recovery at startup. Each file is synced with [`files::settle`] before it is
 /// read.
 #[derive(Debug)]

@@ -1,6 +1,9 @@
 //! Monotonic and wall clocks. The layers below the shell receive the time as a plain number.
 
+use std::sync::LazyLock;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use crate::node::Uptime;
 
 /// A monotonic clock that counts from the start of the server.
 #[derive(Clone, Copy, Debug)]
@@ -36,9 +39,21 @@ impl Clock {
 
 /// Milliseconds of the monotonic clock that nothing adjusts.
 fn raw_ms() -> i64 {
+    read_ms(libc::CLOCK_MONOTONIC_RAW)
+}
+
+/// The time since the boot, including the time in which the machine was suspended.
+pub(crate) fn uptime() -> Uptime {
+    static BOOT: LazyLock<u32> = LazyLock::new(|| {
+        std::fs::read("/proc/sys/kernel/random/boot_id").map_or(0, |id| crc32c::crc32c(&id))
+    });
+    Uptime { boot: *BOOT, ms: read_ms(libc::CLOCK_BOOTTIME).try_into().unwrap_or(0) }
+}
+
+fn read_ms(clock: libc::clockid_t) -> i64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the pointer is valid for the call. It cannot fail, because Linux has had this clock since 2.6.28.
-    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_RAW, &mut time) };
+    // SAFETY: the pointer is valid for the call. It cannot fail, because Linux has had both clocks since 2.6.39.
+    unsafe { libc::clock_gettime(clock, &mut time) };
     time.tv_sec * 1_000 + time.tv_nsec / 1_000_000
 }
 

@@ -8,6 +8,8 @@ use super::{Lab, RECIPIENT, moment};
 use crate::eventually;
 use crate::server::{Kind, Server};
 
+const CLOCK_FILE: &str = "data/member/ringd/clock";
+
 fn start(lab: &Lab, dir: &str, flags: &[&str]) -> Server {
     Server::start_at(Kind::Ringd, &[&[lab.flag().as_str()], flags].concat(), &lab.path(dir))
 }
@@ -374,17 +376,50 @@ fn copy_of_an_archive_keeps_its_times_but_dates_that_contradict_them_need_trust(
     assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 1");
 }
 
+/// Returns the saved record of the clock, once its time is after now.
+fn next_clock_record(lab: &Lab) -> Vec<u8> {
+    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("a time");
+    eventually("the clock is saved", || {
+        let record = std::fs::read(lab.path(CLOCK_FILE)).ok()?;
+        let saved_ms = u64::from_le_bytes(*record.get(24..)?.first_chunk()?);
+        (Duration::from_millis(saved_ms) > now).then_some(record)
+    })
+}
+
 #[test]
-fn times_up_to_the_date_of_the_log_need_trust() {
+fn damaged_record_of_the_clock_is_reported_and_replaced() {
+    let lab = Lab::new();
+    start(&lab, "data", &[]).stop();
+    std::fs::write(lab.path(CLOCK_FILE), [0; 600]).expect("a file");
+    let mut server = start(&lab, "data", &[]);
+    wait_for_line(&server, "the record of the clock is damaged");
+    next_clock_record(&lab);
+    server.stop();
+    let server = start(&lab, "data", &[]);
+    assert!(!server.log().iter().any(|it| it.contains("clock")), "{:?}", server.log());
+}
+
+#[test]
+fn times_that_an_earlier_process_has_seen_need_trust() {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "1"));
-    server.stop();
-    let date = SystemTime::now() + Duration::from_secs(300);
-    for entry in std::fs::read_dir(lab.path("data/member/ringd/wal")).expect("a log") {
-        let file = std::fs::File::open(entry.expect("an entry").path());
-        file.and_then(|it| it.set_modified(date)).expect("a file");
-    }
+    let mut record = next_clock_record(&lab);
+    server.kill();
+    // That process has run for five minutes, and the clock was then set back.
+    let saved_ms = u64::from_le_bytes(record[24..32].try_into().expect("8 bytes"));
+    record[24..32].copy_from_slice(&(saved_ms + 300_000).to_le_bytes());
+    let crc = crc32c::crc32c(&record[..508]);
+    record[508..].copy_from_slice(&crc.to_le_bytes());
+    std::fs::write(lab.path(CLOCK_FILE), record).expect("a file");
+    // The next process uploads nothing, and must hand the times on.
+    std::fs::write(lab.path("file"), "").expect("a file");
+    let url = format!("--ringd-backup-url=file://{}", lab.path("file/archive").display());
+    let mut server = Server::start_at(Kind::Ringd, &[&url], &lab.path("data"));
+    wait_for_line(&server, "the clock was set back since the last run");
+    assert_eq!(metric(&server, "clock_jumps_total"), 1.0);
+    next_clock_record(&lab);
+    server.kill();
     let mut server = start(&lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "2"));
     let flag = format!("--to-time {}", moment());

@@ -27,6 +27,10 @@ enum Fault {
     CutOffLeader,
     /// All members are paused for 4 s before the jump, and for 1 s after it.
     JumpInPause(i64),
+    /// All members crash, the clocks jump by this much, and all members start.
+    Restart(i64),
+    /// The same, and the hosts of the members that have run boot again. Their uptime then says nothing.
+    Reboot(i64),
     /// The leader takes this step.
     Leader(Step),
 }
@@ -67,8 +71,20 @@ impl Cluster {
                     self.run.wait(4_000);
                     self.suffer(&[(Fault::Jump(by_ms), 1_000)]);
                 }
-                // A crashed leader stays down, because a restart loses the jumps that are not uploaded.
-                Fault::Leader(_) if !world.members[&leader].is_running() => {}
+                Fault::Reboot(by_ms) => {
+                    world
+                        .members
+                        .values_mut()
+                        .for_each(|it| it.boots += u32::from(it.is_running()));
+                    self.suffer(&[(Fault::Restart(by_ms), 0)]);
+                }
+                Fault::Restart(by_ms) => {
+                    (1..=3).for_each(|id| world.stop(id));
+                    if by_ms != 0 {
+                        self.suffer(&[(Fault::Jump(by_ms), 0)]);
+                    }
+                    (1..=3).for_each(|id| self.run.world.start(id));
+                }
                 Fault::Leader(step) => self.run.take(step, leader),
             }
             self.run.wait(*wait_ms);
@@ -188,21 +204,87 @@ fn last_times_of_a_crashed_cluster_are_refused_if_all_clocks_go_back_before_the_
     let scripts: [&[(Fault, u64)]; 3] = [
         &[(FailUploads, 2_500)],
         &[(Jump(1_000), 4_000), (FailUploads, 2_500)],
-        // The clocks stay ahead of the archive's end, so only the date of the log shows the jump.
+        // The clocks stay ahead of the archive's end, so only the members' records show the jump.
         &[(FailUploads, 0), put, put, put, put, (Leader(Step::Put), 50)],
     ];
     for (seed, script) in (1..).zip(scripts) {
         let mut cluster = Cluster::idle(seed, 20_000);
         cluster.suffer(script);
         let ms = cluster.clock_ms() - 100;
-        (1..=3).for_each(|id| cluster.run.world.stop(id));
-        cluster.suffer(&[(Jump(-15_000), 0)]);
-        (1..=3).for_each(|id| cluster.run.world.start(id));
-        cluster.run.wait(3_000);
+        cluster.suffer(&[(Reboot(-15_000), 3_000)]);
         cluster.recover(25);
         assert_eq!(cluster.check(ms), Ok(false), "seed {seed}");
         assert_eq!(cluster.check(ms + 6_000), Ok(true), "seed {seed}");
     }
+}
+
+#[test]
+fn repeated_times_that_were_not_uploaded_are_refused_after_any_restarts() {
+    use Fault::*;
+    let (put, restart) = ((Leader(Step::Put), 1_000), (Reboot(0), 2_000));
+    // For each script: the length of the outage before it, and the age at its start of a time that the clock repeats.
+    let scripts: [(u64, u64, &[_]); 5] = [
+        (30_000, 100, &[(Jump(-20_000), 500), put, restart]),
+        (30_000, 100, &[(Restart(-20_000), 3_000), put, restart, put, restart]),
+        (30_000, 100, &[(Reboot(-10_000), 3_000)]),
+        // The clock goes back to before the start, after an earlier process has not uploaded.
+        (100_000, 80_000, &[restart, put, (Jump(-90_000), 0)]),
+        (400_000, 380_000, &[put, (Reboot(-390_000), 3_000)]),
+    ];
+    let results = (1..).zip(scripts).map(|(seed, (outage_ms, age_ms, script))| {
+        let mut cluster = Cluster::idle(seed, 5_000);
+        cluster.suffer(&[(FailUploads, outage_ms)]);
+        let ms = cluster.clock_ms() - age_ms;
+        cluster.suffer(script);
+        cluster.recover(30);
+        assert!(cluster.clock_ms() > ms + 5_000, "seed {seed}");
+        assert_eq!(cluster.check(EPOCH_MS + 4_500), Ok(true), "seed {seed}");
+        cluster.check(ms).map_err(|why| why.lines().next().map(str::to_owned))
+    });
+    assert_eq!(Vec::from_iter(results), vec![Ok(false); scripts.len()]);
+}
+
+#[test]
+fn member_that_was_down_knows_the_times_that_the_clock_has_shown_meanwhile() {
+    use Fault::*;
+    for (seed, is_down_at_jump) in [(1, true), (2, false)] {
+        let mut cluster = Cluster::idle(seed, 5_000);
+        let down = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
+        cluster.run.world.stop(down);
+        cluster.suffer(&[(FailUploads, 20_000)]);
+        let ms = cluster.clock_ms();
+        cluster.run.wait(80_000);
+        if !is_down_at_jump {
+            cluster.run.world.start(down);
+        }
+        cluster.suffer(&[(Jump(-90_000), 0)]);
+        if is_down_at_jump {
+            cluster.run.world.start(down);
+        }
+        cluster.suffer(&[(Leader(Step::Put), 2_000), (Leader(Step::Transfer), 1_000)]);
+        assert_eq!(cluster.run.world.last_leader(), Some(down));
+        cluster.recover(20);
+        assert_eq!(cluster.check(ms), Ok(false), "seed {seed}");
+    }
+}
+
+#[test]
+fn jump_ahead_that_was_not_uploaded_before_a_restart_is_no_downtime() {
+    use Fault::*;
+    let mut cluster = Cluster::idle(1, 10_000);
+    cluster.suffer(&[(FailUploads, 0), (Jump(3_600_000), 3_000), (Restart(0), 3_000)]);
+    cluster.recover(5);
+    assert_eq!(cluster.check(cluster.offsets[1].0 + 60_000), Ok(false));
+}
+
+#[test]
+fn restarts_with_a_right_clock_record_no_jump() {
+    let mut cluster = Cluster::idle(1, 5_000);
+    for wait_ms in [0, 100, 900, 1_100, 3_000] {
+        cluster.suffer(&[(Fault::Restart(0), wait_ms), (Fault::Reboot(0), wait_ms)]);
+    }
+    cluster.recover(5);
+    assert!(!cluster.run.world.archive.objects.keys().any(|it| it.contains("-jump")));
 }
 
 #[test]
@@ -260,14 +342,34 @@ fn corrected_clock_of_a_follower_costs_no_time_when_it_leads() {
 
 #[test]
 fn time_of_a_shared_clock_gives_its_first_state_or_is_refused() {
-    let (mut tried, mut restored) = (0, 0);
     // In the last two runs, late uploads make a right clock look wrong.
-    for seed in seeds(60).chain(setting::<u64>("SIM_SEED").map_or(vec![83, 393], |_| Vec::new())) {
+    let more = setting::<u64>("SIM_SEED").map_or(vec![83, 393], |_| Vec::new());
+    check_random_faults(seeds(60).chain(more), &[], |_| Vec::new());
+}
+
+#[test]
+fn time_of_a_shared_clock_gives_its_first_state_or_is_refused_after_restarts() {
+    use Fault::*;
+    let more = |by_ms| {
+        [Jump(by_ms), Restart(0), Restart(by_ms), Reboot(0), Reboot(by_ms), Leader(Step::Put)]
+            .repeat(2)
+    };
+    check_random_faults(seeds(40), &[(FailUploads, 20_000)], more);
+}
+
+/// Each run begins with the faults `first`. `more` returns additional faults to choose from, for the size of a jump.
+fn check_random_faults(
+    seeds: impl Iterator<Item = u64>,
+    first: &[(Fault, u64)],
+    more: fn(i64) -> Vec<Fault>,
+) {
+    let (mut tried, mut restored) = (0, 0);
+    for seed in seeds {
         let random = &mut Random::new(seed);
         let mut cluster = Cluster::idle(seed, random.between(15_000, 18_000));
         let faults = Vec::from_iter((0..random.between(3, 10)).map(|_| {
             let by_ms = random.pick(&[-15_000, -6_000, -3_000, -1_500, 1_000, 5_000, 12_000]);
-            let fault = random.pick(&[
+            let usual = [
                 Fault::Jump(by_ms),
                 Fault::Jump(by_ms),
                 Fault::FailUploads,
@@ -281,13 +383,14 @@ fn time_of_a_shared_clock_gives_its_first_state_or_is_refused() {
                 Fault::CutOffLeader,
                 Fault::Leader(Step::HoldUploads),
                 Fault::Leader(Step::Reconnect),
-            ]);
+            ];
+            let fault = random.pick(&[&usual[..], &more(by_ms)].concat());
             (fault, random.pick(&[150, 600, 1_500, 5_000]))
         }));
         let crash = [(Fault::Leader(Step::Crash), random.below(1_500))];
         let (before, after) = faults.split_at(random.below(faults.len() as u64) as usize);
         let crashes = usize::from(random.one_in(2));
-        let faults = [before, &crash[..crashes], after].concat();
+        let faults = [first, before, &crash[..crashes], after].concat();
         cluster.suffer(&faults);
         cluster.recover(25);
         let chains = cluster.run.world.archive.chains();

@@ -1,0 +1,134 @@
+//! The times that this member's clock has shown or skipped, and that the archive may lack. The driver saves them, so that
+//! a later process knows which times its clock repeats.
+//!
+//! ```text
+//! 0    u64 LE, u64 LE        the first and last Unix time in milliseconds that jumps ahead have skipped, or 0 and 0
+//! 16   u64 LE, u64 LE        the first and last time of the current period; the last one is the time of saving
+//! 32   29 x (u64 LE, u64 LE) earlier periods, followed by zeros
+//! 496  u64 LE                the machine's uptime in milliseconds at the time of saving
+//! 504  u32 LE                CRC-32C of the kernel's boot ID; 0 if that is unknown
+//! 508  u32 LE                CRC-32C of the bytes before it
+//! ```
+
+/// The driver saves the record this often.
+pub(crate) const CLOCK_RECORD_INTERVAL_MS: u64 = 1_000;
+/// The record fills one sector, so that a crash cannot tear it.
+pub(crate) const CLOCK_RECORD_BYTES: usize = 512;
+const CRC_OFFSET: usize = CLOCK_RECORD_BYTES - 4;
+const BOOT_OFFSET: usize = CRC_OFFSET - 4;
+const UPTIME_OFFSET: usize = BOOT_OFFSET - 8;
+const EARLIER_MAX: usize = UPTIME_OFFSET / 16 - 2;
+const _: () = assert!(UPTIME_OFFSET == 496 && EARLIER_MAX == 29);
+
+/// The time since the machine has booted, which nobody can set. It shows how long no process has run.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Uptime {
+    /// Differs after each boot; 0 if it is unknown.
+    pub boot: u32,
+    pub ms: u64,
+}
+
+impl Uptime {
+    /// `None` if the machine may have booted since `earlier`.
+    pub(super) fn since(self, earlier: Uptime) -> Option<u64> {
+        self.ms.checked_sub(earlier.ms).filter(|_| self.boot != 0 && self.boot == earlier.boot)
+    }
+}
+
+/// A first and a last Unix time in milliseconds.
+pub(super) type Period = (u64, u64);
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct ClockRecord {
+    pub skipped: Option<Period>,
+    pub current: Period,
+    pub earlier: Vec<Period>,
+    pub uptime: Uptime,
+}
+
+impl ClockRecord {
+    pub fn encode(self) -> [u8; CLOCK_RECORD_BYTES] {
+        let periods = [self.skipped.unwrap_or_default(), self.current];
+        let periods = periods.into_iter().chain(merged(self.earlier, EARLIER_MAX));
+        let mut bytes = [0; CLOCK_RECORD_BYTES];
+        for (field, ms) in bytes.chunks_exact_mut(8).zip(periods.flat_map(<[u64; 2]>::from)) {
+            field.copy_from_slice(&ms.to_le_bytes());
+        }
+        bytes[UPTIME_OFFSET..BOOT_OFFSET].copy_from_slice(&self.uptime.ms.to_le_bytes());
+        bytes[BOOT_OFFSET..CRC_OFFSET].copy_from_slice(&self.uptime.boot.to_le_bytes());
+        let crc = crc32c::crc32c(&bytes[..CRC_OFFSET]);
+        bytes[CRC_OFFSET..].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    /// Returns `None` if the record is damaged.
+    pub fn decode(bytes: &[u8]) -> Option<ClockRecord> {
+        let (content, crc) = bytes.split_at_checked(CRC_OFFSET)?;
+        if crc != crc32c::crc32c(content).to_le_bytes() {
+            return None;
+        }
+        let (content, boot) = content.split_last_chunk()?;
+        let (content, uptime_ms) = content.split_last_chunk()?;
+        let uptime = Uptime { boot: u32::from_le_bytes(*boot), ms: u64::from_le_bytes(*uptime_ms) };
+        let mut times = content.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
+        let mut periods = std::iter::from_fn(|| times.next().zip(times.next()));
+        let is_used = |period: &Period| *period != (0, 0);
+        let (skipped, current) = (periods.next().filter(is_used), periods.next()?);
+        Some(ClockRecord { skipped, current, earlier: periods.filter(is_used).collect(), uptime })
+    }
+}
+
+/// Sorts `periods`, and joins those that overlap. If more than `count_max` remain, it also closes the shortest gaps.
+pub(super) fn merged(mut periods: Vec<Period>, count_max: usize) -> Vec<Period> {
+    let join = |periods: &mut Vec<Period>, gap_max_ms: u64| {
+        periods.dedup_by(|later, earlier| {
+            let is_near = later.0.saturating_sub(earlier.1) <= gap_max_ms;
+            earlier.1 = if is_near { earlier.1.max(later.1) } else { earlier.1 };
+            is_near
+        });
+    };
+    periods.retain(|(first_ms, last_ms)| first_ms < last_ms);
+    periods.sort_unstable();
+    join(&mut periods, 0);
+    if periods.len() > count_max {
+        let mut gaps_ms = Vec::from_iter(periods.windows(2).map(|it| it[1].0 - it[0].1));
+        gaps_ms.sort_unstable();
+        let gap_max_ms = gaps_ms[gaps_ms.len() - count_max];
+        join(&mut periods, gap_max_ms);
+    }
+    periods
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(earlier: Vec<Period>) -> ClockRecord {
+        ClockRecord {
+            skipped: Some((3, 4)),
+            current: (5, 6),
+            earlier,
+            uptime: Uptime { boot: 1, ms: 2 },
+        }
+    }
+
+    #[test]
+    fn record_round_trips_and_any_damage_is_noticed() {
+        let bytes = record(vec![(7, 9), (0, 2), (8, 12)]).encode();
+        assert_eq!(ClockRecord::decode(&bytes), Some(record(vec![(0, 2), (7, 12)])));
+        for offset in 0..bytes.len() {
+            let mut damaged = bytes;
+            damaged[offset] ^= 1;
+            assert_eq!(ClockRecord::decode(&damaged), None);
+            assert_eq!(ClockRecord::decode(&bytes[..offset]), None);
+        }
+    }
+
+    #[test]
+    fn full_record_keeps_every_time_and_the_longest_gaps() {
+        let periods = Vec::from_iter((1..100).map(|it: u64| (it * it, it * it + 1)));
+        let kept = ClockRecord::decode(&record(periods.clone()).encode()).unwrap().earlier;
+        assert_eq!(kept[0], (1, 71 * 71 + 1));
+        assert_eq!(kept[1..], periods[71..]);
+    }
+}
