@@ -70,7 +70,7 @@ pub fn clock_record(node: &Node, now_ms: u64, (boot, ms): (u32, u64)) -> Option<
 }
 
 pub fn restore_clock_record(node: &mut Node, bytes: &[u8], now_ms: u64, (boot, ms): (u32, u64)) {
-    node.restore_clock_record(bytes, now_ms, Uptime { boot, ms });
+    node.restore_clock_record((Some(bytes), &[]), now_ms, Uptime { boot, ms });
 }
 
 pub fn repeat_commit(store: &mut crate::store::Store) {

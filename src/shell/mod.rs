@@ -187,6 +187,8 @@ fn serve(
             })?;
     let is_restart = is_restart && !has_waited;
     announce::starting(config, is_restart);
+    // Recovery may write to the log.
+    let log_dates_ms = disk::segments::dates_ms(data_dir.wal_path());
     let durability = log_disk::probe(data_dir.wal_path(), config.unsafe_no_fsync, &event_loop)
         .map_err(|error| format!("cannot write to {}: {error}", data_dir.wal_path().display()))?;
     // Self-signed certificates are stored in the data directory, which exists only now.
@@ -214,13 +216,9 @@ fn serve(
         let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
         tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
         server.node_mut().back_up(settings);
-        if let Some(record) = clock_file.read() {
-            server.node_mut().restore_clock_record(
-                &record,
-                clock.now_ms(),
-                runtime::clock::uptime(),
-            );
-        }
+        let record = clock_file.read();
+        let saved = (record.as_deref(), &log_dates_ms[..]);
+        server.node_mut().restore_clock_record(saved, clock.now_ms(), runtime::clock::uptime());
         location
     });
     announce::loaded(config, server.node(), is_restart);

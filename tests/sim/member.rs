@@ -387,6 +387,8 @@ impl Member {
             server.set_wall_clock(unix_ms, now_ms);
             server.node_mut().back_up(archive::settings());
             if let Some(record) = &self.clock_record {
+                // In production, the recovery has taken some time since the node has last read the clock.
+                let (now_ms, now_us) = (now_ms + 700, now_us + 700_000);
                 ringd::internals::restore_clock_record(
                     server.node_mut(),
                     record,

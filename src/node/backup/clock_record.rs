@@ -6,7 +6,7 @@
 //! 16   u64 LE, u64 LE        the first and last time of the current period; the last one is the time of saving
 //! 32   29 x (u64 LE, u64 LE) earlier periods, followed by zeros
 //! 496  u64 LE                the machine's uptime in milliseconds at the time of saving
-//! 504  u32 LE                CRC-32C of the kernel's boot ID; 0 if that is unknown
+//! 504  u32 LE                CRC-32C of the kernel's boot ID and time offsets; 0 if the ID is unknown
 //! 508  u32 LE                CRC-32C of the bytes before it
 //! ```
 
@@ -14,6 +14,8 @@
 pub(crate) const CLOCK_RECORD_INTERVAL_MS: u64 = 1_000;
 /// The record fills one sector, so that a crash cannot tear it.
 pub(crate) const CLOCK_RECORD_BYTES: usize = 512;
+/// The archive usually has the times of all writes that are older than this: the longest upload interval, and its upload.
+const UNRECORDED_WRITES_MS: u64 = 360_000;
 const CRC_OFFSET: usize = CLOCK_RECORD_BYTES - 4;
 const BOOT_OFFSET: usize = CRC_OFFSET - 4;
 const UPTIME_OFFSET: usize = BOOT_OFFSET - 8;
@@ -47,6 +49,14 @@ pub(super) struct ClockRecord {
 }
 
 impl ClockRecord {
+    /// Guesses a record from the Unix times at which files were last written. `None` if there are none.
+    pub fn of_dates(dates_ms: impl Iterator<Item = u64>) -> Option<ClockRecord> {
+        let periods = dates_ms.map(|ms| (ms.saturating_sub(UNRECORDED_WRITES_MS), ms));
+        let mut earlier = merged(periods.collect(), usize::MAX);
+        let current = earlier.pop()?;
+        Some(ClockRecord { skipped: None, current, earlier, uptime: Uptime::default() })
+    }
+
     pub fn encode(self) -> [u8; CLOCK_RECORD_BYTES] {
         let periods = [self.skipped.unwrap_or_default(), self.current];
         let periods = periods.into_iter().chain(merged(self.earlier, EARLIER_MAX));

@@ -6,6 +6,7 @@
 use std::collections::VecDeque;
 
 use super::clock_record::{CLOCK_RECORD_INTERVAL_MS, ClockRecord, Period, Uptime, merged};
+use crate::archive::times::TOLERANCE_MS;
 use crate::archive::{Event, IDLE_INTERVAL_MS};
 
 /// A change of the wall clock by more than this is a jump.
@@ -54,6 +55,9 @@ pub(super) struct Jumps {
     lost: u64,
     /// The clock may have shown all times from this Unix time up to now.
     since_ms: u64,
+    /// The period that the clock was repeating at the last summary. That summary may be in another archive, as when a
+    /// directory is not mounted, so the next one has the period too.
+    repeating: Option<Period>,
 }
 
 impl Jumps {
@@ -69,21 +73,24 @@ impl Jumps {
         ClockRecord {
             skipped: self.skipped(self.jumps.len()),
             current: (self.since_ms, unix_ms),
-            earlier: earlier.collect(),
+            earlier: earlier.chain(self.repeating.filter(|it| it.1 > unix_ms)).collect(),
             uptime,
         }
     }
 
     /// Takes over the record of an earlier process, at the Unix time `unix_ms`. Each of its periods ends with a jump to
-    /// that time, or with a jump of no length if it is in the past. Returns how far the clock was set back meanwhile.
-    pub fn restore(&mut self, record: ClockRecord, unix_ms: u64, uptime: Uptime) -> Option<u64> {
+    /// that time, or with a jump of no length if it is in the past. Returns by how much the clock was set meanwhile.
+    pub fn restore(&mut self, record: ClockRecord, unix_ms: u64, uptime: Uptime) -> Option<i64> {
         let ClockRecord { skipped, current: (first_ms, saved_ms), mut earlier, .. } = record;
         // The clock has run on without a process, and other members may have led by the same clock.
         let down_ms = uptime.since(record.uptime);
         let reached_ms = saved_ms.saturating_add(down_ms.unwrap_or(0));
-        let behind_ms = reached_ms.checked_sub(unix_ms).filter(|ms| *ms > JUMP_MS);
+        let is_behind = reached_ms.saturating_sub(unix_ms) > JUMP_MS;
+        let is_ahead = down_ms.is_some() && unix_ms.saturating_sub(reached_ms) > TOLERANCE_MS;
         let last_ms = saved_ms.saturating_add(down_ms.unwrap_or(AFTER_RECORD_MS));
-        earlier.push((first_ms, if behind_ms.is_some() { last_ms } else { last_ms.min(unix_ms) }));
+        // The clock may still go back a little without a jump.
+        let past_ms = last_ms.min(unix_ms.saturating_sub(JUMP_MS));
+        earlier.push((first_ms, if is_behind { last_ms } else { past_ms }));
         for (first_ms, last_ms) in merged(earlier, usize::MAX).into_iter().rev() {
             let jump = Jump { from_ms: last_ms, to_ms: last_ms.min(unix_ms), ..Jump::default() };
             self.jumps.push_front((jump, first_ms));
@@ -91,10 +98,10 @@ impl Jumps {
                 self.since_ms = self.since_ms.min(first_ms);
             }
         }
-        if let Some((from_ms, to_ms)) = skipped {
+        for (from_ms, to_ms) in skipped.into_iter().chain(is_ahead.then_some((saved_ms, unix_ms))) {
             self.jumps.push_front((Jump { from_ms, to_ms, ..Jump::default() }, from_ms));
         }
-        behind_ms
+        (is_behind || is_ahead).then_some(unix_ms.wrapping_sub(reached_ms) as i64)
     }
 
     pub fn add(&mut self, jump: Jump) {
@@ -128,7 +135,7 @@ impl Jumps {
 
     /// Sums up the passed jumps for uploads that go on at the Unix time `first_ms`. There is one event for each period that
     /// the uploads may repeat, and one for all times that were skipped.
-    pub fn summary(&self, first_ms: u64) -> Vec<Event> {
+    pub fn summary(&mut self, first_ms: u64) -> Vec<Event> {
         let pending = self.jumps.range(self.passed..).map(|(jump, _)| jump.to_ms);
         let first_ms = pending.fold(first_ms, u64::min);
         let (mut lowest_ms, mut repeated) = (first_ms, Vec::new());
@@ -143,8 +150,10 @@ impl Jumps {
                 repeated.push((jump.from_ms, from_ms[1]));
             }
         }
-        let back =
-            merged(repeated, usize::MAX).into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
+        repeated.extend(self.repeating.filter(|it| it.1 > first_ms));
+        let repeated = merged(repeated, usize::MAX);
+        self.repeating = repeated.iter().copied().find(|it| (it.0..it.1).contains(&first_ms));
+        let back = repeated.into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
         let all = back.chain(self.skipped(self.passed));
         all.map(|(from_ms, to_ms)| Event::EarlierJump(from_ms, to_ms)).collect()
     }

@@ -472,19 +472,30 @@ impl Node {
         Some(self.backup.as_ref()?.marks.jumps.record(unix_ms, uptime).encode())
     }
 
-    /// Gives the backup the last [`Node::clock_record`] of an earlier process. Call it before the first turn.
-    pub(crate) fn restore_clock_record(&mut self, bytes: &[u8], now_ms: u64, uptime: Uptime) {
-        let unix_ms = self.unix_ms_at_zero.saturating_add(now_ms);
+    /// Gives the backup the last [`Node::clock_record`] of an earlier process. Without a usable one, as after an upgrade,
+    /// it takes the Unix times at which the log's files were last written. Call it before the first turn.
+    pub(crate) fn restore_clock_record(
+        &mut self,
+        (bytes, log_dates_ms): (Option<&[u8]>, &[u64]),
+        now_ms: u64,
+        uptime: Uptime,
+    ) {
+        // The entries from before this start have the node's time, which has stood still during the recovery.
+        let unix_ms = self.unix_ms();
+        let uptime_ms = uptime.ms.saturating_sub(now_ms.saturating_sub(self.now_ms));
         let Some(backup) = &mut self.backup else { return };
-        let Some(record) = ClockRecord::decode(bytes) else {
-            return tracing::warn!(
-                "the record of the clock is damaged; the backup cannot tell whether the clock was set back"
-            );
-        };
-        if let Some(behind_ms) = backup.marks.jumps.restore(record, unix_ms, uptime) {
+        let record = bytes.and_then(ClockRecord::decode);
+        if bytes.is_some() && record.is_none() {
+            tracing::warn!("the record of the clock is damaged; using the dates of the log");
+        }
+        let read_ms = self.unix_ms_at_zero.saturating_add(now_ms);
+        let future = log_dates_ms.iter().copied().filter(|ms| ms.saturating_sub(read_ms) > JUMP_MS);
+        let Some(record) = record.or_else(|| ClockRecord::of_dates(future)) else { return };
+        let uptime = Uptime { ms: uptime_ms, ..uptime };
+        if let Some(by_ms) = backup.marks.jumps.restore(record, unix_ms, uptime) {
             tracing::warn!(
-                behind_ms,
-                "the clock was set back since the last run; the backup refuses times that it repeats"
+                by_ms,
+                "the clock was set since the last run; the backup refuses times that it skips or repeats"
             );
             backup.status.clock_jumps += 1;
         }

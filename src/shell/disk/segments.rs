@@ -274,6 +274,15 @@ pub fn list(dir: &Path) -> io::Result<Vec<(SegmentId, u64)>> {
     Ok(found)
 }
 
+/// The Unix times in milliseconds at which the segments in `dir` were last modified, as far as they are known.
+pub(crate) fn dates_ms(dir: &Path) -> Vec<u64> {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let segments = entries.filter(|it| parse(&it.file_name()).is_some());
+    let dates = segments.filter_map(|it| it.metadata().ok()?.modified().ok());
+    let since_epoch = dates.filter_map(|it| it.duration_since(std::time::UNIX_EPOCH).ok());
+    since_epoch.filter_map(|it| it.as_millis().try_into().ok()).collect()
+}
+
 /// Reads the WAL's segment files during recovery at startup. Each file is synced with [`files::settle`] before it is
 /// read.
 #[derive(Debug)]

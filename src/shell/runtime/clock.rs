@@ -45,7 +45,10 @@ fn raw_ms() -> i64 {
 /// The time since the boot, including the time in which the machine was suspended.
 pub(crate) fn uptime() -> Uptime {
     static BOOT: LazyLock<u32> = LazyLock::new(|| {
-        std::fs::read("/proc/sys/kernel/random/boot_id").map_or(0, |id| crc32c::crc32c(&id))
+        // Each time namespace can have another uptime.
+        let offsets = std::fs::read("/proc/self/timens_offsets").unwrap_or_default();
+        let id = std::fs::read("/proc/sys/kernel/random/boot_id");
+        id.map_or(0, |id| crc32c::crc32c(&[id, offsets].concat()))
     });
     Uptime { boot: *BOOT, ms: read_ms(libc::CLOCK_BOOTTIME).try_into().unwrap_or(0) }
 }

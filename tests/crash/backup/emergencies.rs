@@ -400,6 +400,21 @@ fn damaged_record_of_the_clock_is_reported_and_replaced() {
 }
 
 #[test]
+fn times_up_to_the_dates_of_the_log_need_trust_if_the_clock_has_no_record() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    std::fs::remove_file(lab.path(CLOCK_FILE)).expect("a file");
+    let date = SystemTime::now() + Duration::from_secs(300);
+    for entry in std::fs::read_dir(lab.path("data/member/ringd/wal")).expect("a log") {
+        let file = std::fs::File::open(entry.expect("an entry").path());
+        file.and_then(|it| it.set_modified(date)).expect("a file");
+    }
+    expect_present_needs_trust(&lab);
+}
+
+#[test]
 fn times_that_an_earlier_process_has_seen_need_trust() {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
@@ -416,11 +431,16 @@ fn times_that_an_earlier_process_has_seen_need_trust() {
     std::fs::write(lab.path("file"), "").expect("a file");
     let url = format!("--ringd-backup-url=file://{}", lab.path("file/archive").display());
     let mut server = Server::start_at(Kind::Ringd, &[&url], &lab.path("data"));
-    wait_for_line(&server, "the clock was set back since the last run");
+    wait_for_line(&server, "the clock was set since the last run");
     assert_eq!(metric(&server, "clock_jumps_total"), 1.0);
     next_clock_record(&lab);
     server.kill();
-    let mut server = start(&lab, "data", &[]);
+    expect_present_needs_trust(&lab);
+}
+
+/// Starts the member again, and restores a time of that run.
+fn expect_present_needs_trust(lab: &Lab) {
+    let mut server = start(lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "2"));
     let flag = format!("--to-time {}", moment());
     lab.wait_for(lab.put(&server, "a", "3"));

@@ -6,6 +6,7 @@ use ringd::archive::{Chain, Target};
 use super::EPOCH_MS;
 use super::deposed::cut_off;
 use super::exact_times::{Run, Step};
+use super::stops::stop_all;
 use crate::random::Random;
 use crate::runs::{seeds, setting};
 use crate::world::World;
@@ -278,8 +279,41 @@ fn jump_ahead_that_was_not_uploaded_before_a_restart_is_no_downtime() {
 }
 
 #[test]
+fn clock_that_is_set_ahead_while_all_members_are_stopped_makes_no_downtime() {
+    let mut cluster = Cluster::idle(1, 10_000);
+    cluster.suffer(&[(Fault::Restart(600_000), 3_000)]);
+    cluster.recover(5);
+    assert_eq!(cluster.check(cluster.offsets[1].0 + 60_000), Ok(false));
+}
+
+#[test]
+fn repeated_times_are_recorded_again_if_their_record_went_to_another_archive() {
+    use Fault::*;
+    let mut cluster = Cluster::idle(1, 5_000);
+    cluster.suffer(&[(FailUploads, 25_000)]);
+    let ms = cluster.clock_ms() - 100;
+    let objects = std::mem::take(&mut cluster.run.world.archive.objects);
+    cluster.suffer(&[(Restart(-22_000), 3_000)]);
+    cluster.recover(3);
+    let leader = cluster.run.world.last_leader().expect("a leader");
+    cluster.suffer(&[(FailUploads, 0), (Restart(0), 3_000)]);
+    while cluster.run.world.last_leader() != Some(leader) {
+        cluster.suffer(&[(Leader(Step::Transfer), 1_000)]);
+    }
+    cluster.run.world.archive.objects = objects;
+    cluster.recover(25);
+    assert_eq!(cluster.check(ms), Ok(false));
+}
+
+#[test]
 fn restarts_with_a_right_clock_record_no_jump() {
     let mut cluster = Cluster::idle(1, 5_000);
+    // The last checkpoint then has writes that the archive lacks.
+    cluster.suffer(&[(Fault::FailUploads, 0), (Fault::Leader(Step::Put), 1_000)]);
+    let signals_us = (1..=3).map(|id| (id, cluster.run.world.now_us)).collect();
+    let end_us = cluster.run.world.now_us + 15_000_000;
+    stop_all(&mut cluster.run.world, signals_us, end_us);
+    cluster.suffer(&[(Fault::Restart(0), 0), (Fault::AllowUploads, 3_000)]);
     for wait_ms in [0, 100, 900, 1_100, 3_000] {
         cluster.suffer(&[(Fault::Restart(0), wait_ms), (Fault::Reboot(0), wait_ms)]);
     }
