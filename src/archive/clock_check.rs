@@ -108,7 +108,7 @@ pub(crate) fn has_doubted_times(timeline: &Timeline, now_ms: u64) -> bool {
     has_skew(timeline)
         || writers.into_iter().any(|it| !measures(timeline, it))
         || has_jump(timeline)
-        || earlier_jumps::any_is_back(timeline)
+        || earlier_jumps::any_is_large(timeline)
         || timeline.chains().iter().any(|it| has_wrong_clock(it, now_ms))
         || !doubted_ends(timeline).is_empty()
 }

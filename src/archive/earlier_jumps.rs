@@ -40,9 +40,9 @@ pub(crate) fn describe((from_ms, to_ms): (u64, u64), zone: &TimeZone) -> String 
     }
 }
 
-/// Whether any such jump has set a clock back by more than the clocks of two leaders may differ.
-pub(super) fn any_is_back(timeline: &Timeline) -> bool {
-    all(timeline).any(|(_, (from_ms, to_ms))| from_ms.saturating_sub(to_ms) > TOLERANCE_MS)
+/// Whether any such jump is larger than the clocks of two leaders may differ.
+pub(super) fn any_is_large(timeline: &Timeline) -> bool {
+    all(timeline).any(|(_, (from_ms, to_ms))| from_ms.abs_diff(to_ms) > TOLERANCE_MS)
 }
 
 /// Whether the clock of `writer` has jumped over the time `ms`.

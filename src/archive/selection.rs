@@ -166,6 +166,7 @@ pub fn select(
     let may_be_mixed = !joins.is_empty() || branches::precedes_unproven_gap(&branches, &chain);
     let notes = notes.chain(joins);
     let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
+    let notes = notes.chain(describe_downtime(&plan, zone).filter(|_| warning.is_none()));
     let notes = notes.chain(is_untimed.then(|| UNTIMED.to_owned())).collect();
     Ok(Selected { chain, plan, warning, notes, may_be_mixed })
 }
@@ -220,6 +221,19 @@ fn describe_unconfirmed(chain: &Chain, plan: &Plan, zone: &TimeZone) -> Option<S
     Some(format!(
         "no majority has confirmed the stopping leader after {}, so this state may lack later writes",
         show(confirmed_ms, zone)
+    ))
+}
+
+/// Warns if no leader has recorded the wanted time. A clock that was set ahead at a boot looks like downtime.
+fn describe_downtime(plan: &Plan, zone: &TimeZone) -> Option<String> {
+    let is_long =
+        |(from_ms, to_ms): &(u64, u64)| to_ms.saturating_sub(*from_ms) > times::TOLERANCE_MS;
+    let (from_ms, to_ms) = plan.period?.unobserved.filter(is_long)?;
+    Some(format!(
+        "no leader has recorded the time from {} to {}, so this is the state at its beginning; if a clock was set ahead \
+         then, the state is later than you want, and `ringd backup log` shows the times by that clock",
+        show(from_ms, zone),
+        show(to_ms, zone)
     ))
 }
 
@@ -287,7 +301,7 @@ fn check_clock(
             false,
         );
     }
-    let mut warning = has_wrong_clock.then_some(
+    let mut warning = (has_wrong_clock || earlier_jumps::any_is_large(timeline)).then_some(
         "times are those of the leader's clock, which has been wrong; see `ringd backup list`",
     );
     for (writer, ms) in period.readings {

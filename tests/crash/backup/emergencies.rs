@@ -415,6 +415,23 @@ fn times_up_to_the_dates_of_the_log_need_trust_if_the_clock_has_no_record() {
 }
 
 #[test]
+fn restore_to_a_time_without_a_leader_warns() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    std::thread::sleep(Duration::from_secs(2));
+    let flag = format!("--to-time {}", moment());
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "2"));
+    server.stop();
+    let output = lab.path("backup.db");
+    let line = format!("backup restore URL {flag} --output {}", output.display());
+    let (_, warnings) = lab.outputs(&line).expect("a restore");
+    assert!(warnings.contains("warning: no leader has recorded the time"), "{warnings}");
+}
+
+#[test]
 fn times_that_an_earlier_process_has_seen_need_trust() {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
