@@ -216,9 +216,9 @@ fn serve(
         let (url, is_encrypted) = (location.to_string(), settings.recipients.id() != 0);
         tracing::info!(url, encrypted = is_encrypted, "backing up continuously");
         server.node_mut().back_up(settings);
-        let record = clock_file.read();
+        let (record, uptime) = (clock_file.read(), runtime::clock::uptime());
         let saved = (record.as_deref(), &log_dates_ms[..]);
-        server.node_mut().restore_clock_record(saved, clock.now_ms(), runtime::clock::uptime());
+        server.node_mut().restore_clock_record(saved, clock.now_ms(), uptime);
         location
     });
     announce::loaded(config, server.node(), is_restart);

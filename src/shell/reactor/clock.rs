@@ -12,8 +12,8 @@ use crate::shell::runtime::{self, on_own_thread};
 pub(crate) async fn save_regularly(reactor: Rc<Reactor>, file: ClockFile) {
     let mut has_failed = false;
     loop {
-        let now_ms = reactor.clock().now_ms();
-        let record = reactor.with_life(|_, node| node.clock_record(now_ms, uptime()));
+        let (uptime, now_ms) = (uptime(), reactor.clock().now_ms());
+        let record = reactor.with_life(|_, node| node.clock_record(now_ms, uptime));
         let Some(record) = record else { return };
         let file = file.clone();
         let write = move || file.write(&record).err().map(|it| it.to_string()).unwrap_or_default();
