@@ -17,6 +17,8 @@ const JUMPS_MAX: usize = 4_096;
 const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
 /// Before a reboot, a process may have run for this long after the time of its last record.
 const AFTER_RECORD_MS: u64 = 2 * CLOCK_RECORD_INTERVAL_MS;
+/// Exceeds the error of any wrong time zone. A clock that was years ahead must not cause annotations for years.
+const REPEATING_MAX_MS: u64 = 24 * 3_600_000;
 /// A jump ahead by at most this does not begin a new period of `Jumps::since_ms`.
 const SKIPPED_MAX_MS: u64 = 60_000;
 
@@ -55,9 +57,9 @@ pub(super) struct Jumps {
     lost: u64,
     /// The clock may have shown all times from this Unix time up to now.
     since_ms: u64,
-    /// The period that the clock was repeating at the last summary. That summary may be in another archive, as when a
-    /// directory is not mounted, so the next one has the period too.
-    repeating: Option<Period>,
+    /// The periods of the last summary that the clock repeats within `REPEATING_MAX_MS`. That summary may be in another
+    /// archive, as when a directory is not mounted, so the next one has them too.
+    repeating: Vec<Period>,
 }
 
 impl Jumps {
@@ -73,7 +75,7 @@ impl Jumps {
         ClockRecord {
             skipped: self.skipped(self.jumps.len()),
             current: (self.since_ms, unix_ms),
-            earlier: earlier.chain(self.repeating.filter(|it| it.1 > unix_ms)).collect(),
+            earlier: earlier.chain(self.repeating_after(unix_ms)).collect(),
             uptime,
         }
     }
@@ -150,12 +152,17 @@ impl Jumps {
                 repeated.push((jump.from_ms, from_ms[1]));
             }
         }
-        repeated.extend(self.repeating.filter(|it| it.1 > first_ms));
+        repeated.extend(self.repeating_after(first_ms));
         let repeated = merged(repeated, usize::MAX);
-        self.repeating = repeated.iter().copied().find(|it| (it.0..it.1).contains(&first_ms));
+        self.repeating = repeated.clone();
+        self.repeating.retain(|it| it.0.saturating_sub(first_ms) < REPEATING_MAX_MS);
         let back = repeated.into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
         let all = back.chain(self.skipped(self.passed));
         all.map(|(from_ms, to_ms)| Event::EarlierJump(from_ms, to_ms)).collect()
+    }
+
+    fn repeating_after(&self, unix_ms: u64) -> impl Iterator<Item = Period> {
+        self.repeating.iter().copied().filter(move |(_, last_ms)| *last_ms > unix_ms)
     }
 
     /// The period that has all times which the first `count` jumps have skipped.

@@ -288,12 +288,16 @@ fn clock_that_is_set_ahead_while_all_members_are_stopped_makes_no_downtime() {
 
 #[test]
 fn repeated_times_are_recorded_again_if_their_record_went_to_another_archive() {
+    [22, 120].into_iter().for_each(repeat_times_in_another_archive);
+}
+
+fn repeat_times_in_another_archive(back_s: usize) {
     use Fault::*;
     let mut cluster = Cluster::idle(1, 5_000);
     cluster.suffer(&[(FailUploads, 25_000)]);
     let ms = cluster.clock_ms() - 100;
     let objects = std::mem::take(&mut cluster.run.world.archive.objects);
-    cluster.suffer(&[(Restart(-22_000), 3_000)]);
+    cluster.suffer(&[(Restart(back_s as i64 * -1_000), 3_000)]);
     cluster.recover(3);
     let leader = cluster.run.world.last_leader().expect("a leader");
     cluster.suffer(&[(FailUploads, 0), (Restart(0), 3_000)]);
@@ -301,8 +305,8 @@ fn repeated_times_are_recorded_again_if_their_record_went_to_another_archive() {
         cluster.suffer(&[(Leader(Step::Transfer), 1_000)]);
     }
     cluster.run.world.archive.objects = objects;
-    cluster.recover(25);
-    assert_eq!(cluster.check(ms), Ok(false));
+    cluster.recover(back_s + 3);
+    assert_eq!(cluster.check(ms), Ok(false), "{back_s} s");
 }
 
 #[test]
