@@ -472,8 +472,8 @@ impl Node {
         Some(self.backup.as_ref()?.marks.jumps.record(unix_ms, uptime).encode())
     }
 
-    /// Gives the backup the last [`Node::clock_record`] of an earlier process. Without a usable one, as after an upgrade,
-    /// it takes the Unix times at which the log's files were last written. Call it before the first turn.
+    /// Gives the backup the last [`Node::clock_record`] of an earlier process, and the Unix times at which the log's
+    /// files were last written. These cover a run that has saved no record. Call it before the first turn.
     pub(crate) fn restore_clock_record(
         &mut self,
         (bytes, log_dates_ms): (Option<&[u8]>, &[u64]),
@@ -490,9 +490,10 @@ impl Node {
         }
         let read_ms = self.unix_ms_at_zero.saturating_add(now_ms);
         let future = log_dates_ms.iter().copied().filter(|ms| ms.saturating_sub(read_ms) > JUMP_MS);
-        let Some(record) = record.or_else(|| ClockRecord::of_dates(future)) else { return };
+        let records = record.into_iter().chain(ClockRecord::of_dates(future));
         let uptime = Uptime { ms: uptime_ms, ..uptime };
-        if let Some(by_ms) = backup.marks.jumps.restore(record, unix_ms, uptime) {
+        let jumps_ms = records.filter_map(|it| backup.marks.jumps.restore(it, unix_ms, uptime));
+        if let Some(by_ms) = jumps_ms.min() {
             tracing::warn!(
                 by_ms,
                 "the clock was set since the last run; the backup refuses times that it skips or repeats"

@@ -400,12 +400,19 @@ fn damaged_record_of_the_clock_is_reported_and_replaced() {
 }
 
 #[test]
-fn times_up_to_the_dates_of_the_log_need_trust_if_the_clock_has_no_record() {
+fn times_up_to_the_dates_of_the_log_need_trust_if_the_record_of_the_clock_is_missing_or_old() {
+    [true, false].into_iter().for_each(date_log_in_the_future);
+}
+
+fn date_log_in_the_future(is_record_missing: bool) {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "1"));
+    next_clock_record(&lab);
     server.stop();
-    std::fs::remove_file(lab.path(CLOCK_FILE)).expect("a file");
+    if is_record_missing {
+        std::fs::remove_file(lab.path(CLOCK_FILE)).expect("a file");
+    }
     let date = SystemTime::now() + Duration::from_secs(300);
     for entry in std::fs::read_dir(lab.path("data/member/ringd/wal")).expect("a log") {
         let file = std::fs::File::open(entry.expect("an entry").path());
