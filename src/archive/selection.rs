@@ -166,7 +166,7 @@ pub fn select(
     let may_be_mixed = !joins.is_empty() || branches::precedes_unproven_gap(&branches, &chain);
     let notes = notes.chain(joins);
     let notes = notes.chain(describe_unconfirmed(&chain, &plan, zone));
-    let notes = notes.chain(describe_downtime(&plan, zone).filter(|_| warning.is_none()));
+    let notes = notes.chain(describe_downtime(&plan, zone));
     let notes = notes.chain(is_untimed.then(|| UNTIMED.to_owned())).collect();
     Ok(Selected { chain, plan, warning, notes, may_be_mixed })
 }

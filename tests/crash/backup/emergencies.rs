@@ -432,10 +432,18 @@ fn restore_to_a_time_without_a_leader_warns() {
     let mut server = start(&lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "2"));
     server.stop();
-    let output = lab.path("backup.db");
-    let line = format!("backup restore URL {flag} --output {}", output.display());
-    let (_, warnings) = lab.outputs(&line).expect("a restore");
-    assert!(warnings.contains("warning: no leader has recorded the time"), "{warnings}");
+    let expect_warning = |name: &str| {
+        let line = format!("backup restore URL {flag} --output {}", lab.path(name).display());
+        let (_, warnings) = lab.outputs(&line).expect("a restore");
+        assert!(warnings.contains("warning: no leader has recorded the time"), "{warnings}");
+    };
+    expect_warning("first.db");
+    // The warning about a copy without dates does not replace it.
+    let date = SystemTime::now() + Duration::from_secs(3_600);
+    for path in ["snapshots", "entries", "annotations"].into_iter().flat_map(|it| lab.objects(it)) {
+        std::fs::File::open(path).and_then(|it| it.set_modified(date)).expect("an object");
+    }
+    expect_warning("second.db");
 }
 
 #[test]
