@@ -39,6 +39,9 @@ const SAVED_SHARE_MIN: usize = 8;
 /// again with every later update, and new bases add at most a quarter to the differences.
 const REPEATED_BASES_MAX: usize = 4;
 
+/// The cost of compressing one byte. Decompressing it costs one unit.
+const COMPRESSION_COST: u64 = 2;
+
 /// A compressed value in the BASES tree.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Base {
@@ -144,6 +147,7 @@ pub(super) fn write(
     if !may_help(value) {
         return Ok(false);
     }
+    store.charge(COMPRESSION_COST * value.len() as u64);
     let descriptor = match as_difference(store.view(), record) {
         Some(descriptor) => descriptor,
         None => {
@@ -178,6 +182,7 @@ fn as_difference(view: View<'_>, record: &NewRecord<'_>) -> Option<Vec<u8>> {
     let by_base =
         (compressed.len() / 2).min(compressed.len() * REPEATED_BASES_MAX / updates as usize);
     let dictionary = base.decompress(&compressed, value.len())?;
+    view.charge(dictionary.len() as u64);
     let difference =
         lz4::compress(Some(&dictionary), value, by_base.min(compressed_bytes_max(value)))?;
     Some(Descriptor { base, updates, lease: record.kv.lease, difference: &difference }.encode())
@@ -193,6 +198,7 @@ pub(super) struct Compressed<'a> {
     pub value_len: usize,
     /// The compressed bytes of the base.
     base: Cow<'a, [u8]>,
+    view: View<'a>,
 }
 
 impl<'a> Compressed<'a> {
@@ -208,7 +214,7 @@ impl<'a> Compressed<'a> {
         let value_len =
             (len as usize).checked_sub(int_len(descriptor.lease)).ok_or_else(malformed)?;
         let base = descriptor.base.read(view, ahead_of == Some(descriptor.base.revision))?;
-        Ok(Compressed { descriptor, value_len, base })
+        Ok(Compressed { descriptor, value_len, base, view })
     }
 
     /// Appends at least the first `wanted` bytes of the value, or all of it if it is shorter.
@@ -216,6 +222,9 @@ impl<'a> Compressed<'a> {
         let (start, len) = (out.len(), lz4::beginning_len(wanted, self.value_len));
         out.resize(start + len, 0);
         let Descriptor { base, difference, .. } = self.descriptor;
+        let base_len =
+            if difference.is_empty() { 0 } else { lz4::base_beginning_len(len, base.value_len) };
+        self.view.charge((base_len + len) as u64);
         let expanded = match difference {
             [] => lz4::decompress(None, &self.base, &mut out[start..]),
             _ => base

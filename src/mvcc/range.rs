@@ -23,6 +23,7 @@ use super::stored::Stored;
 use super::wire::take_bytes;
 use crate::proto::etcdserverpb::RangeRequest;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use crate::store::cost;
 
 /// Field number of `kvs` in `etcdserverpb.RangeResponse`.
 pub const KVS: u8 = 2;
@@ -297,6 +298,9 @@ impl<'a> Reader<'a> {
             }
             seen = Seen::All(fetched);
         }
+        let comparisons = u64::from(rows.len().max(1).ilog2());
+        let round = rows.len() as u64 * COMPARISON_COST + compared_bytes / cost::BYTES_PER_UNIT;
+        self.view.charge(comparisons * round);
         sort.apply(&mut rows);
         let more = rows.len() as u64 > query.limit;
         rows.truncate(usize::try_from(query.limit).unwrap_or(usize::MAX));
@@ -356,6 +360,8 @@ pub(super) const KEYS_AT_ONCE_MAX: u64 = 10_000;
 /// Number of keys after which a range request with a limit estimates the size of its whole response, and reserves that
 /// much buffer space.
 const PAGE_SAMPLE_KEYS: u64 = 32;
+/// The cost of comparing and moving two keys in a sort.
+const COMPARISON_COST: u64 = 10;
 /// Maximum total bytes of values that are compared in one call when a range response is sorted by value.
 pub(super) const COMPARED_AT_ONCE_MAX_BYTES: u64 = 4 << 20;
 

@@ -80,6 +80,7 @@ impl<'a> Stored<'a> {
     /// Appends the encoded `KeyValue` to `out`.
     #[inline]
     pub(super) fn append(&self, out: &mut Vec<u8>) -> Result<(), MvccError> {
+        self.view.charge(self.encoded_len() as u64);
         out.reserve(self.encoded_len());
         out.extend_from_slice(self.head);
         self.rest.map_or(Ok(()), |rest| self.append_rest(rest, out))

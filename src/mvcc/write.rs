@@ -45,6 +45,11 @@ pub(super) struct WriteTxn<'m> {
 const MANY: u64 = if cfg!(test) { 2 } else { 16 };
 const FEW: u64 = if cfg!(test) { 2 } else { 4 };
 
+/// The cost of storing a put or a delete, without its value and its pages.
+const CHANGE_COST: u64 = 1_000;
+/// The same for a delete that shares its leaves with many others.
+const BULK_CHANGE_COST: u64 = 300;
+
 /// The keys that a bulk delete has deleted in one B-tree leaf.
 #[derive(Default)]
 struct Deletions {
@@ -313,6 +318,7 @@ impl<'m> WriteTxn<'m> {
             let len = record.encoded_len();
             self.store.append_with(edge, &revision, len, |slice| record.encode(slice))?;
         }
+        self.store.charge(BULK_CHANGE_COST * deletions.changes.len() as u64);
         self.changes += deletions.changes.len() as u32;
         self.mvcc.counts.changes += deletions.changes.len() as u64;
         // For a revoked lease, the caller detaches all these keys with one range delete.
@@ -443,6 +449,7 @@ impl<'m> WriteTxn<'m> {
         revision: Revision,
         kv: KeyValue<'_>,
     ) -> Result<(), MvccError> {
+        self.store.charge(CHANGE_COST + (kv.key.len() + kv.value.len()) as u64);
         let record = NewRecord { prev: former.map(|version| version.revision), kv };
         if self.mvcc.compresses && compression::write(self.store, revision, &record)? {
             return Ok(());

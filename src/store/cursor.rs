@@ -3,6 +3,7 @@
 //! A cursor is before the first entry, on an entry, or after the last. It holds the path to its leaf. The tree cannot
 //! change meanwhile, because the cursor borrows the store.
 
+use super::cost;
 use super::long_key::{is_long, search_key};
 use super::meta::Root;
 use super::node::{FLAG_OVERFLOW, Node, Parts, Slot};
@@ -413,6 +414,7 @@ impl<'a> Cursor<'a> {
         if self.has_long_key {
             return self.enter_leaf(leaf, index);
         }
+        self.pages.charge(cost::ENTRY);
         let slot = leaf.slot(index);
         self.key.truncate(leaf.prefix_len());
         self.key.extend_from_slice(leaf.leaf_suffix(slot));
@@ -428,6 +430,7 @@ impl<'a> Cursor<'a> {
         self.has_long_key = true;
         self.key.clear();
         self.key.extend_from_slice(overflow::key(run));
+        self.pages.charge(self.key.len() as u64);
         Ok(())
     }
 }

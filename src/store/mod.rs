@@ -28,6 +28,7 @@ mod bits;
 mod check;
 mod checkpoint;
 mod compat;
+pub(crate) mod cost;
 mod cursor;
 mod defrag;
 mod edit;

@@ -4,6 +4,7 @@
 //! A frame holds a dirty page or overflow run until its write completes.
 
 use super::bits::PageSet;
+use super::cost;
 use super::frames::{Frame, FrameId, FrameMemory, Frames};
 use super::limits::{LEAVES_AHEAD, PAGE_SIZE, SPARE_BUFFERS_MAX};
 use super::map::{Map, Warmer};
@@ -56,6 +57,7 @@ pub struct Pages {
     /// A small hash table of the leaves that were recently requested from the disk in advance, so that they are not
     /// requested twice. It holds page numbers, each at the index `page % length`.
     asked: Arc<[AtomicU32; 8 * LEAVES_AHEAD]>,
+    pub(super) cost: Cell<u64>,
     /// Number of page lookups. Tests use it to bound the cost of an operation.
     #[cfg(test)]
     pub lookups: Cell<u64>,
@@ -90,6 +92,7 @@ impl Pages {
             missing: RefCell::default(),
             found: RefCell::default(),
             asked: Arc::new([const { AtomicU32::new(PageId::NONE.0) }; _]),
+            cost: Cell::new(0),
             #[cfg(test)]
             lookups: Cell::new(0),
             #[cfg(test)]
@@ -417,6 +420,7 @@ impl Pages {
     ) -> Result<TxnId, Corruption> {
         #[cfg(test)]
         self.lookups.set(self.lookups.get() + 1);
+        self.charge(cost::PAGE_COPY);
         if let Some(from) = self.frame_of(of) {
             expect_node(Node(self.frames.page(from)), of, stamp, level)?;
             self.frames.copy(from, to);

@@ -16,6 +16,7 @@
 //!
 //! The structure of a page is validated only at its first read. Later, the checksum proves that it is unchanged.
 
+use super::cost;
 use super::limits::{MARK_TICK_MS, MARK_TICKS, RECENTLY_VERIFIED_PAGES, RUN_AHEAD_PAGES};
 use super::node::{self, Node, Slot};
 use super::overflow::{self, OverflowRef};
@@ -100,6 +101,7 @@ impl<'a> PageReader<'a> {
     fn read(self, page: PageId, state: State) -> Result<&'a Page, Corruption> {
         #[cfg(test)]
         self.lookups.set(self.lookups.get() + 1);
+        self.charge(cost::PAGE);
         match (state, self.trust) {
             (State::Dirty(frame), _) => return Ok(self.pages.dirty(frame)),
             (State::Marked(at), Trust::Marks(now)) if now.since(at) < MARK_TICKS => {}
@@ -323,6 +325,7 @@ impl Pages {
     fn verify_bytes(&self, id: PageId, pages: &[Page], is_first: bool) -> Result<(), Corruption> {
         #[cfg(test)]
         self.verifications.set(self.verifications.get() + 1);
+        self.charge(size_of_val(pages) as u64 / cost::BYTES_PER_UNIT);
         let (bad, page) = (|what| Corruption::new(id, what), &pages[0]);
         if !is_sealed(self.seed(), overflow::bytes(pages)) {
             let is_run = page.kind() == KIND_OVERFLOW;

@@ -1,0 +1,49 @@
+//! Counts the work of the store and of its users, so that the event loop can limit and share it without a clock.
+//!
+//! One unit of cost is about a nanosecond of CPU time. A byte that is sent to a client costs one unit. The same requests on
+//! the same store always cost the same.
+
+use super::pages::Pages;
+use super::{Store, View};
+
+/// Finding a page, and searching it.
+pub(super) const PAGE: u64 = 80;
+/// Copying a page before it is changed, and writing it later.
+pub(super) const PAGE_COPY: u64 = 2_000;
+/// Moving a cursor to an entry, and decoding that entry.
+pub(crate) const ENTRY: u64 = 60;
+/// Number of bytes that one unit verifies, copies or compares.
+pub(crate) const BYTES_PER_UNIT: u64 = 8;
+
+impl Pages {
+    #[inline]
+    pub(super) fn charge(&self, cost: u64) {
+        self.cost.set(self.cost.get() + cost);
+    }
+}
+
+impl View<'_> {
+    /// Counts work that the store cannot see, such as the decompression of a value.
+    #[inline]
+    pub(crate) fn charge(self, cost: u64) {
+        self.pages.charge(cost);
+    }
+
+    /// Like [`Store::cost`]. A view of a read guard has its own count.
+    pub(crate) fn cost(self) -> u64 {
+        self.pages.cost.get()
+    }
+}
+
+impl Store {
+    /// The cost of all work on this thread since the store was opened.
+    #[inline]
+    pub(crate) fn cost(&self) -> u64 {
+        self.pages.cost.get()
+    }
+
+    #[inline]
+    pub(crate) fn charge(&self, cost: u64) {
+        self.pages.charge(cost);
+    }
+}
