@@ -17,6 +17,9 @@ pub const APPLY_ENTRIES_MAX: usize = 4_096;
 /// Maximum bytes of entries that are applied in one batch; applying that much takes a few milliseconds. A limit on the
 /// number of entries is not enough, because the time for large transactions depends on their size.
 pub const APPLY_BYTES_MAX: usize = 256 << 10;
+/// A batch ends with the entry that reaches this cost (`store::cost`), which is about three milliseconds. A small entry can
+/// read or write much.
+pub const APPLY_COST_MAX: u64 = 3_000_000;
 
 /// Bytes of dirty pages at which log replay at startup begins a store checkpoint. At 1.5 times this value, replay waits
 /// for the disk. The value equals a running server's lowest checkpoint threshold. It is kept that low because the

@@ -1,7 +1,9 @@
 //! Applies committed entries in batches, and reports each outcome for the request that waits for it.
 
 use crate::apply::envelope;
-use crate::node::limits::{APPLY_BYTES_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE};
+use crate::node::limits::{
+    APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE,
+};
 use crate::node::{Node, Output};
 use crate::raft::{EntryKind, LogIndex};
 use crate::store::Corruption;
@@ -14,6 +16,7 @@ impl Node {
         output: &mut Output,
     ) -> Result<bool, Corruption> {
         let (mut applied, mut bytes) = (0, 0);
+        let cost_max = self.applier.store.cost() + APPLY_COST_MAX;
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
         let open = self.requests.proposals.len().max(self.requests.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
@@ -26,7 +29,8 @@ impl Node {
             && let Some(entry) = self.requests.committed.pop_front()
         {
             // A compaction starts a new batch, so that watchers get the earlier events before they are compacted.
-            let is_enough = applied == most || bytes >= APPLY_BYTES_MAX;
+            let cost = self.applier.store.cost();
+            let is_enough = applied == most || bytes >= APPLY_BYTES_MAX || cost >= cost_max;
             let is_later = dated_to.is_some_and(|last| entry.index > last);
             if is_enough || (applied > 0 && (is_later || envelope::is_compaction(&entry.data))) {
                 self.requests.committed.push_front(entry);
