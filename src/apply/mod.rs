@@ -42,7 +42,7 @@ use crate::autopilot::Spec;
 use crate::lease::{LeaseId, Lessor, TTL_MAX_S};
 use crate::membership::{ChangeError, Cluster};
 use crate::mutants::{self, Mutant};
-use crate::mvcc::{HashKv, Interval, Mvcc, MvccError};
+use crate::mvcc::{HashKv, Interval, Mvcc, MvccError, Path};
 use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmType, CompactionRequest, LeaseCheckpointRequest, LeaseGrantRequest,
     LeaseGrantResponse, LeaseRevokeRequest, PutRequest, TxnRequest, alarm_request::AlarmAction,
@@ -180,6 +180,8 @@ pub struct Applier {
     applied_term: u64,
     /// Whether this is only the outline of a store (`outline.rs`).
     is_outline: bool,
+    /// The compares of the next entry, as far as they are evaluated. A snapshot replaces the whole `Applier`.
+    path: Path,
 }
 
 impl Applier {
@@ -263,6 +265,7 @@ impl Applier {
             applied_index,
             applied_term,
             is_outline: false,
+            path: Path::default(),
         })
     }
 
@@ -314,31 +317,47 @@ impl Applier {
         data: &bytes::Bytes,
         now_ms: u64,
     ) -> Result<Outcome, Corruption> {
-        self.apply_observed(index, term, data, now_ms, |_, _, _, _| Ok(()))
+        let outcome =
+            self.apply_observed((index, term), data, now_ms, u64::MAX, |_, _, _, _| Ok(()));
+        Ok(outcome?.expect("an unlimited budget decides all compares"))
     }
 
     /// Like [`Applier::apply`]. If the request succeeds, `observe` gets the new state, and the proposal ID, the user and
     /// the request of the entry.
+    ///
+    /// Returns `None` and changes nothing if the compares of a transaction need more than `steps` keys. The next call must
+    /// get the same entry, and continues them.
     #[inline]
     pub(crate) fn apply_observed(
         &mut self,
-        index: u64,
-        term: u64,
+        (index, term): (u64, u64),
         data: &bytes::Bytes,
         now_ms: u64,
+        steps: u64,
         observe: impl FnOnce(&Applier, u64, &Identity, &Request) -> Result<(), Corruption>,
-    ) -> Result<Outcome, Corruption> {
-        self.advance(index, term);
+    ) -> Result<Option<Outcome>, Corruption> {
         if data.is_empty() {
+            self.advance(index, term);
             // The empty entry that a new leader appends to find out what is committed.
             self.apply_empty()?;
-            return Ok(Outcome { id: 0, result: Ok(self.reply(Vec::new())) });
+            return Ok(Some(Outcome { id: 0, result: Ok(self.reply(Vec::new())) }));
         }
         // A request that does not decode never becomes an entry, and checksums protect the log.
         let DecodedEntry { id, who, request } =
             envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
+        if let Request::Txn(txn) = &request
+            && Path::may_take_long(txn)
+            && !self.is_outline
+            && self.check(&who, &request, data).is_ok()
+        {
+            let reader = self.mvcc.reader(self.store.view());
+            if !self.path.decide(&reader, txn, steps).map_err(MvccError::into_corruption)? {
+                return Ok(None);
+            }
+        }
+        self.advance(index, term);
         if self.is_outline && !outline::is_changed_by(&request) {
-            return Ok(Outcome { id, result: Err(ApplyError::Corrupt) });
+            return Ok(Some(Outcome { id, result: Err(ApplyError::Corrupt) }));
         }
         if matches!(request, Request::Alarm(_))
             && let Some(mark) = history::Mark::of(data)
@@ -356,7 +375,7 @@ impl Applier {
         match result {
             // Corruption is local to this member. As an outcome, it would fail an entry that the others apply.
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
-            result => Ok(Outcome { id, result }),
+            result => Ok(Some(Outcome { id, result })),
         }
     }
 
@@ -448,14 +467,16 @@ impl Applier {
         entry: &[u8],
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
+        // Taken first, so that the next entry never finds it.
+        let path = std::mem::take(&mut self.path);
         // Same order as in etcd: alarms, then permissions. It decides which error the client gets.
-        self.admit(request, entry)?;
+        self.counts.growing += u64::from(self.admit(request, entry)?);
         if self.auth.is_enabled() {
             self.authorize(who, request, entry)?;
         }
         match request {
             Request::Put(request) => self.put(request),
-            Request::Txn(request) => self.txn(request),
+            Request::Txn(request) => self.txn(request, path),
             Request::DeleteRange(request) => {
                 Ok(self.mvcc.delete_range(&mut self.store, request)?)
             }
@@ -494,8 +515,14 @@ impl Applier {
         }
     }
 
-    /// Checks a request against the active alarms. Fails if a CORRUPT or NOSPACE alarm forbids the request.
-    fn admit(&mut self, request: &Request, entry: &[u8]) -> Result<(), ApplyError> {
+    /// Fails if [`Applier::dispatch`] would refuse the request without reading a key.
+    fn check(&self, who: &Identity, request: &Request, entry: &[u8]) -> Result<(), ApplyError> {
+        self.admit(request, entry)?;
+        if self.auth.is_enabled() { self.authorize(who, request, entry) } else { Ok(()) }
+    }
+
+    /// Fails if a CORRUPT or NOSPACE alarm forbids the request. Otherwise returns whether it can make the store grow.
+    fn admit(&self, request: &Request, entry: &[u8]) -> Result<bool, ApplyError> {
         // Alarm requests must stay allowed, or an alarm could never be disarmed.
         let writes = !matches!(
             request,
@@ -520,8 +547,7 @@ impl Applier {
         if grows && self.alarms.active(AlarmType::Nospace) {
             return Err(ApplyError::NoSpace);
         }
-        self.counts.growing += u64::from(grows);
-        Ok(())
+        Ok(grows)
     }
 
     /// Applies a log entry that starts or ends a downgrade. An entry that ends one may name a version, and the cluster
@@ -596,11 +622,11 @@ impl Applier {
         Ok(self.mvcc.put(&mut self.store, request)?)
     }
 
-    fn txn(&mut self, request: &TxnRequest) -> Result<Reply, ApplyError> {
+    fn txn(&mut self, request: &TxnRequest, path: Path) -> Result<Reply, ApplyError> {
         self.counts.txns += 1;
         let lessor = &self.lessor;
         let lease_exists = |id| lessor.contains(LeaseId(id));
-        Ok(self.mvcc.txn(&mut self.store, request, &lease_exists)?)
+        Ok(self.mvcc.resume_txn(&mut self.store, request, path, &lease_exists)?)
     }
 
     fn compact(&mut self, request: &CompactionRequest) -> Result<Reply, ApplyError> {

@@ -17,6 +17,10 @@ use super::record::KeyMeta;
 use super::revision::Revision;
 use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use crate::store::cost;
+
+/// Reading a value counts as one step for each this much of its cost.
+const STEP_COST: u64 = 128;
 
 /// Progress of evaluating a transaction's compares.
 #[derive(Debug, Default)]
@@ -46,6 +50,9 @@ impl Reader<'_> {
         steps: &mut u64,
     ) -> Result<Option<bool>, MvccError> {
         while let Some(compare) = compares.get(progress.conditions) {
+            if *steps == 0 {
+                return Ok(None);
+            }
             match self.holds(compare, &mut progress.keys, steps)? {
                 Some(true) => progress.conditions += 1,
                 undecided_or_not => return Ok(undecided_or_not),
@@ -71,7 +78,7 @@ impl Reader<'_> {
                 Some(version) => {
                     let (revision, meta) = (version.revision, version.meta);
                     let entry = Entry { prefix: key.prefix(), revision, meta };
-                    self.holds_for(compare, &entry).map(Some)
+                    self.holds_for(compare, &entry, steps).map(Some)
                 }
             };
         }
@@ -83,7 +90,7 @@ impl Reader<'_> {
         }
         loop {
             let entry = scan.entry()?;
-            if !self.holds_for(compare, &entry)? {
+            if !self.holds_for(compare, &entry, steps)? {
                 return Ok(Some(false));
             }
             // Check the budget only after a key, so that every call makes progress.
@@ -98,7 +105,12 @@ impl Reader<'_> {
         }
     }
 
-    fn holds_for(&self, compare: &Compare, entry: &Entry<'_>) -> Result<bool, MvccError> {
+    fn holds_for(
+        &self,
+        compare: &Compare,
+        entry: &Entry<'_>,
+        steps: &mut u64,
+    ) -> Result<bool, MvccError> {
         let ordering = if compare.target == CompareTarget::Value as i32 {
             let wanted: &[u8] = match &compare.target_union {
                 Some(TargetUnion::Value(value)) => value,
@@ -110,12 +122,12 @@ impl Reader<'_> {
                 // The value need not be read: any order but `Equal` gives the same result.
                 Ordering::Less
             } else {
+                let before = self.view.cost();
                 // One byte beyond the operand decides the order, however long the value is.
-                self.stored(entry.revision)?
-                    .value_beginning(wanted.len() + 1)?
-                    .0
-                    .as_ref()
-                    .cmp(wanted)
+                let (value, _) = self.stored(entry.revision)?.value_beginning(wanted.len() + 1)?;
+                self.view.charge(wanted.len() as u64 / cost::BYTES_PER_UNIT);
+                *steps = steps.saturating_sub((self.view.cost() - before) / STEP_COST);
+                value.as_ref().cmp(wanted)
             }
         } else {
             integer_ordering(compare, entry.revision, &entry.meta)

@@ -78,6 +78,7 @@ pub use record::key_of as key_in_message;
 pub use residency_probe::ResidencyProbe;
 pub use response::LargeResponse;
 pub use revision::Revision;
+pub(crate) use txn::Path;
 pub use txn::{is_read_only, is_serializable};
 pub(crate) use versions::SizeScan;
 pub use write::Reply;

@@ -279,7 +279,7 @@ impl LargeResponse {
         keys_max: u64,
     ) -> Result<Option<u64>, MvccError> {
         if let Some((request, progress)) = &mut self.undecided {
-            let mut steps = keys_max;
+            let mut steps = keys_max.max(1);
             let Some(succeeded) = reader.hold_from(&request.compare, progress, &mut steps)? else {
                 return Ok(None);
             };

@@ -19,8 +19,9 @@ use super::reader::{Moment, Reader};
 use super::response::ResponseBuilder;
 use super::wire::{put_bytes, put_delimited, put_int};
 use super::write::{Reply, WriteTxn};
+use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use crate::proto::etcdserverpb::{Compare, RangeRequest, RequestOp, TxnRequest};
 use crate::store::Store;
 
 /// Field number of `header` in the response messages. The next constants are the other field numbers that a
@@ -63,7 +64,18 @@ impl Mvcc {
         request: &TxnRequest,
         lease_exists: &dyn Fn(i64) -> bool,
     ) -> Result<Reply, MvccError> {
-        self.run_txn(store, request, lease_exists, true)
+        self.resume_txn(store, request, Path::default(), lease_exists)
+    }
+
+    /// Like [`Mvcc::txn`]. `path` may have decided some compares, if no key has changed since.
+    pub(crate) fn resume_txn(
+        &mut self,
+        store: &mut Store,
+        request: &TxnRequest,
+        path: Path,
+        lease_exists: &dyn Fn(i64) -> bool,
+    ) -> Result<Reply, MvccError> {
+        self.run_txn(store, request, path, lease_exists, true)
     }
 
     /// Like [`Mvcc::txn`], for when no client waits for the response. Skips the range requests, and returns an empty
@@ -74,18 +86,22 @@ impl Mvcc {
         request: &TxnRequest,
         lease_exists: &dyn Fn(i64) -> bool,
     ) -> Result<Reply, MvccError> {
-        self.run_txn(store, request, lease_exists, false)
+        self.run_txn(store, request, Path::default(), lease_exists, false)
     }
 
     fn run_txn(
         &mut self,
         store: &mut Store,
         request: &TxnRequest,
+        mut path: Path,
         lease_exists: &dyn Fn(i64) -> bool,
         wants_response: bool,
     ) -> Result<Reply, MvccError> {
         let reader = self.reader(store.view());
-        let path = Path::decide(&reader, request)?;
+        assert!(
+            path.decide(&reader, request, u64::MAX)?,
+            "an unlimited budget decides all compares"
+        );
         // The store cannot roll back, so every client error must be found before the first write.
         check(&reader, request, lease_exists, &mut path.steps())?;
         let mut body = ResponseBuilder::at_once(self.at_once_bytes);
@@ -133,7 +149,7 @@ impl Reader<'_> {
         succeeded: bool,
         out: &mut ResponseBuilder,
     ) -> Result<(), MvccError> {
-        let path = Path(SmallVec::from_slice(&[succeeded]));
+        let path = Path { branches: SmallVec::from_slice(&[succeeded]), ..Path::default() };
         // A read-only transaction has no puts, so no lease is ever looked up.
         check(self, request, &|_| true, &mut path.steps())?;
         for op in branch(request, &mut path.steps(), out) {
@@ -147,30 +163,64 @@ impl Reader<'_> {
 
 /// The branch that a transaction takes, and the branches of its nested transactions that run, in depth-first order.
 /// True means that the compares succeeded. Validation and execution both follow these branches.
-struct Path(SmallVec<[bool; 8]>);
+#[derive(Default)]
+pub(crate) struct Path {
+    branches: SmallVec<[bool; 8]>,
+    /// How far the compares for the next branch are evaluated.
+    progress: CompareProgress,
+}
 
 struct Steps<'p>(std::slice::Iter<'p, bool>);
 
 impl Path {
-    fn decide(reader: &Reader<'_>, request: &TxnRequest) -> Result<Path, MvccError> {
-        let mut path = Path(SmallVec::new());
-        path.decide_into(reader, request)?;
-        Ok(path)
+    /// Whether the compares of `request` may take much longer than its size suggests.
+    pub(crate) fn may_take_long(request: &TxnRequest) -> bool {
+        let reads_much =
+            |it: &Compare| !it.range_end.is_empty() || it.target == CompareTarget::Value as i32;
+        request.compare.iter().any(reads_much)
+            || operations(request).any(|op| matches!(op.request, Some(Request::RequestTxn(_))))
     }
 
-    fn decide_into(&mut self, reader: &Reader<'_>, request: &TxnRequest) -> Result<(), MvccError> {
-        let succeeded = reader.all_hold(&request.compare)?;
-        self.0.push(succeeded);
+    /// Continues the compares for about `steps` keys. Returns whether all branches are decided.
+    pub(crate) fn decide(
+        &mut self,
+        reader: &Reader<'_>,
+        request: &TxnRequest,
+        mut steps: u64,
+    ) -> Result<bool, MvccError> {
+        self.decide_from(reader, request, &mut 0, &mut steps)
+    }
+
+    /// `position` is that of `request` in `branches`.
+    fn decide_from(
+        &mut self,
+        reader: &Reader<'_>,
+        request: &TxnRequest,
+        position: &mut usize,
+        steps: &mut u64,
+    ) -> Result<bool, MvccError> {
+        if *position == self.branches.len() {
+            let Some(succeeded) = reader.hold_from(&request.compare, &mut self.progress, steps)?
+            else {
+                return Ok(false);
+            };
+            self.branches.push(succeeded);
+            self.progress = CompareProgress::default();
+        }
+        let succeeded = self.branches[*position];
+        *position += 1;
         for op in if succeeded { &request.success } else { &request.failure } {
-            if let Some(Request::RequestTxn(nested)) = &op.request {
-                self.decide_into(reader, nested)?;
+            if let Some(Request::RequestTxn(nested)) = &op.request
+                && !self.decide_from(reader, nested, position, steps)?
+            {
+                return Ok(false);
             }
         }
-        Ok(())
+        Ok(true)
     }
 
     fn steps(&self) -> Steps<'_> {
-        Steps(self.0.iter())
+        Steps(self.branches.iter())
     }
 }
 

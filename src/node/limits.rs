@@ -20,6 +20,8 @@ pub const APPLY_BYTES_MAX: usize = 256 << 10;
 /// A batch ends with the entry that reaches this cost (`store::cost`), which is about three milliseconds. A small entry can
 /// read or write much.
 pub const APPLY_COST_MAX: u64 = 3_000_000;
+/// The compares of one entry check this many keys in a turn, which takes one to two milliseconds.
+pub const COMPARED_KEYS_PER_TURN: u64 = 10_000;
 
 /// Bytes of dirty pages at which log replay at startup begins a store checkpoint. At 1.5 times this value, replay waits
 /// for the disk. The value equals a running server's lowest checkpoint threshold. It is kept that low because the

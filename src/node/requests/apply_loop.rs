@@ -40,16 +40,18 @@ impl Node {
                 // The log of an etcd cluster begins with entries that add its initial members.
                 self.applier.forget_members()?;
             }
-            applied += 1;
-            bytes += entry.data.len();
             let term_before = self.applier.applied_term();
             let outcome = match entry.kind {
                 EntryKind::Normal => {
+                    let Some(outcome) = self.apply_request(&entry, now_ms)? else {
+                        self.requests.committed.push_front(entry);
+                        break;
+                    };
                     if !entry.data.is_empty() {
                         requests =
                             Some((requests.map_or(entry.term, |(term, _)| term), entry.index));
                     }
-                    self.apply_request(&entry, now_ms)?
+                    outcome
                 }
                 EntryKind::ConfChange => {
                     is_changed = true;
@@ -57,6 +59,8 @@ impl Node {
                     self.apply_change(&entry)?
                 }
             };
+            applied += 1;
+            bytes += entry.data.len();
             if self.applier.note_term(term_before, outcome.id)? {
                 // A peer must learn of the term before it can get a snapshot with it.
                 self.renew_status();

@@ -14,6 +14,7 @@ use crate::auth::{self, Identity};
 use crate::membership::Change;
 use crate::mvcc::{MvccError, Revision};
 use crate::node::Node;
+use crate::node::limits::COMPARED_KEYS_PER_TURN;
 use crate::node::limits::{AUDIT_GAP_CHANGES_MAX, AUDIT_ORIGINS_MAX};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::raft::Entry;
@@ -107,18 +108,25 @@ impl Node {
         &mut self,
         entry: &Entry,
         now_ms: u64,
-    ) -> Result<Outcome, Corruption> {
+    ) -> Result<Option<Outcome>, Corruption> {
         let (index, term, unix_ms) = (entry.index.0, entry.term.0, self.unix_ms());
+        let (data, steps) = (&entry.data, COMPARED_KEYS_PER_TURN);
         let Some(audit) = self.requests.audit.as_mut().filter(|audit| audit.logged_to < index)
         else {
-            return self.applier.apply(index, term, &entry.data, now_ms);
+            return self.applier.apply_observed(
+                (index, term),
+                data,
+                now_ms,
+                steps,
+                |_, _, _, _| Ok(()),
+            );
         };
         let before = self.applier.mvcc.current_revision();
         let observe = |applier: &Applier, id, who: &Identity, request: &Request| {
             let applied = Applied { applier, id, user: &who.user, unix_ms };
             audit.request(applied, request, &entry.data, before).map_err(MvccError::into_corruption)
         };
-        self.applier.apply_observed(index, term, &entry.data, now_ms, observe)
+        self.applier.apply_observed((index, term), data, now_ms, steps, observe)
     }
 
     pub(in crate::node) fn audit_change(&mut self, id: u64, change: &Change) {

@@ -3,9 +3,12 @@
 use prost::Message;
 
 use super::fixture::{Fixture, Peer, frame};
+use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use crate::proto::etcdserverpb::{
+    Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
@@ -101,4 +104,40 @@ fn puts_that_keep_a_large_value_make_no_long_turn() {
         flood.call(0, PUT, &PutRequest { ignore_value: true, ..put("large", Vec::new()) });
     }
     assert!(flood.finish() > 10);
+}
+
+#[test]
+fn compares_of_compressed_values_are_spread_over_turns() {
+    let mut flood = Flood::new(1);
+    flood.fixture.server.node_mut().set_compression(true);
+    for n in 0..30 {
+        let value = vec![if n < 29 { b'b' } else { b'a' }; 40_000];
+        flood.call(0, PUT, &put(&format!("key/{n:02}"), value));
+    }
+    flood.finish();
+    let above = |bound: &'static str| Compare {
+        result: CompareResult::Greater as i32,
+        target: CompareTarget::Value as i32,
+        key: "key/".into(),
+        range_end: "key0".into(),
+        target_union: Some(TargetUnion::Value(bound.into())),
+    };
+    // With "b", only the last key of the last compare fails.
+    for (bound, holds) in [("a", true), ("b", false)] {
+        let compare = [vec![above("a"); 40], vec![above(bound)]].concat();
+        let read = TxnRequest { compare, ..Default::default() };
+        let success = vec![op(Request::RequestPut(put("held", Vec::new())))];
+        let write = TxnRequest { success, ..read.clone() };
+        let nested =
+            TxnRequest { success: vec![op(Request::RequestTxn(write.clone()))], ..read.clone() };
+        for (txn, writes) in [(read, false), (write, holds), (nested, holds)] {
+            let before = flood.fixture.server.node().applier.mvcc.current_revision();
+            flood.call(0, TXN, &txn);
+            let (_, stream) = flood.open[0];
+            assert!(flood.finish() > 10);
+            let response: TxnResponse = flood.peers[0].answers[&stream].message();
+            let revision = response.header.unwrap().revision;
+            assert_eq!((response.succeeded, revision), (holds, before + i64::from(writes)));
+        }
+    }
 }
