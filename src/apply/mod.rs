@@ -467,7 +467,7 @@ impl Applier {
         entry: &[u8],
         now_ms: u64,
     ) -> Result<Reply, ApplyError> {
-        // Taken first, so that the next entry never finds it.
+        // The path is taken before any early return, so that the next entry cannot inherit it.
         let path = std::mem::take(&mut self.path);
         // Same order as in etcd: alarms, then permissions. It decides which error the client gets.
         self.counts.growing += u64::from(self.admit(request, entry)?);

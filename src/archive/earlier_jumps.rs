@@ -40,7 +40,7 @@ pub(crate) fn describe((from_ms, to_ms): (u64, u64), zone: &TimeZone) -> String 
     }
 }
 
-/// Whether any such jump is larger than the clocks of two leaders may differ.
+/// Whether any such jump exceeds the tolerated difference between two leaders' clocks.
 pub(super) fn any_is_large(timeline: &Timeline) -> bool {
     all(timeline).any(|(_, (from_ms, to_ms))| from_ms.abs_diff(to_ms) > TOLERANCE_MS)
 }

@@ -19,7 +19,7 @@ use crate::proto::etcdserverpb::Compare;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::store::cost;
 
-/// Reading a value counts as one step for each this much of its cost.
+/// The cost of one step. Reading a value takes as many steps as its cost amounts to.
 const STEP_COST: u64 = 128;
 
 /// Progress of evaluating a transaction's compares.

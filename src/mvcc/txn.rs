@@ -191,7 +191,7 @@ impl Path {
         self.decide_from(reader, request, &mut 0, &mut steps)
     }
 
-    /// `position` is that of `request` in `branches`.
+    /// `position` is the index in `branches` of the branch of `request`.
     fn decide_from(
         &mut self,
         reader: &Reader<'_>,

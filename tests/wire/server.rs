@@ -137,7 +137,7 @@ fn has_full_segments(test: &str) -> bool {
         .any(|module| test.starts_with(module))
 }
 
-/// Interrupts the child `pid` if it runs an earlier release, and sleeps. The caller must not have waited for the child.
+/// Interrupts the child `pid` if it is a sleeping process of an earlier release. The caller must not have reaped it.
 ///
 /// On a busy machine, releases up to 0.3.0 can sleep in io_uring for ever at their start, although tasks are runnable
 /// (`src/shell/runtime/parking.rs`). The current build is never interrupted, so the same fault would fail its tests.

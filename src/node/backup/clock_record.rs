@@ -14,7 +14,7 @@
 pub(crate) const CLOCK_RECORD_INTERVAL_MS: u64 = 1_000;
 /// The record fills one sector, so that a crash cannot tear it.
 pub(crate) const CLOCK_RECORD_BYTES: usize = 512;
-/// The archive usually has the times of all writes that are older than this: the longest upload interval, and its upload.
+/// A file's date stands for a period of this length: the longest upload interval, plus a minute for the upload.
 const UNRECORDED_WRITES_MS: u64 = 360_000;
 const CRC_OFFSET: usize = CLOCK_RECORD_BYTES - 4;
 const BOOT_OFFSET: usize = CRC_OFFSET - 4;
@@ -22,16 +22,16 @@ const UPTIME_OFFSET: usize = BOOT_OFFSET - 8;
 const EARLIER_MAX: usize = UPTIME_OFFSET / 16 - 2;
 const _: () = assert!(UPTIME_OFFSET == 496 && EARLIER_MAX == 29);
 
-/// The time since the machine has booted, which nobody can set. It shows how long no process has run.
+/// The machine's uptime. It measures a member's downtime, even if the wall clock was set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Uptime {
-    /// Differs after each boot; 0 if it is unknown.
+    /// A checksum of the boot ID; 0 if that is unknown.
     pub boot: u32,
     pub ms: u64,
 }
 
 impl Uptime {
-    /// `None` if the machine may have booted since `earlier`.
+    /// Returns the milliseconds since `earlier`, or `None` if the machine may have rebooted.
     pub(super) fn since(self, earlier: Uptime) -> Option<u64> {
         self.ms.checked_sub(earlier.ms).filter(|_| self.boot != 0 && self.boot == earlier.boot)
     }

@@ -17,7 +17,8 @@ const JUMPS_MAX: usize = 4_096;
 const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
 /// Before a reboot, a process may have run for this long after the time of its last record.
 const AFTER_RECORD_MS: u64 = 2 * CLOCK_RECORD_INTERVAL_MS;
-/// Exceeds the error of any wrong time zone. A clock that was years ahead must not cause annotations for years.
+/// A future period is kept only if it begins within this time, which covers any wrong time zone. Otherwise a clock that
+/// was years ahead would cause annotations for years.
 const REPEATING_MAX_MS: u64 = 24 * 3_600_000;
 /// A jump ahead by at most this does not begin a new period of `Jumps::since_ms`.
 const SKIPPED_MAX_MS: u64 = 60_000;
@@ -57,8 +58,8 @@ pub(super) struct Jumps {
     lost: u64,
     /// The clock may have shown all times from this Unix time up to now.
     since_ms: u64,
-    /// The periods of the last summary that the clock repeats within `REPEATING_MAX_MS`. That summary may be in another
-    /// archive, as when a directory is not mounted, so the next one has them too.
+    /// The periods that the clock is repeating, or will repeat within `REPEATING_MAX_MS`. Each summary includes them,
+    /// because the last one may have gone to the wrong archive, such as an unmounted directory.
     repeating: Vec<Period>,
 }
 
@@ -68,7 +69,7 @@ impl Jumps {
         Jumps { since_ms: unix_ms.saturating_sub(BEFORE_START_MS), ..Jumps::default() }
     }
 
-    /// What a later process must know, if this one ends at the Unix time `unix_ms`.
+    /// Builds the clock record for the Unix time `unix_ms`. The member reads it after a restart.
     pub fn record(&self, unix_ms: u64, uptime: Uptime) -> ClockRecord {
         let earlier =
             self.jumps.iter().map(|(it, since_ms)| (*since_ms, it.readings(it.from_ms)[1]));
@@ -80,17 +81,17 @@ impl Jumps {
         }
     }
 
-    /// Takes over the record of an earlier process, at the Unix time `unix_ms`. Each of its periods ends with a jump to
-    /// that time, or with a jump of no length if it is in the past. Returns by how much the clock was set meanwhile.
+    /// Loads the record of an earlier process at the Unix time `unix_ms`. A period that ends in the future becomes a jump
+    /// back to `unix_ms`, and a past one a jump of length 0. Returns the size of the jump during the downtime, if any.
     pub fn restore(&mut self, record: ClockRecord, unix_ms: u64, uptime: Uptime) -> Option<i64> {
         let ClockRecord { skipped, current: (first_ms, saved_ms), mut earlier, .. } = record;
-        // The clock has run on without a process, and other members may have led by the same clock.
+        // The period includes the downtime, because another member may have led with the same clock.
         let down_ms = uptime.since(record.uptime);
         let reached_ms = saved_ms.saturating_add(down_ms.unwrap_or(0));
         let is_behind = reached_ms.saturating_sub(unix_ms) > JUMP_MS;
         let is_ahead = down_ms.is_some() && unix_ms.saturating_sub(reached_ms) > TOLERANCE_MS;
         let last_ms = saved_ms.saturating_add(down_ms.unwrap_or(AFTER_RECORD_MS));
-        // The clock may still go back a little without a jump.
+        // The margin keeps a small step back from being recorded as a jump.
         let past_ms = last_ms.min(unix_ms.saturating_sub(JUMP_MS));
         earlier.push((first_ms, if is_behind { last_ms } else { past_ms }));
         for (first_ms, last_ms) in merged(earlier, usize::MAX).into_iter().rev() {
@@ -165,7 +166,7 @@ impl Jumps {
         self.repeating.iter().copied().filter(move |(_, last_ms)| *last_ms > unix_ms)
     }
 
-    /// The period that has all times which the first `count` jumps have skipped.
+    /// Returns one period that covers all times skipped by the first `count` jumps.
     fn skipped(&self, count: usize) -> Option<Period> {
         let ahead = self.jumps.range(..count).map(|it| it.0).filter(|it| it.from_ms < it.to_ms);
         let periods = ahead.map(|it| (it.readings(it.from_ms)[0], it.readings(it.to_ms)[1]));

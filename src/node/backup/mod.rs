@@ -480,7 +480,7 @@ impl Node {
         now_ms: u64,
         uptime: Uptime,
     ) {
-        // The entries from before this start have the node's time, which has stood still during the recovery.
+        // `back_up` has dated the recovered entries with the time from before the recovery, so use that time here too.
         let unix_ms = self.unix_ms();
         let uptime_ms = uptime.ms.saturating_sub(now_ms.saturating_sub(self.now_ms));
         let Some(backup) = &mut self.backup else { return };

@@ -8,7 +8,7 @@ use crate::shell::disk::clock_file::ClockFile;
 use crate::shell::runtime::clock::uptime;
 use crate::shell::runtime::{self, on_own_thread};
 
-/// Saves the record regularly, forever. A slow disk holds up no thread that the log or the store needs.
+/// Saves the record regularly, forever. Each write has its own thread, so it blocks none that the log or the store needs.
 pub(crate) async fn save_regularly(reactor: Rc<Reactor>, file: ClockFile) {
     let mut has_failed = false;
     loop {

@@ -30,7 +30,7 @@ enum Fault {
     JumpInPause(i64),
     /// All members crash, the clocks jump by this much, and all members start.
     Restart(i64),
-    /// The same, and the hosts of the members that have run boot again. Their uptime then says nothing.
+    /// Like `Restart`, but the hosts of the running members also reboot, so their uptime does not show the downtime.
     Reboot(i64),
     /// The leader takes this step.
     Leader(Step),
@@ -223,7 +223,7 @@ fn last_times_of_a_crashed_cluster_are_refused_if_all_clocks_go_back_before_the_
 fn repeated_times_that_were_not_uploaded_are_refused_after_any_restarts() {
     use Fault::*;
     let (put, restart) = ((Leader(Step::Put), 1_000), (Reboot(0), 2_000));
-    // For each script: the length of the outage before it, and the age at its start of a time that the clock repeats.
+    // Each case has the length of an outage, the age of the checked time at its end, and the faults that follow.
     let scripts: [(u64, u64, &[_]); 5] = [
         (30_000, 100, &[(Jump(-20_000), 500), put, restart]),
         (30_000, 100, &[(Restart(-20_000), 3_000), put, restart, put, restart]),
