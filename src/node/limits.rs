@@ -17,10 +17,10 @@ pub const APPLY_ENTRIES_MAX: usize = 4_096;
 /// Maximum bytes of entries that are applied in one batch; applying that much takes a few milliseconds. A limit on the
 /// number of entries is not enough, because the time for large transactions depends on their size.
 pub const APPLY_BYTES_MAX: usize = 256 << 10;
-/// A batch ends with the entry that reaches this cost (`store::cost`), which is about three milliseconds. A small entry can
+/// A batch ends with the entry that reaches this cost (`store::cost`), an estimated three milliseconds. A small entry can
 /// read or write much.
 pub const APPLY_COST_MAX: u64 = 3_000_000;
-/// The compares of one entry check this many keys in a turn, which takes one to two milliseconds.
+/// The compares of one entry check this many keys in a turn.
 pub const COMPARED_KEYS_PER_TURN: u64 = 10_000;
 
 /// Bytes of dirty pages at which log replay at startup begins a store checkpoint. At 1.5 times this value, replay waits

@@ -1,7 +1,7 @@
-//! Counts the work of the store and of its users, so that the event loop can limit and share it without a clock.
+//! Counts the work of the store and of its users, so that the event loop can limit it without a clock.
 //!
-//! One unit of cost is about a nanosecond of CPU time. A byte that is sent to a client costs one unit. The same requests on
-//! the same store always cost the same.
+//! One unit of cost stands for a nanosecond of CPU time, but the weights are estimates. A byte that is sent to a client
+//! costs one unit.
 
 use super::pages::Pages;
 use super::{Store, View};

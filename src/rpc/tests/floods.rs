@@ -1,4 +1,4 @@
-//! Floods of small requests that cause much work. No turn is long, and a modest client gets through.
+//! Floods of small requests that cause much work. No turn may be long.
 
 use prost::Message;
 
