@@ -83,6 +83,8 @@ pub(super) const SPEC_FIELD: u32 = 2005;
 pub(super) const START_FIELD: u32 = 2010;
 /// The field of an entry that says that all members are equal after a difference (`apply::alarm`).
 pub(super) const SETTLED_FIELD: u32 = 2011;
+/// The field of an entry that says whether the backup is encrypted (`apply::encryption`).
+pub(super) const ENCRYPTION_FIELD: u32 = 2012;
 /// Number of the protobuf field that tells why a member has made a request of its own. The field is a
 /// ringd extension.
 const CAUSE_FIELD: u32 = 2006;

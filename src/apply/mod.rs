@@ -13,6 +13,7 @@ mod auth;
 mod bump;
 pub(crate) mod checksum;
 mod compat;
+pub(crate) mod encryption;
 pub mod envelope;
 pub mod export;
 pub(crate) mod history;
@@ -166,6 +167,7 @@ pub struct Applier {
     spec: Spec,
     starts: starts::Starts,
     terms: terms::Terms,
+    is_backup_encrypted: bool,
     member_id: u64,
     /// The last proposal ID that this member has used.
     pub last_proposal: u64,
@@ -238,6 +240,7 @@ impl Applier {
         let spec = spec::load(&store)?;
         let starts = starts::Starts::load(&store)?;
         let terms = terms::Terms::load(&store, (applied_index, applied_term))?;
+        let is_backup_encrypted = encryption::load(&store)?;
         Ok(Applier {
             store,
             mvcc,
@@ -255,6 +258,7 @@ impl Applier {
             spec,
             starts,
             terms,
+            is_backup_encrypted,
             member_id,
             last_proposal: proposals,
             proposals,
@@ -488,6 +492,7 @@ impl Applier {
                 self.apply_bump(entry)?;
                 self.apply_spec(entry).map_err(MvccError::from)?;
                 self.apply_starts(entry).map_err(MvccError::from)?;
+                self.apply_encryption(entry).map_err(MvccError::from)?;
                 self.alarms.settle(&mut self.store, entry).map_err(MvccError::from)?;
                 let had_no_space = self.alarms.active(AlarmType::Nospace);
                 let reply = self.alarm(request, entry)?;

@@ -25,6 +25,7 @@
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "starts"                 the latest start of each member, JSON (starts.rs)
 //!             "terms"                  where the latest terms begin, JSON (terms.rs)
+//!             "backup/encrypted"       empty; present while the continuous backup must be encrypted
 //!             "differed"               the last index with a CORRUPT alarm that no checksum has raised, u64 BE,
 //!                                      ++ 1 once all members have had equal hashes
 //!             "alarm/" ++ member BE ++ alarm BE    1 if only a failed checksum has raised it, else empty
@@ -175,6 +176,7 @@ pub fn is_replicated(tree: Tree, key: &[u8]) -> bool {
             && key != super::history::RESTORED_INTO
             // Earlier releases do not keep these.
             && ![super::starts::RECORD, super::terms::RECORD, super::alarm::DIFFERED].contains(&key)
+            && key != super::encryption::RECORD
             && !key.starts_with(b"mvcc/"))
 }
 
@@ -306,6 +308,7 @@ pub(super) fn forget_cluster(store: &mut Store) -> Result<(), Corruption> {
         super::starts::RECORD,
         super::terms::RECORD,
         super::alarm::DIFFERED,
+        super::encryption::RECORD,
     ]);
     all.chain(keys.iter().map(Vec::as_slice)).try_for_each(|key| store.delete(META, key).map(drop))
 }

@@ -22,6 +22,9 @@ use crate::store::Corruption;
 /// Maximum number of ends of a timeline that a new leader compares with its log.
 const ENDS_MAX: usize = 8;
 const LIST_ACTION: &str = "list objects";
+const TAIL_ACTION: &str = "find its end";
+const NO_RECIPIENTS: &str = "the backup has been encrypted, but this member has no recipients, so it uploads nothing; \
+    give it --ringd-backup-recipients with the public keys, or with `none` to end the encryption";
 /// The content of objects of which only the name counts. Some stores hide empty objects.
 pub(super) const PLACEHOLDER: Bytes = Bytes::from_static(b"ringd\n");
 
@@ -54,6 +57,8 @@ pub(crate) enum Task {
         leads: bool,
         /// The timeline that this one was restored or forced from; 0 if that is unknown.
         parent: Option<u64>,
+        /// Whether the cluster has recorded that its backup is encrypted.
+        is_encrypted: bool,
     },
     /// All attempts share the object, because each encryption gives another size.
     Upload(Segment, Arc<OnceLock<Bytes>>),
@@ -164,8 +169,11 @@ impl Job {
             Task::Probe { member, number } => {
                 ("write a test object", probe(bucket, names::probe(member, number)))
             }
-            Task::Tail { timeline, from, leads, parent } => (
-                "find its end",
+            Task::Tail { leads: true, is_encrypted: true, .. } if settings.lacks_recipients() => {
+                (TAIL_ACTION, Err(io::Error::other(NO_RECIPIENTS)))
+            }
+            Task::Tail { timeline, from, leads, parent, .. } => (
+                TAIL_ACTION,
                 tail(bucket, (timeline, parent), from, leads && settings.lacks_recipients()),
             ),
             Task::Annotate(it) => (
@@ -264,10 +272,7 @@ fn tail(
 ) -> io::Result<TaskResult> {
     let listing = Listing::from(bucket, timeline, from)?;
     if must_be_plain && may_be_encrypted(bucket, (&listing, from), parent)? {
-        return Err(io::Error::other(
-            "the archive has encrypted data, but this member has no recipients, so it uploads nothing; give it \
-             --ringd-backup-recipients with the public keys, or with `none` to end the encryption",
-        ));
+        return Err(io::Error::other(NO_RECIPIENTS));
     }
     let timeline = listing.timeline;
     let mut ends = timeline.ends();

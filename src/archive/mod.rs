@@ -198,7 +198,8 @@ impl Settings {
         Settings::new(Recipients::default(), u64::from(seconds) * 1_000)
     }
 
-    fn lacks_recipients(&self) -> bool {
+    /// Whether this member neither encrypts, nor was asked to end the encryption.
+    pub(crate) fn lacks_recipients(&self) -> bool {
         self.recipients.id() == 0 && !self.ends_encryption
     }
 

@@ -27,7 +27,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::apply::envelope::Kind;
-use crate::apply::{checksum, history};
+use crate::apply::{checksum, encryption, history};
 use crate::archive::{
     Candidate, Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes,
 };
@@ -121,6 +121,8 @@ pub(super) struct Backup {
     contradicted: Option<Point>,
     /// Whether the last inventory has found encrypted objects, while this member would not encrypt.
     lacks_recipients: bool,
+    /// The last term in which this member has proposed to record whether the backup is encrypted.
+    encryption_term: Term,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -201,7 +203,7 @@ impl Backup {
         self.hold_log(node, end);
     }
 
-    /// Returns whether it has requested a read, which Raft must send.
+    /// Returns whether it has made a proposal or requested a read, which Raft must send.
     fn turn(&mut self, node: &mut Node) -> bool {
         let timeline = node.applier.history().map_or(0, |record| record.id);
         let before = std::mem::replace(&mut self.uncompared, node.uncompared_stores());
@@ -236,9 +238,13 @@ impl Backup {
             self.timeline = timeline;
             self.follow(node);
         }
-        let (is_in_charge, own_term) = (self.is_in_charge(node), self.own_term(node));
+        let may_begin = matches!(self.stage, Stage::Following { .. })
+            && self.is_in_charge(node)
+            && node.may_upload(self.own_term(node));
+        let must_record = may_begin && self.must_record_encryption(node);
+        let has_proposed = must_record && self.propose_encryption(node);
         match &mut self.stage {
-            Stage::Following { .. } if is_in_charge && node.may_upload(own_term) => {
+            Stage::Following { .. } if may_begin && !must_record => {
                 (self.stage, self.steady_since_ms) = (Stage::Listing, node.now_ms);
                 self.entries.hurry();
             }
@@ -255,7 +261,25 @@ impl Backup {
         }
         let waits = self.date_objects(node);
         let reads = timeline != 0 && self.link.check(node, &mut self.marks);
-        (self.handover.is_none() && self.leadership.renew(node, waits)) || reads
+        (self.handover.is_none() && self.leadership.renew(node, waits)) || reads || has_proposed
+    }
+
+    /// Whether the cluster's record of the encryption must change before the first upload. A member that stops does not
+    /// wait for that.
+    fn must_record_encryption(&self, node: &Node) -> bool {
+        self.stopping_ms.is_none()
+            && !self.settings.lacks_recipients()
+            && node.applier.is_backup_encrypted() != (self.settings.recipients.id() != 0)
+    }
+
+    /// Returns whether the log has got a new entry.
+    fn propose_encryption(&mut self, node: &mut Node) -> bool {
+        let entry = || encryption::entry(self.settings.recipients.id() != 0).into();
+        let is_new = self.encryption_term != self.led_term && node.raft.propose(entry()).is_ok();
+        if is_new {
+            self.encryption_term = self.led_term;
+        }
+        is_new
     }
 
     /// Notes that the log does not continue the archive.
@@ -275,7 +299,8 @@ impl Backup {
         // The encrypted objects may be older than the log.
         let from = if leads && self.lacks_recipients { 0 } else { from };
         let parent = if leads { node.source_timeline() } else { None };
-        let tail = Task::Tail { timeline: self.timeline, from, leads, parent };
+        let is_encrypted = node.applier.is_backup_encrypted();
+        let tail = Task::Tail { timeline: self.timeline, from, leads, parent, is_encrypted };
         match &mut self.stage {
             Stage::Following { listed_ms } => {
                 let interval_ms = match self.unlisted_bytes {
@@ -387,6 +412,7 @@ impl Node {
             uncompared: None,
             contradicted: None,
             lacks_recipients: false,
+            encryption_term: Term(0),
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

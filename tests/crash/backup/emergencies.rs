@@ -79,6 +79,26 @@ fn encrypted_timeline_gets_plain_objects_only_on_request() {
     assert!(lab.run("backup list URL").contains("partly in plain text"));
 }
 
+#[test]
+fn empty_archive_does_not_end_the_encryption() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[&format!("--ringd-backup-recipients={RECIPIENT}")]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    std::fs::rename(lab.path("archive"), lab.path("unmounted")).expect("a folder");
+    let mut server = start(&lab, "data", &[]);
+    lab.put(&server, "a", "2");
+    server.stop();
+    let objects = ["entries", "snapshots"].map(|kind| lab.objects(kind)).concat();
+    assert!(objects.is_empty(), "{objects:?}");
+    wait_for_line(&start(&lab, "data", &[]), "has no recipients");
+    for flags in [&["--ringd-backup-recipients=none"][..], &[]] {
+        let mut server = start(&lab, "data", flags);
+        lab.wait_for(lab.put(&server, "a", "3"));
+        server.stop();
+    }
+}
+
 /// Writes more than the log that a restart keeps.
 fn drop_log(lab: &Lab, dir: &str, flags: &[&str]) {
     let mut server = Server::start_at(Kind::Ringd, flags, &lab.path(dir));
