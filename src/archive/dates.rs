@@ -6,6 +6,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use super::Bucket;
+use super::directory::DirectoryId;
 
 /// Gets the name and size of an object, and the Unix time at which the store has received it.
 pub type Visitor<'a> = &'a mut dyn FnMut(&str, u64, Option<u64>);
@@ -15,6 +16,11 @@ pub(super) type Lister<'a> = &'a mut dyn FnMut(&str, &str, Visitor<'_>) -> io::R
 /// A [`Bucket`] whose listing has the date of each object.
 pub trait DatedBucket: Bucket {
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()>;
+
+    /// Identifies the directory of the archive. `None` if the store is no directory, or if that is missing.
+    fn directory_id(&mut self) -> Option<DirectoryId> {
+        None
+    }
 }
 
 pub(super) fn dated(

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use super::catalog::Timeline;
 use super::clock_check::measures;
 use super::dates::{self, DatedBucket, Undated, dated};
+use super::directory::ListedDirectory;
 use super::listing::{BATCH_MAX, Listing};
 use super::names::{self, Annotation, Event, Point, SnapshotName, Tombstone};
 use super::others::{self, Others};
@@ -42,6 +43,7 @@ pub struct Job {
     pub(crate) task: Task,
     pub(crate) settings: Arc<Settings>,
     pub(crate) writes: Writes,
+    pub(crate) directory: ListedDirectory,
 }
 
 pub(crate) enum Task {
@@ -92,6 +94,8 @@ pub struct Outcome {
 
 pub(crate) enum TaskResult {
     Probed,
+    /// The job has not run, because the URL leads to another directory than the listed one.
+    OtherDirectory,
     Tail(Tail),
     /// The segment, and the size of its object.
     Uploaded(Segment, u64),
@@ -163,6 +167,15 @@ impl Job {
     /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
     pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
         let (lane, settings) = (self.lane(), &*self.settings);
+        match (&self.task, bucket.directory_id()) {
+            (Task::Tail { leads: true, .. }, id) => self.directory.set(id),
+            (Task::Tail { .. } | Task::Probe { .. }, _) => {}
+            (_, Some(id)) if !self.directory.is(id) => {
+                let result = Ok(TaskResult::OtherDirectory);
+                return Outcome { lane, action: "find its directory", result };
+            }
+            _ => {}
+        }
         // Failed uploads of entries are retried under the same name, so pruning must not delete them meanwhile.
         let writes = &if lane == Lane::Upkeep { self.writes } else { Writes::default() };
         let (action, result) = match self.task {

@@ -10,6 +10,7 @@
 //! codec.rs      compression and encryption
 //! header.rs     JSON before the compressed data
 //! dates.rs      listings with the store's dates
+//! directory.rs  whether the URL still leads to the listed directory
 //! jobs.rs       what a member does with the store, on other threads
 //! others.rs     who has uploaded beyond an idle leader
 //! writes.rs     what a failed write has left
@@ -61,6 +62,7 @@ mod collector;
 mod contradictions;
 pub(crate) mod dates;
 pub(crate) mod dependents;
+pub(crate) mod directory;
 pub(crate) mod earlier_jumps;
 mod expiry;
 mod header;

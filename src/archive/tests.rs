@@ -177,7 +177,10 @@ fn inventory(
     let present = Present { ms, index: end.index, steady_ms: HOUR_MS, silent_ms };
     let settings = Settings::new(Recipients::default(), retention_ms).into();
     let task = Task::Inventory { timeline: 7, end, present };
-    match (Job { task, settings, writes: Writes::default() }).run(bucket).result {
+    match (Job { task, settings, writes: Writes::default(), directory: Default::default() })
+        .run(bucket)
+        .result
+    {
         Ok(TaskResult::Inventory(inventory)) => inventory,
         _ => panic!("an inventory"),
     }

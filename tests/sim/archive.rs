@@ -77,6 +77,8 @@ pub struct Archive {
     deleted: u64,
     /// Whether a founder finds nothing, because the volume is not mounted yet.
     pub is_unmounted: bool,
+    /// Counts how often the URL has begun to lead to another directory.
+    mounts: u64,
     /// The members whose requests wait.
     held: Vec<u64>,
     /// Whether the inventories and snapshots of all members wait.
@@ -117,6 +119,7 @@ impl Archive {
             failures: 0,
             deleted: 0,
             is_unmounted: false,
+            mounts: 0,
             held: Vec::new(),
             holds_maintenance: false,
             refused: Vec::new(),
@@ -244,6 +247,10 @@ impl Workspace for Disk {
 }
 
 impl DatedBucket for Archive {
+    fn directory_id(&mut self) -> Option<(u64, u64)> {
+        Some((self.mounts, 0))
+    }
+
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
         self.admit(&format!("{folder} is listed"))?;
         self.request()?;

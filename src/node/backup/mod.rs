@@ -28,6 +28,7 @@ use std::sync::Arc;
 
 use crate::apply::envelope::Kind;
 use crate::apply::{checksum, encryption, history};
+use crate::archive::directory::ListedDirectory;
 use crate::archive::{
     Candidate, Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes,
 };
@@ -91,6 +92,7 @@ enum Stage {
 pub(super) struct Backup {
     settings: Arc<Settings>,
     writes: Writes,
+    directory: ListedDirectory,
     /// A number for the names of objects. It begins at random, and rises with each run of uploads, and with each jump or
     /// large drift of the clock.
     writer: u32,
@@ -244,10 +246,7 @@ impl Backup {
         let must_record = may_begin && self.must_record_encryption(node);
         let has_proposed = must_record && self.propose_encryption(node);
         match &mut self.stage {
-            Stage::Following { .. } if may_begin && !must_record => {
-                (self.stage, self.steady_since_ms) = (Stage::Listing, node.now_ms);
-                self.entries.hurry();
-            }
+            Stage::Following { .. } if may_begin && !must_record => self.begin_listing(node),
             Stage::Matching(ends) => {
                 let ends = std::mem::take(ends);
                 self.match_ends(node, ends);
@@ -280,6 +279,23 @@ impl Backup {
             self.encryption_term = self.led_term;
         }
         is_new
+    }
+
+    fn begin_listing(&mut self, node: &Node) {
+        (self.stage, self.steady_since_ms) = (Stage::Listing, node.now_ms);
+        self.entries.hurry();
+    }
+
+    /// Looks for the end of the archive again, because the uploads so far have gone to another directory.
+    fn change_directory(&mut self, node: &mut Node) {
+        self.snapshot = None;
+        if matches!(self.stage, Stage::Following { .. }) {
+            return;
+        }
+        tracing::warn!("the URL of the backup now leads to another directory; continuing there");
+        self.broken_since_ms.get_or_insert(self.marks.oldest_ms().unwrap_or(node.unix_ms()));
+        self.hold_log(node, 0);
+        self.begin_listing(node);
     }
 
     /// Notes that the log does not continue the archive.
@@ -327,6 +343,7 @@ impl Backup {
         self.lane(lane).end(action, result.as_ref().err(), node.now_ms);
         match result {
             Ok(TaskResult::Probed) => self.needs_probe = false,
+            Ok(TaskResult::OtherDirectory) => self.change_directory(node),
             Ok(TaskResult::Tail(tail)) => self.listed(node, tail),
             Ok(report) => self.handle_upload(node, report),
             Err(_) => {
@@ -347,7 +364,10 @@ impl Backup {
         match (&self.stage, newest) {
             // This listing was for a follower, and may be older than the last upload of the previous leader.
             (Stage::Listing, _) if self.entries.is_hurried() => {}
-            (Stage::Listing, _) if is_empty => self.lose_track(node),
+            // An empty archive is a gap if this member has filled it before.
+            (Stage::Listing, _) if is_empty && self.status.restorable_index == 0 => {
+                self.lose_track(node)
+            }
             (Stage::Listing, _) => self.stage = Stage::Matching(ends),
             (Stage::Following { .. }, Some(end)) => {
                 // A short branch may have the last time, because of a wrong clock.
@@ -395,6 +415,7 @@ impl Node {
         let mut backup = Box::new(Backup {
             settings: Arc::new(settings),
             writes: Writes::default(),
+            directory: ListedDirectory::default(),
             writer: checksum::mix(self.options.seed, self.options.first_id) as u32,
             timeline: 0,
             stage: Stage::Following { listed_ms: None },
@@ -624,7 +645,12 @@ impl Node {
                 let is_free = backup.lane(lane).is_free(node.now_ms);
                 let task = is_free.then(|| backup.next_task(node, lane))??;
                 backup.lane(lane).begin();
-                Some(Job { task, settings: backup.settings.clone(), writes: backup.writes.clone() })
+                Some(Job {
+                    task,
+                    settings: backup.settings.clone(),
+                    writes: backup.writes.clone(),
+                    directory: backup.directory.clone(),
+                })
             })
         })?
     }

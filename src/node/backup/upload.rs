@@ -554,7 +554,7 @@ impl Backup {
             TaskResult::Date(date_ms) => self.date_found(date_ms),
             TaskResult::Others(end, others) => self.others_found(node, end, others),
             TaskResult::Inventory(inventory) => self.inventory_taken(node, inventory),
-            TaskResult::Probed | TaskResult::Tail(_) => {}
+            TaskResult::Probed | TaskResult::OtherDirectory | TaskResult::Tail(_) => {}
         }
         if let Stage::Uploading(upload) = &self.stage
             && let Base::Found(base, _) = &upload.base

@@ -19,6 +19,7 @@ use super::prefetch::{self, Prefetch};
 use super::responses::is_unconfirmed;
 use super::staging;
 use crate::archive::dates::{DatedBucket, Visitor};
+use crate::archive::directory::DirectoryId;
 use crate::archive::{Bucket, ROOT};
 
 /// The pauses between the attempts of a read while the store limits the rate of requests.
@@ -32,6 +33,8 @@ pub struct ObjectBucket {
     /// `None` until the first call, and while the client cannot be built.
     client: Option<Client>,
     prefetch: Option<Prefetch>,
+    /// The directory that the client writes to.
+    directory_id: Option<DirectoryId>,
 }
 
 struct Client {
@@ -50,6 +53,7 @@ impl ObjectBucket {
             demands: Demands::default(),
             client: None,
             prefetch: None,
+            directory_id: None,
         }
     }
 
@@ -172,6 +176,15 @@ fn below(folder: &Path, name: &str) -> Path {
 }
 
 impl DatedBucket for ObjectBucket {
+    fn directory_id(&mut self) -> Option<DirectoryId> {
+        let id = self.location.directory_id()?;
+        let before = self.directory_id.replace(id).unwrap_or(id);
+        // The client has resolved symbolic links only once, so another directory needs a new one.
+        let old = self.client.take_if(|_| before != id);
+        // An unfinished upload is lost with its client, and the job must not continue it.
+        Some(if old.is_some_and(|it| it.upload.is_some()) { before } else { id })
+    }
+
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
         let (folder, offset) = (self.path(folder), (!after.is_empty()).then(|| self.path(after)));
         let root = self.location.folder.to_string();

@@ -194,6 +194,13 @@ impl Location {
         })
     }
 
+    /// Creates the folders of an archive in a directory, and identifies its root folder.
+    pub(super) fn directory_id(&self) -> Option<archive::directory::DirectoryId> {
+        self.prepare().ok()?;
+        let root = self.directory()?.join(archive::ROOT).metadata().ok()?;
+        Some((root.dev(), root.ino()))
+    }
+
     /// Creates the folders and runs `write`. Resets the root folder to mode 0700 if the client has recreated it meanwhile.
     pub(super) fn write_privately<T>(
         &self,

@@ -533,3 +533,47 @@ fn latest_state_needs_no_key_of_a_leader_whose_snapshot_has_failed() {
     }
     assert_eq!(lab.dump(&lab.restore("", &[])), "a none");
 }
+
+/// Points the archive's URL to the folder `name`, in one step as a mount does.
+fn mount(lab: &Lab, name: &str) {
+    std::fs::create_dir_all(lab.path(name)).expect("a folder");
+    std::os::unix::fs::symlink(lab.path(name), lab.path("link")).expect("a link");
+    std::fs::rename(lab.path("link"), lab.path("archive")).expect("a link");
+}
+
+#[test]
+fn volume_that_is_mounted_late_is_continued() {
+    let lab = Lab::new();
+    mount(&lab, "volume");
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    mount(&lab, "beneath");
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "b", "2"));
+    mount(&lab, "volume");
+    lab.put(&server, "c", "3");
+    server.stop();
+    assert_eq!(lab.dump(&lab.restore("", &[])), "a 1 b 2 c 3");
+    lab.run("backup verify URL");
+}
+
+#[test]
+fn encrypted_volume_that_is_mounted_late_gets_no_plain_objects() {
+    let lab = Lab::new();
+    mount(&lab, "volume");
+    let mut server = start(&lab, "data", &[&format!("--ringd-backup-recipients={RECIPIENT}")]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    server.stop();
+    lab.run("backup restore URL -i key --data-dir restored");
+    let objects = || ["entries", "snapshots"].map(|kind| lab.objects(kind));
+    let before = objects();
+    mount(&lab, "beneath");
+    let server = start(&lab, "restored", &[]);
+    lab.wait_for(lab.put(&server, "a", "2"));
+    mount(&lab, "volume");
+    lab.put(&server, "a", "3");
+    wait_for_line(&server, "has no recipients");
+    assert!(metric(&server, "age_seconds") > 0.0);
+    assert_eq!(objects(), before);
+}

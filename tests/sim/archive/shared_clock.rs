@@ -32,6 +32,8 @@ enum Fault {
     Restart(i64),
     /// Like `Restart`, but the hosts of the running members also reboot, so their uptime does not show the downtime.
     Reboot(i64),
+    /// The URL leads to an empty directory during a write, a jump by this much, and another write.
+    Unmount(i64),
     /// The leader takes this step.
     Leader(Step),
 }
@@ -85,6 +87,15 @@ impl Cluster {
                         self.suffer(&[(Fault::Jump(by_ms), 0)]);
                     }
                     (1..=3).for_each(|id| self.run.world.start(id));
+                }
+                Fault::Unmount(by_ms) => {
+                    let objects = std::mem::take(&mut world.archive.objects);
+                    world.archive.mounts += 1;
+                    let put = (Fault::Leader(Step::Put), 3_000);
+                    let jump = Vec::from_iter((by_ms != 0).then_some((Fault::Jump(by_ms), 0)));
+                    self.suffer(&[&[put], &jump[..], &[put]].concat());
+                    self.run.world.archive.objects = objects;
+                    self.run.world.archive.mounts += 1;
                 }
                 Fault::Leader(step) => self.run.take(step, leader),
             }
@@ -393,6 +404,21 @@ fn time_of_a_shared_clock_gives_its_first_state_or_is_refused_after_restarts() {
             .repeat(2)
     };
     check_random_faults(seeds(40), &[(FailUploads, 20_000)], more);
+}
+
+#[test]
+fn time_of_a_shared_clock_gives_its_first_state_or_is_refused_after_late_mounts() {
+    check_random_faults(seeds(20), &[], |by_ms| [0, 0, by_ms].map(Fault::Unmount).to_vec());
+}
+
+#[test]
+fn late_mount_leaves_no_gap() {
+    let mut cluster = Cluster::idle(1, 5_000);
+    cluster.suffer(&[(Fault::Unmount(0), 0)]);
+    cluster.recover(3);
+    let chains = cluster.run.world.archive.chains();
+    assert_eq!(chains.len(), 1);
+    assert!(chains[0].last_ms() + 2_000 > cluster.clock_ms());
 }
 
 /// Each run begins with the faults `first`. `more` returns additional faults to choose from, for the size of a jump.
