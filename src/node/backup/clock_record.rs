@@ -57,6 +57,13 @@ impl ClockRecord {
         Some(ClockRecord { skipped: None, current, earlier, uptime: Uptime::default() })
     }
 
+    /// Whether this record has the Unix time `ms`, so that a file with this date shows nothing new.
+    pub fn covers(&self, ms: u64) -> bool {
+        self.earlier.iter().chain([&self.current]).any(|(first_ms, last_ms)| {
+            (*first_ms..=last_ms.saturating_add(CLOCK_RECORD_INTERVAL_MS)).contains(&ms)
+        })
+    }
+
     pub fn encode(self) -> [u8; CLOCK_RECORD_BYTES] {
         let periods = [self.skipped.unwrap_or_default(), self.current];
         let periods = periods.into_iter().chain(merged(self.earlier, EARLIER_MAX));

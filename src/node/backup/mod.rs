@@ -537,7 +537,9 @@ impl Node {
         }
         let read_ms = self.unix_ms_at_zero.saturating_add(now_ms);
         let future = log_dates_ms.iter().copied().filter(|ms| ms.saturating_sub(read_ms) > JUMP_MS);
-        let records = record.into_iter().chain(ClockRecord::of_dates(future));
+        let is_new = |ms: &u64| record.as_ref().is_none_or(|it| !it.covers(*ms));
+        let guessed = ClockRecord::of_dates(future.filter(is_new));
+        let records = record.into_iter().chain(guessed);
         let uptime = Uptime { ms: uptime_ms, ..uptime };
         let jumps_ms = records.filter_map(|it| backup.marks.jumps.restore(it, unix_ms, uptime));
         if let Some(by_ms) = jumps_ms.min() {

@@ -433,12 +433,38 @@ fn date_log_in_the_future(is_record_missing: bool) {
     if is_record_missing {
         std::fs::remove_file(lab.path(CLOCK_FILE)).expect("a file");
     }
-    let date = SystemTime::now() + Duration::from_secs(300);
+    date_log(&lab, SystemTime::now() + Duration::from_secs(300));
+    expect_present_needs_trust(&lab);
+}
+
+fn date_log(lab: &Lab, date: SystemTime) {
     for entry in std::fs::read_dir(lab.path("data/member/ringd/wal")).expect("a log") {
         let file = std::fs::File::open(entry.expect("an entry").path());
         file.and_then(|it| it.set_modified(date)).expect("a file");
     }
-    expect_present_needs_trust(&lab);
+}
+
+/// Saves `record` with the Unix times `times_ms` at `offset`.
+fn change_clock_record(lab: &Lab, mut record: Vec<u8>, offset: usize, times_ms: &[u64]) {
+    let bytes = times_ms.iter().flat_map(|ms| ms.to_le_bytes());
+    record.splice(offset..offset + 8 * times_ms.len(), bytes);
+    let crc = crc32c::crc32c(&record[..508]);
+    record[508..].copy_from_slice(&crc.to_le_bytes());
+    std::fs::write(lab.path(CLOCK_FILE), record).expect("a file");
+}
+
+#[test]
+fn future_date_of_the_log_costs_no_time_if_the_record_of_the_clock_has_it() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    let record = next_clock_record(&lab);
+    server.stop();
+    // The clock was five minutes ahead for two seconds.
+    let ahead_ms = jiff::Timestamp::now().as_millisecond() as u64 + 300_000;
+    change_clock_record(&lab, record, 32, &[ahead_ms - 1_000, ahead_ms + 1_000]);
+    date_log(&lab, SystemTime::UNIX_EPOCH + Duration::from_millis(ahead_ms));
+    assert_eq!(lab.dump(&lab.restore(&time_of_next_run(&lab), &[])), "a 2");
 }
 
 #[test]
@@ -471,14 +497,11 @@ fn times_that_an_earlier_process_has_seen_need_trust() {
     let lab = Lab::new();
     let mut server = start(&lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "1"));
-    let mut record = next_clock_record(&lab);
+    let record = next_clock_record(&lab);
     server.kill();
     // That process has run for five minutes, and the clock was then set back.
     let saved_ms = u64::from_le_bytes(record[24..32].try_into().expect("8 bytes"));
-    record[24..32].copy_from_slice(&(saved_ms + 300_000).to_le_bytes());
-    let crc = crc32c::crc32c(&record[..508]);
-    record[508..].copy_from_slice(&crc.to_le_bytes());
-    std::fs::write(lab.path(CLOCK_FILE), record).expect("a file");
+    change_clock_record(&lab, record, 24, &[saved_ms + 300_000]);
     // The next process uploads nothing, and must hand the times on.
     std::fs::write(lab.path("file"), "").expect("a file");
     let url = format!("--ringd-backup-url=file://{}", lab.path("file/archive").display());
@@ -490,13 +513,18 @@ fn times_that_an_earlier_process_has_seen_need_trust() {
     expect_present_needs_trust(&lab);
 }
 
-/// Starts the member again, and restores a time of that run.
-fn expect_present_needs_trust(lab: &Lab) {
+/// Runs the member again, and returns the flag for a time at which `a` was 2.
+fn time_of_next_run(lab: &Lab) -> String {
     let mut server = start(lab, "data", &[]);
     lab.wait_for(lab.put(&server, "a", "2"));
     let flag = format!("--to-time {}", moment());
     lab.wait_for(lab.put(&server, "a", "3"));
     server.stop();
+    flag
+}
+
+fn expect_present_needs_trust(lab: &Lab) {
+    let flag = time_of_next_run(lab);
     lab.refuses(&format!("backup restore URL {flag}"), "may show the times");
     assert!(lab.run("backup list URL").contains("may show the times"));
     assert_eq!(lab.dump(&lab.restore(&format!("{flag} --trust-clock"), &[])), "a 2");
