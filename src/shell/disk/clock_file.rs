@@ -1,7 +1,7 @@
 //! The file in which a member with a backup saves the times that its clock has shown (`node/backup/clock_record.rs`).
 //!
 //! The file is overwritten in place, which needs no free space and no commit of the file system's journal. A member
-//! works without it, so a failure is only logged.
+//! works without it, so it goes on if it cannot open the file, or if the disk is full.
 
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::files;
 use crate::node::CLOCK_RECORD_BYTES;
+use crate::shell::fatal;
 
 #[derive(Clone)]
 pub(crate) struct ClockFile {
@@ -33,13 +34,15 @@ impl ClockFile {
     pub(crate) fn write(&self, record: &[u8]) -> io::Result<()> {
         let is_new = std::fs::metadata(&self.path).map_or(true, |it| it.len() == 0);
         let file = if is_new { files::create } else { files::open_or_create }(&self.path)?;
-        file.write_all_at(record, 0)?;
-        if !self.unsafe_no_fsync {
-            file.sync_data()?;
-            if is_new {
-                files::sync_dir(self.path.parent().unwrap_or(Path::new(".")))?;
+        let sync = |()| if self.unsafe_no_fsync { Ok(()) } else { file.sync_data() };
+        match file.write_all_at(record, 0).and_then(sync) {
+            Err(error) if !files::is_no_space(&error) => {
+                fatal::disk("write", &self.path, None, &error)
             }
+            Ok(()) if is_new && !self.unsafe_no_fsync => {
+                files::sync_dir(self.path.parent().unwrap_or(Path::new(".")))
+            }
+            result => result,
         }
-        Ok(())
     }
 }

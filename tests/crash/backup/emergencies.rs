@@ -420,6 +420,20 @@ fn damaged_record_of_the_clock_is_reported_and_replaced() {
 }
 
 #[test]
+fn failed_write_of_the_clock_record_ends_the_process() {
+    let lab = Lab::new();
+    let mut server = start(&lab, "data", &[]);
+    next_clock_record(&lab);
+    // A pipe refuses a write at an offset.
+    let pipe = lab.path("pipe");
+    assert!(Command::new("mkfifo").arg(&pipe).status().is_ok_and(|it| it.success()));
+    let _reader = std::fs::File::options().read(true).write(true).open(&pipe).expect("a pipe");
+    std::fs::rename(pipe, lab.path(CLOCK_FILE)).expect("a pipe");
+    wait_for_line(&server, "disk operation failed");
+    assert!(!server.wait().status.success());
+}
+
+#[test]
 fn times_up_to_the_dates_of_the_log_need_trust_if_the_record_of_the_clock_is_missing_or_old() {
     [true, false].into_iter().for_each(date_log_in_the_future);
 }
