@@ -1,11 +1,11 @@
 //! `ringd backup restore`: makes a member's data directory, or an etcd backup file, from a moment of the archive.
 
+use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::Args;
 use sha2::{Digest, Sha256};
-use tempfile::NamedTempFile;
 
 use super::archive::{Archive, Output, Place};
 use super::choose::{self, Access, Moment, show};
@@ -161,12 +161,12 @@ impl Restore<'_> {
             path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let nobody = Cluster::restore(self.plan.1.snapshot.cluster, []);
         let mut restored = self.state(archive, Place::Temporary(Some(folder)), (&nobody, 0))?;
-        let mut out = Hashed(NamedTempFile::new_in(folder).map_err(in_file)?, Sha256::new());
+        let mut out = Hashed(tempfile::tempfile_in(folder).map_err(in_file)?, Sha256::new());
         export::write_database(&mut restored.applier, &mut out, &path.display().to_string())?;
         let Hashed(mut file, sha) = out;
-        let written = file.write_all(&sha.finalize()).and_then(|()| file.as_file().sync_all());
-        let named = written.and_then(|()| Ok(file.persist(path)?));
-        named.and_then(|_| files::sync_dir(folder)).map_err(in_file)?;
+        let named =
+            file.write_all(&sha.finalize()).and_then(|()| files::name_temporary(file, path));
+        named.and_then(|()| files::sync_dir(folder)).map_err(in_file)?;
         Ok(format!("wrote {}: {}", path.display(), restored.report))
     }
 
@@ -209,7 +209,7 @@ impl Restore<'_> {
 }
 
 /// A file, and the hash of what was written to it.
-struct Hashed(NamedTempFile, Sha256);
+struct Hashed(File, Sha256);
 
 impl Write for Hashed {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
