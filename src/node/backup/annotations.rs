@@ -57,6 +57,9 @@ impl Backup {
 
     /// Records the times that the clock has shown or skipped, for uploads that go on at the Unix time `first_ms`.
     pub(super) fn annotate_earlier_jumps(&mut self, node: &Node, first_ms: u64) {
+        for status in node.known_statuses() {
+            self.marks.jumps.extend_back(&status.repeated_times);
+        }
         for event in self.marks.jumps.summary(first_ms) {
             self.annotate_now(node, event);
         }

@@ -2,6 +2,9 @@
 //!
 //! Every member keeps a jump until the archive has a later entry. The uploader of that entry has recorded its own jumps
 //! before it. So a jump outlasts failed uploads and leader changes. A [`ClockRecord`] takes it across a restart.
+//!
+//! A member whose machine was off, or that is new, has missed jumps of a clock that all members share. It learns them from
+//! the statuses of its peers. A status precedes the sender's votes, so a leader has those of a majority.
 
 use std::collections::VecDeque;
 
@@ -22,6 +25,8 @@ const AFTER_RECORD_MS: u64 = 2 * CLOCK_RECORD_INTERVAL_MS;
 const REPEATING_MAX_MS: u64 = 24 * 3_600_000;
 /// A jump ahead by at most this does not begin a new period of `Jumps::since_ms`.
 const SKIPPED_MAX_MS: u64 = 60_000;
+/// Maximum number of periods in a member's status.
+const REPORTED_MAX: usize = 16;
 
 /// A jump of the wall clock after the entry at `index`.
 #[derive(Clone, Copy, Default)]
@@ -105,6 +110,43 @@ impl Jumps {
             self.jumps.push_front((Jump { from_ms, to_ms, ..Jump::default() }, from_ms));
         }
         (is_behind || is_ahead).then_some(unix_ms.wrapping_sub(reached_ms) as i64)
+    }
+
+    /// The periods that the clock has shown before it was set back. `unix_ms` is the present time.
+    pub fn repeated(&self, unix_ms: u64) -> Vec<Period> {
+        let mut repeated = Vec::from_iter(self.repeating_after(unix_ms));
+        let mut lowest_ms = u64::MAX;
+        for (jump, since_ms) in self.jumps.iter().rev() {
+            lowest_ms = lowest_ms.min(jump.readings(jump.to_ms)[0]);
+            let [_, from_ms] = jump.readings(jump.from_ms);
+            if from_ms.saturating_sub(lowest_ms) > JUMP_MS {
+                repeated.push((lowest_ms.max(*since_ms), from_ms));
+            }
+        }
+        merged(repeated, REPORTED_MAX)
+    }
+
+    /// Takes over the periods that a peer has [`Jumps::repeated`] before this process first heard from it. Only those
+    /// matter that this clock has not passed at the Unix time `unix_ms`.
+    pub fn adopt(&mut self, repeated: &[Period], unix_ms: u64) {
+        let coming = repeated.iter().take(REPORTED_MAX).filter(|(_, last_ms)| *last_ms > unix_ms);
+        for &(first_ms, last_ms) in coming.take(JUMPS_MAX.saturating_sub(self.jumps.len())) {
+            let jump = Jump { from_ms: last_ms, to_ms: unix_ms, ..Jump::default() };
+            self.jumps.push_front((jump, first_ms));
+            self.passed += 1;
+        }
+    }
+
+    /// Compares the jumps with the periods that a peer has [`Jumps::repeated`]. If a jump begins within one, the two members
+    /// share a clock, and the peer may know the times that it has shown before this process began.
+    pub fn extend_back(&mut self, repeated: &[Period]) {
+        for (jump, since_ms) in &mut self.jumps {
+            let [_, from_ms] = jump.readings(jump.from_ms);
+            let is_same =
+                |it: &&Period| (it.0..=it.1.saturating_add(TOLERANCE_MS)).contains(&from_ms);
+            let same = repeated.iter().take(REPORTED_MAX).filter(is_same);
+            *since_ms = same.map(|(first_ms, _)| *first_ms).fold(*since_ms, u64::min);
+        }
     }
 
     pub fn add(&mut self, jump: Jump) {

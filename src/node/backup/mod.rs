@@ -503,6 +503,7 @@ impl Node {
             backup.drift.reset();
             backup.status.clock_jumps += 1;
             backup.steady_since_ms = self.now_ms;
+            self.renew_status();
         } else if backup.drift.exceeds_limit(unix_ms_at_zero, self.now_ms) {
             backup.marks.jumped(Jump { to_ms: from_ms, ..jump });
             backup.commits.jumped(from_ms + unproven_ms);
@@ -548,6 +549,19 @@ impl Node {
                 "the clock was set since the last run; the backup refuses times that it skips or repeats"
             );
             backup.status.clock_jumps += 1;
+        }
+        self.renew_status();
+    }
+
+    pub(super) fn repeated_times(&self) -> Vec<(u64, u64)> {
+        self.backup.as_ref().map_or_else(Vec::new, |it| it.marks.jumps.repeated(self.unix_ms()))
+    }
+
+    /// Takes the [`Node::repeated_times`] of a peer from the first status that this process gets from it.
+    pub(super) fn adopt_repeated_times(&mut self, periods: &[(u64, u64)]) {
+        let unix_ms = self.unix_ms();
+        if let Some(backup) = &mut self.backup {
+            backup.marks.jumps.adopt(periods, unix_ms);
         }
     }
 

@@ -25,6 +25,9 @@ pub(crate) struct Status {
     pub store: StoreStatus,
     pub start: StartStatus,
     pub terms: Terms,
+    /// The periods that the member's clock has shown before it was set back, while the backup may lack them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub repeated_times: Vec<(u64, u64)>,
 }
 
 #[derive(Default)]
@@ -62,6 +65,7 @@ impl Node {
             store: self.store_status(),
             start: self.start_status(),
             terms: self.applier.terms().clone(),
+            repeated_times: self.repeated_times(),
         };
         if **self.status() != status {
             self.integrity.statuses.own = Arc::new(Status { number: status.number + 1, ..status });
@@ -71,6 +75,11 @@ impl Node {
     /// The latest status of the member `id`, which may have stopped since.
     pub(in crate::node) fn status_of(&self, id: NodeId) -> Option<&Status> {
         self.integrity.statuses.peers.get(&id).map(|status| &**status)
+    }
+
+    /// The latest status of each peer, even if it has stopped since.
+    pub(in crate::node) fn known_statuses(&self) -> impl Iterator<Item = &Status> {
+        self.integrity.statuses.peers.values().map(|status| &**status)
     }
 
     /// The statuses of the members that are running.
@@ -127,6 +136,9 @@ impl Node {
 
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.
     pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
+        if let (Some(first), None) = (status, self.status_of(from)) {
+            self.adopt_repeated_times(&first.repeated_times);
+        }
         let (Statuses { peers, earlier, .. }, cluster) =
             (&mut self.integrity.statuses, &self.applier.cluster);
         // During the replay, the list may still lack members.

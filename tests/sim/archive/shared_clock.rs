@@ -30,7 +30,7 @@ enum Fault {
     JumpInPause(i64),
     /// All members crash, the clocks jump by this much, and all members start.
     Restart(i64),
-    /// Like `Restart`, but the hosts of the running members also reboot, so their uptime does not show the downtime.
+    /// Like `Restart`, but all hosts also reboot, so their uptime does not show the downtime.
     Reboot(i64),
     /// The URL leads to an empty directory during a write, a jump by this much, and another write.
     Unmount(i64),
@@ -75,10 +75,7 @@ impl Cluster {
                     self.suffer(&[(Fault::Jump(by_ms), 1_000)]);
                 }
                 Fault::Reboot(by_ms) => {
-                    world
-                        .members
-                        .values_mut()
-                        .for_each(|it| it.boots += u32::from(it.is_running()));
+                    world.members.values_mut().for_each(|it| it.boots += 1);
                     self.suffer(&[(Fault::Restart(by_ms), 0)]);
                 }
                 Fault::Restart(by_ms) => {
@@ -259,15 +256,18 @@ fn repeated_times_that_were_not_uploaded_are_refused_after_any_restarts() {
 #[test]
 fn member_that_was_down_knows_the_times_that_the_clock_has_shown_meanwhile() {
     use Fault::*;
-    for (seed, is_down_at_jump) in [(1, true), (2, false)] {
+    let cases = [(true, false), (false, false), (true, true), (false, true)];
+    let results = (1..).zip(cases).map(|(seed, (is_down_at_jump, reboots))| {
         let mut cluster = Cluster::idle(seed, 5_000);
         let down = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
         cluster.run.world.stop(down);
+        cluster.run.world.member(down).boots += u32::from(reboots);
         cluster.suffer(&[(FailUploads, 20_000)]);
         let ms = cluster.clock_ms();
         cluster.run.wait(80_000);
         if !is_down_at_jump {
             cluster.run.world.start(down);
+            cluster.run.wait(1_000);
         }
         cluster.suffer(&[(Jump(-90_000), 0)]);
         if is_down_at_jump {
@@ -276,8 +276,9 @@ fn member_that_was_down_knows_the_times_that_the_clock_has_shown_meanwhile() {
         cluster.suffer(&[(Leader(Step::Put), 2_000), (Leader(Step::Transfer), 1_000)]);
         assert_eq!(cluster.run.world.last_leader(), Some(down));
         cluster.recover(20);
-        assert_eq!(cluster.check(ms), Ok(false), "seed {seed}");
-    }
+        cluster.check(ms).map_err(|why| why.lines().next().map(str::to_owned))
+    });
+    assert_eq!(Vec::from_iter(results), vec![Ok(false); cases.len()]);
 }
 
 #[test]
@@ -403,7 +404,9 @@ fn time_of_a_shared_clock_gives_its_first_state_or_is_refused_after_restarts() {
         [Jump(by_ms), Restart(0), Restart(by_ms), Reboot(0), Reboot(by_ms), Leader(Step::Put)]
             .repeat(2)
     };
-    check_random_faults(seeds(40), &[(FailUploads, 20_000)], more);
+    // In the last run, a member is down before a reboot, and leads after it.
+    let known = setting::<u64>("SIM_SEED").is_none().then_some(244);
+    check_random_faults(seeds(40).chain(known), &[(FailUploads, 20_000)], more);
 }
 
 #[test]
