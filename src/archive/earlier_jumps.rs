@@ -26,7 +26,9 @@ fn all(timeline: &Timeline) -> impl Iterator<Item = (&Annotation, (u64, u64))> {
 pub(crate) fn of_chain(timeline: &Timeline, chain: &Chain) -> Vec<(u64, u64)> {
     let known = times::jumps(chain);
     let own = all(timeline).filter(|(it, _)| chain.has(it.at)).map(|(_, jump)| jump);
+    let mut seen = BTreeSet::new();
     own.filter(|(from_ms, _)| known.iter().all(|it| it.0.abs_diff(*from_ms) > TOLERANCE_MS))
+        .filter(|jump| seen.insert(*jump))
         .collect()
 }
 

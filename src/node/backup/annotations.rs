@@ -60,8 +60,11 @@ impl Backup {
         for status in node.known_statuses() {
             self.marks.jumps.extend_back(&status.repeated_times);
         }
+        let (_, ms) = self.last_reading(node);
         for event in self.marks.jumps.summary(first_ms) {
-            self.annotate_now(node, event);
+            // Nothing would show the loss of this annotation, so it has two objects.
+            self.annotate((ms.saturating_sub(1), ms), event);
+            self.annotate((ms, ms), event);
         }
     }
 

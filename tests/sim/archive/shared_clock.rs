@@ -282,6 +282,24 @@ fn member_that_was_down_knows_the_times_that_the_clock_has_shown_meanwhile() {
 }
 
 #[test]
+fn repeated_time_is_refused_whichever_annotation_is_lost() {
+    use Fault::*;
+    let mut cluster = Cluster::idle(1, 5_000);
+    cluster.suffer(&[(FailUploads, 100_000)]);
+    let ms = cluster.clock_ms() - 5_000;
+    cluster.suffer(&[(Reboot(-15_000), 3_000)]);
+    cluster.recover(20);
+    let objects = cluster.run.world.archive.objects.clone();
+    let annotations = Vec::from_iter(objects.keys().filter(|it| it.contains("/annotations/")));
+    assert!(annotations.iter().any(|it| it.contains("-jumped-")));
+    for name in annotations {
+        cluster.run.world.archive.objects = objects.clone();
+        cluster.run.world.archive.objects.remove(name);
+        assert_eq!(cluster.check(ms), Ok(false), "without {name}");
+    }
+}
+
+#[test]
 fn jump_ahead_that_was_not_uploaded_before_a_restart_is_no_downtime() {
     use Fault::*;
     let mut cluster = Cluster::idle(1, 10_000);
