@@ -5,8 +5,8 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The device and inode numbers of a directory.
-pub type DirectoryId = (u64, u64);
+/// A hash of the real path of a directory, its device and inode numbers, and the time of its creation.
+pub type DirectoryId = u64;
 
 /// The directory in which a leader has looked for the end of the archive. The jobs of a member share it.
 #[derive(Clone, Default)]

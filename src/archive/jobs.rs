@@ -94,7 +94,7 @@ pub struct Outcome {
 
 pub(crate) enum TaskResult {
     Probed,
-    /// The job has not run, because the URL leads to another directory than the listed one.
+    /// The job does not count, because the URL leads to another directory than the listed one.
     OtherDirectory,
     Tail(Tail),
     /// The segment, and the size of its object.
@@ -166,16 +166,23 @@ impl Job {
 
     /// Like [`Job::run`], but prunes nothing that is recent by the store's dates.
     pub(crate) fn run_dated(self, bucket: &mut dyn DatedBucket) -> Outcome {
-        let (lane, settings) = (self.lane(), &*self.settings);
-        match (&self.task, bucket.directory_id()) {
-            (Task::Tail { leads: true, .. }, id) => self.directory.set(id),
-            (Task::Tail { .. } | Task::Probe { .. }, _) => {}
-            (_, Some(id)) if !self.directory.is(id) => {
-                let result = Ok(TaskResult::OtherDirectory);
-                return Outcome { lane, action: "find its directory", result };
-            }
-            _ => {}
+        let (lane, listed, id) = (self.lane(), self.directory.clone(), bucket.directory_id());
+        if matches!(self.task, Task::Tail { leads: true, .. }) {
+            listed.set(id);
         }
+        if matches!(self.task, Task::Tail { .. } | Task::Probe { .. }) {
+            return self.run_task(bucket);
+        }
+        // A result from the old directory is wrong too, so the check is repeated after the task.
+        let outcome = id.is_none_or(|id| listed.is(id)).then(|| self.run_task(bucket));
+        let outcome =
+            outcome.filter(|_| bucket.directory_id().is_none_or(|after| Some(after) == id));
+        let result = Ok(TaskResult::OtherDirectory);
+        outcome.unwrap_or(Outcome { lane, action: "find its directory", result })
+    }
+
+    fn run_task(self, bucket: &mut dyn DatedBucket) -> Outcome {
+        let (lane, settings) = (self.lane(), &*self.settings);
         // Failed uploads of entries are retried under the same name, so pruning must not delete them meanwhile.
         let writes = &if lane == Lane::Upkeep { self.writes } else { Writes::default() };
         let (action, result) = match self.task {

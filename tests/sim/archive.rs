@@ -247,8 +247,8 @@ impl Workspace for Disk {
 }
 
 impl DatedBucket for Archive {
-    fn directory_id(&mut self) -> Option<(u64, u64)> {
-        Some((self.mounts, 0))
+    fn directory_id(&mut self) -> Option<u64> {
+        Some(self.mounts)
     }
 
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {

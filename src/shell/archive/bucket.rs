@@ -35,6 +35,8 @@ pub struct ObjectBucket {
     prefetch: Option<Prefetch>,
     /// The directory that the client writes to.
     directory_id: Option<DirectoryId>,
+    /// The upload in parts that was lost when that directory changed.
+    lost_upload: Option<Path>,
 }
 
 struct Client {
@@ -54,6 +56,7 @@ impl ObjectBucket {
             client: None,
             prefetch: None,
             directory_id: None,
+            lost_upload: None,
         }
     }
 
@@ -180,9 +183,11 @@ impl DatedBucket for ObjectBucket {
         let id = self.location.directory_id()?;
         let before = self.directory_id.replace(id).unwrap_or(id);
         // The client has resolved symbolic links only once, so another directory needs a new one.
-        let old = self.client.take_if(|_| before != id);
-        // An unfinished upload is lost with its client, and the job must not continue it.
-        Some(if old.is_some_and(|it| it.upload.is_some()) { before } else { id })
+        if let Some(Client { upload: Some((path, _)), .. }) = &self.client.take_if(|_| before != id)
+        {
+            self.lost_upload = Some(path.clone());
+        }
+        Some(id)
     }
 
     fn list_dated(&mut self, folder: &str, after: &str, visit: Visitor<'_>) -> io::Result<()> {
@@ -245,6 +250,9 @@ impl Bucket for ObjectBucket {
 
     fn put_part(&mut self, name: &str, part: Bytes, is_last: bool) -> io::Result<()> {
         let path = self.path(name);
+        if self.lost_upload.take_if(|lost| *lost == path).is_some() {
+            return Err(io::Error::other("the directory has changed during the upload"));
+        }
         let unfinished = self.client.as_ref().and_then(|client| client.upload.as_ref());
         let is_first = unfinished.is_none_or(|(other, _)| *other != path);
         let work = |Client { store, runtime, upload: unfinished, .. }: &mut Client| {
@@ -294,5 +302,24 @@ impl Bucket for ObjectBucket {
                 Ok(())
             })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn upload_in_parts_does_not_go_on_in_another_directory() {
+        let temp = tempfile::tempdir().unwrap();
+        let (archive, name) = (temp.path().join("archive"), format!("{ROOT}/object"));
+        let location = Location::parse(&format!("file://{}", archive.display())).unwrap();
+        let mut bucket = ObjectBucket::for_writing(&location);
+        let before = bucket.directory_id();
+        bucket.put_part(&name, "head".into(), false).unwrap();
+        std::fs::rename(&archive, temp.path().join("old")).unwrap();
+        assert_ne!(bucket.directory_id(), before);
+        assert!(bucket.put_part(&name, "tail".into(), true).is_err());
+        assert!(!archive.join(&name).exists());
     }
 }

@@ -1,6 +1,7 @@
 //! The URL of an archive, and the client for it. Errors never quote the URL, which may hold a secret by mistake.
 
 use std::fs::{DirBuilder, File, Permissions};
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -197,8 +198,12 @@ impl Location {
     /// Creates the folders of an archive in a directory, and identifies its root folder.
     pub(super) fn directory_id(&self) -> Option<archive::directory::DirectoryId> {
         self.prepare().ok()?;
-        let root = self.directory()?.join(archive::ROOT).metadata().ok()?;
-        Some((root.dev(), root.ino()))
+        let path = self.directory()?.join(archive::ROOT).canonicalize().ok()?;
+        let root = path.metadata().ok()?;
+        // A renamed directory keeps its inode, and another volume may have the same numbers.
+        let mut hasher = DefaultHasher::new();
+        (root.dev(), root.ino(), root.created().ok(), path).hash(&mut hasher);
+        Some(hasher.finish())
     }
 
     /// Creates the folders and runs `write`. Resets the root folder to mode 0700 if the client has recreated it meanwhile.

@@ -601,6 +601,19 @@ fn volume_that_is_mounted_late_is_continued() {
 }
 
 #[test]
+fn archive_that_is_renamed_behind_its_link_is_continued() {
+    let lab = Lab::new();
+    mount(&lab, "old");
+    let mut server = start(&lab, "data", &[]);
+    lab.wait_for(lab.put(&server, "a", "1"));
+    std::fs::rename(lab.path("old"), lab.path("new")).unwrap();
+    mount(&lab, "new");
+    lab.put(&server, "b", "2");
+    server.stop();
+    assert_eq!(lab.dump(&lab.restore("", &[])), "a 1 b 2");
+}
+
+#[test]
 fn encrypted_volume_that_is_mounted_late_gets_no_plain_objects() {
     let lab = Lab::new();
     mount(&lab, "volume");
