@@ -127,14 +127,16 @@ impl Jumps {
     }
 
     /// Takes over the periods that a peer has [`Jumps::repeated`] before this process first heard from it. Only those
-    /// matter that this clock has not passed at the Unix time `unix_ms`.
-    pub fn adopt(&mut self, repeated: &[Period], unix_ms: u64) {
+    /// matter that this clock has not passed at the Unix time `unix_ms`. Returns whether there are any.
+    pub fn adopt(&mut self, repeated: &[Period], unix_ms: u64) -> bool {
+        let before = self.jumps.len();
         let coming = repeated.iter().take(REPORTED_MAX).filter(|(_, last_ms)| *last_ms > unix_ms);
         for &(first_ms, last_ms) in coming.take(JUMPS_MAX.saturating_sub(self.jumps.len())) {
             let jump = Jump { from_ms: last_ms, to_ms: unix_ms, ..Jump::default() };
             self.jumps.push_front((jump, first_ms));
             self.passed += 1;
         }
+        self.jumps.len() > before
     }
 
     /// Compares the jumps with the periods that a peer has [`Jumps::repeated`]. If a jump begins within one, the two members

@@ -559,10 +559,14 @@ impl Node {
 
     /// Takes the [`Node::repeated_times`] of a peer from the first status that this process gets from it.
     pub(super) fn adopt_repeated_times(&mut self, periods: &[(u64, u64)]) {
-        let unix_ms = self.unix_ms();
-        if let Some(backup) = &mut self.backup {
-            backup.marks.jumps.adopt(periods, unix_ms);
-        }
+        self.with_backup(|backup, node| {
+            let is_new = backup.marks.jumps.adopt(periods, node.unix_ms());
+            if is_new && matches!(backup.stage, Stage::Uploading(_)) {
+                backup.annotate_earlier_jumps(node, node.unix_ms());
+                // The annotation applies only to the states after its index.
+                propose_nothing(node);
+            }
+        });
     }
 
     /// Sets how far the monotonic clock is ahead of the hardware's, because its speed was adjusted.

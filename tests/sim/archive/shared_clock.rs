@@ -282,6 +282,30 @@ fn member_that_was_down_knows_the_times_that_the_clock_has_shown_meanwhile() {
 }
 
 #[test]
+fn leader_records_the_repeated_times_of_a_member_that_returns_after_the_election() {
+    let mut cluster = Cluster::idle(1, 5_000);
+    let witness = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
+    let others = (1..=3).filter(|id| *id != witness);
+    others.clone().for_each(|id| cluster.run.world.stop(id));
+    cluster.run.wait(60_000);
+    let ms = cluster.clock_ms() - 1_000;
+    shift_all_clocks(&mut cluster.run.world, -20_000);
+    cluster.offsets.push((cluster.run.world.unix_ms(), -20_000));
+    cluster.run.wait(2_000);
+    cluster.run.world.stop(witness);
+    for id in others {
+        cluster.run.world.member(id).boots += 1;
+        cluster.run.world.start(id);
+    }
+    cluster.run.wait(5_000);
+    cluster.recover(2);
+    cluster.run.world.start(witness);
+    cluster.run.wait(15_000);
+    cluster.recover(2);
+    assert_eq!(cluster.check(ms), Ok(false));
+}
+
+#[test]
 fn repeated_time_is_refused_whichever_annotation_is_lost() {
     use Fault::*;
     let mut cluster = Cluster::idle(1, 5_000);
