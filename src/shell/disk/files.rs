@@ -1,12 +1,11 @@
 //! Durable file and directory operations. They block, so they are for startup and for the blocking threads, never for
 //! the event loop.
 
-use std::ffi::CString;
-use std::fs::{DirBuilder, File, OpenOptions, Permissions};
-use std::io::{self, Read, Seek, Write};
+use std::fs::{DirBuilder, File, OpenOptions};
+use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::Path;
 
 use crate::shell::limits::ZERO_CHUNK_BYTES;
@@ -98,25 +97,6 @@ pub fn replace_durably(path: &Path, content: &[u8]) -> io::Result<()> {
     write_synced(&temp, content)?;
     rename(&temp, path)?;
     sync_dir(path.parent().unwrap_or(Path::new(".")))
-}
-
-/// Syncs a temporary `file` that has no name, and gives it the name `path`. Copies the file if it cannot be linked. The
-/// name is durable only after [`sync_dir`].
-pub(crate) fn name_temporary(mut file: File, path: &Path) -> io::Result<()> {
-    // Some file systems have no permissions.
-    let _ = file.set_permissions(Permissions::from_mode(FILE_MODE));
-    file.sync_all()?;
-    let from = CString::new(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-    let (to, cwd) = (CString::new(path.as_os_str().as_encoded_bytes())?, libc::AT_FDCWD);
-    // SAFETY: both strings end with a zero, and outlive the call.
-    if unsafe { libc::linkat(cwd, from.as_ptr(), cwd, to.as_ptr(), libc::AT_SYMLINK_FOLLOW) } == 0 {
-        return Ok(());
-    }
-    let mut copy = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(Path::new(".")))?;
-    file.rewind()?;
-    io::copy(&mut file, &mut copy)?;
-    copy.as_file().sync_all()?;
-    Ok(copy.persist(path).map(drop)?)
 }
 
 /// Creates or truncates a file and opens it for writing.
@@ -320,22 +300,6 @@ mod tests {
         std::fs::write(temp.path().join("a"), b"").unwrap();
         assert!(create_dir_durably(&temp.path().join("a")).is_err());
         assert!(create_dir_durably(&temp.path().join("a/b")).is_err());
-    }
-
-    #[test]
-    fn temporary_file_gets_a_private_name_with_or_without_a_link() {
-        let temp = tempfile::tempdir().unwrap();
-        // A file that has lost its name cannot be linked again.
-        let deleted = tempfile::NamedTempFile::new_in(temp.path()).unwrap().into_file();
-        for (name, mut file) in [("a", tempfile::tempfile_in(temp.path()).unwrap()), ("b", deleted)]
-        {
-            let path = temp.path().join(name);
-            file.write_all(b"data").unwrap();
-            name_temporary(file, &path).unwrap();
-            assert_eq!(std::fs::read(&path).unwrap(), b"data");
-            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, FILE_MODE);
-        }
-        assert_eq!(std::fs::read_dir(temp.path()).unwrap().count(), 2);
     }
 
     #[test]

@@ -7,6 +7,7 @@ pub mod import;
 pub mod log_disk;
 pub mod log_thread;
 pub mod memory;
+pub(crate) mod new_file;
 pub mod segments;
 pub mod sigbus;
 pub mod snapshot_disk;

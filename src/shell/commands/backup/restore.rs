@@ -1,6 +1,5 @@
 //! `ringd backup restore`: makes a member's data directory, or an etcd backup file, from a moment of the archive.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
@@ -20,6 +19,7 @@ use crate::mvcc::Revision;
 use crate::shell::commands::snapshot::{Failure, NewMember};
 use crate::shell::commands::{command, export};
 use crate::shell::disk::data_dir::DataDir;
+use crate::shell::disk::new_file::NewFile;
 use crate::shell::disk::{files, store_file};
 use crate::version;
 
@@ -161,11 +161,10 @@ impl Restore<'_> {
             path.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
         let nobody = Cluster::restore(self.plan.1.snapshot.cluster, []);
         let mut restored = self.state(archive, Place::Temporary(Some(folder)), (&nobody, 0))?;
-        let mut out = Hashed(tempfile::tempfile_in(folder).map_err(in_file)?, Sha256::new());
+        let mut out = Hashed(NewFile::create(folder).map_err(in_file)?, Sha256::new());
         export::write_database(&mut restored.applier, &mut out, &path.display().to_string())?;
-        let Hashed(mut file, sha) = out;
-        let named =
-            file.write_all(&sha.finalize()).and_then(|()| files::name_temporary(file, path));
+        let Hashed(mut new, sha) = out;
+        let named = new.file.write_all(&sha.finalize()).and_then(|()| new.finish(path));
         named.and_then(|()| files::sync_dir(folder)).map_err(in_file)?;
         Ok(format!("wrote {}: {}", path.display(), restored.report))
     }
@@ -209,14 +208,14 @@ impl Restore<'_> {
 }
 
 /// A file, and the hash of what was written to it.
-struct Hashed(File, Sha256);
+struct Hashed(NewFile, Sha256);
 
 impl Write for Hashed {
     fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        self.0.write(data).inspect(|written| self.1.update(&data[..*written]))
+        self.0.file.write(data).inspect(|written| self.1.update(&data[..*written]))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.0.flush()
+        self.0.file.flush()
     }
 }
