@@ -13,6 +13,7 @@ mod clock_record;
 mod commits;
 mod copies;
 mod drift;
+mod encryption;
 mod ends;
 mod jumps;
 mod leadership;
@@ -27,7 +28,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use crate::apply::envelope::Kind;
-use crate::apply::{checksum, encryption, history};
+use crate::apply::{checksum, history};
 use crate::archive::directory::ListedDirectory;
 use crate::archive::{
     Candidate, Job, Lane, Outcome, Point, Settings, Tail, Task, TaskResult, Writes,
@@ -39,6 +40,7 @@ use clock_record::ClockRecord;
 pub(crate) use clock_record::{CLOCK_RECORD_BYTES, CLOCK_RECORD_INTERVAL_MS, Uptime};
 use commits::{Commit, Commits};
 use drift::Drift;
+use encryption::Lacking;
 use jumps::{JUMP_MS, Jump, Jumps};
 use leadership::Leadership;
 use link::Link;
@@ -125,6 +127,7 @@ pub(super) struct Backup {
     lacks_recipients: bool,
     /// The last term in which this member has proposed to record whether the backup is encrypted.
     encryption_term: Term,
+    lacking: Lacking,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -244,7 +247,8 @@ impl Backup {
             && self.is_in_charge(node)
             && node.may_upload(self.own_term(node));
         let must_record = may_begin && self.must_record_encryption(node);
-        let has_proposed = must_record && self.propose_encryption(node);
+        let has_proposed =
+            (must_record && self.propose_encryption(node)) || self.repeat_encryption(node);
         match &mut self.stage {
             Stage::Following { .. } if may_begin && !must_record => self.begin_listing(node),
             Stage::Matching(ends) => {
@@ -261,24 +265,6 @@ impl Backup {
         let waits = self.date_objects(node);
         let reads = timeline != 0 && self.link.check(node, &mut self.marks);
         (self.handover.is_none() && self.leadership.renew(node, waits)) || reads || has_proposed
-    }
-
-    /// Whether the cluster's record of the encryption must change before the first upload. A member that stops does not
-    /// wait for that.
-    fn must_record_encryption(&self, node: &Node) -> bool {
-        self.stopping_ms.is_none()
-            && !self.settings.lacks_recipients()
-            && node.applier.is_backup_encrypted() != (self.settings.recipients.id() != 0)
-    }
-
-    /// Returns whether the log has got a new entry.
-    fn propose_encryption(&mut self, node: &mut Node) -> bool {
-        let entry = || encryption::entry(self.settings.recipients.id() != 0).into();
-        let is_new = self.encryption_term != self.led_term && node.raft.propose(entry()).is_ok();
-        if is_new {
-            self.encryption_term = self.led_term;
-        }
-        is_new
     }
 
     fn begin_listing(&mut self, node: &Node) {
@@ -315,7 +301,7 @@ impl Backup {
         // The encrypted objects may be older than the log.
         let from = if leads && self.lacks_recipients { 0 } else { from };
         let parent = if leads { node.source_timeline() } else { None };
-        let is_encrypted = node.applier.is_backup_encrypted();
+        let is_encrypted = leads && node.must_encrypt();
         let tail = Task::Tail { timeline: self.timeline, from, leads, parent, is_encrypted };
         match &mut self.stage {
             Stage::Following { listed_ms } => {
@@ -434,6 +420,7 @@ impl Node {
             contradicted: None,
             lacks_recipients: false,
             encryption_term: Term(0),
+            lacking: Lacking::default(),
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

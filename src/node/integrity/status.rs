@@ -25,6 +25,8 @@ pub(crate) struct Status {
     pub store: StoreStatus,
     pub start: StartStatus,
     pub terms: Terms,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_backup_encrypted: bool,
     /// The periods that the member's clock has shown before it was set back, while the backup may lack them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repeated_times: Vec<(u64, u64)>,
@@ -65,6 +67,7 @@ impl Node {
             store: self.store_status(),
             start: self.start_status(),
             terms: self.applier.terms().clone(),
+            is_backup_encrypted: self.applier.is_backup_encrypted(),
             repeated_times: self.repeated_times(),
         };
         if **self.status() != status {

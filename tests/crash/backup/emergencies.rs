@@ -614,6 +614,37 @@ fn archive_that_is_renamed_behind_its_link_is_continued() {
 }
 
 #[test]
+fn member_that_is_upgraded_last_learns_that_the_backup_is_encrypted() {
+    let Some(old) = crate::upgrade::binary_or_skip("encryption beside 0.3.0", "b46aeed") else {
+        return;
+    };
+    let (lab, recipients) = (Lab::new(), format!("--ringd-backup-recipients={RECIPIENT}"));
+    let mut cluster = crate::cluster::Cluster::stopped(3, &[]);
+    cluster.members.iter_mut().for_each(|it| it.own_args = vec![lab.flag(), recipients.clone()]);
+    cluster.members[2].own_binary = Some(old);
+    (0..2).for_each(|at| cluster.launch(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.run(2);
+    let put = format!("ctl --endpoints={} put a 1", cluster.members[2].client);
+    lab.run(&put);
+    lab.wait_for(2);
+    lab.run(&put);
+    // An orderly stop leaves no entry for the next process to apply again.
+    cluster.signal(2, libc::SIGTERM);
+    cluster.wait_end(2);
+    cluster.members[2].own_binary = None;
+    cluster.run(2);
+    eventually("a leader has proposed the record again", || {
+        (0..3).flat_map(|at| cluster.log(at)).find(|it| it.contains("backup is encrypted"))
+    });
+    lab.run(&put);
+    (0..3).for_each(|at| cluster.kill(at));
+    cluster.members[2].own_args = vec![lab.flag() + "-other", "--force-new-cluster".to_owned()];
+    cluster.run(2);
+    cluster.wait_for_line(2, "has no recipients");
+}
+
+#[test]
 fn encrypted_volume_that_is_mounted_late_gets_no_plain_objects() {
     let lab = Lab::new();
     mount(&lab, "volume");
