@@ -32,7 +32,7 @@ impl Backup {
             match (later.pop(), found) {
                 (None, Comparison::Same) => {
                     if !*lacks_segment && !at.is_root() {
-                        self.marks.drop_jumps_before(at.index);
+                        self.drop_jumps_before(node, at.index);
                     }
                     return self.resume(node, *at);
                 }

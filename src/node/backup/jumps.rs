@@ -126,17 +126,30 @@ impl Jumps {
         merged(repeated, REPORTED_MAX)
     }
 
-    /// Takes over the periods that a peer has [`Jumps::repeated`] before this process first heard from it. Only those
-    /// matter that this clock has not passed at the Unix time `unix_ms`. Returns whether there are any.
+    /// The periods that a leader has recorded as repeated, and that the clock has not passed at the Unix time `unix_ms`.
+    pub fn recorded(&self, unix_ms: u64) -> Vec<Period> {
+        merged(self.repeating_after(unix_ms).collect(), REPORTED_MAX)
+    }
+
+    /// Keeps `periods` for each summary until the clock has passed them, even if their jumps are dropped.
+    pub fn keep(&mut self, periods: &[Period], unix_ms: u64) {
+        let is_coming =
+            |it: &&Period| it.1 > unix_ms && it.0.saturating_sub(unix_ms) < REPEATING_MAX_MS;
+        let new = periods.iter().take(REPORTED_MAX).filter(is_coming);
+        let old = self.repeating_after(unix_ms.saturating_sub(REPEATING_MAX_MS));
+        self.repeating = merged(old.chain(new.copied()).collect(), JUMPS_MAX);
+    }
+
+    /// Takes over the periods that a peer has [`Jumps::repeated`] before this process first heard from it. Returns whether
+    /// one ends after the Unix time `unix_ms`. The others matter if this clock is set back later.
     pub fn adopt(&mut self, repeated: &[Period], unix_ms: u64) -> bool {
-        let before = self.jumps.len();
-        let coming = repeated.iter().take(REPORTED_MAX).filter(|(_, last_ms)| *last_ms > unix_ms);
-        for &(first_ms, last_ms) in coming.take(JUMPS_MAX.saturating_sub(self.jumps.len())) {
-            let jump = Jump { from_ms: last_ms, to_ms: unix_ms, ..Jump::default() };
+        let room = JUMPS_MAX.saturating_sub(self.jumps.len()).min(REPORTED_MAX);
+        for &(first_ms, last_ms) in repeated.iter().take(room) {
+            let jump = Jump { from_ms: last_ms, to_ms: last_ms.min(unix_ms), ..Jump::default() };
             self.jumps.push_front((jump, first_ms));
             self.passed += 1;
         }
-        self.jumps.len() > before
+        repeated.iter().take(room).any(|(_, last_ms)| *last_ms > unix_ms)
     }
 
     /// Compares the jumps with the periods that a peer has [`Jumps::repeated`]. If a jump begins within one, the two members

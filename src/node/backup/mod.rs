@@ -20,6 +20,7 @@ mod leadership;
 mod link;
 mod marks;
 mod outages;
+mod peer_clocks;
 mod retry;
 mod stop;
 mod upload;
@@ -364,7 +365,7 @@ impl Backup {
                 let end = applied.fold(end, u64::max);
                 let uploaded = ends.iter().filter(|it| !it.lacks_segment && !it.at.is_root());
                 let last = uploaded.map(|it| it.at.index).filter(|it| *it <= end).max();
-                self.marks.drop_jumps_before(last.unwrap_or(0));
+                self.drop_jumps_before(node, last.unwrap_or(0));
                 self.marks.drop_to(end);
                 // If the leader crashes before it uploads the entries before its snapshot, its successor must do that.
                 let reached = ends.iter().filter(|it| !it.lacks_segment).map(|it| it.at.index);
@@ -538,22 +539,6 @@ impl Node {
             backup.status.clock_jumps += 1;
         }
         self.renew_status();
-    }
-
-    pub(super) fn repeated_times(&self) -> Vec<(u64, u64)> {
-        self.backup.as_ref().map_or_else(Vec::new, |it| it.marks.jumps.repeated(self.unix_ms()))
-    }
-
-    /// Takes the [`Node::repeated_times`] of a peer from the first status that this process gets from it.
-    pub(super) fn adopt_repeated_times(&mut self, periods: &[(u64, u64)]) {
-        self.with_backup(|backup, node| {
-            let is_new = backup.marks.jumps.adopt(periods, node.unix_ms());
-            if is_new && matches!(backup.stage, Stage::Uploading(_)) {
-                backup.annotate_earlier_jumps(node, node.unix_ms());
-                // The annotation applies only to the states after its index.
-                propose_nothing(node);
-            }
-        });
     }
 
     /// Sets how far the monotonic clock is ahead of the hardware's, because its speed was adjusted.

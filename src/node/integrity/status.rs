@@ -30,6 +30,9 @@ pub(crate) struct Status {
     /// The periods that the member's clock has shown before it was set back, while the backup may lack them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repeated_times: Vec<(u64, u64)>,
+    /// Those that a leader has recorded, and that are not over. Their record may have gone to the wrong directory.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub recorded_times: Vec<(u64, u64)>,
 }
 
 #[derive(Default)]
@@ -69,6 +72,7 @@ impl Node {
             terms: self.applier.terms().clone(),
             is_backup_encrypted: self.applier.is_backup_encrypted(),
             repeated_times: self.repeated_times(),
+            recorded_times: self.recorded_times(),
         };
         if **self.status() != status {
             self.integrity.statuses.own = Arc::new(Status { number: status.number + 1, ..status });
@@ -139,8 +143,8 @@ impl Node {
 
     /// Records the status of an admitted connection. It is `None` if the peer's release has none.
     pub(crate) fn note_status(&mut self, from: NodeId, status: Option<&Arc<Status>>) {
-        if let (Some(first), None) = (status, self.status_of(from)) {
-            self.adopt_repeated_times(&first.repeated_times);
+        if let Some(status) = status {
+            self.learn_times(from, status);
         }
         let (Statuses { peers, earlier, .. }, cluster) =
             (&mut self.integrity.statuses, &self.applier.cluster);

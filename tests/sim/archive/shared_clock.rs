@@ -306,6 +306,45 @@ fn leader_records_the_repeated_times_of_a_member_that_returns_after_the_election
 }
 
 #[test]
+fn next_leader_records_the_repeated_times_that_went_to_another_directory() {
+    use Fault::*;
+    let mut cluster = Cluster::idle(1, 5_000);
+    let objects = std::mem::take(&mut cluster.run.world.archive.objects);
+    cluster.run.world.archive.mounts += 1;
+    cluster.suffer(&[(Leader(Step::Put), 60_000)]);
+    let ms = cluster.clock_ms() - 2_000;
+    cluster.suffer(&[(Jump(-50_000), 1_000)]);
+    cluster.recover(35);
+    cluster.suffer(&[(Leader(Step::Transfer), 1_000)]);
+    cluster.run.world.archive.objects = objects;
+    cluster.run.world.archive.mounts += 1;
+    cluster.recover(20);
+    assert_eq!(cluster.check(ms), Ok(false));
+}
+
+#[test]
+fn member_that_boots_with_the_old_time_knows_the_repeated_times_after_its_correction() {
+    use Fault::*;
+    let mut cluster = Cluster::idle(1, 5_000);
+    let down = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
+    cluster.run.world.stop(down);
+    cluster.suffer(&[(FailUploads, 40_000)]);
+    let ms = cluster.clock_ms();
+    cluster.run.wait(70_000);
+    cluster.suffer(&[(Jump(-90_000), 1_000)]);
+    cluster.run.world.member(down).boots += 1;
+    cluster.run.world.member(down).wall_jump_ms += 90_000;
+    cluster.run.world.start(down);
+    cluster.run.wait(4_000);
+    cluster.run.world.member(down).wall_jump_ms -= 90_000;
+    cluster.run.wait(3_000);
+    cluster.suffer(&[(Leader(Step::Transfer), 1_000)]);
+    assert_eq!(cluster.run.world.last_leader(), Some(down));
+    cluster.recover(20);
+    assert_eq!(cluster.check(ms), Ok(false));
+}
+
+#[test]
 fn repeated_time_is_refused_whichever_annotation_is_lost() {
     use Fault::*;
     let mut cluster = Cluster::idle(1, 5_000);
