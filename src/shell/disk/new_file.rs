@@ -3,7 +3,7 @@
 
 use std::ffi::CString;
 use std::fs::{File, OpenOptions};
-use std::io;
+use std::io::{self, Seek};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -20,7 +20,8 @@ impl NewFile {
     /// Creates a file in `folder` that only its owner can read.
     pub(crate) fn create(folder: &Path) -> io::Result<NewFile> {
         let mut options = OpenOptions::new();
-        match options.write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(folder) {
+        match options.read(true).write(true).mode(0o600).custom_flags(libc::O_TMPFILE).open(folder)
+        {
             Ok(file) if Path::new(&path_in_proc(&file)).exists() => {
                 Ok(NewFile { file, hidden: None })
             }
@@ -34,19 +35,32 @@ impl NewFile {
     }
 
     /// Syncs the file, and names it `path` unless that exists. The name is durable only after a sync of its directory.
-    pub(crate) fn finish(self, path: &Path) -> io::Result<()> {
+    pub(crate) fn finish(mut self, path: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         if let Some(hidden) = self.hidden {
-            return Ok(hidden.persist_noclobber(path)?);
+            return match hidden.persist_noclobber(path) {
+                // That needs hard links or `RENAME_NOREPLACE`.
+                Err(failed) if path.symlink_metadata().is_err() => Ok(failed.path.persist(path)?),
+                result => Ok(result?),
+            };
         }
         let from = CString::new(path_in_proc(&self.file))?;
         let (to, cwd) = (CString::new(path.as_os_str().as_encoded_bytes())?, libc::AT_FDCWD);
         // SAFETY: both strings end with a zero, and outlive the call.
-        match unsafe { libc::linkat(cwd, from.as_ptr(), cwd, to.as_ptr(), libc::AT_SYMLINK_FOLLOW) }
+        if unsafe { libc::linkat(cwd, from.as_ptr(), cwd, to.as_ptr(), libc::AT_SYMLINK_FOLLOW) }
+            == 0
         {
-            0 => Ok(()),
-            _ => Err(io::Error::last_os_error()),
+            return Ok(());
         }
+        let error = io::Error::last_os_error();
+        let Some(folder) = path.parent().filter(|_| error.kind() != io::ErrorKind::AlreadyExists)
+        else {
+            return Err(error);
+        };
+        let mut copy = NewFile::hidden(folder)?;
+        self.file.rewind()?;
+        io::copy(&mut self.file, &mut copy.file)?;
+        copy.finish(path)
     }
 }
 
@@ -63,7 +77,9 @@ mod tests {
 
     #[test]
     fn new_file_is_private_and_replaces_no_other() {
-        for create in [NewFile::create, NewFile::hidden] {
+        // A file that has lost its name cannot be linked again.
+        let unlinkable = |folder: &Path| Ok(NewFile { hidden: None, ..NewFile::hidden(folder)? });
+        for create in [NewFile::create, NewFile::hidden, unlinkable] {
             let temp = tempfile::tempdir().unwrap();
             let path = temp.path().join("a");
             let results = ["first", "second"].map(|content| {
