@@ -71,6 +71,13 @@ fn main() -> Result<(), Box<dyn Error>> {
         if let Some((_, module)) = PRIVATE.iter().find(|(name, _)| *name == file.name()) {
             file.package = Some((*module).to_owned());
         }
+        // A new field would change a public Rust type, so `src/proto/top.rs` has these.
+        if file.name() == "ringdpb.proto" {
+            file.message_type.retain(|message| message.name() != "Waiting");
+            for message in &mut file.message_type {
+                message.field.retain(|field| field.type_name() != ".ringdpb.Waiting");
+            }
+        }
     }
     prost_build::Config::new().bytes(["."]).compile_fds(for_rust)?;
     Ok(())

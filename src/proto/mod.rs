@@ -65,6 +65,8 @@ pub mod ringdpb {
     include!(concat!(env!("OUT_DIR"), "/ringdpb.rs"));
 }
 
+pub(crate) mod top;
+
 /// Messages of the service `ringdpb.Repair`.
 #[allow(clippy::all)]
 pub(crate) mod repairpb {

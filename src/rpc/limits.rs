@@ -35,14 +35,23 @@ pub const STREAM_OUTPUT_MIN_BYTES: usize = 16 << 10;
 /// Other calls wait at twice this value.
 pub const CONNECTION_OUTPUT_MAX_BYTES: usize = 64 << 20;
 
-/// The estimated work, in bytes, of starting one Range or Txn call that was postponed because its client read slowly.
-/// It is subtracted from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]). Chosen so that at
-/// most eight of these calls start per iteration, because each can take half a millisecond.
-pub const POSTPONED_READ_COST_BYTES: usize = 256 << 10;
-/// The estimated work, in bytes, of starting one call (other than Range or Txn) that was postponed because its client
-/// read slowly. It is subtracted from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]), and so
-/// limits how many postponed calls start per iteration.
-pub const POSTPONED_COST_BYTES: usize = 16 << 10;
+/// While all connections together have more unsent output than this, those with more than an equal share slow down.
+pub const OUTPUT_BYTES_MAX: usize = 64 << 20;
+
+/// While all waiting calls together take more memory than this, connections with more than an equal share are not read.
+pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
+
+/// The cost (`store::cost`) of receiving a call and of responding to it.
+pub const CALL_COST: u64 = 2_000;
+/// Once the reads of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
+pub const TURN_COST: u64 = 3_000_000;
+/// The scheduler serves one flow up to this cost before it turns to the next. Chosen to hold about a hundred cheap calls.
+pub const QUANTUM_COST: u64 = 500_000;
+/// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is
+/// written, one is applied, and one is collected.
+pub const WRITE_WINDOW_COST: u64 = 9_000_000;
+/// The assumed cost of a write that may be expensive, until one of its flow has been applied.
+pub const UNKNOWN_WRITE_COST: u64 = 250_000;
 
 /// Maximum input that one connection may keep in memory: incomplete messages (protobuf or JSON), messages that wait to
 /// be served, and request headers. A call that exceeds the limit is rejected. Clients of large requests are slowed by
@@ -55,6 +64,13 @@ pub const CONNECTION_INPUT_MAX_BYTES: usize = 64 << 20;
 /// A request counts in three stages: while it is being received, while it waits to be proposed to Raft, and while it is
 /// proposed. Chosen as three times the Raft node's limit on proposed bytes, once for each stage.
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 48 << 20;
+
+/// An upload is slow once it has taken this long. Slow uploads do not count towards [`LARGE_REQUESTS_BYTES_MAX`], so that
+/// they cannot hold up the others. With them, all large requests may take `SLOW_UPLOADS_BYTES_MAX`.
+pub const SLOW_UPLOAD_MS: u64 = 500;
+pub const SLOW_UPLOADS_BYTES_MAX: usize = 2 * LARGE_REQUESTS_BYTES_MAX;
+/// Beyond [`LARGE_REQUESTS_BYTES_MAX`], a request may take this share of the rest. So uploads leave room for smaller ones.
+pub const SLOW_UPLOADS_SHARE: usize = 16;
 
 /// Maximum total size of one connection's large requests (over 4,000 bytes each) that are being received or wait to be
 /// served. It keeps one connection from taking all of [`LARGE_REQUESTS_BYTES_MAX`]. Chosen to allow 1 Gbit/s at a
@@ -109,6 +125,10 @@ pub const RANGE_AT_ONCE_BYTES: usize = 1 << 20;
 /// time. At the limit, a read with a large response is rejected. Each of these responses buffers up to
 /// [`STREAM_OUTPUT_MAX_BYTES`].
 pub const LARGE_RANGES_MAX: usize = 4_096;
+/// While this many responses are produced step by step, a connection that has [`CONNECTION_LARGE_RANGES`] of them reads
+/// no further range. Chosen so that a few turns advance all of them.
+pub const LARGE_RANGES_SOFT: usize = 128;
+pub const CONNECTION_LARGE_RANGES: usize = 2;
 
 /// Maximum work that one event-loop iteration spends on all streamed responses together. Work is measured in bytes of
 /// output, and work without output is converted to bytes. This amount takes about two milliseconds.

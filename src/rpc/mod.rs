@@ -7,8 +7,8 @@
 //!
 //! 1. `transport/endpoint.rs`: [`Server::receive`] takes the bytes of the socket, and feeds them to HTTP/2.
 //! 2. `transport/dispatch.rs`: finds the method, and collects the request message.
-//! 3. `unary.rs`: `call` authorizes the request (`access.rs`), and passes it to its service.
-//! 4. `services/kv/`: decodes and validates the request.
+//! 3. `scheduler/`: `call` decodes the request (`services/kv/`), and lets it wait if the log is saturated.
+//! 4. `unary.rs`: `serve` authorizes the request (`access.rs`), and passes it to its service.
 //! 5. `unary.rs`: `propose` hands the request to the [`Node`].
 //! 6. `mod.rs`: [`Server::turn`] drives the node, which logs, replicates and applies the entry.
 //! 7. `unary.rs`: `finish_proposal` builds the response, and `reply` queues it (`transport/connection.rs`).
@@ -46,6 +46,7 @@ mod limits;
 mod method;
 mod metrics;
 mod reads;
+mod scheduler;
 mod services;
 mod streaming;
 #[cfg(test)]
@@ -82,11 +83,12 @@ use http::debug::Traces;
 use http::gateway::GatewayBuffers;
 use metrics::Count;
 use reads::Reads;
+use scheduler::Scheduler;
 use services::{auth, inspect, kv, lease, lock_election, maintenance, watch};
 use streaming::read_job::ReadJobQueue;
+use traffic::slow_calls::SlowCalls;
 use traffic::statistics::Statistics;
 use transport::backpressure::large_requests::LargeRequestQueue;
-use transport::backpressure::slow_readers::BlockedConnections;
 use transport::connection::Connections;
 use transport::workers::Relay;
 use unary::Proposal;
@@ -132,6 +134,7 @@ struct Core {
     options: Options,
     metrics: Metrics,
     traces: Traces,
+    slow_calls: SlowCalls,
     proposals: FxHashMap<u64, Proposal>,
     /// Set when a call has ended while its Raft proposal may still be pending. `abandon_proposals` then looks for
     /// proposals whose calls have ended, so that they are not sent to the leader again.
@@ -146,8 +149,7 @@ struct Core {
     inspect: inspect::Service,
     statistics: Option<Box<Statistics>>,
     streaming: streaming::Responses,
-    /// Connections whose calls are postponed because of too much unsent output.
-    blocked: BlockedConnections,
+    scheduler: Scheduler,
     large_requests: LargeRequestQueue,
     workers: Vec<Relay>,
     read_jobs: ReadJobQueue,
@@ -183,6 +185,7 @@ impl Server {
                 options,
                 metrics,
                 traces: Traces::default(),
+                slow_calls: SlowCalls::default(),
                 proposals: FxHashMap::default(),
                 has_lost_callers: false,
                 reads: Reads::default(),
@@ -195,7 +198,7 @@ impl Server {
                 inspect: inspect::Service::default(),
                 statistics: None,
                 streaming: streaming::Responses::default(),
-                blocked: BlockedConnections::default(),
+                scheduler: Scheduler::default(),
                 large_requests: LargeRequestQueue::default(),
                 workers: Vec::new(),
                 read_jobs: ReadJobQueue::default(),
@@ -292,6 +295,7 @@ impl Server {
         let core = &mut self.core;
         core.now_ms = now_ms;
         core.abandon_proposals(&mut self.connections);
+        core.run_waiting_writes(&mut self.connections);
         core.request_read_index();
         core.node.begin_turn(now_ms, &mut core.messages);
         core.node.unapplied()
@@ -307,6 +311,7 @@ impl Server {
         core.resume_keep_alives(&mut self.connections);
         // Before the node runs, so that it does not resend a write whose caller has gone.
         core.abandon_proposals(&mut self.connections);
+        core.run_waiting_writes(&mut self.connections);
         core.request_read_index();
         // Move the buffer out, so that the handlers below can borrow `core`. It is put back to reuse its allocations.
         let mut output = std::mem::take(&mut core.output);
@@ -316,10 +321,10 @@ impl Server {
         if !output.outcomes.is_empty() {
             // Entries are not timed one by one, so each is charged the mean.
             let mean_s = (core.metrics.clock() - began) / output.outcomes.len() as f64;
-            for outcome in output.outcomes.drain(..) {
+            for (at, outcome) in output.outcomes.drain(..).enumerate() {
                 // This needs the proposal's method, and `finish_proposal` removes the proposal.
                 core.record_apply_duration(&outcome, mean_s);
-                core.finish_proposal(&mut self.connections, outcome);
+                core.finish_proposal(&mut self.connections, outcome, core.node.outcome_cost(at));
             }
         }
         for (id, refusal) in output.refusals.drain(..) {
@@ -347,7 +352,7 @@ impl Server {
         self.resume_large_requests();
         let core = &mut self.core;
         core.serve_loaded_reads(&mut self.connections);
-        core.resume_postponed(&mut self.connections);
+        core.run_waiting_reads(&mut self.connections);
         core.feed_watchers(&mut self.connections)?;
         core.feed_searches(&mut self.connections);
         // After `feed_watchers`: a compaction may only remove revisions that the watchers have been offered.
@@ -409,7 +414,7 @@ impl Server {
         let core = &self.core;
         core.proposals.is_empty()
             && core.reads.is_empty()
-            && !core.large_requests.has_complete()
+            && core.scheduler.is_idle()
             && core.kv.cold.is_empty()
             && core.kv.loaded.is_empty()
             && core.auth.passwords.is_empty()
@@ -427,9 +432,7 @@ impl Server {
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
         let behind = core.watch.is_behind || core.streaming.is_behind;
-        let has_queued_work = core.lease.key_checks.is_awaited()
-            || core.locks.searches.is_busy()
-            || core.blocked.is_behind;
+        let has_queued_work = core.lease.key_checks.is_awaited() || core.locks.searches.is_busy();
         let busy = core.drained || behind || has_queued_work;
         if busy
             || core.reads.has_new()
@@ -443,12 +446,12 @@ impl Server {
         }
         let mut deadline = core.node.next_deadline(now_ms).min(self.connections.next_timeout());
         deadline = deadline.min(core.large_requests.next_deadline_ms().max(now_ms));
+        deadline = deadline.min(core.scheduler_deadline_ms(now_ms));
         // Wake up for the deadline scan only while some call can time out.
         let waits = !core.proposals.is_empty()
             || !core.maintenance.transfers.is_empty()
             || !core.auth.passwords.is_empty()
-            || !core.auth.parked.is_empty()
-            || !core.blocked.is_empty();
+            || !core.auth.parked.is_empty();
         if waits || !core.reads.none_in_flight() {
             deadline = deadline.min(core.next_scan_ms);
         }
@@ -482,6 +485,7 @@ impl Server {
     pub fn has_long_work(&self) -> bool {
         let core = &self.core;
         core.node.unapplied() >= limits::LONG_ITERATION_ENTRIES
+            || core.scheduler.has_reads()
             || core.streaming.is_behind
             || core.watch.is_behind
     }

@@ -160,7 +160,7 @@ impl Core {
     /// Serves the batch of reads whose read index has been applied.
     pub(crate) fn finish_reads(&mut self, connections: &mut Connections, context: u64) {
         for read in self.reads.reached(context) {
-            self.serve_read(connections, read);
+            self.schedule_read(connections, read);
         }
     }
 

@@ -32,6 +32,7 @@ impl Core {
                     TimeoutCause::NoLeader => error::DEADLINE_EXCEEDED,
                 };
                 late.push((proposal.caller, error));
+                self.scheduler.window.remove(proposal.caller.cost);
                 // The entry may still be applied, and would write a lock key that no call owns. `applied_late` then
                 // deletes that key.
                 if matches!(
@@ -67,19 +68,7 @@ impl Core {
             }
         }
         for (caller, why) in late {
-            // Observe has already sent its headers, so it cannot get a unary reply.
-            if caller.method == Method::Observe {
-                self.fail_lock_call(connections, caller, why);
-            } else if caller.is_clients_deadline {
-                // The client has stopped waiting, so the stream is only reset.
-                self.metrics.handled(caller.method, Code::DeadlineExceeded);
-                self.note_response(caller.method, caller.tag, caller.since_ms, None);
-                if let Some(call) = connections.cancel(caller.connection, caller.stream) {
-                    self.abandon(StreamKey::new(caller.connection, caller.stream), call);
-                }
-            } else {
-                self.reply(connections, caller, Err(why));
-            }
+            self.end_late(connections, caller, why);
         }
         // The client's deadline also ends calls that are in none of the queues above, such as streams and incomplete
         // requests.
@@ -88,6 +77,29 @@ impl Core {
                 self.metrics.handled(method, Code::DeadlineExceeded);
                 self.abandon(StreamKey::new(id, stream), call);
             }
+        }
+        self.expire_waiting(connections);
+    }
+
+    /// Ends a call whose deadline has passed.
+    pub(crate) fn end_late(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        why: RpcError,
+    ) {
+        // Observe has already sent its headers, so it cannot get a unary reply.
+        if caller.method == Method::Observe {
+            self.fail_lock_call(connections, caller, why);
+        } else if caller.is_clients_deadline {
+            // The client has stopped waiting, so the stream is only reset.
+            self.metrics.handled(caller.method, Code::DeadlineExceeded);
+            self.note_response(caller.method, caller.tag, caller.since_ms, None);
+            if let Some(call) = connections.cancel(caller.connection, caller.stream) {
+                self.abandon(StreamKey::new(caller.connection, caller.stream), call);
+            }
+        } else {
+            self.reply(connections, caller, Err(why));
         }
     }
 

@@ -1,6 +1,6 @@
 //! The path of a unary call: call, propose, reply.
 //!
-//! 1. [`Core::call`] gets the complete request message from the transport.
+//! 1. [`Core::call`] gets the complete request message from the transport, and may queue it ([`super::scheduler`]).
 //! 2. [`Core::unary`] authorizes the call, and passes it to the handler of its service.
 //! 3. The handler of a write calls [`Core::propose`]. The call then waits in `Core::proposals`.
 //! 4. When the node has committed and applied the entry, [`Core::finish_proposal`] builds the response.
@@ -16,10 +16,10 @@ use super::encode::{Message, decode};
 use super::error::{self, RpcError};
 use super::method::Method;
 use super::metrics::Count;
+use super::reads::Read;
 use super::services::auth::Login;
 use super::services::kv::decode::DecodedRequest;
 use super::services::lock_election::Step;
-use super::transport::backpressure::slow_readers::output_limit_for;
 use super::transport::connection::{Caller, Connections};
 use crate::apply::envelope::{Kind, NOBODY};
 use crate::apply::{ApplyError, Outcome, Reply};
@@ -86,23 +86,6 @@ pub enum AfterApply {
 }
 
 impl Core {
-    /// Entry point of a unary call whose request is complete. Serves it, or postpones it if the client reads too
-    /// slowly.
-    pub(crate) fn call(
-        &mut self,
-        connections: &mut Connections,
-        caller: Caller,
-        message: Bytes,
-        decoded: Option<DecodedRequest>,
-    ) {
-        let Some(connection) = connections.get(caller.connection) else { return };
-        // Check before the call runs: once its response exists, it can no longer be held back.
-        if connection.queued_total() < output_limit_for(caller.method) {
-            return self.serve(connections, caller, message, decoded);
-        }
-        self.postpone(connections, caller, message);
-    }
-
     /// Runs the handler of a unary call, and sends its response unless the call has to wait.
     pub(crate) fn serve(
         &mut self,
@@ -111,16 +94,32 @@ impl Core {
         message: Bytes,
         decoded: Option<DecodedRequest>,
     ) {
+        if caller.method.is_lock_or_election() {
+            return self.serve_lock_call(connections, caller, message);
+        }
         let credentials = &self.credentials(connections, caller);
         match self.unary(credentials, caller, message, decoded) {
             UnaryResult::Now(result) => self.reply(connections, caller, result),
-            UnaryResult::Range(range) => self.serve_range(connections, caller, &range),
-            UnaryResult::Txn(txn) => self.serve_txn(connections, caller, txn),
+            UnaryResult::Range(range) => {
+                self.schedule_read(connections, Read::Range(caller, range))
+            }
+            UnaryResult::Txn(txn) => self.schedule_read(connections, Read::Txn(caller, txn)),
             UnaryResult::Top(message) => {
                 let result = self.top(connections, credentials, message);
                 self.reply(connections, caller, result);
             }
             UnaryResult::Later => {}
+        }
+    }
+
+    /// Unlike the later errors of a lock call, a refusal at its start keeps its status code.
+    fn serve_lock_call(&mut self, connections: &mut Connections, caller: Caller, message: Bytes) {
+        if let Err(error) = self.start_lock_call(connections, caller, message)
+            && let Some(connection) = connections.get(caller.connection)
+        {
+            self.audit_refusal(connection, caller.stream, caller.method, &error);
+            self.metrics.handled(caller.method, error.code);
+            connections.reply(caller, Err(error));
         }
     }
 
@@ -139,10 +138,7 @@ impl Core {
         attempt!(self.authorize(credentials, caller.method, &message));
         match caller.method {
             Method::Put | Method::Range | Method::Txn | Method::DeleteRange => {
-                // An I/O worker may have decoded the request already.
-                let check =
-                    || DecodedRequest::of(caller.method, message.clone(), self.options.max_txn_ops);
-                let decoded = decoded.unwrap_or_else(check);
+                let decoded = decoded.expect("the scheduler decodes these requests");
                 self.kv_request(credentials, caller, &message, decoded)
             }
             Method::Compact => self.compact(credentials, caller, message),
@@ -275,6 +271,7 @@ impl Core {
                 // The node retries a lost proposal, but must not do so after the call has timed out.
                 self.node.set_proposal_deadline(id, caller.deadline_ms);
                 let since_ms = self.node.now_ms();
+                self.scheduler.window.add(caller.cost, self.now_ms);
                 self.proposals.insert(id, Proposal { caller, then, since_ms });
                 UnaryResult::Later
             }
@@ -302,6 +299,7 @@ impl Core {
     ) {
         // The call may have timed out already.
         let Some(Proposal { caller, .. }) = self.proposals.remove(&id) else { return };
+        self.scheduler.window.remove(caller.cost);
         let error = match refusal {
             Refusal::NotLeader | Refusal::Later => error::TIMEOUT,
             Refusal::TooManyRequests => error::TOO_MANY_REQUESTS,
@@ -335,8 +333,13 @@ impl Core {
         }
     }
 
-    /// Continues the call that proposed an entry, now that the entry has been applied.
-    pub(crate) fn finish_proposal(&mut self, connections: &mut Connections, outcome: Outcome) {
+    /// Continues the call that proposed an entry, now that the entry has been applied at this `cost`.
+    pub(crate) fn finish_proposal(
+        &mut self,
+        connections: &mut Connections,
+        outcome: Outcome,
+        cost: u64,
+    ) {
         let Some(Proposal { caller, then, .. }) = self.proposals.remove(&outcome.id) else {
             // No call waits for this entry. If a lock call timed out, its key still needs cleanup.
             if let Ok(reply) = outcome.result {
@@ -344,6 +347,10 @@ impl Core {
             }
             return;
         };
+        self.scheduler.window.remove(caller.cost);
+        if let Some(connection) = connections.get(caller.connection) {
+            connection.flows.note_applied(caller.class, cost);
+        }
         let result = match outcome.result {
             result if let AfterApply::LockOrElection(step) = then => {
                 let result = result.and_then(|reply| self.materialize(reply));
@@ -425,12 +432,16 @@ impl Core {
             self.traces.add(caller.method, caller.since_ms, took_ms, code, bytes);
         }
         // Lock and election calls wait for other clients, so it is normal for them to take long.
-        if took_ms > self.options.warning_request_ms && !caller.method.is_lock_or_election() {
+        if took_ms > self.options.warning_request_ms
+            && !caller.method.is_lock_or_election()
+            && let Some(omitted) = self.slow_calls.admit(self.now_ms)
+        {
             tracing::warn!(
                 "time spent" = format!("{took_ms}ms"),
                 "response type" = caller.method.describe().path,
                 code = code.name(),
                 "response size" = result.as_ref().map_or(0, Message::body_len),
+                omitted = (omitted > 0).then_some(omitted),
                 "request stats"
             );
         }

@@ -9,6 +9,7 @@ use super::{columns, shown};
 use crate::ctl::print::size;
 use crate::proto::prefix_end;
 use crate::proto::ringdpb::{self, Load, TopRequest, TopResponse};
+use crate::proto::top;
 use crate::text;
 
 /// The members' periods differ a little, so their counts are scaled to this one before they are added.
@@ -23,6 +24,7 @@ pub struct Report {
     clients: Vec<Row>,
     methods: Vec<Row>,
     watchers: Vec<Watcher>,
+    waiting: Vec<Waiting>,
     /// What the numbers lack.
     pub notes: Vec<String>,
 }
@@ -57,6 +59,34 @@ struct Watcher {
     client: String,
     revisions_behind: u64,
     unsent_bytes: u64,
+}
+
+#[derive(Serialize)]
+struct Waiting {
+    client: String,
+    resource: String,
+    calls: u64,
+    longest_ms: u64,
+}
+
+impl Waiting {
+    fn new(row: &top::Waiting) -> Waiting {
+        Waiting {
+            client: Client::new(&row.client.clone().unwrap_or_default()).name(),
+            resource: text::escape(row.resource.as_bytes()),
+            calls: row.calls,
+            longest_ms: row.longest_ms,
+        }
+    }
+
+    fn cells(&self) -> [String; 4] {
+        [
+            self.calls.to_string(),
+            format!("{} ms", self.longest_ms),
+            self.resource.clone(),
+            self.client.clone(),
+        ]
+    }
 }
 
 impl Client {
@@ -130,6 +160,17 @@ fn scaled(load: &Load, period_ms: u64) -> Load {
 }
 
 impl Report {
+    /// Like [`Report::new`], with the waiting calls.
+    pub(crate) fn with_waiting(request: &TopRequest, tops: &[&top::Top]) -> Report {
+        let mut waiting = Vec::from_iter(tops.iter().flat_map(|it| &it.waiting).map(Waiting::new));
+        waiting.sort_by_key(|it| Reverse(it.calls));
+        waiting.truncate(request.rows_max());
+        Report {
+            waiting,
+            ..Report::new(request, &Vec::from_iter(tops.iter().map(|it| &it.response)))
+        }
+    }
+
     /// Adds up one response of each member.
     pub fn new(request: &TopRequest, responses: &[&TopResponse]) -> Report {
         let rows = |list: fn(&TopResponse) -> &[Load]| {
@@ -170,6 +211,7 @@ impl Report {
             clients: rows(|it| &it.clients),
             methods: rows(|it| &it.methods),
             watchers,
+            waiting: Vec::new(),
             notes: notes
                 .into_iter()
                 .filter(|(applies, _)| *applies)
@@ -208,6 +250,10 @@ impl Report {
                     ["REVISIONS BEHIND", "UNSENT", "SLOWEST WATCHERS"],
                     self.watchers.iter().map(row),
                 );
+        }
+        if !self.waiting.is_empty() {
+            let rows = self.waiting.iter().map(Waiting::cells);
+            out = out + "\n" + &columns(["WAITING CALLS", "LONGEST", "FOR", "CLIENT"], rows);
         }
         self.notes.iter().fold(out, |out, note| format!("{out}\n{note}\n"))
     }

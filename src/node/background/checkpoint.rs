@@ -27,8 +27,8 @@ const CHANGED: Bounds = Bounds { begin: 104 << 20, at_once: 40 << 20, total: 144
 /// store's bytes beyond this size, but by at most `EXTRA_BYTES_MAX`.
 const LARGE_BYTES: u64 = 1 << 30;
 const EXTRA_BYTES_MAX: u64 = 768 << 20;
-/// How many more bytes of pages may get dirty after the server has stopped reading from clients. This margin is for
-/// requests that were already read, and for proposals that other members forward.
+/// How many more bytes of pages may get dirty after the server has begun to hold back writes. This margin is for
+/// open proposals, for a few cheap writes, and for proposals that other members forward.
 const OVERRUN_BYTES: u64 = 24 << 20;
 /// Maximum time that a changed store waits for its next checkpoint, however few pages are dirty.
 const INTERVAL_MS: u64 = 10_000;
@@ -182,7 +182,7 @@ impl CheckpointPolicy {
         is_ahead && !store.is_short_of_space()
     }
 
-    /// Whether the server should pause reading from clients, because pages get dirty faster than the disk writes them,
+    /// Whether the server should hold back writes, because pages get dirty faster than the disk writes them,
     /// or the log gets too far ahead of the running checkpoint.
     pub fn is_choked(&self, store: &Store) -> bool {
         self.is_beyond(store, 0) || self.applied_bytes > self.applied_bytes_max(store)
@@ -200,8 +200,7 @@ impl CheckpointPolicy {
         REPLAY_BYTES + REPLAY_BYTES / 2 * percent / 100
     }
 
-    /// Whether so many pages are dirty that it is not enough to stop reading from clients: requests that were already
-    /// received have to be rejected too.
+    /// Whether so many pages are dirty that it is not enough to hold back most writes: all of them have to wait.
     pub fn is_overrun(&self, store: &Store) -> bool {
         self.is_beyond(store, OVERRUN_BYTES)
     }

@@ -290,16 +290,16 @@ impl Node {
         self.background.checkpoint.set_memory(bytes);
     }
 
-    /// Whether the server should stop reading from clients. That is so while pages get dirty faster than the disk
+    /// Whether the server should hold back writes. That is so while pages get dirty faster than the disk
     /// writes them, or while keys are written faster than a running MVCC compaction can follow.
     pub fn is_choked(&self) -> bool {
         let background = &self.background;
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }
 
-    /// Whether the store has so many dirty pages that this leader must reject the proposals that followers forward. The
-    /// followers retry them later.
-    pub(super) fn is_overrun(&self) -> bool {
+    /// Whether the store has so many dirty pages that the server must stop reading from clients. A leader also rejects the
+    /// proposals that followers forward, and they retry later.
+    pub(crate) fn is_overrun(&self) -> bool {
         self.background.checkpoint.is_overrun(&self.applier.store)
     }
 

@@ -44,6 +44,7 @@ impl Node {
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     let Some(outcome) = self.apply_request(&entry, now_ms)? else {
+                        self.requests.entry_cost += self.applier.store.cost() - cost;
                         self.requests.committed.push_front(entry);
                         break;
                     };
@@ -66,7 +67,8 @@ impl Node {
                 self.renew_status();
             }
             self.integrity.checksums.add(&self.applier);
-            self.report_outcome(outcome, output);
+            let earlier = std::mem::take(&mut self.requests.entry_cost);
+            self.report_outcome(outcome, earlier + self.applier.store.cost() - cost, output);
         }
         if applied > 0 {
             self.background.loaded(now_ms);

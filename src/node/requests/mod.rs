@@ -33,6 +33,10 @@ pub(super) struct Requests {
     pub lost_reads: Vec<u64>,
     last_read: u64,
     pub proposals: Proposals,
+    /// What applying the entry of each outcome of the last turn has cost.
+    pub outcome_costs: Vec<u64>,
+    /// What earlier turns have spent on the next entry.
+    entry_cost: u64,
     pub dedup: Deduplicator,
     pub refusals: Vec<(u64, Refusal)>,
     pub next_id: u64,
@@ -58,6 +62,8 @@ impl Requests {
             lost_reads: Vec::new(),
             last_read: 0,
             proposals: Proposals::default(),
+            outcome_costs: Vec::new(),
+            entry_cost: 0,
             dedup: Deduplicator::default(),
             refusals: Vec::new(),
             next_id: first_id,

@@ -398,6 +398,11 @@ impl Node {
         });
     }
 
+    /// Whether the scheduler may propose a write. A tenth of the limit stays free for proposals that cannot wait.
+    pub(crate) fn has_free_proposals(&self) -> bool {
+        self.requests.proposals.len() * 10 < self.options.pending_max * 9
+    }
+
     pub(in crate::node) fn check_pending_limit(&self) -> Result<(), ProposeError> {
         if self.requests.proposals.len() >= self.options.pending_max {
             return Err(ProposeError::TooManyRequests);
@@ -634,11 +639,22 @@ impl Node {
     }
 
     /// Reports the outcome of an applied entry if this member proposed it, even if the proposal has timed out.
-    pub(in crate::node) fn report_outcome(&mut self, outcome: Outcome, output: &mut Output) {
+    pub(in crate::node) fn report_outcome(
+        &mut self,
+        outcome: Outcome,
+        cost: u64,
+        output: &mut Output,
+    ) {
         if self.is_own(outcome.id) {
             self.requests.proposals.close(outcome.id);
+            self.requests.outcome_costs.push(cost);
             output.outcomes.push(outcome);
         }
+    }
+
+    /// What applying the entry has cost whose outcome has the position `at` among those of the last turn.
+    pub(crate) fn outcome_cost(&self, at: usize) -> u64 {
+        self.requests.outcome_costs[at]
     }
 
     /// Whether the proposal ID `id` is in the range that this process has issued since it started.

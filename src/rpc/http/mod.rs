@@ -197,27 +197,29 @@ impl Core {
         request: Request,
         read_result: Result<(), RpcError>,
     ) {
-        let count = connections.len();
         let Some(connection) = connections.touch(id) else { return };
         let is_clients = connection.kind != ListenerKind::Metrics;
         let mut response = match self.check_host(&request, connection) {
             HostCheck::Responded(response) => response,
             HostCheck::Passed(fields) => {
                 let page = is_clients.then(|| self.debug_page(&request)).flatten();
-                let mut response = page.unwrap_or_else(|| self.route(&request, read_result, count));
+                let mut response =
+                    page.unwrap_or_else(|| self.route(&request, read_result, connections));
                 response.fields.extend(fields);
                 response
             }
         };
         response.is_head = request.method == "HEAD";
-        connection.respond(stream, response);
+        if let Some(connection) = connections.get(id) {
+            connection.respond(stream, response);
+        }
     }
 
     fn route(
         &mut self,
         request: &Request,
         read_result: Result<(), RpcError>,
-        connections: usize,
+        connections: &Connections,
     ) -> Response {
         let (root, check) = match request.path.strip_prefix('/') {
             Some(path) => path.split_once('/').unwrap_or((path, "")),

@@ -13,6 +13,8 @@ use prometheus::{
 
 use super::Core;
 use super::method::{Kind, METHODS, Method};
+use super::scheduler::status;
+use super::transport::connection::Connections;
 use crate::grpc::Code;
 use crate::node::Transferred;
 use crate::version;
@@ -533,14 +535,14 @@ fn operation(method: Method) -> &'static str {
 }
 
 impl Core {
-    pub(super) fn render_metrics(&self, connections: usize) -> String {
-        self.metrics.open_connections.set(connections as f64);
+    pub(super) fn render_metrics(&self, connections: &Connections) -> String {
+        self.metrics.open_connections.set(connections.len() as f64);
         self.metrics.scrapes.inc();
         let mut text = Vec::new();
         TextEncoder::new()
             .encode(&self.metrics.registry.gather(), &mut text)
             .expect("a vector grows, and every metric has a value");
         let text = String::from_utf8(text).expect("names, labels and numbers are UTF-8");
-        text + &values::render(self) + &(self.metrics.process)()
+        text + &values::render(self) + &status::metrics(connections) + &(self.metrics.process)()
     }
 }

@@ -13,9 +13,11 @@ use crate::proto::prefix_end;
 use crate::proto::ringdpb::{
     Backup, HistoryRequest, TopRequest, TopResponse, UsageRequest, UsageResponse, Watcher,
 };
+use crate::proto::top::Top;
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
+use crate::rpc::scheduler::status;
 use crate::rpc::streaming::read_job::{JobHandle, Runner};
 use crate::rpc::traffic::client::hash_of_user;
 use crate::rpc::transport::connection::{Call, Caller, Connections};
@@ -209,7 +211,8 @@ impl Core {
             is_off: lists.is_none(),
             ..lists.unwrap_or_default()
         };
-        Ok(Message::new(&self.current_header(), &response.encode_to_vec()))
+        let waiting = status::top(connections, only_user, request.rows_max(), self.now_ms);
+        Ok(Message::new(&self.current_header(), &Top { response, waiting }.encode_to_vec()))
     }
 
     fn slowest_watchers(

@@ -18,6 +18,7 @@ use crate::rpc::Core;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::{METHODS, Method};
+use crate::rpc::scheduler::Class;
 use crate::rpc::transport::connection::{Call, Caller, Connections};
 
 pub struct ReflectionCall {
@@ -103,7 +104,7 @@ impl Core {
         let request: ServerReflectionRequest = decode(message)?;
         let Some(connection) = connections.touch(caller.connection) else { return Ok(()) };
         // The responses cannot be paused, so a client that does not read them has to be rejected.
-        if connection.at_once().is_none() {
+        if connection.is_full_for(Class::Read) {
             return Err(error::TOO_MANY_REQUESTS);
         }
         let Some(Call::Reflection(call)) = connection.calls.get_mut(&caller.stream) else {

@@ -9,6 +9,7 @@ use crate::proto::etcdserverpb::{
     WatchRequest, request_op, watch_request::RequestUnion,
 };
 use crate::proto::v3electionpb::LeaderRequest;
+use crate::rpc::scheduler::Class;
 use crate::rpc::{ConnId, ListenerKind, limits};
 use bytes::Bytes;
 use prost::Message;
@@ -141,7 +142,7 @@ fn stream_ends_at_the_client_deadline() {
 }
 
 #[test]
-fn proposals_over_the_limit_are_rejected() {
+fn proposals_over_the_limit_wait() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
     // The responses together exceed the connection's initial window.
@@ -151,18 +152,16 @@ fn proposals_over_the_limit_are_rejected() {
     let calls = limits::PENDING_PROPOSALS_MAX + 10;
     let streams: Vec<u32> =
         (0..calls).map(|_| peer.call(&mut fixture, PUT, &put("a", 1))).collect();
-    fixture.turn();
+    (0..100).for_each(|_| fixture.turn());
     assert!(!fixture.server.wants_read(peer.id), "a connection with so many calls is not read");
-    peer.take(&mut fixture);
-    let refused = streams.iter().filter(|stream| peer.status(**stream) == TOO_MANY).count();
-    assert_eq!(refused, 10);
+    assert_eq!(fixture.server.node().pending_proposals(), limits::PENDING_PROPOSALS_MAX * 9 / 10);
     assert_serves(&mut fixture);
     for _ in 0..20 {
         fixture.settle();
     }
     peer.take(&mut fixture);
     let done = streams.iter().filter(|stream| peer.status(**stream).0 == Some("0")).count();
-    assert_eq!(done, limits::PENDING_PROPOSALS_MAX);
+    assert_eq!(done, calls);
 }
 
 #[test]
@@ -486,7 +485,7 @@ fn unsent_responses_are_limited_per_connection() {
     };
     // About 17 responses of 900 kB are built at once. The others are streamed: each queues one frame, and pins a read
     // view.
-    assert_eq!(ask(&mut fixture, &mut peer, 900, 400), 0);
+    assert_eq!(ask(&mut fixture, &mut peer, 900, 100), 0);
     assert!(fixture.server.node().applier.store.reader_count() > 0);
     let calls = 7_000;
     assert_eq!(ask(&mut fixture, &mut peer, 10, calls), 0);
@@ -516,7 +515,7 @@ fn unsent_responses_are_limited_per_connection() {
         peer.take(&mut fixture);
     }
     assert_eq!(peer.answers[&last].message::<RangeResponse>().kvs.len(), 10);
-    assert!(fixture.server.core.blocked.is_empty());
+    assert!(fixture.server.core.scheduler.is_idle());
 }
 
 #[test]
@@ -526,7 +525,7 @@ fn new_call_times_out_if_its_client_never_reads_earlier_responses() {
     peer.send(&mut fixture, &frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
     let page = RangeRequest { limit: 15, ..all() };
     let mut streams = Vec::new();
-    while fixture.server.core.blocked.is_empty() {
+    while !fixture.server.core.scheduler.has_blocked() {
         streams.push(peer.call(&mut fixture, RANGE, &page));
         if streams.len() % 50 == 0 {
             fixture.settle();
@@ -555,48 +554,44 @@ fn postponed_calls_of_a_slow_client_resume_gradually_unless_cancelled() {
     let page = RangeRequest { limit: 15, ..all() };
     for n in 1.. {
         peer.call(&mut fixture, RANGE, &page);
-        if !fixture.server.core.blocked.is_empty() {
+        fixture.turn();
+        if fixture.server.core.scheduler.has_blocked() {
             break;
-        }
-        if n % 50 == 0 {
-            fixture.settle();
-            peer.take(&mut fixture);
         }
         assert!(n < 10_000, "the bound is not reached");
     }
     let waiting = |fixture: &mut Fixture, peer: &Peer| {
-        fixture.server.connections.get(peer.id).map_or(0, |connection| connection.postponed.len())
+        fixture.server.connections.get(peer.id).map_or(0, |it| it.flows.get(Class::Scan).len())
     };
     assert_eq!(waiting(&mut fixture, &peer), 1);
-    let mut streams: Vec<u32> =
-        (0..2_000).map(|_| peer.call(&mut fixture, RANGE, &RangeRequest::default())).collect();
-    assert_eq!(waiting(&mut fixture, &peer), 2_001);
-    for stream in streams.split_off(1_000) {
-        peer.send(&mut fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
-    }
-    assert_eq!(waiting(&mut fixture, &peer), 1_001);
+    let page = RangeRequest { serializable: true, ..page };
+    let mut streams: Vec<u32> = (0..5_000).map(|_| peer.call(&mut fixture, RANGE, &page)).collect();
+    assert_eq!(waiting(&mut fixture, &peer), 5_001);
     peer.take(&mut fixture);
     assert!(fixture.server.wants_read(peer.id));
-    // The client reads all queued output. Each iteration resumes only a few calls.
+    for stream in streams.split_off(4_000) {
+        peer.send(&mut fixture, &frame(3, 0, stream, &8u32.to_be_bytes()));
+    }
+    assert_eq!(waiting(&mut fixture, &peer), 4_001);
+    // The client reads all queued output. Each iteration resumes only some calls.
     peer.send(&mut fixture, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
     peer.send(&mut fixture, &frame(4, 0, 0, &[0, 4, 0, 0x10, 0, 0]));
     peer.take(&mut fixture);
     let mut turns = 0;
-    while !fixture.server.core.blocked.is_empty() {
+    while !fixture.server.core.scheduler.is_idle() {
         let before = waiting(&mut fixture, &peer);
         fixture.turn();
         fixture.finish_log_write();
         peer.take(&mut fixture);
-        let most = limits::ITERATION_BUDGET_BYTES / limits::POSTPONED_READ_COST_BYTES;
+        // Each response has more than 15,000 bytes.
+        let most = (limits::TURN_COST + limits::QUANTUM_COST) as usize / 15_000;
         assert!(before - waiting(&mut fixture, &peer) <= most);
         let goes_on = fixture.server.next_deadline(fixture.now_ms) <= fixture.now_ms;
-        assert!(goes_on || fixture.server.core.blocked.is_empty());
+        assert!(goes_on || fixture.server.core.scheduler.is_idle());
         turns += 1;
         assert!(turns < 1_000, "they are never served");
     }
-    let told =
-        |stream: &u32| peer.status(*stream) == (Some("3"), "etcdserver: key is not provided");
-    assert!(streams.iter().all(told));
+    assert!(streams.iter().all(|it| peer.answers[it].message::<RangeResponse>().kvs.len() == 15));
 }
 
 #[test]
@@ -801,13 +796,13 @@ fn http1_keep_alives_over_the_queue_limit_wait_and_are_not_lost() {
 fn total_size_of_buffered_json_gateway_responses_is_limited() {
     let mut fixture = Fixture::ready();
     let mut peer = fixture.connect();
-    for key in ["a", "b", "c"] {
-        peer.call(&mut fixture, PUT, &put(key, 1_000_000));
+    for key in 0..30 {
+        peer.call(&mut fixture, PUT, &put(&key.to_string(), 1_000_000));
         fixture.settle();
     }
     let range = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA=="}"#);
-    // The responses grow one value at a time, so the limit is exceeded when all have two values.
-    let count = limits::GATEWAY_RESPONSES_MAX_BYTES / 2_000_000 + 8;
+    // The responses grow one value at a time, so the limit is exceeded before any is complete.
+    let count = limits::GATEWAY_RESPONSES_MAX_BYTES / 15_000_000;
     let ids: Vec<ConnId> = (0..count).map(|_| http1(&mut fixture, &range)).collect();
     let mut refused = Vec::new();
     for _ in 0..1_000 {
@@ -828,8 +823,9 @@ fn total_size_of_buffered_json_gateway_responses_is_limited() {
     for id in ids {
         fixture.server.disconnect(id);
     }
+    let page = post("/v3/kv/range", r#"{"key":"AA==","range_end":"AA==","limit":3}"#);
     for _ in 0..2 {
-        let ids: Vec<ConnId> = (0..8).map(|_| http1(&mut fixture, &range)).collect();
+        let ids: Vec<ConnId> = (0..8).map(|_| http1(&mut fixture, &page)).collect();
         for _ in 0..40 {
             fixture.settle();
         }

@@ -14,7 +14,7 @@ use crate::proto::etcdserverpb::{
     RangeResponse,
 };
 use crate::raft::{EntryKind, NodeId};
-use crate::rpc::{ConnId, Endpoint, ListenerKind};
+use crate::rpc::{ConnId, Endpoint, ListenerKind, limits};
 
 const PUT: &str = "/etcdserverpb.KV/Put";
 const OK: (Option<&str>, &str) = (Some("0"), "");
@@ -195,6 +195,9 @@ fn clients_that_stop_sending_in_the_middle_of_a_request_do_not_starve_others() {
     let mut stalled: Vec<Peer> = (0..10).map(|_| stall(&mut fixture)).collect();
     let mut writers = [Writer::new(&mut fixture, 5, &put("large", 1_000_000))];
     complete(&mut fixture, &mut writers);
+    // Some of the stalled writes still wait for memory.
+    fixture.now_ms += limits::UPLOAD_STALL_MS + limits::DEADLINE_SCAN_MS;
+    fixture.settle();
     stalled[0].take(&mut fixture);
     assert_eq!(stalled[0].status(1), TIMED_OUT);
 }
@@ -228,10 +231,10 @@ fn queued_write_is_never_proposed_after_its_client_cancels_times_out_or_disconne
 }
 
 #[test]
-fn large_write_does_not_time_out_while_queued_behind_slow_uploads() {
+fn slow_uploads_let_smaller_writes_pass_and_make_no_queued_one_time_out() {
     let mut fixture = Fixture::ready();
     let request = put("large", 1_000_000);
-    let mut slow = [(); 7].map(|()| Writer::new(&mut fixture, 8, &request));
+    let mut slow = [(); 12].map(|()| Writer::new(&mut fixture, 8, &request));
     // Each client sends 4,000 bytes on each of its streams per second.
     let drip = |fixture: &mut Fixture, slow: &mut [Writer]| {
         for Writer { peer, uploads, sent_bytes } in slow {
@@ -242,7 +245,15 @@ fn large_write_does_not_time_out_while_queued_behind_slow_uploads() {
             }
         }
     };
-    drip(&mut fixture, &mut slow);
+    for _ in 0..3 {
+        drip(&mut fixture, &mut slow);
+        fixture.now_ms += 1_000;
+        fixture.settle();
+    }
+    let before_ms = fixture.now_ms;
+    let mut smaller = [Writer::new(&mut fixture, 3, &put("medium", 500_000))];
+    complete(&mut fixture, &mut smaller);
+    assert!(fixture.now_ms - before_ms < 50, "{} turns", fixture.now_ms - before_ms);
     let mut fast = [Writer::new(&mut fixture, 1, &request)];
     for _ in 0..REQUEST_TIMEOUT_MS / 1_000 + 3 {
         fast[0].send(&mut fixture);

@@ -1,15 +1,20 @@
-//! Floods of small requests that cause much work. No turn may be long.
+//! Floods of small requests that cause much work. No turn may be long, and a modest client must hardly wait.
 
 use prost::Message;
 
-use super::fixture::{Fixture, Peer, frame};
+use super::fixture::{Fixture, Peer, REQUEST_TIMEOUT_MS, frame};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RequestOp, TxnRequest, TxnResponse,
+    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
+use crate::proto::ringdpb::TopRequest;
+use crate::proto::top::Top;
+use crate::rpc::limits;
+use crate::rpc::method::Method;
 
+const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
 /// About ten milliseconds.
@@ -17,6 +22,10 @@ const TURN_COST_MAX: u64 = 10_000_000;
 
 fn put(key: &str, value: Vec<u8>) -> PutRequest {
     PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
+}
+
+fn get(key: &'static str) -> RangeRequest {
+    RangeRequest { key: key.into(), ..Default::default() }
 }
 
 fn op(request: Request) -> RequestOp {
@@ -46,7 +55,12 @@ struct Flood {
 
 impl Flood {
     fn new(connections: usize) -> Flood {
+        Flood::with_worker(connections, false)
+    }
+
+    fn with_worker(connections: usize, has_worker: bool) -> Flood {
         let mut fixture = Fixture::ready();
+        fixture.worker = has_worker.then(|| fixture.server.add_worker());
         let mut peers = Vec::from_iter((0..connections).map(|_| fixture.connect()));
         for peer in &mut peers {
             peer.send(&mut fixture, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
@@ -72,6 +86,37 @@ impl Flood {
             assert!(status.is_none_or(|it| it == "0"), "{text}");
             status.is_none()
         });
+    }
+
+    /// Puts `count` keys below `key/`.
+    fn fill(&mut self, count: usize, value_bytes: usize) {
+        (0..count)
+            .for_each(|n| self.call(0, PUT, &put(&format!("key/{n}"), vec![b'v'; value_bytes])));
+        self.finish();
+    }
+
+    /// Makes a call, and returns the number of turns that it takes.
+    fn time(&mut self, connection: usize, path: &str, request: &impl Message) -> usize {
+        self.call(connection, path, request);
+        let call = *self.open.last().unwrap();
+        let is_over = |_: &usize| {
+            self.turn();
+            !self.open.contains(&call)
+        };
+        (1..5_000).find(is_over).expect("the call ends")
+    }
+
+    /// Reads and writes one key on `connection`, which must take few turns although the flood goes on.
+    #[track_caller]
+    fn expect_modest_client_passes(&mut self, connection: usize) {
+        for _ in 0..3 {
+            let turns = [
+                self.time(connection, RANGE, &get("a")),
+                self.time(connection, PUT, &put("a", vec![1])),
+            ];
+            assert!(turns.iter().all(|it| *it <= 10), "{turns:?}");
+        }
+        assert!(!self.open.is_empty(), "the flood has ended too early");
     }
 
     /// Runs turns until all calls have succeeded, and returns their number.
@@ -140,4 +185,126 @@ fn compares_of_compressed_values_are_spread_over_turns() {
             assert_eq!((response.succeeded, revision), (holds, before + i64::from(writes)));
         }
     }
+}
+
+#[test]
+fn sorted_lists_make_no_long_turn_and_let_cheap_calls_pass() {
+    for (has_worker, serializable) in [(false, false), (false, true), (true, false)] {
+        let mut flood = Flood::with_worker(3, has_worker);
+        flood.fill(2_000, 1);
+        (0..200)
+            .for_each(|n| flood.call(n % 2, RANGE, &RangeRequest { serializable, ..oldest_key() }));
+        flood.expect_modest_client_passes(2);
+        flood.expect_modest_client_passes(0);
+        flood.finish();
+    }
+}
+
+#[test]
+fn modest_write_passes_a_flood_of_small_costly_or_large_writes() {
+    let puts = |count: usize| {
+        Vec::from_iter(
+            (0..count).map(|n| op(Request::RequestPut(put(&format!("p/{n}"), vec![1; 20])))),
+        )
+    };
+    let lock = [puts(1), vec![op(Request::RequestRange(oldest_key()))]].concat();
+    for (count, success) in [(30_000, puts(1)), (400, lock), (600, puts(200))] {
+        let mut flood = Flood::new(11);
+        flood.fill(2_000, 1);
+        let txn = TxnRequest { success, ..Default::default() };
+        (0..count).for_each(|n| flood.call(n % 10, TXN, &txn));
+        flood.expect_modest_client_passes(10);
+        flood.finish();
+    }
+}
+
+#[test]
+fn more_connections_gain_a_certificate_nothing() {
+    let mut flood = Flood::new(10);
+    for (n, peer) in flood.peers.iter().enumerate() {
+        flood.fixture.server.secured(peer.id, Some(if n == 0 { "one" } else { "many" }));
+    }
+    flood.fill(2_000, 1);
+    (0..1_000).for_each(|n| flood.call(n % 10, RANGE, &oldest_key()));
+    while flood.open.len() > 900 {
+        flood.turn();
+    }
+    let served = 100 - flood.open.iter().filter(|it| it.0 == 0).count();
+    assert!((45..=55).contains(&served), "{served}");
+}
+
+#[test]
+fn unread_responses_of_all_connections_share_one_budget() {
+    let mut flood = Flood::new(21);
+    flood.fill(900, 1_000);
+    // No response fits into the window of its stream.
+    let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
+    (0..6_000).for_each(|n| flood.call(n % 20, RANGE, &list));
+    (0..200).for_each(|_| flood.turn());
+    let connections = &mut flood.fixture.server.connections;
+    let unsent: usize =
+        flood.peers.iter().map(|it| connections.get(it.id).unwrap().queued_total()).sum();
+    assert!(unsent < limits::OUTPUT_BYTES_MAX * 3 / 2, "{unsent}");
+    flood.expect_modest_client_passes(20);
+    assert!(flood.time(20, RANGE, &RangeRequest { limit: 50, ..list }) <= 2);
+    flood.peers.iter().for_each(|it| flood.fixture.server.disconnect(it.id));
+    assert_eq!(flood.fixture.server.connections.output.bytes(), 0);
+}
+
+#[test]
+fn large_lists_beyond_their_limit_wait() {
+    let mut flood = Flood::new(3);
+    flood.fill(1_100, 1_000);
+    let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
+    (0..limits::LARGE_RANGES_MAX + 100).for_each(|n| flood.call(n % 2, RANGE, &list));
+    (0..200).for_each(|_| flood.turn());
+    assert_eq!(flood.fixture.server.core.streaming.queue.len(), limits::LARGE_RANGES_SOFT);
+    // INITIAL_WINDOW_SIZE 2 MiB.
+    flood.peers[2].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 0, 0x20, 0, 0]));
+    assert!(flood.time(2, RANGE, &list) <= 10);
+}
+
+#[test]
+fn waiting_write_is_never_proposed_after_its_call_has_ended() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(2);
+    let fixture = &mut fixture;
+    // The log write stays pending, so these fill the limit on proposals.
+    (0..limits::PENDING_PROPOSALS_MAX)
+        .for_each(|_| _ = peers[0].call(fixture, PUT, &put("a", vec![])));
+    (0..100).for_each(|_| fixture.turn());
+    let (peer, request) = (&mut peers[1], put("b", vec![]));
+    let cancelled = peer.call(fixture, PUT, &request);
+    let late = peer.open(fixture, PUT, &[(b"grpc-timeout", b"500m")]);
+    peer.message(fixture, late, &request, true);
+    let timed_out = peer.call(fixture, PUT, &request);
+    let mut gone = fixture.connect();
+    gone.call(fixture, PUT, &request);
+    fixture.turn();
+    peer.send(fixture, &frame(3, 0, cancelled, &8u32.to_be_bytes()));
+    fixture.server.disconnect(gone.id);
+    fixture.now_ms += REQUEST_TIMEOUT_MS;
+    (0..10).for_each(|_| fixture.settle());
+    let read = peer.call(fixture, RANGE, &get("b"));
+    fixture.settle();
+    peer.take(fixture);
+    assert_eq!(peer.answers[&late].reset, Some(8));
+    assert_eq!(peer.status(timed_out), (Some("14"), "etcdserver: request timed out"));
+    assert_eq!(peer.answers[&read].message::<RangeResponse>().count, 0);
+    assert!(fixture.server.core.scheduler.is_idle());
+}
+
+#[test]
+fn top_and_metrics_show_who_waits_for_what() {
+    let mut flood = Flood::new(3);
+    (0..2).for_each(|n| flood.fixture.server.secured(flood.peers[n].id, Some("greedy")));
+    flood.fill(2_000, 1);
+    (0..200).for_each(|n| flood.call(n % 2, RANGE, &oldest_key()));
+    (0..3).for_each(|_| flood.turn());
+    let (server, calls) = (&flood.fixture.server, flood.open.len());
+    let metrics = server.core.render_metrics(&server.connections);
+    assert!(metrics.contains(&format!("ringd_waiting_calls{{resource=\"cpu\"}} {calls}\n")));
+    flood.time(2, Method::Top.describe().path, &TopRequest::default());
+    let [row] = &flood.peers[2].answers[&1].message::<Top>().waiting[..] else { panic!() };
+    assert_eq!((&*row.client.clone().unwrap().certificate, &*row.resource), ("greedy", "cpu"));
+    assert_eq!((row.calls, row.longest_ms), (calls as u64, 4));
 }

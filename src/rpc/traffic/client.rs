@@ -39,6 +39,15 @@ impl Client {
         Rc::new(Client { user, certificate, address, origin: Arc::new(origin), user_hash, hash })
     }
 
+    /// Identifies the clients that have one share of the scheduler: a user, or else a certificate, or else a host.
+    pub fn share(&self) -> u64 {
+        match (self.user.is_empty(), self.certificate.is_empty()) {
+            (false, _) => self.user_hash,
+            (true, false) => hash_of_user(&self.certificate),
+            (true, true) => self.hash,
+        }
+    }
+
     /// Describes the client, with its port or only with its host.
     pub fn describe(&self, has_port: bool) -> ringdpb::Client {
         let cut = |name: &str| name[..name.floor_char_boundary(NAME_BYTES_MAX)].to_owned();

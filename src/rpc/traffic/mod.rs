@@ -2,10 +2,12 @@
 //!
 //! - [`client`]: the user, certificate and address of a call.
 //! - [`target`]: the keys that a request names, read without decoding it.
+//! - [`slow_calls`]: how many slow calls are logged.
 //! - [`table`]: the busiest names, in fixed memory.
 //! - [`statistics`]: the tables of prefixes, clients and methods.
 
 pub mod client;
+pub mod slow_calls;
 pub mod statistics;
 mod table;
 mod target;

@@ -12,7 +12,7 @@ use rustc_hash::FxHashMap;
 use slab::Slab;
 
 use super::backpressure::budget::LargeRequests;
-use super::backpressure::slow_readers::Postponed;
+use super::backpressure::share::{Share, Total};
 use super::workers::{Http2, Remote};
 use crate::grpc;
 use crate::h2::{self, ErrorCode, PREFACE, RequestHeaders, Sink, StreamId};
@@ -23,6 +23,8 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::http::gateway::GatewayCall;
 use crate::rpc::http::{Request, http1};
 use crate::rpc::method::Method;
+use crate::rpc::scheduler::Class;
+use crate::rpc::scheduler::flows::Flows;
 use crate::rpc::services::kv::range_stream::RangeStreamCall;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
 use crate::rpc::services::lock_election::LockCall;
@@ -62,6 +64,9 @@ pub struct Caller {
     /// The time at which the request message had been received completely.
     pub since_ms: u64,
     pub tag: Tag,
+    /// For a write: its class, and the estimated cost of each of its proposals.
+    pub class: Class,
+    pub cost: u32,
 }
 
 impl Caller {
@@ -240,9 +245,12 @@ pub struct Connection {
     pub gateway: FxHashMap<StreamId, Box<GatewayCall>>,
     pub kind: ListenerKind,
     pub spoke_tls: bool,
-    /// Calls that are not started yet because the connection has too much unsent output. They count towards the
-    /// connection's number of unanswered unary calls.
-    pub postponed: Postponed,
+    /// The calls that wait for the scheduler. They count towards the connection's number of unanswered unary calls.
+    pub flows: Flows,
+    /// The unsent output, as last counted.
+    pub output: Share,
+    /// The number of calls whose response is produced step by step.
+    pub large_ranges: usize,
     /// The connection's large requests that are not served yet. Once a request has fully arrived, it also counts
     /// towards the connection's number of unanswered unary calls.
     pub(crate) large: LargeRequests,
@@ -353,16 +361,14 @@ impl Connection {
             Protocol::Http2(h2) => h2.wants_input(),
             Protocol::Http1(http1) => http1.wants_input(),
         };
-        // Postponed calls do not count, because the window updates that unblock them must be read. Large requests do
-        // not count either, because their cancellation must be read.
-        let waiting = self.waiting - self.postponed.len() - self.large.complete();
-        takes_more && !self.closing && waiting < limits::CONNECTION_CALLS_MAX
+        takes_more && !self.closing && self.flows.takes_input(self.waiting)
     }
 
     /// Sets the call state of a stream.
     pub fn put(&mut self, stream: StreamId, call: Call) {
         // `uncount` reverses these counts when the call is replaced or removed.
         self.waiting += usize::from(matches!(call, Call::Waiting));
+        self.large_ranges += usize::from(matches!(call, Call::LargeRange(_)));
         self.buffered_bytes += call.header_bytes();
         if let Some(mut before) = self.calls.insert(stream, call) {
             self.uncount(&mut before);
@@ -461,9 +467,7 @@ impl Connection {
         if !self.audited.is_empty() {
             self.audited.remove(&stream);
         }
-        if !self.postponed.is_empty() {
-            self.postponed.remove(stream);
-        }
+        self.flows.remove(stream);
         if !self.credentials.is_empty()
             && let Some(credentials) = self.credentials.remove(&stream)
         {
@@ -475,6 +479,7 @@ impl Connection {
 
     fn uncount(&mut self, call: &mut Call) {
         self.waiting -= usize::from(matches!(call, Call::Waiting));
+        self.large_ranges -= usize::from(matches!(call, Call::LargeRange(_)));
         self.buffered_bytes -= call.decoder().map_or(0, |decoder| decoder.counted());
         self.buffered_bytes -= call.header_bytes();
     }
@@ -562,35 +567,6 @@ impl Connection {
         }
     }
 
-    /// The number of bytes that may still be added to a stream's output queue. The allowance shrinks as the unsent
-    /// output of the whole connection grows.
-    pub fn free_capacity(&mut self, stream: StreamId) -> usize {
-        // Each running read job may add a full stream's worth of output. One reference is the connection's own.
-        let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
-        let waiting = self.queued_total() + reserved;
-        let max = if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
-            limits::STREAM_OUTPUT_MAX_BYTES
-        } else if waiting < limits::CONNECTION_OUTPUT_MAX_BYTES {
-            limits::STREAM_OUTPUT_MIN_BYTES
-        } else {
-            0
-        };
-        max.saturating_sub(self.queued(stream))
-    }
-
-    /// Maximum size in bytes of a response that may now be built in one piece; a larger one must be streamed. `None` if
-    /// the connection's output queue is full.
-    pub fn at_once(&mut self) -> Option<usize> {
-        let waiting = self.queued_total();
-        if waiting < limits::CONNECTION_OUTPUT_SOFT_BYTES {
-            Some(limits::RANGE_AT_ONCE_BYTES)
-        } else if waiting < limits::CONNECTION_OUTPUT_MAX_BYTES {
-            Some(limits::STREAM_OUTPUT_MIN_BYTES)
-        } else {
-            None
-        }
-    }
-
     pub(crate) fn is_closing(&self) -> bool {
         self.closing
     }
@@ -608,6 +584,9 @@ pub struct Connections {
     dirty: Vec<ConnId>,
     next_generation: u32,
     next_timeout_ms: u64,
+    /// The memory of all waiting calls, and all unsent output.
+    waiting: Total,
+    pub output: Total,
 }
 
 impl Connections {
@@ -626,7 +605,9 @@ impl Connections {
             calls: FxHashMap::default(),
             kind,
             spoke_tls: false,
-            postponed: Postponed::default(),
+            flows: Flows::new(&self.waiting),
+            output: self.output.share(),
+            large_ranges: 0,
             large: LargeRequests::default(),
             waiting: 0,
             needs_leader: BTreeSet::new(),
@@ -692,6 +673,10 @@ impl Connections {
         if self.slab.is_empty() { u64::MAX } else { self.next_timeout_ms }
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = &Connection> {
+        self.slab.iter().map(|(_, connection)| connection)
+    }
+
     pub fn ids(&self) -> Vec<ConnId> {
         self.slab.iter().map(|(_, connection)| connection.id).collect()
     }
@@ -747,6 +732,7 @@ impl Connections {
                 && connection.id == id
             {
                 connection.is_dirty = false;
+                connection.count_output();
                 into.push(id);
             }
         }
@@ -760,6 +746,7 @@ impl Connections {
             Protocol::Http2(h2) => h2.take_output(max, out),
             Protocol::Http1(http1) => http1.take_output(max, out.buffer()),
         }
+        connection.count_output();
     }
 
     pub fn should_close(&mut self, id: ConnId) -> bool {

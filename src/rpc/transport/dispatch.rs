@@ -16,6 +16,7 @@ use crate::rpc::http::host_check::HostCheck;
 use crate::rpc::http::{Fields, Request, Response, http1};
 use crate::rpc::method::{self, Description, Kind, Method};
 use crate::rpc::metrics::Timing;
+use crate::rpc::scheduler::Class;
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
 use crate::rpc::services::reflection::ReflectionCall;
@@ -330,6 +331,8 @@ impl Server {
             is_clients_deadline,
             since_ms,
             tag,
+            class: Class::Other,
+            cost: 0,
         };
         // The message is complete, so its reservation ends. `call_large` reserves again if the request has to wait.
         let arrived = connection.large.remove(stream);
@@ -338,6 +341,7 @@ impl Server {
             // Time spent on waiting and uploading does not count towards the request timeout.
             caller = self.core.after_waiting(caller, client_deadline_ms);
         }
+        let is_large = arrived.is_some() || message.len() > LARGE_REQUEST_BYTES;
         let result = match method {
             Method::Watch => {
                 let began = self.core.metrics.clock();
@@ -351,10 +355,10 @@ impl Server {
             Method::Reflection | Method::ReflectionAlpha => {
                 self.core.reflect(&mut self.connections, caller, message)
             }
-            method if method.is_lock_or_election() => {
+            Method::Leader | Method::Observe => {
                 self.core.start_lock_call(&mut self.connections, caller, message)
             }
-            _ if arrived.is_some() || message.len() > LARGE_REQUEST_BYTES => {
+            _ if is_large && !method.is_lock_or_election() => {
                 connection.wait(stream);
                 let (core, connections) = (&mut self.core, &mut self.connections);
                 return core.call_large(

@@ -71,7 +71,7 @@ impl Server {
     }
 
     pub fn wants_read(&mut self, id: ConnId) -> bool {
-        !self.core.node.is_choked()
+        !self.core.node.is_overrun()
             && self.connections.get(id).is_some_and(|connection| connection.wants_read())
     }
 
@@ -116,7 +116,7 @@ impl Server {
         let core = &self.core;
         let waiting = !core.streaming.queue.is_empty()
             || !core.maintenance.backups.is_empty()
-            || !core.blocked.is_empty()
+            || core.scheduler.has_blocked()
             || core.watch.hub.unsynced() > 0;
         self.core.drained |= waiting && !out.is_empty();
         if let Some(connection) = self.connections.get(id)

@@ -16,6 +16,7 @@ use crate::proto::etcdserverpb::{AlarmType, CompactionRequest, RangeRequest, Txn
 use crate::rpc::access::Credentials;
 use crate::rpc::encode::{Message, decode};
 use crate::rpc::error::{self, RpcError};
+use crate::rpc::method::Method;
 use crate::rpc::reads::Read;
 use crate::rpc::transport::connection::{Caller, Connections};
 use crate::rpc::unary::{AfterApply, UnaryResult, apply_error, attempt};
@@ -37,6 +38,13 @@ pub(crate) struct Service {
 }
 
 impl Core {
+    /// Returns `None` unless `method` is Put, DeleteRange, Range or Txn.
+    #[inline]
+    pub(crate) fn decode_kv(&self, method: Method, message: &Bytes) -> Option<DecodedRequest> {
+        let is_kv = DecodedRequest::METHODS.contains(&method);
+        is_kv.then(|| DecodedRequest::of(method, message.clone(), self.options.max_txn_ops))
+    }
+
     /// Handles a Put, DeleteRange, Range or Txn: proposes a write, and runs or queues a read.
     pub(crate) fn kv_request(
         &mut self,
@@ -149,10 +157,7 @@ impl Core {
         }
         let began = self.metrics.clock();
         // If the response does not fit now, it is streamed as fast as the client reads.
-        let result = match connection.at_once() {
-            Some(bytes_max) => self.range_up_to(request, bytes_max),
-            None => Ok(None),
-        };
+        let result = self.range_up_to(request, connection.at_once());
         self.metrics.ranged(result.is_ok(), self.metrics.clock() - began);
         match result {
             Ok(Some(message)) => self.reply(connections, caller, Ok(message)),
@@ -170,7 +175,7 @@ impl Core {
         for _ in 0..limits::LOADED_READS_PER_ITERATION.max(self.kv.loaded.len() / 16) {
             let Some(read) = self.kv.loaded.pop_front() else { return };
             if read.is_awaited(connections) {
-                self.serve_read(connections, read);
+                self.schedule_read(connections, read);
             }
         }
     }
@@ -214,9 +219,7 @@ impl Core {
         if let Some(load) = self.node.load_for(caller.since_ms, |probe| probe.txn(&request)) {
             return self.kv.cold.entry(load).or_default().push(Read::Txn(caller, request));
         }
-        // With a full output queue, a limit of 0 makes the response wait for the client as a streamed one.
-        let bytes_max = connection.at_once().unwrap_or(0);
-        match self.client_reader().read_txn_up_to(&request, bytes_max) {
+        match self.client_reader().read_txn_up_to(&request, connection.at_once()) {
             Ok(Some(reply)) => self.reply_with(connections, caller, reply),
             Ok(None) => {
                 self.start_large_read(connections, caller, |_| Ok(LargeResponse::of_txn(request)))

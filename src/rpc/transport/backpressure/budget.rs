@@ -7,8 +7,6 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use bytes::Bytes;
-
 use crate::h2::StreamId;
 use crate::rpc::limits;
 use crate::rpc::transport::connection::Caller;
@@ -56,9 +54,8 @@ pub(crate) enum Stage {
     Queued { bytes: usize },
     /// Memory is reserved for the request, and the client has been allowed to send the rest of it since `since_ms`.
     Arriving { since_ms: u64 },
-    /// The request has been received completely, and waits to be served. It is served once the Raft node can accept
-    /// another large proposal, but not before the time `not_before_ms`.
-    Complete { caller: Caller, message: Bytes, not_before_ms: u64 },
+    /// The request has been received completely, and waits in the scheduler. It is not served before the time `not_before_ms`.
+    Complete { caller: Caller, bytes: usize, not_before_ms: u64 },
 }
 
 pub(crate) struct LargeRequest {
@@ -72,6 +69,16 @@ pub(crate) struct LargeRequest {
 }
 
 impl LargeRequest {
+    /// The reserved bytes, if the client has been sending them for a long time.
+    pub fn slow_bytes(&self, now_ms: u64) -> usize {
+        match self.stage {
+            Stage::Arriving { since_ms } if since_ms + limits::SLOW_UPLOAD_MS <= now_ms => {
+                self.reservation.bytes
+            }
+            _ => 0,
+        }
+    }
+
     pub fn new(budget: &Budget, stage: Stage, since_ms: u64, client_deadline_ms: u64) -> Self {
         let reservation = Reservation { budget: budget.clone(), bytes: 0 };
         LargeRequest { stage, since_ms, client_deadline_ms, was_held: false, reservation }
@@ -82,7 +89,6 @@ impl LargeRequest {
 pub(crate) struct LargeRequests {
     requests: BTreeMap<StreamId, LargeRequest>,
     queued: BTreeSet<StreamId>,
-    complete: usize,
     reserved_bytes: usize,
     /// The time at which the client last made progress in uploading its large requests on this connection.
     pub progress_ms: u64,
@@ -105,8 +111,10 @@ impl LargeRequests {
         self.requests.is_empty()
     }
 
-    pub fn complete(&self) -> usize {
-        self.complete
+    /// Whether the complete request of `stream` must wait for its cancellation to be read.
+    pub fn is_held(&self, stream: StreamId, now_ms: u64) -> bool {
+        let stage = self.requests.get(&stream).map(|it| &it.stage);
+        matches!(stage, Some(Stage::Complete { not_before_ms, .. }) if now_ms < *not_before_ms)
     }
 
     pub fn reserved_bytes(&self) -> usize {
@@ -126,10 +134,9 @@ impl LargeRequests {
         match &request.stage {
             Stage::Queued { .. } => _ = self.queued.insert(stream),
             Stage::Arriving { .. } => {}
-            Stage::Complete { message, .. } => {
+            Stage::Complete { bytes, .. } => {
                 // A queued request reserves nothing until `admit`, but a complete one already occupies memory.
-                request.reservation.grow(message.len());
-                self.complete += 1;
+                request.reservation.grow(*bytes);
             }
         }
         self.reserved_bytes += request.reservation.bytes;
@@ -143,7 +150,6 @@ impl LargeRequests {
         }
         let request = self.requests.remove(&stream)?;
         self.queued.remove(&stream);
-        self.complete -= usize::from(matches!(request.stage, Stage::Complete { .. }));
         self.reserved_bytes -= request.reservation.bytes;
         Some(request)
     }

@@ -2,7 +2,7 @@
 //! memory.
 //!
 //! ```text
-//! Queued --fits the budget--> Arriving --last byte--> Complete --node has capacity--> served
+//! Queued --fits the budget--> Arriving --last byte--> Complete --the scheduler--> served
 //! ```
 //!
 //! A request reserves its whole size before its client gets the window for it, so half-received requests cannot block
@@ -22,11 +22,10 @@ use super::budget::{Budget, LargeRequest, Stage};
 use crate::grpc::Code;
 use crate::h2::StreamId;
 use crate::node::LARGE_REQUEST_BYTES;
-use crate::rpc::method::Method;
-use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest};
-use crate::rpc::transport::connection::{
-    Call, Caller, ConnId, Connection, Connections, Sender, StreamKey,
-};
+use crate::rpc::scheduler::Class;
+use crate::rpc::scheduler::job::Work;
+use crate::rpc::services::kv::decode::DecodedRequest;
+use crate::rpc::transport::connection::{Call, Caller, ConnId, Connection, Connections, Sender};
 use crate::rpc::{Core, Server, error, limits};
 
 // A small request must not need more than the narrowest window.
@@ -41,17 +40,8 @@ pub(crate) struct LargeRequestQueue {
     listed: Vec<ConnId>,
     /// Connections with large requests that wait for memory to be reserved, served round-robin.
     round_robin: VecDeque<ConnId>,
-    /// Large requests that were received completely and wait to be served, oldest first. The periodic timeout check
-    /// removes those whose calls have ended.
-    complete: VecDeque<StreamKey>,
-    /// The time at which to serve the first of the large requests that have been received completely. `None` if no
-    /// request is waiting. Also `None` if the first one waits for the Raft node to accept more proposals, and not for a
-    /// time.
-    resume_ms: Option<u64>,
-    /// Whether the server had stopped reading client sockets in the last event-loop iteration, because the store could
-    /// not keep up with writes.
-    was_overloaded: bool,
-    not_before_ms: u64,
+    /// The bytes that were reserved for slow uploads at the last scan.
+    slow_bytes: usize,
     /// Tracks whether the member is making progress: its last seen applied index, and the time in milliseconds at which
     /// it last applied an entry or was idle. Waiting large requests time out if that time is more than a request
     /// timeout ago.
@@ -60,16 +50,8 @@ pub(crate) struct LargeRequestQueue {
 }
 
 impl LargeRequestQueue {
-    /// Whether a large request has been received completely and waits to be served.
-    pub fn has_complete(&self) -> bool {
-        !self.complete.is_empty()
-    }
-
     pub fn next_deadline_ms(&self) -> u64 {
-        if self.listed.is_empty() {
-            return u64::MAX;
-        }
-        self.next_scan_ms.min(self.resume_ms.unwrap_or(u64::MAX))
+        if self.listed.is_empty() { u64::MAX } else { self.next_scan_ms }
     }
 
     /// Reduces the connection's initial HTTP/2 stream window if the server holds many large requests. Each waiting
@@ -176,47 +158,45 @@ impl Server {
         }
     }
 
-    /// Advances the large requests that are waiting, in three steps. First it serves the requests that have fully
-    /// arrived, as far as the Raft node accepts more proposals. Then it fails the requests that have timed out. Last,
-    /// if memory is free, it lets more clients send the rest of their requests.
+    /// Fails the large requests that have timed out. If memory is free, it then lets more clients send the rest of theirs.
     pub(in crate::rpc) fn resume_large_requests(&mut self) {
-        let core = &mut self.core;
-        if core.large_requests.listed.is_empty() {
+        if self.core.large_requests.listed.is_empty() {
             return;
         }
-        core.serve_complete(&mut self.connections);
         if self.core.now_ms >= self.core.large_requests.next_scan_ms {
             self.scan_large_requests();
         }
-        // Last, because the steps above free budget.
+        // Last, because the scan frees budget.
         self.core.admit_queued(&mut self.connections);
     }
 
     /// Ends the large requests that have timed out. Once no large request waits, it also restores the initial HTTP/2
     /// stream windows that were reduced.
     fn scan_large_requests(&mut self) {
-        let Core { large_requests, node, options, now_ms, .. } = &mut self.core;
+        let Core { large_requests, scheduler, node, options, now_ms, .. } = &mut self.core;
         let now_ms = *now_ms;
         large_requests.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
         let applied = node.applier.applied_index();
         // A member that has nothing to apply is not stuck: the budget is held by slow senders.
         let is_idle =
-            node.large_proposal_bytes() == 0 && !large_requests.has_complete() && !node.is_choked();
+            node.large_proposal_bytes() == 0 && !scheduler.has_large_writes() && !node.is_choked();
         if large_requests.applied.0 != applied || is_idle {
             large_requests.applied = (applied, now_ms);
         }
         let (is_contended, applied_ms) =
             (!large_requests.round_robin.is_empty(), large_requests.applied.1);
-        let is_calm = !is_contended && large_requests.complete.is_empty();
+        let is_calm = !is_contended && !scheduler.has_large_writes();
         let mut late = Vec::new();
+        large_requests.slow_bytes = 0;
         large_requests.listed.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };
             let large = &mut connection.large;
-            if node.is_choked() {
+            if node.is_overrun() {
                 // The server is not reading, so the client does not count as stalled.
                 large.progress_ms = now_ms;
             }
             for (stream, request) in large.iter() {
+                large_requests.slow_bytes += request.slow_bytes(now_ms);
                 let end_ms = match request.stage {
                     // A slow sender only fails if its reservation makes other requests wait.
                     Stage::Arriving { since_ms } if is_contended => {
@@ -250,10 +230,6 @@ impl Server {
         for (id, stream) in late {
             self.end_large_request(id, stream);
         }
-        self.core.large_requests.complete.retain(|key| {
-            let found = self.connections.stream(*key);
-            found.is_some_and(|(connection, stream)| connection.large.get(stream).is_some())
-        });
     }
 
     fn end_large_request(&mut self, id: ConnId, stream: StreamId) {
@@ -305,9 +281,19 @@ impl Core {
                 continue;
             }
             let used = large_requests.budget.reserved_bytes() + self.node.large_proposal_bytes();
-            if !fits(used, limits::LARGE_REQUESTS_BYTES_MAX) {
+            if !fits(
+                used.saturating_sub(large_requests.slow_bytes),
+                limits::LARGE_REQUESTS_BYTES_MAX,
+            ) {
                 // The connection stays first, so that smaller requests cannot starve this one.
                 return large_requests.round_robin.push_front(id);
+            }
+            let share =
+                limits::SLOW_UPLOADS_BYTES_MAX.saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
+            if !fits(used, limits::LARGE_REQUESTS_BYTES_MAX) && bytes > share {
+                large_requests.round_robin.push_back(id);
+                skipped += 1;
+                continue;
             }
             large.admit(stream, self.now_ms);
             large.awaits_window = large.first_queued().is_some();
@@ -336,22 +322,23 @@ impl Core {
         connection.large.progress_ms = self.now_ms;
         let (since_ms, was_held) =
             arrived.map_or((self.now_ms, false), |it| (it.since_ms, it.was_held));
-        // Do not overtake complete requests that already wait. If the socket was held, a cancellation may still be
-        // unread. A request past its deadline is queued only so that the next scan ends it.
-        let must_wait =
-            was_held || client_deadline_ms <= self.now_ms || self.large_requests.has_complete();
-        if !must_wait && self.node.has_room_for(message.len()) {
+        let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
+        let is_overdue = client_deadline_ms <= self.now_ms;
+        // Reads need no room in the log.
+        if !is_overdue && Class::of_call(caller.method, message.len(), decoded.as_ref()).is_none() {
             return self.call(connections, caller, message, decoded);
         }
-        if matches!(caller.method, Method::Range | Method::Txn) && client_deadline_ms > self.now_ms
+        // Do not overtake complete requests that already wait. If the socket was held, a cancellation may still be
+        // unread. A request past its deadline is queued only to be ended.
+        let must_wait = was_held || is_overdue || self.scheduler.has_large_writes();
+        if !must_wait
+            && self.node.has_room_for(message.len())
+            && self.may_start(connections, caller.connection, Class::LargeWrite)
         {
-            // Reads need no proposal capacity in the node.
-            let decoded =
-                DecodedRequest::of(caller.method, message.clone(), self.options.max_txn_ops);
-            if matches!(decoded.request, Ok(ValidRequest::Range(_) | ValidRequest::ReadOnly(_))) {
-                return self.call(connections, caller, message, Some(decoded));
-            }
+            self.start_call(connections, Class::LargeWrite, caller, message, decoded);
+            return;
         }
+        let Some(connection) = connections.get(caller.connection) else { return };
         // Flow control does not bound requests that were compressed or that fit into their initial window.
         let kept_max = limits::CONNECTION_INPUT_MAX_BYTES + self.message_bytes_max();
         if connection.large.reserved_bytes() + message.len() > kept_max {
@@ -362,14 +349,13 @@ impl Core {
         let is_slice = message.len() <= crate::h2::FRAME_BYTES_MAX;
         let message = if is_slice { Bytes::copy_from_slice(&message) } else { message };
         let not_before_ms = if was_held { self.now_ms + limits::CANCELLATION_GRACE_MS } else { 0 };
-        let stage = Stage::Complete { caller, message, not_before_ms };
+        let stage = Stage::Complete { caller, bytes: message.len(), not_before_ms };
         let large_requests = &mut self.large_requests;
         let request =
             LargeRequest::new(&large_requests.budget, stage, since_ms, client_deadline_ms);
         large_requests.insert(connection, caller.stream, request);
-        large_requests.complete.push_back(StreamKey::new(caller.connection, caller.stream));
-        large_requests.resume_ms = Some(self.now_ms);
         large_requests.note_waiting(connection);
+        self.enqueue(connections, Class::LargeWrite, caller, Work::Call(message, decoded));
     }
 
     /// Restarts the request timeout of a large request that has waited. The client's deadline is unchanged.
@@ -377,48 +363,5 @@ impl Core {
         let own_ms = caller.deadline_ms.max(self.now_ms + self.options.request_timeout_ms);
         let is_clients_deadline = caller.is_clients_deadline || client_deadline_ms < own_ms;
         Caller { deadline_ms: own_ms.min(client_deadline_ms), is_clients_deadline, ..caller }
-    }
-
-    /// Serves the large requests that have fully arrived, oldest first. It stops when the Raft node accepts no more
-    /// proposals, or when this event-loop iteration has served its limit of request bytes.
-    fn serve_complete(&mut self, connections: &mut Connections) {
-        let is_choked = self.node.is_choked();
-        // Sockets are not read while the node is overloaded. Give unread cancellations time to arrive before their
-        // writes are proposed.
-        if std::mem::replace(&mut self.large_requests.was_overloaded, is_choked) && !is_choked {
-            self.large_requests.not_before_ms = self.now_ms + limits::CANCELLATION_GRACE_MS;
-        }
-        self.large_requests.resume_ms = None;
-        let mut served_bytes = 0;
-        while let Some(&key) = self.large_requests.complete.front() {
-            let found = connections.stream(key).filter(|(connection, _)| !connection.is_closing());
-            // The next scan ends a request whose deadline has passed.
-            let request = found
-                .and_then(|(connection, stream)| connection.large.get(stream))
-                .filter(|request| request.client_deadline_ms > self.now_ms);
-            let Some(Stage::Complete { caller, message, not_before_ms }) =
-                request.map(|request| &request.stage)
-            else {
-                self.large_requests.complete.pop_front();
-                continue;
-            };
-            // Stop instead of skipping ahead, so that smaller requests cannot starve this one.
-            if !self.node.has_room_for(message.len()) {
-                return;
-            }
-            let resume_ms = self.large_requests.not_before_ms.max(*not_before_ms);
-            if resume_ms > self.now_ms || served_bytes >= limits::ITERATION_BUDGET_BYTES {
-                self.large_requests.resume_ms = Some(resume_ms.max(self.now_ms));
-                return;
-            }
-            let (caller, message) = (*caller, message.clone());
-            self.large_requests.complete.pop_front();
-            let connection = connections.get(caller.connection);
-            if let Some(request) = connection.and_then(|it| it.large.remove(caller.stream)) {
-                served_bytes += message.len();
-                let caller = self.after_waiting(caller, request.client_deadline_ms);
-                self.call(connections, caller, message, None);
-            }
-        }
     }
 }

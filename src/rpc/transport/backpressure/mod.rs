@@ -1,8 +1,9 @@
 //! Bounds the memory that clients can occupy, by delaying their calls.
 //!
 //! - [`large_requests`] bounds input: a large request gets a flow-control window only when it fits into the [`budget`].
-//! - [`slow_readers`] bounds output: a call does not start while its connection has too many unsent bytes.
+//! - [`output`] bounds output: a call does not start while its connection has too many unsent bytes.
 
 pub mod budget;
 pub mod large_requests;
-pub mod slow_readers;
+pub mod output;
+pub mod share;

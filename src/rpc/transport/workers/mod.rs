@@ -85,7 +85,7 @@ pub struct WorkerCommands {
 /// stopping.
 #[derive(Clone, Copy, Default, PartialEq)]
 struct ServerState {
-    is_choked: bool,
+    is_overrun: bool,
     is_stopping: bool,
 }
 

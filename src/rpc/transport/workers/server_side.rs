@@ -153,8 +153,10 @@ impl Server {
     /// Takes the commands that the main thread has collected for an I/O worker thread. Call `drain_dirty` first, which
     /// adds the connections' output to these commands. Call this only if the result can be delivered to the worker now.
     pub fn take_commands(&mut self, worker: usize) -> Option<WorkerCommands> {
-        let server_state =
-            ServerState { is_choked: self.core.node.is_choked(), is_stopping: self.core.stopping };
+        let server_state = ServerState {
+            is_overrun: self.core.node.is_overrun(),
+            is_stopping: self.core.stopping,
+        };
         let relay = &mut self.core.workers[worker];
         relay.paused.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };

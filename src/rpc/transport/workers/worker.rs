@@ -315,7 +315,7 @@ impl Endpoint for IoWorker {
         !(is_backed_up
             || connection.is_paused
             || connection.is_closing
-            || self.server_state.is_choked
+            || self.server_state.is_overrun
             || self.is_full())
     }
 

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::client::{Endpoint, Method};
 use crate::proto::etcdserverpb as pb;
-use crate::proto::ringdpb::{TopRequest, TopResponse};
+use crate::proto::ringdpb::TopRequest;
+use crate::proto::top::Top;
 use crate::shell::client::Client;
 use crate::shell::commands::ctl::Context;
 use crate::shell::commands::ctl::inspect::{self, TOP_SECONDS};
@@ -33,7 +34,7 @@ struct Sample {
     status: pb::StatusResponse,
     list: Option<Vec<pb::Member>>,
     /// The statistics for the lists and for the plots.
-    top: Result<[TopResponse; 2], String>,
+    top: Result<[Top; 2], String>,
 }
 
 impl Sample {
@@ -138,7 +139,7 @@ impl Members {
         // The leader uploads, so it knows best.
         let backups = samples
             .iter()
-            .filter_map(|it| Some((it.id() == leader, it.top.as_ref().ok()?[0].backup?)));
+            .filter_map(|it| Some((it.id() == leader, it.top.as_ref().ok()?[0].response.backup?)));
         let backup = backups.max_by_key(|(leads, _)| *leads).map(|(_, backup)| {
             json!({
                 "newest_unix_ms": unix_ms().saturating_sub(backup.age_ms),

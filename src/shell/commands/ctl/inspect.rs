@@ -20,8 +20,9 @@ use crate::mvcc::Revision;
 use crate::proto::etcdserverpb as pb;
 use crate::proto::mvccpb::KeyValue;
 use crate::proto::ringdpb::{
-    HistoryRequest, HistoryResponse, TopRequest, TopResponse, UsageRequest, UsageResponse,
+    HistoryRequest, HistoryResponse, TopRequest, UsageRequest, UsageResponse,
 };
+use crate::proto::top::Top;
 use crate::shell::client::Client;
 use crate::shell::client::error::Error;
 use crate::shell::commands::out;
@@ -254,11 +255,7 @@ fn version_by_range(
 }
 
 /// Asks one member for its top lists. They are longer than wanted, because those of several members are added.
-pub fn fetch_top(
-    client: &mut Client,
-    request: &TopRequest,
-    until: Instant,
-) -> Result<TopResponse, String> {
+pub fn fetch_top(client: &mut Client, request: &TopRequest, until: Instant) -> Result<Top, String> {
     let limit = (4 * request.rows_max()).clamp(100, LIMIT_MAX) as u32;
     client.read(TOP, &TopRequest { limit, ..*request }, until).map_err(|error| {
         match is_unimplemented(&error) {
@@ -286,13 +283,10 @@ pub fn ask_all<T: Send>(clients: &mut [Client], ask: impl Fn(&mut Client) -> T +
 }
 
 /// Adds up the responses. Several endpoints may lead to one member, which counts once.
-pub fn merge<'a>(
-    request: &TopRequest,
-    responses: impl Iterator<Item = &'a TopResponse>,
-) -> top::Report {
-    let by_member: BTreeMap<u64, &TopResponse> =
-        responses.map(|it| (it.header.unwrap_or_default().member_id, it)).collect();
-    top::Report::new(request, &Vec::from_iter(by_member.into_values()))
+pub fn merge<'a>(request: &TopRequest, responses: impl Iterator<Item = &'a Top>) -> top::Report {
+    let by_member: BTreeMap<u64, &Top> =
+        responses.map(|it| (it.response.header.unwrap_or_default().member_id, it)).collect();
+    top::Report::with_waiting(request, &Vec::from_iter(by_member.into_values()))
 }
 
 fn show_top(asked: &inspect::Top, mut context: Context, is_json: bool) -> Result<(), Failure> {

@@ -1,0 +1,173 @@
+//! Chooses who is served next: first among users, then among the flows of that user.
+//!
+//! This is start-time fair queueing. Each user and flow has a virtual time, which rises by the cost of its work, and the
+//! lowest one goes next. The cost need not be known in advance. A user or flow that was idle begins shortly before
+//! the others, so a modest client hardly waits.
+
+use std::collections::BTreeMap;
+use std::hash::Hash;
+
+use rustc_hash::FxHashMap;
+
+/// Identifies the clients that have one share together.
+pub type User = u64;
+
+#[derive(Default)]
+struct Account {
+    time: i64,
+    is_ready: bool,
+    /// Whether it has not been served since it was idle.
+    is_new: bool,
+}
+
+/// One level of the queue.
+struct Shares<K> {
+    now: i64,
+    accounts: FxHashMap<K, Account>,
+    /// The keys that have work, by their virtual time and then in their order of arrival.
+    ready: BTreeMap<(i64, u64), K>,
+    arrivals: u64,
+}
+
+impl<K> Default for Shares<K> {
+    fn default() -> Self {
+        Shares { now: 0, accounts: FxHashMap::default(), ready: BTreeMap::new(), arrivals: 0 }
+    }
+}
+
+impl<K: Copy + Eq + Hash> Shares<K> {
+    fn push(&mut self, key: K, credit: u64) {
+        let account =
+            self.accounts.entry(key).or_insert(Account { time: i64::MIN, ..Account::default() });
+        if !std::mem::replace(&mut account.is_ready, true) {
+            let earliest = self.now - credit as i64;
+            (account.is_new, account.time) = (account.time < earliest, account.time.max(earliest));
+            self.arrivals += 1;
+            self.ready.insert((account.time, self.arrivals), key);
+        }
+    }
+
+    fn pop(&mut self) -> Option<K> {
+        let ((time, _), key) = self.ready.pop_first()?;
+        self.now = self.now.max(time);
+        self.accounts.get_mut(&key)?.is_ready = false;
+        Some(key)
+    }
+
+    fn charge(&mut self, key: K, cost: u64) {
+        let Some(account) = self.accounts.get_mut(&key) else { return };
+        account.time += cost as i64;
+        // Otherwise a series of new keys, such as one connection for each call, would starve the old ones.
+        if std::mem::take(&mut account.is_new) {
+            self.now += cost.div_ceil(self.ready.len() as u64 + 1) as i64;
+        }
+    }
+
+    fn forget_idle(&mut self, credit: u64) {
+        self.accounts.retain(|_, it| it.is_ready || it.time > self.now - credit as i64);
+    }
+}
+
+pub struct FairQueue<F> {
+    users: Shares<User>,
+    flows: FxHashMap<User, Shares<F>>,
+}
+
+impl<F> Default for FairQueue<F> {
+    fn default() -> Self {
+        FairQueue { users: Shares::default(), flows: FxHashMap::default() }
+    }
+}
+
+impl<F: Copy + Eq + Hash> FairQueue<F> {
+    /// The highest credit that [`FairQueue::push`] takes.
+    pub const CREDIT_MAX: u64 = 4_000_000;
+
+    pub fn is_empty(&self) -> bool {
+        self.users.ready.is_empty()
+    }
+
+    /// Adds a flow that has work. If it was idle, it may do work of the cost `credit` before the busy flows.
+    pub fn push(&mut self, user: User, flow: F, credit: u64) {
+        self.flows.entry(user).or_default().push(flow, credit);
+        self.users.push(user, credit);
+    }
+
+    /// Removes the next flow. The caller must pass it to [`FairQueue::charge`] before the next call.
+    pub fn pop(&mut self) -> Option<(User, F)> {
+        let user = self.users.pop()?;
+        Some((user, self.flows.get_mut(&user)?.pop()?))
+    }
+
+    pub fn charge(&mut self, user: User, flow: F, cost: u64) {
+        let Some(flows) = self.flows.get_mut(&user) else { return };
+        flows.charge(flow, cost);
+        self.users.charge(user, cost);
+        if !flows.ready.is_empty() {
+            self.users.push(user, Self::CREDIT_MAX);
+        }
+    }
+
+    /// Frees the accounts that equal new ones.
+    pub fn forget_idle(&mut self) {
+        self.users.forget_idle(Self::CREDIT_MAX);
+        self.flows.retain(|user, _| self.users.accounts.contains_key(user));
+        self.flows.values_mut().for_each(|flows| flows.forget_idle(Self::CREDIT_MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CREDIT: u64 = 1_000;
+
+    /// Serves `count` times. All flows stay busy, and the work of each costs as much as its number.
+    fn serve(queue: &mut FairQueue<u64>, count: usize) -> BTreeMap<u64, u64> {
+        let mut spent = BTreeMap::new();
+        for _ in 0..count {
+            let (user, flow) = queue.pop().unwrap();
+            queue.charge(user, flow, flow);
+            queue.push(user, flow, CREDIT);
+            *spent.entry(flow).or_default() += flow;
+        }
+        spent
+    }
+
+    #[test]
+    fn users_get_equal_cost_however_many_flows_they_have() {
+        let mut queue = FairQueue::default();
+        [(1, 70), (2, 10), (2, 500)].iter().for_each(|it| queue.push(it.0, it.1, CREDIT));
+        let spent = serve(&mut queue, 10_000);
+        assert!(spent[&70].abs_diff(spent[&10] + spent[&500]) <= 500, "{spent:?}");
+        assert!(spent[&10].abs_diff(spent[&500]) <= 500, "{spent:?}");
+    }
+
+    #[test]
+    fn modest_flow_goes_before_busy_ones() {
+        let mut queue = FairQueue::default();
+        (500..600).for_each(|flow| queue.push(1, flow, CREDIT));
+        serve(&mut queue, 300);
+        for _ in 0..100 {
+            queue.push(1, 5, CREDIT);
+            assert_eq!(queue.pop(), Some((1, 5)));
+            queue.charge(1, 5, 5);
+            serve(&mut queue, 7);
+        }
+    }
+
+    #[test]
+    fn new_flows_neither_starve_an_old_one_nor_stay_in_memory() {
+        let (mut queue, mut served) = (FairQueue::default(), 0);
+        (0..10).for_each(|flow| queue.push(1, flow, 1_000_000));
+        for new in 10..10_000 {
+            let (user, flow) = queue.pop().unwrap();
+            queue.charge(user, flow, 1_000_000);
+            queue.push(user, if flow == 0 { 0 } else { new }, 1_000_000);
+            served += u64::from(flow == 0);
+        }
+        assert!(served > 500, "{served}");
+        queue.forget_idle();
+        assert!(queue.flows[&1].accounts.len() < 100);
+    }
+}

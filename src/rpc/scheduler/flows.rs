@@ -1,0 +1,114 @@
+//! The waiting calls of one connection. Those of one class form a *flow*.
+//!
+//! Invariant: a job is removed when its call ends.
+
+use std::collections::BTreeMap;
+
+use super::Resource;
+use super::job::{Class, Job};
+use crate::h2::StreamId;
+use crate::rpc::limits;
+use crate::rpc::transport::backpressure::share::{Share, Total};
+
+#[derive(Default)]
+pub struct Flow {
+    jobs: BTreeMap<StreamId, Box<Job>>,
+    /// `Some` while the scheduler has this flow in one of its lists.
+    pub waits_for: Option<Resource>,
+    /// The moving average of what applying a write has cost.
+    applied_cost: Option<u32>,
+}
+
+impl Flow {
+    pub fn len(&self) -> usize {
+        self.jobs.len()
+    }
+
+    pub fn first(&self) -> Option<&Job> {
+        self.jobs.first_key_value().map(|(_, job)| &**job)
+    }
+}
+
+pub struct Flows {
+    flows: [Flow; Class::ALL.len()],
+    memory: Share,
+}
+
+impl Flows {
+    pub fn new(memory: &Total) -> Flows {
+        Flows { flows: Default::default(), memory: memory.share() }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.memory.bytes() == 0
+    }
+
+    pub fn get(&self, class: Class) -> &Flow {
+        &self.flows[class as usize]
+    }
+
+    pub fn get_mut(&mut self, class: Class) -> &mut Flow {
+        &mut self.flows[class as usize]
+    }
+
+    /// Returns false if the jobs would take too much memory.
+    pub fn push(&mut self, class: Class, job: Job) -> bool {
+        if !self.is_empty() && self.memory.bytes() + job.bytes > limits::CONNECTION_INPUT_MAX_BYTES
+        {
+            return false;
+        }
+        self.memory.set(self.memory.bytes() + job.bytes);
+        self.get_mut(class).jobs.insert(job.caller.stream, Box::new(job));
+        true
+    }
+
+    pub fn pop(&mut self, class: Class) -> Option<Box<Job>> {
+        let (_, job) = self.get_mut(class).jobs.pop_first()?;
+        self.memory.set(self.memory.bytes() - job.bytes);
+        Some(job)
+    }
+
+    #[inline]
+    pub fn remove(&mut self, stream: StreamId) {
+        if !self.is_empty()
+            && let Some(job) = self.flows.iter_mut().find_map(|it| it.jobs.remove(&stream))
+        {
+            self.memory.set(self.memory.bytes() - job.bytes);
+        }
+    }
+
+    /// Whether the socket may be read, if the connection has this many unary `calls` without a response.
+    #[inline]
+    pub fn takes_input(&self, calls: usize) -> bool {
+        if self.is_empty() {
+            return calls < limits::CONNECTION_CALLS_MAX;
+        }
+        // These jobs need input: the window updates that unblock them, or the cancellation of a large write.
+        let needs_input = |class: &Class| {
+            *class == Class::LargeWrite || self.get(*class).waits_for == Some(Resource::Output)
+        };
+        let exempt: usize =
+            Class::ALL.into_iter().filter(needs_input).map(|it| self.get(it).len()).sum();
+        let has_others = self.flows.iter().map(Flow::len).sum::<usize>() > exempt;
+        let share = self.memory.fair_share(limits::WAITING_CALLS_BYTES_MAX);
+        calls - exempt < limits::CONNECTION_CALLS_MAX
+            && !(has_others && share.is_some_and(|share| self.memory.bytes() > share))
+    }
+
+    /// Estimates the cost of a write of this many bytes from the earlier ones of its class.
+    #[inline]
+    pub fn estimate(&self, class: Class, bytes: usize) -> u32 {
+        let unknown =
+            if class == Class::Write { limits::CALL_COST } else { limits::UNKNOWN_WRITE_COST };
+        let applied = self.get(class).applied_cost.map_or(unknown, u64::from);
+        (limits::CALL_COST + applied.max(bytes as u64)).try_into().unwrap_or(u32::MAX)
+    }
+
+    #[inline]
+    pub fn note_applied(&mut self, class: Class, cost: u64) {
+        // A higher estimate would change nothing, but would delay the next cheap writes.
+        let cost = cost.min(limits::WRITE_WINDOW_COST) as u32;
+        let average = &mut self.get_mut(class).applied_cost;
+        *average = Some(average.map_or(cost, |it| it - it / 4 + cost / 4));
+    }
+}

@@ -1,0 +1,136 @@
+//! A call that waits for the scheduler, and its class.
+
+use bytes::Bytes;
+use prost::Message;
+
+use crate::node::LARGE_REQUEST_BYTES;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
+use crate::rpc::method::Method;
+use crate::rpc::reads::Read;
+use crate::rpc::services::kv::decode::{DecodedRequest, ValidRequest, txn_of};
+use crate::rpc::transport::connection::Caller;
+
+/// A transaction with more compares and operations than this is not cheap.
+const CHEAP_OPERATIONS_MAX: usize = 8;
+
+/// The calls of one class and one connection start in their order. Those of other classes may pass them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Class {
+    /// Reads a few keys.
+    Read,
+    /// Reads a range, or many keys.
+    Scan,
+    /// Changes a few keys.
+    Write,
+    /// A write whose size does not limit its cost.
+    CostlyWrite,
+    /// Has memory reserved in `backpressure/large_requests.rs`, which also ends it if it waits too long.
+    LargeWrite,
+    Other,
+}
+
+impl Class {
+    pub const ALL: [Class; 6] = [
+        Class::Read,
+        Class::Scan,
+        Class::Write,
+        Class::CostlyWrite,
+        Class::LargeWrite,
+        Class::Other,
+    ];
+
+    /// Returns `None` if the call starts at once. A read of keys waits later, when it has its read index.
+    #[inline]
+    pub fn of_call(
+        method: Method,
+        bytes: usize,
+        decoded: Option<&DecodedRequest>,
+    ) -> Option<Class> {
+        Some(match (method, decoded.map(|it| (&it.request, it.is_cheap))) {
+            (_, Some((Ok(ValidRequest::Write(_)), true))) => Class::Write,
+            (_, Some((Ok(ValidRequest::Write(_)), false))) => Class::CostlyWrite,
+            (_, Some((Ok(_), _))) | (Method::HealthCheck, _) => return None,
+            (Method::LeaseGrant, _) => Class::Write,
+            (Method::LeaseRevoke | Method::Compact, _) => Class::CostlyWrite,
+            _ if method.is_lock_or_election() && bytes <= LARGE_REQUEST_BYTES => Class::Write,
+            _ if method.is_lock_or_election() => Class::CostlyWrite,
+            _ => Class::Other,
+        })
+    }
+
+    /// Returns `None` if `read` reads no keys at once.
+    #[inline]
+    pub fn of_read(read: &Read) -> Option<Class> {
+        let is_cheap = match read {
+            Read::Range(_, range) => range.range_end.is_empty(),
+            Read::Txn(_, txn) => is_cheap(txn),
+            _ => return None,
+        };
+        Some(if is_cheap { Class::Read } else { Class::Scan })
+    }
+
+    pub fn is_write(self) -> bool {
+        matches!(self, Class::Write | Class::CostlyWrite | Class::LargeWrite)
+    }
+}
+
+/// Whether `txn` touches only a few keys.
+pub fn is_cheap(txn: &TxnRequest) -> bool {
+    let is_single = |op: &RequestOp| match &op.request {
+        Some(Request::RequestPut(put)) => !put.ignore_value,
+        Some(Request::RequestRange(range)) => range.range_end.is_empty(),
+        Some(Request::RequestDeleteRange(delete)) => delete.range_end.is_empty(),
+        Some(Request::RequestTxn(_)) | None => false,
+    };
+    txn.compare.len() + txn.success.len() + txn.failure.len() <= CHEAP_OPERATIONS_MAX
+        && txn.compare.iter().all(|it| it.range_end.is_empty())
+        && txn.success.iter().chain(&txn.failure).all(is_single)
+}
+
+pub enum Work {
+    /// A request that has not reached its handler.
+    Call(Bytes, Option<DecodedRequest>),
+    /// A read of the applied state.
+    Read(Read),
+}
+
+pub struct Job {
+    pub caller: Caller,
+    pub work: Work,
+    /// The memory that the job takes.
+    pub bytes: usize,
+}
+
+impl Job {
+    /// Copies the request, because a slice would keep the whole receive buffer alive.
+    pub fn new(class: Class, caller: Caller, work: Work) -> Job {
+        let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
+        let (bytes, work) = match work {
+            // Its message is copied and counted already.
+            work if class == Class::LargeWrite => (0, work),
+            Work::Call(message, decoded) => (message.len(), Work::Call(copy(&message), decoded)),
+            Work::Read(Read::Range(caller, range)) => {
+                let (key, range_end) = (copy(&range.key), copy(&range.range_end));
+                let bytes = key.len() + range_end.len();
+                (bytes, Work::Read(Read::Range(caller, RangeRequest { key, range_end, ..range })))
+            }
+            Work::Read(Read::Txn(caller, txn)) => {
+                let message = Bytes::from(txn.encode_to_vec());
+                let bytes = message.len() + decoded_bytes(&txn);
+                (bytes, Work::Read(Read::Txn(caller, txn_of(message).unwrap_or(txn))))
+            }
+            work => (0, work),
+        };
+        Job { caller, work, bytes: bytes + size_of::<Job>() }
+    }
+}
+
+/// The memory of the compares and operations of `txn`, without their keys and values.
+fn decoded_bytes(txn: &TxnRequest) -> usize {
+    let of_op = |op: &RequestOp| match &op.request {
+        Some(Request::RequestTxn(nested)) => size_of_val(op) + decoded_bytes(nested),
+        _ => size_of_val(op),
+    };
+    size_of_val(&txn.compare[..]) + txn.success.iter().chain(&txn.failure).map(of_op).sum::<usize>()
+}

@@ -1,0 +1,398 @@
+//! Shares the processor and the log among clients.
+//!
+//! A unary call starts at once unless the [`Resource`] that it needs is saturated. Otherwise it waits in a flow of its
+//! connection ([`flows`]), and a [`FairQueue`] chooses the next flow. All work is counted in the unit of `store::cost`.
+//!
+//! Lease renewals, health checks and the messages of other members never wait here.
+//!
+//! Invariant: a flow with jobs is in exactly one of the lists of [`Scheduler`].
+
+mod fair_queue;
+pub mod flows;
+pub mod job;
+pub mod status;
+mod write_window;
+
+use bytes::Bytes;
+
+use super::reads::Read;
+use super::services::kv::decode::DecodedRequest;
+use super::transport::connection::{Caller, ConnId, Connection, Connections};
+use super::{Core, error, limits};
+use fair_queue::{FairQueue, User};
+pub use job::Class;
+use job::{Job, Work};
+use write_window::WriteWindow;
+
+/// What a call waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    Cpu,
+    /// Earlier writes must be applied, or the store must write its pages.
+    Log,
+    /// The client must read earlier responses.
+    Output,
+}
+
+impl Resource {
+    pub const ALL: [Resource; 3] = [Resource::Cpu, Resource::Log, Resource::Output];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Resource::Cpu => "cpu",
+            Resource::Log => "log",
+            Resource::Output => "output",
+        }
+    }
+}
+
+type FlowId = (ConnId, Class);
+
+#[derive(Default)]
+pub(crate) struct Scheduler {
+    reads: FairQueue<FlowId>,
+    writes: FairQueue<FlowId>,
+    /// The flows whose first job cannot start, although other jobs could.
+    blocked: Vec<(User, FlowId)>,
+    /// The number of flows of large writes in these lists.
+    large_flows: usize,
+    /// The size of the large write that was next when the log had no room for it. Smaller ones must not starve it.
+    large_bytes: Option<usize>,
+    /// The cost of the calls that have run since the last turn.
+    spent: u64,
+    pub window: WriteWindow,
+    /// No write is proposed before this time, because its cancellation may still be in a socket.
+    not_before_ms: u64,
+}
+
+impl Scheduler {
+    pub fn is_idle(&self) -> bool {
+        self.reads.is_empty() && self.writes.is_empty() && self.blocked.is_empty()
+    }
+
+    pub fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+
+    pub fn has_reads(&self) -> bool {
+        !self.reads.is_empty()
+    }
+
+    pub fn has_large_writes(&self) -> bool {
+        self.large_flows > 0
+    }
+
+    fn queue(&mut self, class: Class) -> &mut FairQueue<FlowId> {
+        if class.is_write() { &mut self.writes } else { &mut self.reads }
+    }
+
+    /// Lists a flow that has jobs. With an `obstacle`, it is blocked.
+    fn list(
+        &mut self,
+        connection: &mut Connection,
+        (user, class): (User, Class),
+        obstacle: Option<Resource>,
+    ) {
+        let needed = if class.is_write() { Resource::Log } else { Resource::Cpu };
+        connection.flows.get_mut(class).waits_for = obstacle.or(Some(needed));
+        // Cheap calls also pass a burst of expensive ones that has just begun.
+        let is_cheap = matches!(class, Class::Read | Class::Write | Class::Other);
+        let credit = FairQueue::<FlowId>::CREDIT_MAX / if is_cheap { 1 } else { 4 };
+        match obstacle {
+            Some(_) => self.blocked.push((user, (connection.id, class))),
+            None => self.queue(class).push(user, (connection.id, class), credit),
+        }
+    }
+}
+
+impl Core {
+    /// Starts a unary call whose request is complete, or queues it.
+    #[inline]
+    pub(crate) fn call(
+        &mut self,
+        connections: &mut Connections,
+        caller: Caller,
+        message: Bytes,
+        decoded: Option<DecodedRequest>,
+    ) {
+        let decoded = decoded.or_else(|| self.decode_kv(caller.method, &message));
+        match Class::of_call(caller.method, message.len(), decoded.as_ref()) {
+            Some(class) if self.may_start(connections, caller.connection, class) => {
+                self.start_call(connections, class, caller, message, decoded);
+            }
+            Some(class) => self.enqueue(connections, class, caller, Work::Call(message, decoded)),
+            None => self.serve(connections, caller, message, decoded),
+        }
+    }
+
+    /// Serves a read from the applied state, or queues it.
+    #[inline]
+    pub(crate) fn schedule_read(&mut self, connections: &mut Connections, read: Read) {
+        match Class::of_read(&read).zip(read.caller()) {
+            Some((class, caller)) if !self.may_start(connections, caller.connection, class) => {
+                self.enqueue(connections, class, caller, Work::Read(read));
+            }
+            _ => _ = self.measure(|core| core.serve_read(connections, read)),
+        }
+    }
+
+    /// Whether a call of `class` need not wait.
+    #[inline]
+    pub(crate) fn may_start(
+        &mut self,
+        connections: &mut Connections,
+        id: ConnId,
+        class: Class,
+    ) -> bool {
+        self.scheduler.queue(class).is_empty()
+            && self.has_room(class)
+            && connections.get(id).is_some_and(|it| {
+                it.flows.get(class).waits_for.is_none() && self.obstacle(it, class).is_none()
+            })
+    }
+
+    /// Whether the next flow in the queue for `class` may be served.
+    #[inline]
+    fn has_room(&self, class: Class) -> bool {
+        if !class.is_write() {
+            return self.scheduler.spent < limits::TURN_COST;
+        }
+        self.scheduler.window.has_room(self.node.unapplied() > 0, self.now_ms) && self.may_propose()
+    }
+
+    #[inline]
+    fn may_propose(&self) -> bool {
+        // While the store is behind, one cheap write a millisecond keeps the modest clients going.
+        let may_trickle = || self.now_ms > self.scheduler.window.last_ms && !self.node.is_overrun();
+        self.node.has_free_proposals()
+            && self.now_ms >= self.scheduler.not_before_ms
+            && (!self.node.is_choked() || may_trickle())
+    }
+
+    /// The reason why the next call of one flow cannot start, although those of others may.
+    #[inline]
+    fn obstacle(&self, connection: &mut Connection, class: Class) -> Option<Resource> {
+        // Each streamed response takes memory, and an equal part of the time for all of them.
+        let has_many_streams = class == Class::Scan
+            && connection.large_ranges >= limits::CONNECTION_LARGE_RANGES
+            && self.streaming.queue.len() >= limits::LARGE_RANGES_SOFT;
+        if has_many_streams || connection.is_full_for(class) {
+            return Some(Resource::Output);
+        }
+        let is_held = match class {
+            Class::CostlyWrite => self.node.is_choked(),
+            Class::LargeWrite => {
+                let first = connection.flows.get(class).first();
+                self.scheduler.large_bytes.is_some()
+                    || first
+                        .is_some_and(|it| connection.large.is_held(it.caller.stream, self.now_ms))
+            }
+            _ => false,
+        };
+        is_held.then_some(Resource::Log)
+    }
+
+    /// Passes a call to its handler, and returns its cost.
+    #[inline]
+    pub(crate) fn start_call(
+        &mut self,
+        connections: &mut Connections,
+        class: Class,
+        mut caller: Caller,
+        message: Bytes,
+        decoded: Option<DecodedRequest>,
+    ) -> u64 {
+        if !class.is_write() {
+            return self.measure(|core| core.serve(connections, caller, message, decoded));
+        }
+        let Some(connection) = connections.get(caller.connection) else { return 0 };
+        (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
+        self.serve(connections, caller, message, decoded);
+        caller.cost.into()
+    }
+
+    /// Runs `work`, charges it to this turn, and returns its cost.
+    #[inline]
+    fn measure(&mut self, work: impl FnOnce(&mut Core)) -> u64 {
+        let before = self.node.applier.store.cost();
+        work(self);
+        let cost = limits::CALL_COST + self.node.applier.store.cost().saturating_sub(before);
+        self.scheduler.spent += cost;
+        cost
+    }
+
+    pub(crate) fn enqueue(
+        &mut self,
+        connections: &mut Connections,
+        class: Class,
+        caller: Caller,
+        work: Work,
+    ) {
+        let connection = connections.get(caller.connection);
+        // The call may have ended while it waited for its read index.
+        let Some(connection) = connection.filter(|it| it.calls.contains_key(&caller.stream)) else {
+            return;
+        };
+        if !connection.flows.push(class, Job::new(class, caller, work)) {
+            return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
+        }
+        if connection.flows.get(class).waits_for.is_none() {
+            self.identify(connection, caller.stream);
+            self.scheduler.large_flows += usize::from(class == Class::LargeWrite);
+            self.scheduler.list(connection, (connection.client.share(), class), None);
+        }
+    }
+
+    /// Proposes waiting writes, as far as the log has room. This precedes the node's turn, which sends them.
+    pub(crate) fn run_waiting_writes(&mut self, connections: &mut Connections) {
+        if self.scheduler.is_idle() {
+            return;
+        }
+        if self.node.is_overrun() {
+            self.scheduler.not_before_ms = self.now_ms + limits::CANCELLATION_GRACE_MS;
+        }
+        self.run_queue(connections, Class::Write);
+    }
+
+    /// Serves waiting reads with the rest of this turn's budget.
+    pub(crate) fn run_waiting_reads(&mut self, connections: &mut Connections) {
+        self.unblock(connections);
+        self.run_queue(connections, Class::Read);
+        self.scheduler.spent = 0;
+    }
+
+    /// Returns the flows whose obstacle is gone to their queues.
+    fn unblock(&mut self, connections: &mut Connections) {
+        self.scheduler.large_bytes.take_if(|bytes| self.node.has_room_for(*bytes));
+        for (user, (id, class)) in std::mem::take(&mut self.scheduler.blocked) {
+            if let Some(connection) = self.keep_listed(connections, (id, class)) {
+                let obstacle = self.obstacle(connection, class);
+                self.scheduler.list(connection, (user, class), obstacle);
+            }
+        }
+    }
+
+    /// Returns the connection of a flow that was taken from a list, if the flow has jobs and must be listed again.
+    fn keep_listed<'c>(
+        &mut self,
+        connections: &'c mut Connections,
+        (id, class): FlowId,
+    ) -> Option<&'c mut Connection> {
+        match connections.get(id) {
+            Some(connection) if connection.flows.get(class).len() > 0 => return Some(connection),
+            Some(connection) => connection.flows.get_mut(class).waits_for = None,
+            None => {}
+        }
+        self.scheduler.large_flows -= usize::from(class == Class::LargeWrite);
+        None
+    }
+
+    /// Serves the flows in the queue that has those of `class`.
+    fn run_queue(&mut self, connections: &mut Connections, class: Class) {
+        // Refused writes leave the window empty, so that does not end this loop.
+        let mut total = 0;
+        while total < limits::WRITE_WINDOW_COST
+            && self.has_room(class)
+            && let Some((user, flow)) = self.scheduler.queue(class).pop()
+        {
+            let (cost, obstacle) = self.run_flow(connections, flow);
+            total += cost;
+            self.scheduler.queue(class).charge(user, flow, cost);
+            if let Some(connection) = self.keep_listed(connections, flow) {
+                self.scheduler.list(connection, (user, flow.1), obstacle);
+            }
+        }
+    }
+
+    /// Runs several jobs of one flow, so that their responses share a system call. Returns their cost.
+    fn run_flow(
+        &mut self,
+        connections: &mut Connections,
+        (id, class): FlowId,
+    ) -> (u64, Option<Resource>) {
+        let mut cost = 0;
+        while cost < limits::QUANTUM_COST
+            && (!class.is_write() || self.may_propose())
+            && let Some(connection) = connections.get(id)
+        {
+            if let obstacle @ Some(_) = self.obstacle(connection, class) {
+                return (cost, obstacle);
+            }
+            if class == Class::LargeWrite
+                && let Some(Job { work: Work::Call(message, _), .. }) =
+                    connection.flows.get(class).first()
+                && !self.node.has_room_for(message.len())
+            {
+                self.scheduler.large_bytes = Some(message.len());
+                return (cost, Some(Resource::Log));
+            }
+            let Some(job) = connection.flows.pop(class) else { break };
+            cost += self.run_job(connections, class, *job);
+        }
+        (cost, None)
+    }
+
+    fn run_job(&mut self, connections: &mut Connections, class: Class, job: Job) -> u64 {
+        let (mut caller, message, decoded) = match job.work {
+            Work::Read(read) => return self.measure(|core| core.serve_read(connections, read)),
+            Work::Call(message, decoded) => (job.caller, message, decoded),
+        };
+        let Some(connection) = connections.get(caller.connection) else { return 0 };
+        if let Some(request) = connection.large.remove(caller.stream) {
+            caller = self.after_waiting(caller, request.client_deadline_ms);
+        } else if class == Class::Other && !caller.is_clients_deadline {
+            caller = self.caller_for_step(caller);
+        }
+        // The client may have made a newer write at another member since it gave up.
+        if class.is_write() && (caller.deadline_ms <= self.now_ms || connection.is_closing()) {
+            self.end_late(connections, caller, error::TIMEOUT);
+            return limits::CALL_COST;
+        }
+        self.start_call(connections, class, caller, message, decoded)
+    }
+
+    /// Ends the calls that have waited too long. A write has the request timeout, as if it had been proposed.
+    pub(crate) fn expire_waiting(&mut self, connections: &mut Connections) {
+        let scheduler = &mut self.scheduler;
+        if scheduler.is_idle() {
+            (scheduler.reads, scheduler.writes) = Default::default();
+            return;
+        }
+        scheduler.reads.forget_idle();
+        scheduler.writes.forget_idle();
+        let ids =
+            Vec::from_iter(connections.iter().filter(|it| !it.flows.is_empty()).map(|it| it.id));
+        for (id, class) in ids.into_iter().flat_map(|id| Class::ALL.map(|class| (id, class))) {
+            let (wait_ms, error) = match class {
+                Class::LargeWrite => continue,
+                Class::Write | Class::CostlyWrite => {
+                    (self.options.request_timeout_ms, error::TIMEOUT)
+                }
+                _ => (limits::STALL_TIMEOUT_MS, error::TOO_MANY_REQUESTS),
+            };
+            while let Some(flows) = connections.get(id).map(|it| &mut it.flows)
+                && flows
+                    .get(class)
+                    .first()
+                    .is_some_and(|it| it.caller.since_ms + wait_ms <= self.now_ms)
+                && let Some(job) = flows.pop(class)
+            {
+                self.reply(connections, job.caller, Err(error.clone()));
+            }
+        }
+    }
+
+    /// The time at which waiting calls need the next turn, unless input comes first.
+    pub(crate) fn scheduler_deadline_ms(&self, now_ms: u64) -> u64 {
+        let scheduler = &self.scheduler;
+        if scheduler.has_reads() {
+            now_ms
+        } else if !scheduler.writes.is_empty() {
+            now_ms + u64::from(!self.has_room(Class::Write))
+        } else if scheduler.has_blocked() {
+            now_ms + limits::CANCELLATION_GRACE_MS
+        } else {
+            u64::MAX
+        }
+    }
+}

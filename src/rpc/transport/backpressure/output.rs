@@ -1,0 +1,78 @@
+//! Output backpressure: how much more a connection may queue until its client reads.
+//!
+//! Each connection has limits of its own. While all together have more than [`limits::OUTPUT_BYTES_MAX`], these limits
+//! shrink towards an equal share of that. So the connections with the most output slow down, and the others do not.
+
+use std::rc::Rc;
+
+use crate::h2::StreamId;
+use crate::rpc::limits::{self, CONNECTION_OUTPUT_MAX_BYTES, CONNECTION_OUTPUT_SOFT_BYTES};
+use crate::rpc::scheduler::Class;
+use crate::rpc::transport::connection::Connection;
+
+/// Amounts of unsent output on one connection.
+struct Limits {
+    /// From here on, each stream may queue only one frame.
+    soft: usize,
+    /// From here on, no range is read.
+    scan: usize,
+    /// From here on, no key is read, and no stream gets more output.
+    hard: usize,
+}
+
+impl Connection {
+    /// Returns the unsent output and its limits, and updates the total of all connections.
+    #[inline]
+    fn output(&mut self) -> (usize, Limits) {
+        let queued = self.count_output();
+        let share = self.output.fair_share(limits::OUTPUT_BYTES_MAX).unwrap_or(usize::MAX);
+        let scan = share.clamp(limits::RANGE_AT_ONCE_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
+        let soft = share.clamp(limits::STREAM_OUTPUT_MIN_BYTES, CONNECTION_OUTPUT_SOFT_BYTES);
+        (queued, Limits { soft, scan, hard: (2 * scan).min(CONNECTION_OUTPUT_MAX_BYTES) })
+    }
+
+    /// Updates this connection's part of all unsent output, and returns it.
+    #[inline]
+    pub(crate) fn count_output(&mut self) -> usize {
+        // An I/O worker reports sent bytes only in steps, so even an idle connection seems to have some.
+        let unreported = if self.remote.is_some() { limits::UNREPORTED_BYTES_MAX } else { 0 };
+        let queued = self.queued_total().saturating_sub(unreported);
+        self.output.set(queued);
+        queued
+    }
+
+    /// Whether a call of `class` must wait until the client has read some output. Calls other than reads usually have
+    /// short responses, so a client that reads its lists slowly can still write.
+    #[inline]
+    pub(crate) fn is_full_for(&mut self, class: Class) -> bool {
+        if !matches!(class, Class::Read | Class::Scan) {
+            return self.queued_total() >= 2 * CONNECTION_OUTPUT_MAX_BYTES;
+        }
+        let (queued, limits) = self.output();
+        queued >= if class == Class::Scan { limits.scan } else { limits.hard }
+    }
+
+    /// The number of bytes that may still be added to a stream's output queue. The allowance shrinks as the unsent
+    /// output of the whole connection grows.
+    pub fn free_capacity(&mut self, stream: StreamId) -> usize {
+        // Each running read job may add a full stream's worth of output. One reference is the connection's own.
+        let reserved = (Rc::strong_count(&self.reservations) - 1) * limits::STREAM_OUTPUT_MAX_BYTES;
+        let (queued, Limits { soft, hard, .. }) = self.output();
+        let max = match queued + reserved {
+            waiting if waiting < soft => limits::STREAM_OUTPUT_MAX_BYTES,
+            waiting if waiting < hard => limits::STREAM_OUTPUT_MIN_BYTES,
+            _ => 0,
+        };
+        max.saturating_sub(self.queued(stream))
+    }
+
+    /// Maximum size in bytes of a response that may now be built in one piece; a larger one must be streamed.
+    pub fn at_once(&mut self) -> usize {
+        let (queued, Limits { soft, .. }) = self.output();
+        if queued < soft {
+            limits::RANGE_AT_ONCE_BYTES.min(soft)
+        } else {
+            limits::STREAM_OUTPUT_MIN_BYTES
+        }
+    }
+}
