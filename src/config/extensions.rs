@@ -7,6 +7,7 @@ use super::args::Settings;
 use super::value::{ns_to_ms, read_duration};
 use super::{LogRotation, SelfManaged, UsageError};
 
+const MEMORY_BYTES_MIN: u64 = 128 << 20;
 const DAY_MS: u64 = 86_400_000;
 const RETENTION_MIN_MS: u64 = 1_000;
 const INTERVALS_MS: std::ops::RangeInclusive<u64> = 100..=300_000;
@@ -28,6 +29,7 @@ pub struct Extensions {
     /// Whether requests are counted for `ringd ctl top`.
     pub statistics: bool,
     pub(crate) audit: Option<Audit>,
+    pub(crate) memory_limit_bytes: Option<u64>,
 }
 
 /// The settings of the audit log.
@@ -59,6 +61,7 @@ impl Default for Extensions {
             root_password_file: None,
             statistics: true,
             audit: None,
+            memory_limit_bytes: None,
         }
     }
 }
@@ -77,7 +80,17 @@ impl Extensions {
             root_password_file: super::security::path(settings, "ringd-root-password-file"),
             statistics: settings.bool("ringd-statistics"),
             audit: audit(settings)?,
+            memory_limit_bytes: memory_limit_bytes(settings)?,
         })
+    }
+}
+
+fn memory_limit_bytes(settings: &Settings) -> Result<Option<u64>, UsageError> {
+    const NAME: &str = "ringd-memory-limit-bytes";
+    match settings.uint(NAME) {
+        0 => Ok(None),
+        bytes @ MEMORY_BYTES_MIN.. => Ok(Some(bytes)),
+        _ => Err(settings.invalid(NAME, "must be 0, or at least 134217728 (128 MiB)")),
     }
 }
 

@@ -596,6 +596,13 @@ pub const FLAGS: &[Flag] = {
             "Time limit for the answer to such a ping. After that the connection is closed.",
         ),
         supported(
+            "ringd-memory-limit-bytes",
+            Uint,
+            "0",
+            Limits,
+            "Memory budget of the process, at least 128 MiB. 0 means the limit of its cgroup, or the machine's memory.",
+        ),
+        supported(
             "quota-backend-bytes",
             Int,
             "0",

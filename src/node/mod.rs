@@ -21,6 +21,7 @@ mod integrity;
 pub mod io;
 mod limits;
 mod log;
+mod memory;
 #[cfg(test)]
 pub(crate) mod memory_disks;
 mod message;
@@ -54,6 +55,7 @@ pub use log::founding::FoundedLog;
 pub use log::read_back::{LogRead, LogReads};
 pub use log::record::{ENTRY, HARD_STATE, METADATA, Metadata, SNAPSHOT};
 pub use log::recovery::{OpenError, Recovered};
+pub(crate) use memory::MemoryBudget;
 pub use message::{Class, PeerMessage, Refusal, SnapshotMessage};
 pub use requests::ids::ClockId;
 pub use requests::lease_requests::LeaseResponse;

@@ -1,5 +1,5 @@
 //! The limits of the request layer, each with its origin. "Chosen" marks values that come from neither etcd nor a
-//! standard.
+//! standard. The limits on the memory of all connections together are those for a large `node::MemoryBudget`.
 
 /// Maximum number of open connections. Further connections are closed at once. Chosen: ten times the 10,000 idle
 /// connections that the server must support.
@@ -66,9 +66,8 @@ pub const CONNECTION_INPUT_MAX_BYTES: usize = 64 << 20;
 pub const LARGE_REQUESTS_BYTES_MAX: usize = 48 << 20;
 
 /// An upload is slow once it has taken this long. Slow uploads do not count towards [`LARGE_REQUESTS_BYTES_MAX`], so that
-/// they cannot hold up the others. With them, all large requests may take `SLOW_UPLOADS_BYTES_MAX`.
+/// they cannot hold up the others. With them, all large requests may take twice as much.
 pub const SLOW_UPLOAD_MS: u64 = 500;
-pub const SLOW_UPLOADS_BYTES_MAX: usize = 2 * LARGE_REQUESTS_BYTES_MAX;
 /// Beyond [`LARGE_REQUESTS_BYTES_MAX`], a request may take this share of the rest. So uploads leave room for smaller ones.
 pub const SLOW_UPLOADS_SHARE: usize = 16;
 

@@ -179,7 +179,8 @@ struct Core {
 impl Server {
     pub fn new(node: Node, options: Options, metrics: Metrics, now_ms: u64) -> Server {
         let revision = node.applier.mvcc.current_revision();
-        Server {
+        let budget = node.memory_budget();
+        let mut server = Server {
             core: Core {
                 node,
                 options,
@@ -216,7 +217,18 @@ impl Server {
                 drained: false,
             },
             connections: Connections::default(),
-        }
+        };
+        server.set_memory_budget(budget);
+        server
+    }
+
+    /// Sets the memory budget and its use. Call this regularly.
+    pub(crate) fn set_memory_budget(&mut self, budget: crate::node::MemoryBudget) {
+        self.core.node.set_memory_budget(budget);
+        self.connections.waiting.set_limit(budget.client_share(limits::WAITING_CALLS_BYTES_MAX));
+        self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
+        let gateway = budget.client_share(limits::GATEWAY_RESPONSES_MAX_BYTES);
+        self.core.gateway_buffers.limit.set(gateway);
     }
 
     /// Whether the member is ready to serve clients. Normally it is ready once the cluster has a leader that has

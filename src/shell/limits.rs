@@ -48,7 +48,7 @@ pub const WORKER_FDS: u64 = 4;
 pub const MAILBOX_BATCHES_MAX: usize = 8;
 
 /// Bytes of freed memory that glibc may keep in each thread's heap instead of returning them to the kernel. This is
-/// enough for the output of a few event-loop iterations. It applies only if there are I/O worker threads.
+/// enough for the output of a few event-loop iterations. It applies with I/O worker threads, and after memory was tight.
 pub const HEAP_KEPT_BYTES: i32 = 8 << 20;
 
 /// Maximum number of read jobs (short reads of the store, done off the event loop) that run on blocking threads at

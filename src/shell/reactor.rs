@@ -37,6 +37,7 @@ use crate::shell::network::socket::{Counted, Socket};
 use crate::shell::network::tls::Tls;
 use crate::shell::network::workers::IoWorkers;
 use crate::shell::runtime::clock::{Clock, unix_ms};
+use crate::shell::runtime::heap::Heap;
 use crate::shell::runtime::mailbox::Wakeup;
 use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::restart;
@@ -54,6 +55,7 @@ pub struct Reactor {
     server: Rc<RefCell<Server>>,
     serving: RefCell<Serving>,
     clock: Clock,
+    heap: Heap,
     log_disk: LogDisk,
     store_disk: RefCell<Rc<StoreDisk>>,
     snapshot_disk: SnapshotDisk,
@@ -91,6 +93,7 @@ impl Reactor {
             server,
             serving: RefCell::new(serving),
             clock,
+            heap: Heap::new(),
             log_disk,
             store_disk: RefCell::new(Rc::new(store_disk)),
             snapshot_disk,
@@ -235,6 +238,10 @@ impl Reactor {
             let mut server = self.server.borrow_mut();
             server.set_slew(slewed_ms);
             server.set_wall_clock(unix_ms, now_ms);
+        }
+        let budget = self.server.borrow().node().memory_budget();
+        if let Some(budget) = self.heap.measure(budget, now_ms) {
+            self.server.borrow_mut().set_memory_budget(budget);
         }
         // Collect the input from other threads first, so that it becomes part of this turn's batch.
         self.poll_log_thread();

@@ -147,8 +147,8 @@ pub(super) struct Checkpoints {
     /// stores.
     pub growth_bytes_min: u64,
     /// Memory threshold in bytes for replaced pages that only readers of older versions still need. At or above it, a
-    /// checkpoint writes those pages to the file, to free the memory. It is [`KEPT_BYTES_MIN`], except in tests with
-    /// small stores.
+    /// checkpoint writes those pages to the file, to free the memory. It is [`KEPT_BYTES_MIN`], except with a small
+    /// memory budget.
     pub kept_bytes_min: u64,
 }
 

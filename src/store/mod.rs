@@ -221,6 +221,11 @@ impl Store {
         self.pages.kept_pages() as u64 * PAGE_SIZE as u64
     }
 
+    /// Sets the [`Store::kept_bytes`] from which a checkpoint writes those pages to the file.
+    pub(crate) fn set_kept_bytes_min(&mut self, bytes: u64) {
+        self.checkpoints.kept_bytes_min = bytes;
+    }
+
     /// Size in bytes of the already checkpointed pages that have been modified since the last checkpoint began. The
     /// next checkpoint has to write them again, so this measures the extra I/O that frequent checkpoints cause.
     pub fn rewritten_bytes(&self) -> u64 {

@@ -13,8 +13,12 @@
 //! Log replay at startup is different: there are no clients to protect or to throttle. It runs at CPU speed, and would
 //! otherwise keep all pages that it changes in memory. So it begins checkpoints sooner, writes them at full speed, and
 //! pauses when it gets ahead of them.
+//!
+//! The thresholds are those for a large [`MemoryBudget`].
 
+use crate::node::MemoryBudget;
 use crate::store::Store;
+use crate::store::limits::KEPT_BYTES_MIN;
 
 /// Threshold for telling a workload that adds keys from one that overwrites them; checkpoints begin earlier when keys
 /// are added. A workload counts as adding keys if at most 1/`REWRITTEN_SHARE` of the dirty pages are modified copies of
@@ -69,6 +73,7 @@ struct Bounds {
 }
 
 pub struct CheckpointPolicy {
+    pub memory: MemoryBudget,
     not_before_ms: u64,
     due_ms: u64,
     demanded: bool,
@@ -109,6 +114,7 @@ pub struct CheckpointPolicy {
 impl CheckpointPolicy {
     pub fn new(now_ms: u64) -> CheckpointPolicy {
         CheckpointPolicy {
+            memory: MemoryBudget::default(),
             not_before_ms: now_ms,
             due_ms: now_ms + INTERVAL_MS,
             demanded: false,
@@ -144,7 +150,10 @@ impl CheckpointPolicy {
     /// modified pages.
     fn extra(&self, store: &Store) -> u64 {
         let by_size = store.extent_bytes().saturating_sub(self.large_bytes) / 4;
-        let now = by_size.min(self.extra_max).min(4 * store.rewritten_bytes());
+        let now = by_size
+            .min(self.extra_max)
+            .min(self.memory.limit_bytes / 8)
+            .min(4 * store.rewritten_bytes());
         // The pages of a running checkpoint were admitted under the earlier bounds. Lowering them now would stall
         // writers.
         if store.checkpoint_running() { now.max(self.extra_at_begin) } else { now }
@@ -160,7 +169,7 @@ impl CheckpointPolicy {
             return false;
         }
         let bound = if store.checkpoint_running() { BACKGROUND_DIRTY_BYTES } else { CHANGED.begin };
-        new_dirty_bytes(store) < bound + self.extra(store) / 2
+        new_dirty_bytes(store) < self.memory.share(bound) + self.extra(store) / 2
     }
 
     /// Switches to the checkpoint rules for log replay at startup, until `replayed` is called. Checkpoints then write
@@ -177,8 +186,8 @@ impl CheckpointPolicy {
     /// pauses on a full disk, because the member must finish it to serve the deletions that free space. The replayed
     /// entries already fitted into the store before the restart.
     pub fn holds_replay(&self, store: &Store) -> bool {
-        let is_ahead =
-            self.replay_bytes.is_some_and(|bytes| store.dirty_bytes() >= bytes + bytes / 2);
+        let bound = self.replay_bytes.map(|bytes| self.memory.share(bytes + bytes / 2));
+        let is_ahead = bound.is_some_and(|bytes| store.dirty_bytes() >= bytes);
         is_ahead && !store.is_short_of_space()
     }
 
@@ -197,7 +206,7 @@ impl CheckpointPolicy {
             return u64::MAX;
         };
         let percent = (progress.handed_out_bytes * 100 / progress.total_bytes.max(1)).min(100);
-        REPLAY_BYTES + REPLAY_BYTES / 2 * percent / 100
+        self.memory.share(REPLAY_BYTES + REPLAY_BYTES / 2 * percent / 100)
     }
 
     /// Whether so many pages are dirty that it is not enough to hold back most writes: all of them have to wait.
@@ -213,14 +222,18 @@ impl CheckpointPolicy {
     fn is_beyond(&self, store: &Store, more: u64) -> bool {
         let dirty = store.dirty_bytes();
         dirty > self.total(store) + more
-            || dirty + store.kept_bytes() > HEAP_BYTES_MAX + self.extra(store) + more
+            || dirty + store.kept_bytes() > self.heap_bytes_max(store) + more
+    }
+
+    fn heap_bytes_max(&self, store: &Store) -> u64 {
+        self.memory.share(HEAP_BYTES_MAX) + self.extra(store)
     }
 
     /// Returns the current limit on dirty store pages, in bytes. Above it, client writes have to wait for the disk.
     fn total(&self, store: &Store) -> u64 {
         // If no checkpoint is running, one is about to begin or the disk is full.
         let Some(progress) = store.checkpoint_progress() else {
-            return HEAP_BYTES_MAX + self.extra(store);
+            return self.heap_bytes_max(store);
         };
         let total = self.bounds(store).total;
         // A single entry can go far beyond the bound. Then the bound is raised by the part of the excess that is not
@@ -244,14 +257,11 @@ impl CheckpointPolicy {
             true => self.writes_new_pages && store.rewritten_bytes() <= NEW.total / REWRITTEN_SHARE,
             false => is_mostly_new(store),
         };
-        if is_new {
-            return NEW;
-        }
-        let extra = self.extra(store);
+        let (full, extra) = if is_new { (NEW, 0) } else { (CHANGED, self.extra(store)) };
         Bounds {
-            begin: CHANGED.begin + extra / 2,
-            at_once: CHANGED.at_once + extra / 2,
-            total: CHANGED.total + extra,
+            begin: self.memory.share(full.begin) + extra / 2,
+            at_once: self.memory.share(full.at_once) + extra / 2,
+            total: self.memory.share(full.total) + extra,
         }
     }
 
@@ -313,6 +323,7 @@ impl CheckpointPolicy {
         self.applied_bytes = 0;
         self.writes_new_pages = is_mostly_new(store);
         self.extra_at_begin = self.extra(store);
+        store.set_kept_bytes_min(self.memory.share(KEPT_BYTES_MIN));
         if store.begin_checkpoint() {
             self.pace(store, now_ms, idle);
         } else {
@@ -328,8 +339,8 @@ impl CheckpointPolicy {
             store.is_short_of_space() && store.dirty_bytes() > store.reserve_bytes() / 2;
         let dirty = store.dirty_bytes();
         let begin = self.bounds(store).begin;
-        let many = dirty >= self.replay_bytes.map_or(begin, |bytes| bytes.min(begin))
-            || self.applied_bytes >= REPLAY_BYTES;
+        let many = dirty >= self.replay_bytes.map_or(begin, |it| self.memory.share(it).min(begin))
+            || self.applied_bytes >= self.memory.share(REPLAY_BYTES);
         self.demanded
             || (changed
                 && (many || is_low_on_space || self.is_urgent(store) || now_ms >= self.due_ms))
@@ -353,8 +364,9 @@ impl CheckpointPolicy {
         let at_once = at_once.min(bound.saturating_sub(total)).max(SMALL_BYTES);
         let new = new_dirty_bytes(store).min(at_once);
         let by_load = (u128::from(total) * u128::from(new) / u128::from(at_once)) as u64;
+        let replay_bytes = self.memory.share(REPLAY_BYTES);
         let by_log =
-            total * ((2 * self.applied_bytes).min(REPLAY_BYTES) >> 20) / (REPLAY_BYTES >> 20);
+            total * ((2 * self.applied_bytes).min(replay_bytes) >> 20) / (replay_bytes >> 20);
         self.allowed_bytes = self.allowed_bytes.max(by_time).max(by_load).max(by_log);
         // Once clients are waiting for the disk, pacing would only prolong their wait.
         if self.allowed_bytes >= total || self.is_choked(store) {
@@ -536,6 +548,22 @@ mod tests {
         assert!(fixture.is_choked());
         fixture.run(false);
         assert!(!fixture.is_choked());
+    }
+
+    #[test]
+    fn small_memory_budget_starts_checkpoints_and_holds_back_writers_sooner() {
+        for (limit_mib, is_small) in [(1_024, false), (256, true)] {
+            let mut fixture = Fixture::new();
+            fixture.policy.memory.limit_bytes = limit_mib << 20;
+            fixture.write(12);
+            fixture.run(false);
+            assert_eq!(
+                (fixture.store.checkpoint_running(), fixture.is_choked()),
+                (is_small, false)
+            );
+            fixture.write(8);
+            assert_eq!(fixture.is_choked(), is_small);
+        }
     }
 
     /// A lower limit would stop all writers until the checkpoint has written the difference.

@@ -14,6 +14,7 @@ pub(super) mod defrag;
 pub(super) mod periodic_checks;
 mod store_io;
 
+use crate::node::MemoryBudget;
 use std::ops::Range;
 
 use prost::Message;
@@ -285,9 +286,17 @@ impl Node {
         deadline
     }
 
-    /// Sets how many bytes of memory the process may use.
+    /// Sets how many bytes of memory are free. A large store uses a part of them.
     pub fn set_memory(&mut self, bytes: u64) {
         self.background.checkpoint.set_memory(bytes);
+    }
+
+    pub(crate) fn memory_budget(&self) -> MemoryBudget {
+        self.background.checkpoint.memory
+    }
+
+    pub(crate) fn set_memory_budget(&mut self, budget: MemoryBudget) {
+        self.background.checkpoint.memory = budget;
     }
 
     /// Whether the server should hold back writes. That is so while pages get dirty faster than the disk

@@ -182,7 +182,7 @@ impl Node {
         {
             // There is no follower to keep entries for.
             applied
-        } else if self.raft.log_bytes() > LOG_KEPT_BYTES_MAX {
+        } else if self.raft.log_bytes() > self.memory_budget().client_share(LOG_KEPT_BYTES_MAX) {
             // The memory limit wins over slow followers. Round up, so that even a single huge entry is dropped.
             start + (applied - start).div_ceil(2)
         } else if applied - start > self.options.snapshot_count + catch_up

@@ -67,7 +67,9 @@ impl Node {
             self.dirty_budget_bytes()
         };
         // The lower bound keeps large writes moving, however far behind the checkpoints are.
-        let open_max = room.clamp(LARGE_OPEN_BYTES_MIN, LARGE_OPEN_BYTES_MAX);
+        let open_max = room
+            .min(self.memory_budget().client_share(LARGE_OPEN_BYTES_MAX))
+            .max(LARGE_OPEN_BYTES_MIN);
         !self.is_choked()
             && fits(self.large_proposal_bytes(), bytes, open_max)
             && self.backlog_allows(bytes, BACKLOG_BYTES_MAX)
@@ -100,13 +102,15 @@ impl Node {
         // An entry is usually both uncommitted and unwritten, so the sum would count it twice.
         let backlog = self.raft.uncommitted_bytes().max(self.log.writer.pending_bytes());
         // Small writes may keep the backlog above zero indefinitely, so a small backlog always admits a proposal.
-        backlog < BACKLOG_BYTES_MIN || backlog + bytes <= max
+        backlog < BACKLOG_BYTES_MIN || backlog + bytes <= self.memory_budget().client_share(max)
     }
 
     /// Returns how many more bytes of store pages may get dirty before large proposals are slowed down. That is the
     /// room left below the limit on dirty pages, minus a reserve for small proposals.
     fn dirty_budget_bytes(&self) -> usize {
         let room = self.background.checkpoint.dirty_headroom_bytes(&self.applier.store);
-        usize::try_from(room).unwrap_or(usize::MAX).saturating_sub(DIRTY_RESERVE_BYTES)
+        usize::try_from(room)
+            .unwrap_or(usize::MAX)
+            .saturating_sub(self.memory_budget().share(DIRTY_RESERVE_BYTES as u64) as usize)
     }
 }

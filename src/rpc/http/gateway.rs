@@ -54,7 +54,10 @@ pub struct GatewayCall {
 
 /// Total bytes of all responses that the gateway is buffering.
 #[derive(Clone, Default)]
-pub struct GatewayBuffers(Rc<Cell<usize>>);
+pub struct GatewayBuffers {
+    bytes: Rc<Cell<usize>>,
+    pub limit: Rc<Cell<usize>>,
+}
 
 /// A buffer that collects the chunks of one large protobuf response, because only a whole message can be converted to
 /// JSON. The collected bytes count towards the server-wide limit on buffered gateway responses until this buffer is
@@ -69,11 +72,12 @@ impl Parts {
         if self.bytes.len() + bytes.len() > limits::GATEWAY_RESPONSE_MAX_BYTES {
             return Err(TOO_LARGE);
         }
-        let all = self.all.0.get() + bytes.len();
-        if all > limits::GATEWAY_RESPONSES_MAX_BYTES {
+        let all = self.all.bytes.get() + bytes.len();
+        let is_alone = self.all.bytes.get() == self.bytes.len();
+        if all > self.all.limit.get() && !is_alone {
             return Err(FULL);
         }
-        self.all.0.set(all);
+        self.all.bytes.set(all);
         self.bytes.extend_from_slice(bytes);
         Ok(())
     }
@@ -81,7 +85,7 @@ impl Parts {
 
 impl Drop for Parts {
     fn drop(&mut self) {
-        self.all.0.set(self.all.0.get() - self.bytes.len());
+        self.all.bytes.set(self.all.bytes.get() - self.bytes.len());
     }
 }
 

@@ -543,6 +543,8 @@ impl Core {
             .encode(&self.metrics.registry.gather(), &mut text)
             .expect("a vector grows, and every metric has a value");
         let text = String::from_utf8(text).expect("names, labels and numbers are UTF-8");
-        text + &values::render(self) + &status::metrics(connections) + &(self.metrics.process)()
+        text + &values::render(self)
+            + &status::metrics(connections, self.node.memory_budget())
+            + &(self.metrics.process)()
     }
 }

@@ -90,7 +90,7 @@ impl Flows {
         let exempt: usize =
             Class::ALL.into_iter().filter(needs_input).map(|it| self.get(it).len()).sum();
         let has_others = self.flows.iter().map(Flow::len).sum::<usize>() > exempt;
-        let share = self.memory.fair_share(limits::WAITING_CALLS_BYTES_MAX);
+        let share = self.memory.fair_share();
         calls - exempt < limits::CONNECTION_CALLS_MAX
             && !(has_others && share.is_some_and(|share| self.memory.bytes() > share))
     }

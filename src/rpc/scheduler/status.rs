@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use super::{Class, Resource};
+use crate::node::MemoryBudget;
 use crate::proto::top::Waiting;
 use crate::rpc::traffic::client::Client;
 use crate::rpc::transport::connection::Connections;
@@ -19,7 +20,7 @@ fn flows(connections: &Connections) -> impl Iterator<Item = (&Client, Resource, 
 }
 
 /// The metrics in Prometheus text format.
-pub fn metrics(connections: &Connections) -> String {
+pub fn metrics(connections: &Connections, memory: MemoryBudget) -> String {
     let series = Resource::ALL.map(|resource| {
         let calls: usize = flows(connections).filter(|it| it.1 == resource).map(|it| it.2).sum();
         format!("ringd_waiting_calls{{resource=\"{}\"}} {calls}\n", resource.name())
@@ -29,9 +30,17 @@ pub fn metrics(connections: &Connections) -> String {
          # TYPE ringd_waiting_calls gauge\n{}\
          # HELP ringd_unsent_bytes Responses and events that clients have not read yet.\n\
          # TYPE ringd_unsent_bytes gauge\n\
-         ringd_unsent_bytes {}\n",
+         ringd_unsent_bytes {}\n\
+         # HELP ringd_memory_limit_bytes The memory budget of the process.\n\
+         # TYPE ringd_memory_limit_bytes gauge\n\
+         ringd_memory_limit_bytes {}\n\
+         # HELP ringd_memory_used_bytes Resident memory without mapped files.\n\
+         # TYPE ringd_memory_used_bytes gauge\n\
+         ringd_memory_used_bytes {}\n",
         series.concat(),
-        connections.output.bytes()
+        connections.output.bytes(),
+        memory.limit_bytes,
+        memory.used_bytes
     )
 }
 

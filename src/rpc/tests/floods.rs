@@ -3,6 +3,7 @@
 use prost::Message;
 
 use super::fixture::{Fixture, Peer, REQUEST_TIMEOUT_MS, frame};
+use crate::node::MemoryBudget;
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -235,7 +236,13 @@ fn more_connections_gain_a_certificate_nothing() {
 
 #[test]
 fn unread_responses_of_all_connections_share_one_budget() {
+    expect_unread_responses_below(MemoryBudget::default(), 96 << 20);
+    expect_unread_responses_below(MemoryBudget { limit_bytes: 256 << 20, used_bytes: 0 }, 48 << 20);
+}
+
+fn expect_unread_responses_below(budget: MemoryBudget, bytes: usize) {
     let mut flood = Flood::new(21);
+    flood.fixture.server.set_memory_budget(budget);
     flood.fill(900, 1_000);
     // No response fits into the window of its stream.
     let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
@@ -244,7 +251,7 @@ fn unread_responses_of_all_connections_share_one_budget() {
     let connections = &mut flood.fixture.server.connections;
     let unsent: usize =
         flood.peers.iter().map(|it| connections.get(it.id).unwrap().queued_total()).sum();
-    assert!(unsent < limits::OUTPUT_BYTES_MAX * 3 / 2, "{unsent}");
+    assert!(unsent < bytes, "{unsent}");
     flood.expect_modest_client_passes(20);
     assert!(flood.time(20, RANGE, &RangeRequest { limit: 50, ..list }) <= 2);
     flood.peers.iter().for_each(|it| flood.fixture.server.disconnect(it.id));

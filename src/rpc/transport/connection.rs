@@ -585,7 +585,7 @@ pub struct Connections {
     next_generation: u32,
     next_timeout_ms: u64,
     /// The memory of all waiting calls, and all unsent output.
-    waiting: Total,
+    pub waiting: Total,
     pub output: Total,
 }
 

@@ -1,4 +1,4 @@
-//! Estimates the free memory available to this process: the machine's available memory, capped by the process's
+//! Finds how much memory this process may use, and how much of that is free: the machine's, capped by the process's
 //! cgroups. Every ancestor cgroup may have a limit, not only the innermost.
 
 use std::fs;
@@ -33,8 +33,21 @@ pub fn free_bytes() -> u64 {
     groups.iter().filter_map(|(names, group)| left(names, group, &read)).fold(machine, u64::min)
 }
 
+/// The lowest limit of the process's cgroups, or the machine's memory. `u64::MAX` if neither is known.
+pub(crate) fn limit_bytes() -> u64 {
+    let read = |path: &Path| fs::read_to_string(path).ok();
+    let of = |path: &str| read(Path::new(path)).unwrap_or_default();
+    let machine = field(&of("/proc/meminfo"), "MemTotal:").unwrap_or(u64::MAX);
+    let groups = groups(&of("/proc/self/cgroup"), &of("/proc/self/mountinfo"));
+    groups.iter().filter_map(|(names, group)| limit(names, group, &read)).fold(machine, u64::min)
+}
+
 fn available(meminfo: &str) -> Option<u64> {
-    let line = meminfo.lines().find_map(|line| line.strip_prefix("MemAvailable:"))?;
+    field(meminfo, "MemAvailable:")
+}
+
+fn field(meminfo: &str, name: &str) -> Option<u64> {
+    let line = meminfo.lines().find_map(|line| line.strip_prefix(name))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     Some(kib << 10)
 }
@@ -90,11 +103,15 @@ fn mount(mountinfo: &str, is_version_2: bool) -> Option<(&str, PathBuf)> {
     })
 }
 
+fn limit(names: &Names, group: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
+    // `max` does not parse as a number, and so counts as no limit.
+    names.limits.iter().filter_map(|name| read(&group.join(name))?.trim().parse().ok()).min()
+}
+
 /// Bytes that a cgroup can still allocate, or `None` if it has no limit.
 fn left(names: &Names, group: &Path, read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
-    // `max` does not parse as a number, and so counts as no limit.
     let number = |name: &str| read(&group.join(name))?.trim().parse::<u64>().ok();
-    let limit = names.limits.iter().filter_map(|name| number(name)).min()?;
+    let limit = limit(names, group, read)?;
     let stat = read(&group.join("memory.stat")).unwrap_or_default();
     let cached = stat.lines().find_map(|line| line.strip_prefix(names.cached)?.parse().ok());
     let used = number(names.used)?.saturating_sub(cached.unwrap_or(0));

@@ -5,13 +5,12 @@
 //! do no file I/O, and so need none of io_uring's locked memory. They run until the process exits.
 
 use crate::rpc::{IoWorker, Server, WorkerCommands, WorkerEvents};
-use crate::shell::limits::{
-    CONNECTIONS_MAX, FINAL_FLUSH_TIMEOUT, HEAP_KEPT_BYTES, MAILBOX_BATCHES_MAX,
-};
+use crate::shell::limits::{CONNECTIONS_MAX, FINAL_FLUSH_TIMEOUT, MAILBOX_BATCHES_MAX};
 use crate::shell::network::clients::{Clients, ListenerSettings};
 use crate::shell::network::socket::Counted;
 use crate::shell::network::tls::Tls;
 use crate::shell::runtime::clock::Clock;
+use crate::shell::runtime::heap::keep_freed_memory;
 use crate::shell::runtime::mailbox::{Mailbox, Wakeup};
 use crate::shell::runtime::net::Stream;
 use crate::shell::runtime::sleep::Alarm;
@@ -128,16 +127,6 @@ impl IoWorkers {
         for (number, shared) in self.0.iter().enumerate() {
             shared.commands.send_with(|| server.take_commands(number));
         }
-    }
-}
-
-/// Tells glibc to keep freed memory for reuse. Large responses and the message batches between threads are freed in
-/// bursts. By default glibc returns that memory to the kernel each time, and the next allocations cause page faults.
-fn keep_freed_memory() {
-    // SAFETY: the calls only set two allocator parameters.
-    unsafe {
-        libc::mallopt(libc::M_TRIM_THRESHOLD, HEAP_KEPT_BYTES);
-        libc::mallopt(libc::M_MMAP_THRESHOLD, HEAP_KEPT_BYTES / 2);
     }
 }
 

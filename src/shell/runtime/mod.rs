@@ -9,7 +9,7 @@
 //! liburing.rs   the system calls of glommio's rings
 //! parking.rs    keeps glommio from sleeping while tasks are runnable
 //! epoll/        the epoll backend
-//! sleep.rs, clock.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
+//! sleep.rs, clock.rs, heap.rs, mailbox.rs, notify.rs, signals.rs, thread.rs
 //! ```
 //!
 //! Invariants: only this folder uses glommio (`tests/tidy.rs`), and no code outside it depends on the backend. Tasks,
@@ -19,6 +19,7 @@ mod backend;
 pub mod clock;
 mod epoll;
 pub mod file;
+pub(crate) mod heap;
 mod liburing;
 pub mod mailbox;
 pub mod net;

@@ -120,6 +120,8 @@ pub fn server(
         node.audit_to(log, last);
     }
     node.set_memory(memory::free_bytes());
+    let limit_bytes = extensions.memory_limit_bytes.unwrap_or_else(memory::limit_bytes);
+    node.set_memory_budget(crate::node::MemoryBudget { limit_bytes, used_bytes: 0 });
     let Metadata { cluster_id, member_id } = node.metadata();
     let of_peers = Rc::new(PeerMetrics::new(member_id));
     let own = Identity { cluster: cluster_id, member: NodeId(member_id) };

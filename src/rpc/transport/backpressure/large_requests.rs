@@ -281,16 +281,13 @@ impl Core {
                 continue;
             }
             let used = large_requests.budget.reserved_bytes() + self.node.large_proposal_bytes();
-            if !fits(
-                used.saturating_sub(large_requests.slow_bytes),
-                limits::LARGE_REQUESTS_BYTES_MAX,
-            ) {
+            let max = self.node.memory_budget().client_share(limits::LARGE_REQUESTS_BYTES_MAX);
+            if !fits(used.saturating_sub(large_requests.slow_bytes), max) {
                 // The connection stays first, so that smaller requests cannot starve this one.
                 return large_requests.round_robin.push_front(id);
             }
-            let share =
-                limits::SLOW_UPLOADS_BYTES_MAX.saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
-            if !fits(used, limits::LARGE_REQUESTS_BYTES_MAX) && bytes > share {
+            let share = (2 * max).saturating_sub(used) / limits::SLOW_UPLOADS_SHARE;
+            if !fits(used, max) && bytes > share {
                 large_requests.round_robin.push_back(id);
                 skipped += 1;
                 continue;

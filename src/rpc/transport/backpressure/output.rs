@@ -1,6 +1,6 @@
 //! Output backpressure: how much more a connection may queue until its client reads.
 //!
-//! Each connection has limits of its own. While all together have more than [`limits::OUTPUT_BYTES_MAX`], these limits
+//! Each connection has limits of its own. While all together have more than their share of the memory budget, these limits
 //! shrink towards an equal share of that. So the connections with the most output slow down, and the others do not.
 
 use std::rc::Rc;
@@ -25,7 +25,7 @@ impl Connection {
     #[inline]
     fn output(&mut self) -> (usize, Limits) {
         let queued = self.count_output();
-        let share = self.output.fair_share(limits::OUTPUT_BYTES_MAX).unwrap_or(usize::MAX);
+        let share = self.output.fair_share().unwrap_or(usize::MAX);
         let scan = share.clamp(limits::RANGE_AT_ONCE_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
         let soft = share.clamp(limits::STREAM_OUTPUT_MIN_BYTES, CONNECTION_OUTPUT_SOFT_BYTES);
         (queued, Limits { soft, scan, hard: (2 * scan).min(CONNECTION_OUTPUT_MAX_BYTES) })
@@ -45,11 +45,12 @@ impl Connection {
     /// short responses, so a client that reads its lists slowly can still write.
     #[inline]
     pub(crate) fn is_full_for(&mut self, class: Class) -> bool {
-        if !matches!(class, Class::Read | Class::Scan) {
-            return self.queued_total() >= 2 * CONNECTION_OUTPUT_MAX_BYTES;
-        }
         let (queued, limits) = self.output();
-        queued >= if class == Class::Scan { limits.scan } else { limits.hard }
+        match class {
+            Class::Scan => queued >= limits.scan,
+            Class::Read => queued >= limits.hard,
+            _ => queued >= 2 * limits.hard,
+        }
     }
 
     /// The number of bytes that may still be added to a stream's output queue. The allowance shrinks as the unsent

@@ -3,13 +3,29 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// The bytes of all connections, and the number of connections that have any.
-#[derive(Clone, Default)]
-pub struct Total(Rc<Cell<(usize, usize)>>);
+/// The memory of all connections.
+#[derive(Clone)]
+pub struct Total(Rc<Counts>);
+
+struct Counts {
+    /// The bytes, and the number of connections that have any.
+    used: Cell<(usize, usize)>,
+    limit: Cell<usize>,
+}
+
+impl Default for Total {
+    fn default() -> Total {
+        Total(Rc::new(Counts { used: Cell::default(), limit: Cell::new(usize::MAX) }))
+    }
+}
 
 impl Total {
     pub fn bytes(&self) -> usize {
-        self.0.get().0
+        self.0.used.get().0
+    }
+
+    pub fn set_limit(&self, bytes: usize) {
+        self.0.limit.set(bytes);
     }
 
     pub fn share(&self) -> Share {
@@ -31,16 +47,16 @@ impl Share {
     #[inline]
     pub fn set(&mut self, bytes: usize) {
         let ((sum, holders), before) =
-            (self.total.0.get(), std::mem::replace(&mut self.bytes, bytes));
+            (self.total.0.used.get(), std::mem::replace(&mut self.bytes, bytes));
         let holders = holders + usize::from(bytes > 0) - usize::from(before > 0);
-        self.total.0.set((sum + bytes - before, holders));
+        self.total.0.used.set((sum + bytes - before, holders));
     }
 
-    /// The bytes that each connection may have, if all together have more than `budget`.
+    /// The bytes that each connection may have, if all together have more than their limit.
     #[inline]
-    pub fn fair_share(&self, budget: usize) -> Option<usize> {
-        let (sum, holders) = self.total.0.get();
-        (sum > budget).then(|| budget / holders)
+    pub fn fair_share(&self) -> Option<usize> {
+        let ((sum, holders), limit) = (self.total.0.used.get(), self.total.0.limit.get());
+        (sum > limit).then(|| limit / holders)
     }
 }
 
