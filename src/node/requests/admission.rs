@@ -1,6 +1,6 @@
 //! Admission control for large proposals.
 //!
-//! Large proposals are held back well before the limits that would reject a write or stop reading from clients. The
+//! Large proposals are held back well before the limits that would reject or delay all writes. The
 //! rest of each limit is reserved for small proposals.
 
 use std::collections::BTreeMap;

@@ -61,8 +61,6 @@ pub(crate) struct Scheduler {
     /// The cost of the calls that have run since the last turn.
     spent: u64,
     pub window: WriteWindow,
-    /// No write is proposed before this time, because its cancellation may still be in a socket.
-    not_before_ms: u64,
 }
 
 impl Scheduler {
@@ -164,9 +162,7 @@ impl Core {
     fn may_propose(&self) -> bool {
         // While the store is behind, one cheap write a millisecond keeps the modest clients going.
         let may_trickle = || self.now_ms > self.scheduler.window.last_ms && !self.node.is_overrun();
-        self.node.has_free_proposals()
-            && self.now_ms >= self.scheduler.not_before_ms
-            && (!self.node.is_choked() || may_trickle())
+        self.node.has_free_proposals() && (!self.node.is_choked() || may_trickle())
     }
 
     /// The reason why the next call of one flow cannot start, although those of others may.
@@ -181,6 +177,8 @@ impl Core {
         }
         let is_held = match class {
             Class::CostlyWrite => self.node.is_choked(),
+            // Some of these calls write, such as those that change users.
+            Class::Other => self.node.is_overrun(),
             Class::LargeWrite => {
                 let first = connection.flows.get(class).first();
                 self.scheduler.large_bytes.is_some()
@@ -247,9 +245,6 @@ impl Core {
     pub(crate) fn run_waiting_writes(&mut self, connections: &mut Connections) {
         if self.scheduler.is_idle() {
             return;
-        }
-        if self.node.is_overrun() {
-            self.scheduler.not_before_ms = self.now_ms + limits::CANCELLATION_GRACE_MS;
         }
         self.run_queue(connections, Class::Write);
     }

@@ -40,6 +40,8 @@ pub struct Fixture {
     founding: Cluster,
     starts: u64,
     pub now_ms: u64,
+    /// Whether the store's disk operations stay pending.
+    pub holds_store: bool,
 }
 
 impl Fixture {
@@ -64,7 +66,16 @@ impl Fixture {
         let mut disks = MemoryDisks::new(id);
         disks.log.discards = !keeps_log;
         let server = Fixture::serve(id, &mut disks, &founding, 1, 0);
-        Fixture { server, worker: None, id, disks, founding, starts: 1, now_ms: 0 }
+        Fixture {
+            server,
+            worker: None,
+            id,
+            disks,
+            founding,
+            starts: 1,
+            now_ms: 0,
+            holds_store: false,
+        }
     }
 
     /// Simulates a crash and a restart. Data that was not durable is lost.
@@ -194,6 +205,8 @@ impl Fixture {
                 .for_each(|commands| worker.receive_commands(commands));
         }
         let queues = [Queue::Job, Queue::Log, Queue::Password, Queue::Store, Queue::Snapshot];
+        let is_served = |queue: &Queue| !self.holds_store || !matches!(queue, Queue::Store);
+        let queues = Vec::from_iter(queues.into_iter().filter(is_served));
         self.disks.drive(&mut self.server, &queues, Now::without_commit_delay(self.now_ms));
     }
 

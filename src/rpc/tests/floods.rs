@@ -259,6 +259,33 @@ fn expect_unread_responses_below(budget: MemoryBudget, bytes: usize) {
 }
 
 #[test]
+fn reads_go_on_while_all_writes_wait_for_a_checkpoint() {
+    let mut flood = Flood::new(2);
+    flood.fixture.holds_store = true;
+    let budget = MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 };
+    let value =
+        Vec::from_iter((0..3_000_u32).map(|it| (it.wrapping_mul(2_654_435_761) >> 13) as u8));
+    for n in 0.. {
+        let server = &mut flood.fixture.server;
+        // A budget that shrinks is the quickest way beyond its limits.
+        server.set_memory_budget(budget);
+        if server.node().is_overrun() {
+            break;
+        }
+        server.set_memory_budget(MemoryBudget::default());
+        (0..100).for_each(|at| flood.call(0, PUT, &put(&format!("{n}/{at}"), value.clone())));
+        flood.finish();
+    }
+    flood.call(0, PUT, &put("a", vec![]));
+    assert!(flood.fixture.server.wants_read(flood.peers[1].id));
+    assert!(flood.time(1, RANGE, &get("a")) <= 2);
+    (0..100).for_each(|_| flood.turn());
+    assert_eq!(flood.open.len(), 1);
+    flood.fixture.holds_store = false;
+    flood.finish();
+}
+
+#[test]
 fn large_lists_beyond_their_limit_wait() {
     let mut flood = Flood::new(3);
     flood.fill(1_100, 1_000);

@@ -71,8 +71,7 @@ impl Server {
     }
 
     pub fn wants_read(&mut self, id: ConnId) -> bool {
-        !self.core.node.is_overrun()
-            && self.connections.get(id).is_some_and(|connection| connection.wants_read())
+        self.connections.get(id).is_some_and(|connection| connection.wants_read())
     }
 
     /// Processes bytes that arrived on a connection.

@@ -191,10 +191,6 @@ impl Server {
         large_requests.listed.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };
             let large = &mut connection.large;
-            if node.is_overrun() {
-                // The server is not reading, so the client does not count as stalled.
-                large.progress_ms = now_ms;
-            }
             for (stream, request) in large.iter() {
                 large_requests.slow_bytes += request.slow_bytes(now_ms);
                 let end_ms = match request.stage {

@@ -78,14 +78,6 @@ pub struct WorkerCommands {
     copied: Vec<u8>,
     read_jobs: Vec<ReadJob>,
     number: u64,
-    server_state: ServerState,
-}
-
-/// The state that the main thread passes to each I/O worker thread: whether the server is overloaded, and whether it is
-/// stopping.
-#[derive(Clone, Copy, Default, PartialEq)]
-struct ServerState {
-    is_overrun: bool,
     is_stopping: bool,
 }
 

@@ -5,9 +5,7 @@ use std::rc::Rc;
 
 use rustc_hash::FxHashMap;
 
-use super::{
-    IoWorker, Remote, ServerState, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents,
-};
+use super::{IoWorker, Remote, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::rpc::metrics::Count;
 use crate::rpc::streaming::read_job::ReadJob;
 use crate::rpc::transport::connection::Protocol;
@@ -25,7 +23,7 @@ pub struct Relay {
     read_jobs: usize,
     /// The sequence number of the last batch of commands that was handed to the I/O worker thread.
     number: u64,
-    server_state: ServerState,
+    is_stopping: bool,
     flushed: u64,
 }
 
@@ -42,9 +40,7 @@ impl Relay {
     /// Whether the I/O worker thread has written all responses to its sockets. Workers report this only during
     /// shutdown, so it is false before.
     pub fn is_flushed(&self) -> bool {
-        self.server_state.is_stopping
-            && self.flushed == self.number
-            && self.commands.borrow().list.is_empty()
+        self.is_stopping && self.flushed == self.number && self.commands.borrow().list.is_empty()
     }
 }
 
@@ -153,10 +149,7 @@ impl Server {
     /// Takes the commands that the main thread has collected for an I/O worker thread. Call `drain_dirty` first, which
     /// adds the connections' output to these commands. Call this only if the result can be delivered to the worker now.
     pub fn take_commands(&mut self, worker: usize) -> Option<WorkerCommands> {
-        let server_state = ServerState {
-            is_overrun: self.core.node.is_overrun(),
-            is_stopping: self.core.stopping,
-        };
+        let is_stopping = self.core.stopping;
         let relay = &mut self.core.workers[worker];
         relay.paused.retain(|id| {
             let Some(connection) = self.connections.get(*id) else { return false };
@@ -168,14 +161,14 @@ impl Server {
             stays
         });
         let mut commands = relay.commands.borrow_mut();
-        // A change of the server's state needs a batch even without commands.
+        // The stop needs a batch even without commands.
         if commands.list.is_empty()
             && commands.read_jobs.is_empty()
-            && server_state == relay.server_state
+            && is_stopping == relay.is_stopping
         {
             return None;
         }
-        (relay.number, relay.server_state) = (relay.number + 1, server_state);
+        (relay.number, relay.is_stopping) = (relay.number + 1, is_stopping);
         // The next batch will probably be as large.
         let (list, copied) =
             (Vec::with_capacity(commands.list.len()), Vec::with_capacity(commands.copied.len()));
@@ -183,6 +176,6 @@ impl Server {
             &mut *commands,
             WorkerCommands { list, copied, ..WorkerCommands::default() },
         );
-        Some(WorkerCommands { number: relay.number, server_state, ..taken })
+        Some(WorkerCommands { number: relay.number, is_stopping, ..taken })
     }
 }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use rustc_hash::FxHashMap;
 
-use super::{Output, ServerState, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
+use super::{Output, WorkerCommand, WorkerCommands, WorkerEvent, WorkerEvents};
 use crate::grpc;
 use crate::h2::{self, ErrorCode, Event, IoVectors, Sink, StreamId};
 use crate::rpc::services::kv::decode::DecodedRequest;
@@ -28,7 +28,7 @@ pub struct IoWorker {
     read_jobs: ReadJobQueue,
     /// The sequence number of the last batch of commands that this worker has received from the main thread.
     number: u64,
-    server_state: ServerState,
+    is_stopping: bool,
     flushed: u64,
     next_scan_ms: u64,
 }
@@ -85,14 +85,14 @@ impl IoWorker {
             outbox: Outbox::default(),
             read_jobs: ReadJobQueue::default(),
             number: 0,
-            server_state: ServerState::default(),
+            is_stopping: false,
             flushed: 0,
             next_scan_ms: 0,
         }
     }
 
     pub fn receive_commands(&mut self, commands: WorkerCommands) {
-        (self.number, self.server_state) = (commands.number, commands.server_state);
+        (self.number, self.is_stopping) = (commands.number, commands.is_stopping);
         // `push` may drop cancelled jobs. Report them as done, or the server would count this worker as busy forever.
         let all = self.read_jobs.len() + commands.read_jobs.len();
         commands.read_jobs.into_iter().for_each(|read_job| self.read_jobs.push(read_job));
@@ -158,7 +158,7 @@ impl IoWorker {
 
     /// Whether the server is stopping and waits for confirmation that all output was written to the sockets.
     pub fn awaits_flush(&self) -> bool {
-        self.server_state.is_stopping && self.flushed < self.number
+        self.is_stopping && self.flushed < self.number
     }
 
     pub fn flushed(&mut self) {
@@ -312,11 +312,7 @@ impl Endpoint for IoWorker {
         let Some(connection) = self.connections.get(&id) else { return false };
         let is_backed_up =
             matches!(&connection.protocol, WireProtocol::Http2(h2) if !h2.wants_input());
-        !(is_backed_up
-            || connection.is_paused
-            || connection.is_closing
-            || self.server_state.is_overrun
-            || self.is_full())
+        !(is_backed_up || connection.is_paused || connection.is_closing || self.is_full())
     }
 
     fn receive(&mut self, id: ConnId, mut input: Bytes, now_ms: u64) {
