@@ -226,6 +226,8 @@ impl Server {
     pub(crate) fn set_memory_budget(&mut self, budget: crate::node::MemoryBudget) {
         self.core.node.set_memory_budget(budget);
         self.connections.waiting.set_limit(budget.client_share(limits::WAITING_CALLS_BYTES_MAX));
+        let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
+        self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
         let gateway = budget.client_share(limits::GATEWAY_RESPONSES_MAX_BYTES);
         self.core.gateway_buffers.limit.set(gateway);

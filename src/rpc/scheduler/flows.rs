@@ -32,11 +32,17 @@ impl Flow {
 pub struct Flows {
     flows: [Flow; Class::ALL.len()],
     memory: Share,
+    /// The messages of the large writes.
+    large_messages: Share,
 }
 
 impl Flows {
-    pub fn new(memory: &Total) -> Flows {
-        Flows { flows: Default::default(), memory: memory.share() }
+    pub fn new(memory: &Total, large_messages: &Total) -> Flows {
+        Flows {
+            flows: Default::default(),
+            memory: memory.share(),
+            large_messages: large_messages.share(),
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -58,22 +64,35 @@ impl Flows {
             return false;
         }
         self.memory.set(self.memory.bytes() + job.bytes);
+        if class == Class::LargeWrite {
+            self.large_messages.set(self.large_messages.bytes() + job.message_bytes());
+        }
         self.get_mut(class).jobs.insert(job.caller.stream, Box::new(job));
         true
     }
 
     pub fn pop(&mut self, class: Class) -> Option<Box<Job>> {
         let (_, job) = self.get_mut(class).jobs.pop_first()?;
-        self.memory.set(self.memory.bytes() - job.bytes);
+        self.uncount(class, &job);
         Some(job)
+    }
+
+    fn uncount(&mut self, class: Class, job: &Job) {
+        self.memory.set(self.memory.bytes() - job.bytes);
+        if class == Class::LargeWrite {
+            self.large_messages.set(self.large_messages.bytes() - job.message_bytes());
+        }
     }
 
     #[inline]
     pub fn remove(&mut self, stream: StreamId) {
-        if !self.is_empty()
-            && let Some(job) = self.flows.iter_mut().find_map(|it| it.jobs.remove(&stream))
-        {
-            self.memory.set(self.memory.bytes() - job.bytes);
+        if self.is_empty() {
+            return;
+        }
+        for class in Class::ALL {
+            if let Some(job) = self.get_mut(class).jobs.remove(&stream) {
+                return self.uncount(class, &job);
+            }
         }
     }
 
@@ -90,9 +109,9 @@ impl Flows {
         let exempt: usize =
             Class::ALL.into_iter().filter(needs_input).map(|it| self.get(it).len()).sum();
         let has_others = self.flows.iter().map(Flow::len).sum::<usize>() > exempt;
-        let share = self.memory.fair_share();
         calls - exempt < limits::CONNECTION_CALLS_MAX
-            && !(has_others && share.is_some_and(|share| self.memory.bytes() > share))
+            && !(has_others && self.memory.is_beyond_fair_share())
+            && !self.large_messages.is_beyond_fair_share()
     }
 
     /// Estimates the cost of a write of this many bytes from the earlier ones of its class.

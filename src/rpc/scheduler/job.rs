@@ -103,11 +103,16 @@ pub struct Job {
 }
 
 impl Job {
+    /// The size of its message, if the job has one.
+    pub fn message_bytes(&self) -> usize {
+        if let Work::Call(message, _) = &self.work { message.len() } else { 0 }
+    }
+
     /// Copies the request, because a slice would keep the whole receive buffer alive.
     pub fn new(class: Class, caller: Caller, work: Work) -> Job {
         let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
         let (bytes, work) = match work {
-            // Its message is copied and counted already.
+            // Its message is copied already, and is counted separately.
             work if class == Class::LargeWrite => (0, work),
             Work::Call(message, decoded) => (message.len(), Work::Call(copy(&message), decoded)),
             Work::Read(Read::Range(caller, range)) => {

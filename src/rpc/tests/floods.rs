@@ -259,6 +259,22 @@ fn expect_unread_responses_below(budget: MemoryBudget, bytes: usize) {
 }
 
 #[test]
+fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
+    let mut flood = Flood::new(11);
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 });
+    for n in 0..4_000 {
+        if flood.fixture.server.wants_read(flood.peers[n % 10].id) {
+            flood.call(n % 10, PUT, &put("large", vec![0; 10_000]));
+        }
+    }
+    let waiting = flood.fixture.server.connections.large_messages.bytes();
+    assert!((12 << 20..13 << 20).contains(&waiting), "{waiting}");
+    assert!(flood.fixture.server.wants_read(flood.peers[10].id));
+    flood.finish();
+    assert_eq!(flood.fixture.server.connections.large_messages.bytes(), 0);
+}
+
+#[test]
 fn reads_go_on_while_all_writes_wait_for_a_checkpoint() {
     let mut flood = Flood::new(2);
     flood.fixture.holds_store = true;

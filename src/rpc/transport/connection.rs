@@ -584,8 +584,9 @@ pub struct Connections {
     dirty: Vec<ConnId>,
     next_generation: u32,
     next_timeout_ms: u64,
-    /// The memory of all waiting calls, and all unsent output.
+    /// The memory of all waiting calls, of the messages of waiting large writes, and of all unsent output.
     pub waiting: Total,
+    pub large_messages: Total,
     pub output: Total,
 }
 
@@ -605,7 +606,7 @@ impl Connections {
             calls: FxHashMap::default(),
             kind,
             spoke_tls: false,
-            flows: Flows::new(&self.waiting),
+            flows: Flows::new(&self.waiting, &self.large_messages),
             output: self.output.share(),
             large_ranges: 0,
             large: LargeRequests::default(),

@@ -26,7 +26,7 @@ impl Connection {
     fn output(&mut self) -> (usize, Limits) {
         let queued = self.count_output();
         let share = self.output.fair_share().unwrap_or(usize::MAX);
-        let scan = share.clamp(limits::RANGE_AT_ONCE_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
+        let scan = share.clamp(limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
         let soft = share.clamp(limits::STREAM_OUTPUT_MIN_BYTES, CONNECTION_OUTPUT_SOFT_BYTES);
         (queued, Limits { soft, scan, hard: (2 * scan).min(CONNECTION_OUTPUT_MAX_BYTES) })
     }

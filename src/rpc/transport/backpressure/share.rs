@@ -58,6 +58,10 @@ impl Share {
         let ((sum, holders), limit) = (self.total.0.used.get(), self.total.0.limit.get());
         (sum > limit).then(|| limit / holders)
     }
+
+    pub fn is_beyond_fair_share(&self) -> bool {
+        self.fair_share().is_some_and(|share| self.bytes > share)
+    }
 }
 
 impl Drop for Share {
