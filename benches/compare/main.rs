@@ -11,6 +11,8 @@
 //! `--only realistic` selects the shapes with large values. Some of them need `--writes FILE`, and some need permission
 //! to create a cgroup. A shape is skipped if it lacks what it needs.
 //!
+//! `--only floods` measures a modest client beside each of several floods.
+//!
 //! `--docs` rewrites the tables in the documentation. `--docs rates threads` measures only those two sections.
 //!
 //! A missed target is reported, but does not fail the run.
@@ -38,7 +40,7 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use options::Options;
-use shapes::REALISTIC;
+use shapes::{FLOODS, REALISTIC};
 
 fn main() -> ExitCode {
     // Cargo adds its own `--bench`.
@@ -58,7 +60,7 @@ fn main() -> ExitCode {
     }
     if shapes.is_empty() {
         let names: Vec<_> = shapes::all(options.tls).iter().map(|shape| shape.name).collect();
-        eprintln!("compare: --only must be {REALISTIC}, or one of {}", names.join(", "));
+        eprintln!("compare: --only must be {REALISTIC}, {FLOODS}, or one of {}", names.join(", "));
         return ExitCode::from(2);
     }
     finish(run::compare(&options, &shapes).map(drop))

@@ -70,11 +70,18 @@ const REALISTIC_COLUMNS: [(Metric, &str); 4] = [
     (Metric::DbSize, "database MiB"),
 ];
 
+/// Further columns for the shapes with a flood.
+const FLOOD_COLUMNS: [(Metric, &str); 2] =
+    [(Metric::Failed, "failed"), (Metric::FloodThroughput, "flood per second")];
+
 /// Formats a comparison as Markdown that is also readable in a terminal.
 pub fn text(comparison: &Comparison<'_>) -> String {
     let shape = comparison.shape;
     let further = if shape.is_realistic { &REALISTIC_COLUMNS[..] } else { &[] };
-    let columns = [&COLUMNS[..], further].concat();
+    let of_flood = if shape.flood.is_empty() { &[] } else { &FLOOD_COLUMNS[..] };
+    let mut columns = [&COLUMNS[..], further, of_flood].concat();
+    // The flood takes most of the CPU time.
+    columns.retain(|(metric, _)| shape.flood.is_empty() || *metric != Metric::Cpu);
     let mut out = format!("### {}\n\n{}", shape.name, shape.what);
     if let Some(of) = shape.of {
         let _ = write!(out, "; figures are those of each {of}");
@@ -124,6 +131,7 @@ fn judge(comparison: &Comparison<'_>, target: Target) -> (String, String, bool) 
         metric => COLUMNS
             .iter()
             .chain(&REALISTIC_COLUMNS)
+            .chain(&FLOOD_COLUMNS)
             .find(|(column, _)| *column == metric)
             .map_or("", |c| c.1),
     };
@@ -167,7 +175,7 @@ fn judge(comparison: &Comparison<'_>, target: Target) -> (String, String, bool) 
 pub fn show(metric: Metric, figure: f64) -> String {
     match metric {
         Metric::Throughput if figure < 100.0 => format!("{figure:.2}"),
-        Metric::Throughput => format!("{figure:.0}"),
+        Metric::Throughput | Metric::FloodThroughput | Metric::Failed => format!("{figure:.0}"),
         Metric::P50 | Metric::P99 | Metric::P999 if figure < 1_000.0 => format!("{figure:.0} us"),
         Metric::P50 | Metric::P99 | Metric::P999 => format!("{:.2} ms", figure / 1e3),
         Metric::Cpu | Metric::MainCpu => format!("{figure:.1}"),

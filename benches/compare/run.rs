@@ -34,6 +34,7 @@ pub struct Measured {
     pub db_bytes: f64,
     pub db_bytes_in_use: f64,
     pub operations: Vec<Operation>,
+    pub flood_throughput: Option<f64>,
 }
 
 impl Measured {
@@ -51,6 +52,8 @@ impl Measured {
             Metric::Written => self.written_bytes_per_request.unwrap_or(f64::NAN),
             Metric::DbSize => self.db_bytes,
             Metric::DbSizeInUse => self.db_bytes_in_use,
+            Metric::Failed => self.report.failed as f64,
+            Metric::FloodThroughput => self.flood_throughput.unwrap_or(f64::NAN),
         }
     }
 }
@@ -138,18 +141,26 @@ fn measure(
     };
     let deployment = Deployment::start(&plan)?;
     let heap = deployment.watch_heap();
-    bench(options, shape, &shape.prepare, &deployment, tls)?;
+    let endpoints = deployment.endpoints();
+    let run = |words: &[&str]| bench(options, shape, words, &endpoints, tls);
+    run(&shape.prepare)?;
     std::thread::sleep(SETTLE);
     let (heap_before, cpu_before) = (deployment.heap_bytes(), deployment.cpu_seconds());
     let main_cpu_before = deployment.main_thread_cpu_seconds();
     let written = || Device::of(&options.out)?.written_bytes();
     let written_before = written();
-    let mut load = shape.load.clone();
+    let [mut load, mut flood] = [shape.load.clone(), shape.flood.clone()];
     let duration = options.seconds.map(|seconds| format!("{seconds}s"));
-    if let (Some(duration), Some(flag)) = (&duration, load.iter().position(|word| *word == "-d")) {
-        load[flag + 1] = duration;
+    for words in [&mut load, &mut flood] {
+        if let (Some(duration), Some(flag)) = (&duration, words.iter().position(|it| *it == "-d")) {
+            words[flag + 1] = duration;
+        }
     }
-    let report = bench(options, shape, &load, &deployment, tls)?;
+    let (report, flood) = std::thread::scope(|scope| {
+        let flood = (!flood.is_empty()).then(|| scope.spawn(|| run(&flood)));
+        (run(&load), flood.map(|it| it.join().expect("the flood's thread does not panic")))
+    });
+    let (report, flood) = (report?, flood.transpose()?);
     let main_cpu_seconds = deployment.main_thread_cpu_seconds() - main_cpu_before;
     let cpu_seconds = deployment.cpu_seconds() - cpu_before;
     let heap_bytes = heap.peak_bytes();
@@ -187,6 +198,8 @@ fn measure(
         db_bytes,
         db_bytes_in_use,
         operations: report.operations.clone(),
+        flood_throughput: flood
+            .map(|it| it.operation("delivery").map_or(it.throughput, |of| of.throughput)),
         report,
     })
 }
@@ -219,7 +232,7 @@ fn bench(
     options: &Options,
     shape: &Shape,
     words: &[&str],
-    deployment: &Deployment,
+    endpoints: &str,
     tls: Option<&tls::Files>,
 ) -> Result<Report, String> {
     let quick = |word: &&str| {
@@ -229,9 +242,10 @@ fn bench(
     let generator = env!("CARGO_BIN_EXE_ringd");
     if let Some((&"h2load", words)) = words.split_first() {
         let words: Vec<_> = words.iter().map(quick).collect();
-        return h2load::run(&words, &deployment.endpoints(), &options.out, generator);
+        return h2load::run(&words, endpoints, &options.out, generator);
     }
-    let json = options.out.join("run.json");
+    // A flood runs beside another shape of `ringd bench`, so the name of the shape tells their files apart.
+    let json = options.out.join(format!("run-{}.json", words[0]));
     let mut command = if shape.is_pinned {
         let mut command = Command::new("taskset");
         command.arg("-c").arg(other_cpus()).arg(generator);
@@ -246,7 +260,7 @@ fn bench(
     command
         .arg("bench")
         .args(words.iter().map(quick))
-        .args(["--quiet", "--endpoints", &deployment.endpoints(), "--json"])
+        .args(["--quiet", "--endpoints", endpoints, "--json"])
         .arg(&json)
         .args(tls.map(tls::Files::client_args).unwrap_or_default())
         .stdin(input)

@@ -4,6 +4,10 @@ use crate::h2load;
 
 /// The name by which `--only` selects all shapes with large values.
 pub const REALISTIC: &str = "realistic";
+/// The same for the shapes in which a modest client runs beside a flood.
+pub const FLOODS: &str = "floods";
+/// For the loads that would fill the default quota of 2 GiB within seconds.
+const QUOTA: &str = "--quota-backend-bytes=68719476736";
 
 /// A quantity measured in a run. Ratios are ringd's value divided by etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,6 +33,10 @@ pub enum Metric {
     DbSize,
     /// `dbSizeInUse` of the server's status at the end of the run, in bytes.
     DbSizeInUse,
+    /// The number of requests that have failed.
+    Failed,
+    /// Requests per second of [`Shape::flood`].
+    FloodThroughput,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -72,6 +80,8 @@ pub struct Shape {
     /// Arguments of the measured `ringd bench` run. If the first word is `h2load`, that program runs instead. The
     /// word `-` stands for the file of `--writes`.
     pub load: Vec<&'static str>,
+    /// Arguments of a `ringd bench` run beside the measured one, if any.
+    pub flood: Vec<&'static str>,
     /// The operation whose throughput and latency are reported. `None` means all requests.
     pub of: Option<&'static str>,
     pub watchers: Option<u64>,
@@ -118,6 +128,7 @@ fn shape(
         is_realistic: false,
         prepare: words(prepare),
         load: words(load),
+        flood: Vec::new(),
         of: None,
         watchers: None,
         targets,
@@ -127,17 +138,18 @@ fn shape(
 /// The shapes for clusters. They omit the single-core shapes and those with large values, and have their own targets,
 /// because the members share one machine.
 pub fn of_clusters(tls: bool) -> Vec<Shape> {
-    let targets = |name: &str| match name {
+    let targets = |shape: &Shape| match shape.name {
         "put-10x20" | "put-100x10" => vec![
             Target::AtLeastTimes(Metric::Throughput, 5.0),
             Target::AtMostTimes(Metric::P99, 0.333),
         ],
+        _ if !shape.flood.is_empty() => shape.targets.clone(),
         _ => Vec::new(),
     };
     let both = all(tls)
         .into_iter()
         .filter(|shape| shape.subjects == Subjects::Both && !shape.is_realistic);
-    both.map(|shape| Shape { targets: targets(shape.name), ..shape }).collect()
+    both.map(|shape| Shape { targets: targets(&shape), ..shape }).collect()
 }
 
 /// The shapes for a single member. With TLS the put targets are lower, because encryption costs both servers the same.
@@ -312,15 +324,54 @@ pub fn all(tls: bool) -> Vec<Shape> {
         ));
     }
     shapes.extend(realistic());
+    shapes.extend(floods());
     shapes
+}
+
+/// The shapes that measure a modest client beside a flood.
+fn floods() -> Vec<Shape> {
+    const MODEST: &str =
+        "mixed --prefix modest/ --keys 100 --read-percent 50 -c 1 -s 100 --rate 200 -w 1s -d 10s";
+    const NOTHING: &str = "put -c 1 -s 1 -n 1";
+    let targets =
+        [(Metric::P99, 50e3), (Metric::Failed, 0.0), (Metric::Heap, f64::from(400 << 20))];
+    let beside = |name, what, prepare, flood| Shape {
+        server_args: &[QUOTA],
+        flood: words(flood),
+        ..shape(name, what, prepare, MODEST, targets.map(|it| Target::AtMost(it.0, it.1)).to_vec())
+    };
+    vec![
+        beside(
+            "flood-put",
+            "200 reads and writes a second, beside puts over 100 connections x 100 streams",
+            NOTHING,
+            "put -c 100 -s 100 -w 1s -d 10s",
+        ),
+        beside(
+            "flood-txn",
+            "200 reads and writes a second, beside transactions of 128 puts, 20 x 50",
+            NOTHING,
+            "txn --ops 128 --value-size 10 -c 20 -s 50 --keys 100000 -w 1s -d 10s",
+        ),
+        beside(
+            "flood-list",
+            "200 reads and writes a second, beside lists of 900 values of 1 KB, 50 x 100",
+            "put --prefill 50000 --value-size 1000 -n 1",
+            "range --keys 50000 --limit 900 -c 50 -s 100 -w 1s -d 10s",
+        ),
+        beside(
+            "flood-watch",
+            "200 reads and writes a second, beside 5,000 watchers of 200 puts of 1 KB a second",
+            NOTHING,
+            "watch --watchers 5000 -c 50 --rate 200 --value-size 1000 -w 1s -d 10s",
+        ),
+    ]
 }
 
 /// The shapes with large values: real Kubernetes objects, and random values of the size of a pod.
 fn realistic() -> Vec<Shape> {
     use Metric::{DbSizeInUse, MainCpu, P99, P999, Throughput};
     use Target::{AtLeastTimes, AtMost, AtMostTimes};
-    // These loads would fill the default quota of 2 GiB within seconds.
-    const QUOTA: &str = "--quota-backend-bytes=68719476736";
     const KUBERNETES: &str =
         "kubernetes --nodes 1000 --keys 10000 --values - -c 10 -s 5 -w 1s -d 10s";
     let fast = |name, what, load, targets| Shape {
