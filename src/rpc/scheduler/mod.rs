@@ -161,7 +161,8 @@ impl Core {
     #[inline]
     fn may_propose(&self) -> bool {
         // While the store is behind, one cheap write a millisecond keeps the modest clients going.
-        let may_trickle = || self.now_ms > self.scheduler.window.last_ms && !self.node.is_overrun();
+        let may_trickle =
+            || self.scheduler.window.may_trickle(self.now_ms) && !self.node.is_overrun();
         self.node.has_free_proposals() && (!self.node.is_choked() || may_trickle())
     }
 

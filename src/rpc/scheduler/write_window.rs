@@ -4,6 +4,8 @@ use crate::rpc::limits::WRITE_WINDOW_COST;
 
 /// The cost that one core handles in a millisecond.
 const COST_PER_MS: u64 = 1_000_000;
+/// A trickle of writes may make up for this much time without any, because a turn under overload takes milliseconds.
+const TRICKLE_BURST_MS: u64 = 16;
 
 #[derive(Default)]
 pub struct WriteWindow {
@@ -12,7 +14,9 @@ pub struct WriteWindow {
     /// A leaky bucket: the cost of all proposals, less `COST_PER_MS` for each millisecond up to `last_ms`.
     recent: u64,
     /// The time of the last proposal.
-    pub last_ms: u64,
+    last_ms: u64,
+    /// Each proposal uses up one millisecond. This is the last used one.
+    trickle_ms: u64,
 }
 
 impl WriteWindow {
@@ -23,11 +27,18 @@ impl WriteWindow {
         self.open < WRITE_WINDOW_COST || (!is_applying && self.recent(now_ms) < WRITE_WINDOW_COST)
     }
 
+    /// Whether another write keeps the rate below one a millisecond.
+    pub fn may_trickle(&self, now_ms: u64) -> bool {
+        self.trickle_ms < now_ms
+    }
+
     #[inline]
     pub fn add(&mut self, cost: u32, now_ms: u64) {
         self.open += u64::from(cost);
         self.recent = (self.recent(now_ms) + u64::from(cost)).min(self.open);
         self.last_ms = now_ms;
+        self.trickle_ms =
+            (self.trickle_ms.max(now_ms.saturating_sub(TRICKLE_BURST_MS)) + 1).min(now_ms);
     }
 
     #[inline]
@@ -37,5 +48,19 @@ impl WriteWindow {
 
     fn recent(&self, now_ms: u64) -> u64 {
         self.recent.saturating_sub(now_ms.saturating_sub(self.last_ms).saturating_mul(COST_PER_MS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn trickle_keeps_its_rate_when_turns_are_long() {
+        let mut window = WriteWindow::default();
+        let writes = [1_000, 1_001, 1_011, 1_011, 2_000].map(|now_ms| {
+            std::iter::from_fn(|| window.may_trickle(now_ms).then(|| window.add(1, now_ms))).count()
+        });
+        assert_eq!(writes, [16, 1, 10, 0, 16]);
     }
 }
