@@ -1,19 +1,19 @@
 //! The leader records in the cluster whether the backup is encrypted (`apply::encryption`).
 
-use super::Backup;
+use super::{Backup, Stage};
 use crate::apply::encryption;
 use crate::node::Node;
 use crate::raft::Term;
 
-/// A member that lacks the record for this long is not just behind.
-const LACKING_MS: u64 = 2_000;
+/// A member whose record differs for this long is not just behind.
+const DIFFERENCE_MS: u64 = 2_000;
 
-/// The running members that lack the record. Release 0.3.0 ignores its entry, and its snapshots do not have it.
+/// The running members whose record differs. Release 0.3.0 ignores the entry, and its snapshots do not have the record.
 #[derive(Default)]
-pub(super) struct Lacking {
+pub(super) struct Difference {
     /// The leader's term, and the sum of the process numbers of those members.
     members: Option<(Term, u64)>,
-    /// The monotonic time at which the record is proposed again for them.
+    /// The monotonic time at which the entry is proposed again for them.
     due_ms: Option<u64>,
 }
 
@@ -36,31 +36,50 @@ impl Backup {
         is_new
     }
 
-    /// Proposes the record again if a member lacks it. Returns whether the log has got a new entry.
+    /// Proposes the entry again if the members differ. The record wins, unless this leader was asked to end the
+    /// encryption. Returns whether the log has got a new entry.
     pub(super) fn repeat_encryption(&mut self, node: &mut Node) -> bool {
-        let ends_it = !self.settings.lacks_recipients() && self.settings.recipients.id() == 0;
-        if !node.applier.is_backup_encrypted() || !node.raft.is_leader() || ends_it {
+        if !node.raft.is_leader() {
             return false;
         }
-        let lacking = node.peer_statuses().filter(|it| !it.is_backup_encrypted);
-        let members = lacking.map(|it| it.process).reduce(u64::wrapping_add);
+        let own = node.applier.is_backup_encrypted();
+        let differing = node.peer_statuses().filter(|it| it.is_backup_encrypted != own);
+        let members = differing.map(|it| it.process).reduce(u64::wrapping_add);
         let members = members.map(|sum| (node.raft.term(), sum));
-        if self.lacking.members != members {
-            self.lacking = Lacking { members, due_ms: members.map(|_| node.now_ms + LACKING_MS) };
+        if self.difference.members != members {
+            let due_ms = members.map(|_| node.now_ms + DIFFERENCE_MS);
+            self.difference = Difference { members, due_ms };
         }
-        let is_due = self.lacking.due_ms.is_some_and(|ms| node.now_ms >= ms);
-        let is_new = is_due && node.raft.propose(encryption::entry(true).into()).is_ok();
+        let is_due = self.difference.due_ms.is_some_and(|ms| node.now_ms >= ms);
+        let wanted = self.settings.lacks_recipients() || self.settings.recipients.id() != 0;
+        let is_new = is_due && node.raft.propose(encryption::entry(wanted).into()).is_ok();
         if is_new {
-            tracing::info!("a member lacks the record that the backup is encrypted; repeating it");
-            self.lacking.due_ms = None;
+            tracing::info!(
+                is_encrypted = wanted,
+                "members differ on whether the backup is encrypted; recording it again"
+            );
+            self.difference.due_ms = None;
         }
         is_new
+    }
+
+    /// Ends the uploads of a leader without recipients that has got the record since its listing. The next listing reports it.
+    pub(super) fn end_plain_uploads(&mut self, node: &mut Node) {
+        let has_listed = !matches!(self.stage, Stage::Following { .. } | Stage::Listing);
+        if has_listed
+            && node.applier.is_backup_encrypted()
+            && self.settings.lacks_recipients()
+            && node.raft.is_leader()
+        {
+            self.snapshot = None;
+            self.follow(node);
+        }
     }
 }
 
 impl Node {
-    /// Whether this member or a running peer has the record.
+    /// Whether this member has the record, or the last status of any peer.
     pub(super) fn must_encrypt(&self) -> bool {
-        self.applier.is_backup_encrypted() || self.peer_statuses().any(|it| it.is_backup_encrypted)
+        self.applier.is_backup_encrypted() || self.known_statuses().any(|it| it.is_backup_encrypted)
     }
 }

@@ -41,7 +41,7 @@ use clock_record::ClockRecord;
 pub(crate) use clock_record::{CLOCK_RECORD_BYTES, CLOCK_RECORD_INTERVAL_MS, Uptime};
 use commits::{Commit, Commits};
 use drift::Drift;
-use encryption::Lacking;
+use encryption::Difference;
 use jumps::{JUMP_MS, Jump, Jumps};
 use leadership::Leadership;
 use link::Link;
@@ -128,7 +128,7 @@ pub(super) struct Backup {
     lacks_recipients: bool,
     /// The last term in which this member has proposed to record whether the backup is encrypted.
     encryption_term: Term,
-    lacking: Lacking,
+    difference: Difference,
     entries: Retry,
     maintenance: Retry,
     /// Whether a small write must succeed before anything expensive is tried.
@@ -244,6 +244,7 @@ impl Backup {
             self.timeline = timeline;
             self.follow(node);
         }
+        self.end_plain_uploads(node);
         let may_begin = matches!(self.stage, Stage::Following { .. })
             && self.is_in_charge(node)
             && node.may_upload(self.own_term(node));
@@ -421,7 +422,7 @@ impl Node {
             contradicted: None,
             lacks_recipients: false,
             encryption_term: Term(0),
-            lacking: Lacking::default(),
+            difference: Difference::default(),
             entries: Retry::of_entries(),
             maintenance: Retry::of_maintenance(),
             needs_probe: true,

@@ -645,6 +645,41 @@ fn member_that_is_upgraded_last_learns_that_the_backup_is_encrypted() {
 }
 
 #[test]
+fn leader_takes_the_record_of_the_encryption_from_a_follower() {
+    let Some(old) = crate::upgrade::binary_or_skip("a leader after 0.3.0", "b46aeed") else {
+        return;
+    };
+    let (lab, recipients) = (Lab::new(), format!("--ringd-backup-recipients={RECIPIENT}"));
+    let mut cluster = crate::cluster::Cluster::stopped(3, &[]);
+    cluster.members.iter_mut().for_each(|it| it.own_args = vec![lab.flag(), recipients.clone()]);
+    cluster.members[2].own_binary = Some(old);
+    (0..2).for_each(|at| cluster.launch(at));
+    (0..2).for_each(|at| cluster.wait_ready(at));
+    cluster.run(2);
+    let client = cluster.members[2].client;
+    let put = format!("ctl --endpoints={client} put a 1");
+    lab.run(&put);
+    lab.wait_for(2);
+    lab.run(&put);
+    // Member 0 keeps the record, but its log is too short for it to lead.
+    cluster.kill(0);
+    eventually("a write", || lab.attempt(&put).ok());
+    cluster.kill(1);
+    cluster.signal(2, libc::SIGTERM);
+    cluster.wait_end(2);
+    (cluster.members[2].own_binary, cluster.members[2].own_args) =
+        (None, vec![lab.flag() + "-other"]);
+    cluster.launch(0);
+    cluster.run(2);
+    cluster.wait_for_line(2, "backup is encrypted");
+    lab.run(&put);
+    [0, 2].into_iter().for_each(|at| cluster.kill(at));
+    cluster.members[2].own_args.push("--force-new-cluster".to_owned());
+    cluster.run(2);
+    cluster.wait_for_line(2, "has no recipients");
+}
+
+#[test]
 fn encrypted_volume_that_is_mounted_late_gets_no_plain_objects() {
     let lab = Lab::new();
     mount(&lab, "volume");
