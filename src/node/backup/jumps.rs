@@ -27,6 +27,8 @@ const REPEATING_MAX_MS: u64 = 24 * 3_600_000;
 const SKIPPED_MAX_MS: u64 = 60_000;
 /// Maximum number of periods in a member's status.
 const REPORTED_MAX: usize = 16;
+/// Maximum number of periods in `Jumps::ended`.
+const ENDED_MAX: usize = 8;
 
 /// A jump of the wall clock after the entry at `index`.
 #[derive(Clone, Copy, Default)]
@@ -66,6 +68,8 @@ pub(super) struct Jumps {
     /// The periods that the clock is repeating, or will repeat within `REPEATING_MAX_MS`. Each summary includes them,
     /// because the last one may have gone to the wrong archive, such as an unmounted directory.
     repeating: Vec<Period>,
+    /// The last periods before `since_ms` whose jumps were dropped. The clock may still be set back into them.
+    ended: VecDeque<Period>,
 }
 
 impl Jumps {
@@ -81,7 +85,10 @@ impl Jumps {
         ClockRecord {
             skipped: self.skipped(self.jumps.len()),
             current: (self.since_ms, unix_ms),
-            earlier: earlier.chain(self.repeating_after(unix_ms)).collect(),
+            earlier: earlier
+                .chain(self.repeating_after(unix_ms))
+                .chain(self.ended.iter().copied())
+                .collect(),
             uptime,
         }
     }
@@ -170,13 +177,22 @@ impl Jumps {
         }
         self.jumps.push_back((jump, self.since_ms));
         let [to_ms, _] = jump.readings(jump.to_ms);
+        if jump.to_ms < jump.from_ms {
+            let again = Vec::from_iter(self.ended.iter().map(|it| (it.0.max(to_ms), it.1)));
+            self.keep(&again, to_ms);
+        }
         let is_far_ahead = jump.to_ms.saturating_sub(jump.from_ms) > SKIPPED_MAX_MS;
         self.since_ms = if is_far_ahead { to_ms } else { to_ms.min(self.since_ms) };
     }
 
     fn pop(&mut self) -> Option<Jump> {
         self.passed = self.passed.saturating_sub(1);
-        self.jumps.pop_front().map(|(jump, _)| jump)
+        let (jump, since_ms) = self.jumps.pop_front()?;
+        if since_ms < self.since_ms {
+            self.ended.push_front((since_ms, jump.readings(jump.from_ms)[1]));
+            self.ended.truncate(ENDED_MAX);
+        }
+        Some(jump)
     }
 
     /// The first jump that the uploads have not passed.

@@ -323,6 +323,26 @@ fn next_leader_records_the_repeated_times_that_went_to_another_directory() {
 }
 
 #[test]
+fn times_before_a_jump_far_ahead_are_recorded_when_the_clock_repeats_them() {
+    use Fault::*;
+    for ahead_ms in [3_600_000, 365 * 86_400_000] {
+        let mut cluster = Cluster::idle(1, 5_000);
+        let objects = std::mem::take(&mut cluster.run.world.archive.objects);
+        cluster.run.world.archive.mounts += 1;
+        cluster.suffer(&[(Leader(Step::Put), 27_000)]);
+        let ms = cluster.clock_ms() - 2_000;
+        cluster.suffer(&[(Jump(ahead_ms), 0)]);
+        cluster.recover(3);
+        cluster.suffer(&[(Jump(-ahead_ms - 20_000), 0)]);
+        cluster.recover(3);
+        cluster.run.world.archive.objects = objects;
+        cluster.run.world.archive.mounts += 1;
+        cluster.recover(20);
+        assert_eq!(cluster.check(ms), Ok(false), "{ahead_ms} ms ahead");
+    }
+}
+
+#[test]
 fn member_that_boots_with_the_old_time_knows_the_repeated_times_after_its_correction() {
     use Fault::*;
     let mut cluster = Cluster::idle(1, 5_000);
