@@ -169,7 +169,7 @@ impl CheckpointPolicy {
             return false;
         }
         let bound = if store.checkpoint_running() { BACKGROUND_DIRTY_BYTES } else { CHANGED.begin };
-        new_dirty_bytes(store) < self.memory.share(bound) + self.extra(store) / 2
+        new_dirty_bytes(store) < self.share(store, bound) + self.extra(store) / 2
     }
 
     /// Switches to the checkpoint rules for log replay at startup, until `replayed` is called. Checkpoints then write
@@ -225,8 +225,13 @@ impl CheckpointPolicy {
             || dirty + store.kept_bytes() > self.heap_bytes_max(store) + more
     }
 
+    /// On a full disk, only deletions and compactions can free dirty pages, so a small budget must not hold them back.
+    fn share(&self, store: &Store, full_bytes: u64) -> u64 {
+        if store.is_short_of_space() { full_bytes } else { self.memory.share(full_bytes) }
+    }
+
     fn heap_bytes_max(&self, store: &Store) -> u64 {
-        self.memory.share(HEAP_BYTES_MAX) + self.extra(store)
+        self.share(store, HEAP_BYTES_MAX) + self.extra(store)
     }
 
     /// Returns the current limit on dirty store pages, in bytes. Above it, client writes have to wait for the disk.
@@ -261,7 +266,7 @@ impl CheckpointPolicy {
         Bounds {
             begin: self.memory.share(full.begin) + extra / 2,
             at_once: self.memory.share(full.at_once) + extra / 2,
-            total: self.memory.share(full.total) + extra,
+            total: self.share(store, full.total) + extra,
         }
     }
 
@@ -564,6 +569,18 @@ mod tests {
             fixture.write(8);
             assert_eq!(fixture.is_choked(), is_small);
         }
+    }
+
+    #[test]
+    fn small_memory_budget_holds_back_nothing_on_a_full_disk() {
+        let mut fixture = Fixture::new();
+        fixture.policy.memory.limit_bytes = 128 << 20;
+        fixture.write(60);
+        assert!(fixture.is_choked() && !fixture.policy.allows_background_work(&fixture.store));
+        fixture.policy.run(&mut fixture.store, 0, false);
+        let (id, _) = fixture.store.next_op().unwrap();
+        fixture.store.no_space(id);
+        assert!(!fixture.is_choked() && fixture.policy.allows_background_work(&fixture.store));
     }
 
     /// A lower limit would stop all writers until the checkpoint has written the difference.

@@ -184,7 +184,8 @@ impl Node {
             }
         }
         let store = &self.applier.store;
-        let keeps_much = store.kept_bytes() >= KEPT_BYTES_MAX && !store.is_durable();
+        let keeps_much =
+            store.kept_bytes() >= self.memory_budget().share(KEPT_BYTES_MAX) && !store.is_durable();
         if keeps_much && !store.checkpoint_running() {
             self.background.checkpoint.request_run();
         }
