@@ -38,7 +38,7 @@ pub const CONNECTION_OUTPUT_MAX_BYTES: usize = 64 << 20;
 /// While all connections together have more unsent output than this, those with more than an equal share slow down.
 pub const OUTPUT_BYTES_MAX: usize = 64 << 20;
 /// That share is at least this. Chosen so that a stream which its client does not read leaves room for others.
-pub const OUTPUT_SHARE_MIN_BYTES: usize = 8 * STREAM_OUTPUT_MIN_BYTES;
+pub const OUTPUT_SHARE_MIN_BYTES: usize = 2 * STREAM_OUTPUT_MAX_BYTES;
 
 /// While all waiting calls together take more memory than this, connections with more than an equal share are not read.
 pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;

@@ -259,6 +259,18 @@ fn expect_unread_responses_below(budget: MemoryBudget, bytes: usize) {
 }
 
 #[test]
+fn unread_responses_of_others_do_not_stop_a_connection_with_a_paused_stream() {
+    let mut flood = Flood::new(201);
+    flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 });
+    flood.fill(1, 900_000);
+    (0..201).for_each(|n| flood.call(n, RANGE, &get("key/0")));
+    (0..200).for_each(|_| flood.turn());
+    assert!(flood.fixture.server.connections.output.bytes() > 8 << 20);
+    flood.expect_modest_client_passes(0);
+    assert!(flood.time(0, RANGE, &RangeRequest { range_end: "b".into(), ..get("a") }) <= 2);
+}
+
+#[test]
 fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
     let mut flood = Flood::new(11);
     flood.fixture.server.set_memory_budget(MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 });

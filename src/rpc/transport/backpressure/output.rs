@@ -28,7 +28,10 @@ impl Connection {
         let share = self.output.fair_share().unwrap_or(usize::MAX);
         let scan = share.clamp(limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
         let soft = share.clamp(limits::STREAM_OUTPUT_MIN_BYTES, CONNECTION_OUTPUT_SOFT_BYTES);
-        (queued, Limits { soft, scan, hard: (2 * scan).min(CONNECTION_OUTPUT_MAX_BYTES) })
+        // This limit also stops the streams that their client does read, so it shrinks later.
+        let hard = self.output.fair_share_of(2).unwrap_or(usize::MAX);
+        let hard = hard.clamp(2 * limits::OUTPUT_SHARE_MIN_BYTES, CONNECTION_OUTPUT_MAX_BYTES);
+        (queued, Limits { soft, scan, hard })
     }
 
     /// Updates this connection's part of all unsent output, and returns it.

@@ -55,7 +55,14 @@ impl Share {
     /// The bytes that each connection may have, if all together have more than their limit.
     #[inline]
     pub fn fair_share(&self) -> Option<usize> {
-        let ((sum, holders), limit) = (self.total.0.used.get(), self.total.0.limit.get());
+        self.fair_share_of(1)
+    }
+
+    /// Like [`Share::fair_share`], for `factor` times the limit.
+    #[inline]
+    pub fn fair_share_of(&self, factor: usize) -> Option<usize> {
+        let (sum, holders) = self.total.0.used.get();
+        let limit = self.total.0.limit.get().saturating_mul(factor);
         (sum > limit).then(|| limit / holders)
     }
 
