@@ -20,7 +20,7 @@ impl Core {
         }
         self.next_scan_ms = now_ms + limits::DEADLINE_SCAN_MS;
         let mut late: Vec<(Caller, RpcError)> = Vec::new();
-        let node = &self.node;
+        let node = &mut self.node;
         self.proposals.retain(|id, proposal| {
             let over = proposal.caller.deadline_ms <= now_ms;
             if over {
@@ -33,6 +33,12 @@ impl Core {
                 };
                 late.push((proposal.caller, error));
                 self.scheduler.window.remove(proposal.caller.cost);
+                // The call has spent a part of its timeout in the scheduler. Its proposal must not block others for longer.
+                if !proposal.caller.is_clients_deadline
+                    && proposal.since_ms > proposal.caller.since_ms
+                {
+                    node.expire_proposal(*id);
+                }
                 // The entry may still be applied, and would write a lock key that no call owns. `applied_late` then
                 // deletes that key.
                 if matches!(

@@ -398,6 +398,12 @@ impl Node {
         });
     }
 
+    /// Times out a proposal before [`crate::node::Options::patience_ms`] has passed. It may still be applied.
+    pub(crate) fn expire_proposal(&mut self, id: u64) {
+        let proposals = &mut self.requests.proposals;
+        proposals.failed_total += u64::from(proposals.close(id));
+    }
+
     /// Whether the scheduler may propose a write. A tenth of the limit stays free for proposals that cannot wait.
     pub(crate) fn has_free_proposals(&self) -> bool {
         self.requests.proposals.len() * 10 < self.options.pending_max * 9

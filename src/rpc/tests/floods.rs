@@ -356,6 +356,24 @@ fn waiting_write_is_never_proposed_after_its_call_has_ended() {
 }
 
 #[test]
+fn proposal_of_a_write_that_has_waited_ends_with_its_call() {
+    let Flood { mut fixture, mut peers, .. } = Flood::new(1);
+    // The log write stays pending. The second round is proposed when the first one has timed out.
+    for _ in 0..2 {
+        (0..limits::PENDING_PROPOSALS_MAX * 9 / 10)
+            .for_each(|_| _ = peers[0].call(&mut fixture, PUT, &put("a", vec![])));
+        (0..100).for_each(|_| fixture.turn());
+        fixture.now_ms += 1_000;
+    }
+    fixture.now_ms = REQUEST_TIMEOUT_MS + 500;
+    (0..200).for_each(|_| fixture.turn());
+    assert!(fixture.server.node().pending_proposals() > 1_000);
+    fixture.now_ms += 1_000;
+    (0..200).for_each(|_| fixture.turn());
+    assert_eq!(fixture.server.node().pending_proposals(), 0);
+}
+
+#[test]
 fn top_and_metrics_show_who_waits_for_what() {
     let mut flood = Flood::new(3);
     (0..2).for_each(|n| flood.fixture.server.secured(flood.peers[n].id, Some("greedy")));
