@@ -229,8 +229,9 @@ impl Server {
         let large = budget.client_share(2 * limits::LARGE_REQUESTS_BYTES_MAX);
         self.connections.large_messages.set_limit(large);
         self.connections.output.set_limit(budget.client_share(limits::OUTPUT_BYTES_MAX));
-        let gateway = budget.client_share(limits::GATEWAY_RESPONSES_MAX_BYTES);
-        self.core.gateway_buffers.limit.set(gateway);
+        // Calls beyond this limit fail instead of waiting, so it shrinks later than the others.
+        let gateway = 4 * budget.client_share(limits::GATEWAY_RESPONSES_MAX_BYTES);
+        self.core.gateway_buffers.limit.set(gateway.min(limits::GATEWAY_RESPONSES_MAX_BYTES));
     }
 
     /// Whether the member is ready to serve clients. Normally it is ready once the cluster has a leader that has
