@@ -167,7 +167,7 @@ pub struct Applier {
     spec: Spec,
     starts: starts::Starts,
     terms: terms::Terms,
-    is_backup_encrypted: bool,
+    encryption: encryption::Encryption,
     member_id: u64,
     /// The last proposal ID that this member has used.
     pub last_proposal: u64,
@@ -240,7 +240,7 @@ impl Applier {
         let spec = spec::load(&store)?;
         let starts = starts::Starts::load(&store)?;
         let terms = terms::Terms::load(&store, (applied_index, applied_term))?;
-        let is_backup_encrypted = encryption::load(&store)?;
+        let encryption = encryption::load(&store)?;
         Ok(Applier {
             store,
             mvcc,
@@ -258,7 +258,7 @@ impl Applier {
             spec,
             starts,
             terms,
-            is_backup_encrypted,
+            encryption,
             member_id,
             last_proposal: proposals,
             proposals,

@@ -25,7 +25,7 @@
 //!             "autopilot"              the wanted members and recent repairs, JSON (src/autopilot/spec.rs)
 //!             "starts"                 the latest start of each member, JSON (starts.rs)
 //!             "terms"                  where the latest terms begin, JSON (terms.rs)
-//!             "backup/encrypted"       empty; present while the continuous backup must be encrypted
+//!             "backup/encrypted"       index of its entry, u64 BE ++ 1 if the continuous backup must be encrypted, else 0
 //!             "differed"               the last index with a CORRUPT alarm that no checksum has raised, u64 BE,
 //!                                      ++ 1 once all members have had equal hashes
 //!             "alarm/" ++ member BE ++ alarm BE    1 if only a failed checksum has raised it, else empty

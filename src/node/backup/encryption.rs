@@ -8,7 +8,7 @@ use crate::raft::Term;
 /// A member whose record differs for this long is not just behind.
 const DIFFERENCE_MS: u64 = 2_000;
 
-/// The running members whose record differs. Release 0.3.0 ignores the entry, and its snapshots do not have the record.
+/// The members whose record differs. Release 0.3.0 ignores the entry, and its snapshots do not have the record.
 #[derive(Default)]
 pub(super) struct Difference {
     /// The leader's term, and the sum of the process numbers of those members.
@@ -23,7 +23,7 @@ impl Backup {
     pub(super) fn must_record_encryption(&self, node: &Node) -> bool {
         self.stopping_ms.is_none()
             && !self.settings.lacks_recipients()
-            && node.applier.is_backup_encrypted() != (self.settings.recipients.id() != 0)
+            && node.applier.encryption().is_on != (self.settings.recipients.id() != 0)
     }
 
     /// Returns whether the log has got a new entry.
@@ -36,26 +36,33 @@ impl Backup {
         is_new
     }
 
-    /// Proposes the entry again if the members differ. The record wins, unless this leader was asked to end the
-    /// encryption. Returns whether the log has got a new entry.
+    /// Proposes the entry again if the members differ. The leader's recipients decide, or else the newest record. Returns
+    /// whether the log has got a new entry.
     pub(super) fn repeat_encryption(&mut self, node: &mut Node) -> bool {
         if !node.raft.is_leader() {
             return false;
         }
-        let own = node.applier.is_backup_encrypted();
-        let differing = node.peer_statuses().filter(|it| it.is_backup_encrypted != own);
-        let members = differing.map(|it| it.process).reduce(u64::wrapping_add);
+        let own = node.applier.encryption();
+        let differing = || node.known_statuses().filter(|it| it.encryption.is_on != own.is_on);
+        let members = differing().map(|it| it.process).reduce(u64::wrapping_add);
         let members = members.map(|sum| (node.raft.term(), sum));
         if self.difference.members != members {
-            let due_ms = members.map(|_| node.now_ms + DIFFERENCE_MS);
-            self.difference = Difference { members, due_ms };
+            // Only memory has a peer's newer record, so that must not wait.
+            let wait_ms = if differing().any(|it| it.encryption > own) { 0 } else { DIFFERENCE_MS };
+            self.difference =
+                Difference { members, due_ms: members.map(|_| node.now_ms + wait_ms) };
         }
-        let is_due = self.difference.due_ms.is_some_and(|ms| node.now_ms >= ms);
-        let wanted = self.settings.lacks_recipients() || self.settings.recipients.id() != 0;
-        let is_new = is_due && node.raft.propose(encryption::entry(wanted).into()).is_ok();
+        if self.difference.due_ms.is_none_or(|ms| node.now_ms < ms) {
+            return false;
+        }
+        let is_on = match self.settings.lacks_recipients() {
+            true => node.must_encrypt(),
+            false => self.settings.recipients.id() != 0,
+        };
+        let is_new = node.raft.propose(encryption::entry(is_on).into()).is_ok();
         if is_new {
             tracing::info!(
-                is_encrypted = wanted,
+                is_on,
                 "members differ on whether the backup is encrypted; recording it again"
             );
             self.difference.due_ms = None;
@@ -63,13 +70,14 @@ impl Backup {
         is_new
     }
 
-    /// Ends the uploads of a leader without recipients that has got the record since its listing. The next listing reports it.
+    /// Ends the uploads of a leader without recipients that has learned of the record since its listing. The next listing
+    /// reports it.
     pub(super) fn end_plain_uploads(&mut self, node: &mut Node) {
         let has_listed = !matches!(self.stage, Stage::Following { .. } | Stage::Listing);
         if has_listed
-            && node.applier.is_backup_encrypted()
             && self.settings.lacks_recipients()
             && node.raft.is_leader()
+            && node.must_encrypt()
         {
             self.snapshot = None;
             self.follow(node);
@@ -78,8 +86,11 @@ impl Backup {
 }
 
 impl Node {
-    /// Whether this member has the record, or the last status of any peer.
+    /// What the newest record says, of this member or in the last status of any peer.
     pub(super) fn must_encrypt(&self) -> bool {
-        self.applier.is_backup_encrypted() || self.known_statuses().any(|it| it.is_backup_encrypted)
+        self.known_statuses()
+            .map(|it| it.encryption)
+            .fold(self.applier.encryption(), Ord::max)
+            .is_on
     }
 }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::copies::StartStatus;
 use super::replacement::StoreStatus;
+use crate::apply::encryption::Encryption;
 use crate::apply::terms::Terms;
 use crate::autopilot::{REPAIRS_ALARM, SPLIT_ALARM};
 use crate::membership::Member;
@@ -25,14 +26,18 @@ pub(crate) struct Status {
     pub store: StoreStatus,
     pub start: StartStatus,
     pub terms: Terms,
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_backup_encrypted: bool,
+    #[serde(skip_serializing_if = "is_unset")]
+    pub encryption: Encryption,
     /// The periods that the member's clock has shown before it was set back, while the backup may lack them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repeated_times: Vec<(u64, u64)>,
     /// Those that a leader has recorded, and that are not over. Their record may have gone to the wrong directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub recorded_times: Vec<(u64, u64)>,
+}
+
+fn is_unset(encryption: &Encryption) -> bool {
+    *encryption == Encryption::default()
 }
 
 #[derive(Default)]
@@ -70,7 +75,7 @@ impl Node {
             store: self.store_status(),
             start: self.start_status(),
             terms: self.applier.terms().clone(),
-            is_backup_encrypted: self.applier.is_backup_encrypted(),
+            encryption: self.applier.encryption(),
             repeated_times: self.repeated_times(),
             recorded_times: self.recorded_times(),
         };
