@@ -364,10 +364,13 @@ fn leader_from_an_old_disk_finds_its_base_below_many_other_segments() {
 }
 
 #[test]
-fn lock_with_a_negative_lease_is_recognised() {
-    for (key, lease, wanted) in
-        [("/job/-4d", -77, true), ("/job/ffffffffffffffb3", -77, true), ("/job/-4d", 77, false)]
-    {
+fn lock_with_a_negative_or_padded_lease_id_is_recognised() {
+    for (key, lease, wanted) in [
+        ("/job/-4d", -77, true),
+        ("/job/ffffffffffffffb3", -77, true),
+        ("/job/-4d", 77, false),
+        ("/job/000000000000004d", 77, true),
+    ] {
         let kv = crate::proto::mvccpb::KeyValue { key: key.into(), lease, ..Default::default() };
         assert_eq!(undo::is_lock(&kv), wanted, "{key} with the lease {lease}");
     }

@@ -62,6 +62,8 @@ pub(super) fn is_lock(kv: &KeyValue) -> bool {
         // etcd's locks and elections name the key after its lease. Go writes a negative ID with a sign, and Java does not.
         lease => {
             kv.key.ends_with(format!("/{lease:x}").as_bytes())
+                // etcdctl prints an ID with leading zeros.
+                || kv.key.ends_with(format!("/{lease:016x}").as_bytes())
                 || (lease < 0
                     && kv.key.ends_with(format!("/-{:x}", lease.unsigned_abs()).as_bytes()))
                 || kv.key.split(|it| !it.is_ascii_alphanumeric()).any(is_word)
