@@ -226,7 +226,15 @@ impl Jumps {
                 repeated.push((jump.from_ms, from_ms[1]));
             }
         }
-        repeated.extend(self.repeating_after(first_ms));
+        // The period of a jump that is still to be passed would also refuse the times before that jump.
+        let is_of_pending = |(_, last_ms): &Period| {
+            let mut pending = self.jumps.range(self.passed..).map(|(jump, _)| jump);
+            pending.any(|it| {
+                it.to_ms < it.from_ms
+                    && it.readings(it.from_ms)[1].abs_diff(*last_ms) <= TOLERANCE_MS
+            })
+        };
+        repeated.extend(self.repeating_after(first_ms).filter(|it| !is_of_pending(it)));
         let repeated = merged(repeated, usize::MAX);
         self.repeating = repeated.clone();
         self.repeating.retain(|it| it.0.saturating_sub(first_ms) < REPEATING_MAX_MS);
