@@ -11,10 +11,10 @@ use crate::store::{Corruption, Store};
 
 pub(super) const RECORD: &[u8] = b"backup/encrypted";
 
-/// What the last applied entry has said. Of two records, the greater one is the newer one.
+/// The replicated encryption setting of the backup. Values are ordered by log index, so the maximum is the newest.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Encryption {
-    /// The index of that entry; 0 if there was none.
+    /// The log index of the entry that set this value; 0 if it was never set.
     pub index: u64,
     pub is_on: bool,
 }

@@ -47,7 +47,7 @@ pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
 pub const CALL_COST: u64 = 2_000;
 /// Once the reads of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
 pub const TURN_COST: u64 = 3_000_000;
-/// The scheduler serves one flow up to this cost before it turns to the next. Chosen to hold about a hundred cheap calls.
+/// The scheduler serves one flow up to this cost before it turns to the next. It equals 250 times [`CALL_COST`].
 pub const QUANTUM_COST: u64 = 500_000;
 /// Writes wait while the member's open proposals have this cost. Chosen to hold three batches of entries: one is
 /// written, one is applied, and one is collected.

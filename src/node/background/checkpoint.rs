@@ -31,7 +31,7 @@ const CHANGED: Bounds = Bounds { begin: 104 << 20, at_once: 40 << 20, total: 144
 /// store's bytes beyond this size, but by at most `EXTRA_BYTES_MAX`.
 const LARGE_BYTES: u64 = 1 << 30;
 const EXTRA_BYTES_MAX: u64 = 768 << 20;
-/// How many more bytes of pages may get dirty after the server has begun to hold back writes. This margin is for
+/// How many more bytes of pages may get dirty after the server has begun to throttle writes. This margin is for
 /// open proposals, for a few cheap writes, and for proposals that other members forward.
 const OVERRUN_BYTES: u64 = 24 << 20;
 /// Maximum time that a changed store waits for its next checkpoint, however few pages are dirty.
@@ -191,7 +191,7 @@ impl CheckpointPolicy {
         is_ahead && !store.is_short_of_space()
     }
 
-    /// Whether the server should hold back writes, because pages get dirty faster than the disk writes them,
+    /// Whether the server should throttle writes, because pages get dirty faster than the disk writes them,
     /// or the log gets too far ahead of the running checkpoint.
     pub fn is_choked(&self, store: &Store) -> bool {
         self.is_beyond(store, 0) || self.applied_bytes > self.applied_bytes_max(store)
@@ -209,7 +209,7 @@ impl CheckpointPolicy {
         self.memory.share(REPLAY_BYTES + REPLAY_BYTES / 2 * percent / 100)
     }
 
-    /// Whether so many pages are dirty that it is not enough to hold back most writes: all of them have to wait.
+    /// Whether dirty pages exceed the hard limit, at which all writes stall. Below it, writes are only throttled.
     pub fn is_overrun(&self, store: &Store) -> bool {
         self.is_beyond(store, OVERRUN_BYTES)
     }
@@ -225,7 +225,7 @@ impl CheckpointPolicy {
             || dirty + store.kept_bytes() > self.heap_bytes_max(store) + more
     }
 
-    /// On a full disk, only deletions and compactions can free dirty pages, so a small budget must not hold them back.
+    /// On a full disk, only deletions and compactions can free dirty pages, so a small budget must not throttle them.
     fn share(&self, store: &Store, full_bytes: u64) -> u64 {
         if store.is_short_of_space() { full_bytes } else { self.memory.share(full_bytes) }
     }

@@ -5,7 +5,7 @@
 //!
 //! Compaction is the exception: it keeps pace with the writes. For each change that is written during a compaction, it
 //! processes 1.5 changes, in the same event-loop iteration if there are not too many. If its backlog exceeds a limit,
-//! the server holds back writes until the compaction has caught up.
+//! the server throttles writes until the compaction has caught up.
 
 pub(super) mod checkpoint;
 pub(super) mod compactor;
@@ -41,7 +41,7 @@ const IDLE_AFTER_MS: u64 = 50;
 /// writes, in key versions. Between the bounds, the compaction processes as many versions as clients have just written.
 /// Clients rarely write more than the upper bound in one iteration, and compacting that many takes a few milliseconds.
 const COMPACTION_PACE: Range<u64> = 2_048..8_192;
-/// Maximum backlog of a running MVCC compaction, in key versions, before the server holds back writes. Writes
+/// Maximum backlog of a running MVCC compaction, in key versions, before the server throttles writes. Writes
 /// during the compaction add to the backlog. The backlog is counted only up to twice this value, even if one entry
 /// writes more keys.
 const COMPACTION_BEHIND_MAX: u64 = 32_768;
@@ -300,14 +300,14 @@ impl Node {
         self.background.checkpoint.memory = budget;
     }
 
-    /// Whether the server should hold back writes. That is so while pages get dirty faster than the disk
+    /// Whether the server should throttle writes. That is so while pages get dirty faster than the disk
     /// writes them, or while keys are written faster than a running MVCC compaction can follow.
     pub fn is_choked(&self) -> bool {
         let background = &self.background;
         background.pace.is_far_behind() || background.checkpoint.is_choked(&self.applier.store)
     }
 
-    /// Whether the store has so many dirty pages that the server must hold back all writes. A leader also rejects the
+    /// Whether dirty pages exceed the hard limit, at which all writes stall. A leader then also rejects the
     /// proposals that followers forward, and they retry later.
     pub(crate) fn is_overrun(&self) -> bool {
         self.background.checkpoint.is_overrun(&self.applier.store)

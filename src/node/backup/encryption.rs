@@ -86,7 +86,7 @@ impl Backup {
 }
 
 impl Node {
-    /// What the newest record says, of this member or in the last status of any peer.
+    /// Whether the backup must be encrypted. The newest setting decides, among this member's and its peers' last statuses.
     pub(super) fn must_encrypt(&self) -> bool {
         self.known_statuses()
             .map(|it| it.encryption)

@@ -33,9 +33,9 @@ pub(super) struct Requests {
     pub lost_reads: Vec<u64>,
     last_read: u64,
     pub proposals: Proposals,
-    /// What applying the entry of each outcome of the last turn has cost.
+    /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
     pub outcome_costs: Vec<u64>,
-    /// What earlier turns have spent on the next entry.
+    /// The apply cost so far of an entry whose compares take several turns.
     entry_cost: u64,
     pub dedup: Deduplicator,
     pub refusals: Vec<(u64, Refusal)>,

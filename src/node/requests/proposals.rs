@@ -398,7 +398,7 @@ impl Node {
         });
     }
 
-    /// Times out a proposal before [`crate::node::Options::patience_ms`] has passed. It may still be applied.
+    /// Expires a proposal before its own timeout, and frees its slot. Its entry may still be applied.
     pub(crate) fn expire_proposal(&mut self, id: u64) {
         let proposals = &mut self.requests.proposals;
         proposals.failed_total += u64::from(proposals.close(id));
@@ -658,7 +658,7 @@ impl Node {
         }
     }
 
-    /// What applying the entry has cost whose outcome has the position `at` among those of the last turn.
+    /// Returns the apply cost of `Output::outcomes[at]` of the last turn.
     pub(crate) fn outcome_cost(&self, at: usize) -> u64 {
         self.requests.outcome_costs[at]
     }

@@ -15,7 +15,7 @@ pub struct Flow {
     jobs: BTreeMap<StreamId, Box<Job>>,
     /// `Some` while the scheduler has this flow in one of its lists.
     pub waits_for: Option<Resource>,
-    /// The moving average of what applying a write has cost.
+    /// The moving average of the apply cost of this flow's writes.
     applied_cost: Option<u32>,
 }
 

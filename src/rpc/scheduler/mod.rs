@@ -24,7 +24,7 @@ pub use job::Class;
 use job::{Job, Work};
 use write_window::WriteWindow;
 
-/// What a call waits for.
+/// The saturated resource that delays a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
     Cpu,
