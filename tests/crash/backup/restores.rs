@@ -308,6 +308,8 @@ fn etcd_starts_from_a_restored_file_and_from_a_snapshot_of_the_archive() {
     std::fs::write(lab.path("plain.db"), plain).expect("a file");
     lab.run("backup restore URL --output restored.db");
     lab.refuses("backup restore URL --output restored.db", "exists");
+    std::os::unix::fs::symlink("nowhere", lab.path("link.db")).expect("a link");
+    lab.refuses("backup restore URL --output link.db", "link.db exists");
     for (file, revision) in [("plain.db", 2), ("restored.db", 1_000_000_002)] {
         let dir = lab.path(&format!("{file}.etcd"));
         let mut restore = Command::new(&etcdutl);

@@ -76,7 +76,9 @@ pub fn run(arguments: &Arguments) -> Result<String, String> {
     }
     let target = arguments.moment.target()?;
     let member = match &arguments.output {
-        Some(path) if path.exists() => return Err(format!("{} exists", path.display())),
+        Some(path) if path.symlink_metadata().is_ok() => {
+            return Err(format!("{} exists", path.display()));
+        }
         Some(_) => None,
         None => Some(arguments.member.resolve().map_err(|failure| failure.line)?),
     };
