@@ -8,6 +8,7 @@ use super::settings::{Repair, Settings};
 use super::volume::{File, KnownPeers, Volume, read_joining, read_peers, to_json};
 use super::waiting::Reason;
 use crate::apply::terms::Committed;
+use crate::config::RestoreBackup;
 use crate::mutants::{self, OldRule};
 use crate::node::{Effects, Node};
 
@@ -139,6 +140,14 @@ impl Life {
     /// Decides whether the process opens its data at once. This changes nothing on the volume.
     pub fn begin(&self, volume: &dyn Volume) -> Result<Begin, End> {
         let contents = volume.contents();
+        let names_timeline = matches!(self.settings.restore, RestoreBackup::Timeline(_));
+        if contents.has_data
+            && (names_timeline || self.settings.restore_moment != Default::default())
+        {
+            tracing::warn!(
+                "this member has data, so it restores nothing; to restore what its flags name, empty all members"
+            );
+        }
         if let Some(retirement) = self.retirement(volume)? {
             // Even a member that is not replaced waits a moment, so that its peers can compare its entries.
             let waits = retirement.may_be_replaced && self.has_peers(volume)?;

@@ -159,6 +159,9 @@ fn founders_restore_a_time_or_a_revision_only_if_all_name_the_same() {
         managed.wait_for_voters(&[0, 1, 2]);
         (0..3).for_each(|at| assert_eq!(ctl_ok(&managed.cluster, at, "get k"), wanted));
     }
+    managed.cluster.kill(0);
+    managed.launch(0);
+    managed.cluster.wait_for_line(0, "so it restores nothing");
 }
 
 #[test]
