@@ -12,6 +12,7 @@ mod crashes;
 mod disasters;
 mod downgrade;
 mod dropped;
+mod encryption;
 mod failover;
 mod fixture;
 mod histories;

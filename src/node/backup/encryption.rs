@@ -87,7 +87,7 @@ impl Backup {
 
 impl Node {
     /// Whether the backup must be encrypted. The newest setting decides, among this member's and its peers' last statuses.
-    pub(super) fn must_encrypt(&self) -> bool {
+    pub(in crate::node) fn must_encrypt(&self) -> bool {
         self.known_statuses()
             .map(|it| it.encryption)
             .fold(self.applier.encryption(), Ord::max)

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use super::faults::{metric, wait_for_line};
 use super::{Lab, RECIPIENT, moment};
+use crate::cluster::Cluster;
 use crate::eventually;
 use crate::server::{Kind, Server};
 
@@ -613,13 +614,11 @@ fn archive_that_is_renamed_behind_its_link_is_continued() {
     assert_eq!(lab.dump(&lab.restore("", &[])), "a 1 b 2");
 }
 
-#[test]
-fn member_that_is_upgraded_last_learns_that_the_backup_is_encrypted() {
-    let Some(old) = crate::upgrade::binary_or_skip("encryption beside 0.3.0", "b46aeed") else {
-        return;
-    };
-    let (lab, recipients) = (Lab::new(), format!("--ringd-backup-recipients={RECIPIENT}"));
-    let mut cluster = crate::cluster::Cluster::stopped(3, &[]);
+/// Starts three members with an encrypted backup, of which the last one runs release 0.3.0. Also returns a write command.
+fn encrypt_beside_old_release(lab: &Lab, test: &str) -> Option<(Cluster, String)> {
+    let old = crate::upgrade::binary_or_skip(test, "b46aeed")?;
+    let recipients = format!("--ringd-backup-recipients={RECIPIENT}");
+    let mut cluster = Cluster::stopped(3, &[]);
     cluster.members.iter_mut().for_each(|it| it.own_args = vec![lab.flag(), recipients.clone()]);
     cluster.members[2].own_binary = Some(old);
     (0..2).for_each(|at| cluster.launch(at));
@@ -629,6 +628,16 @@ fn member_that_is_upgraded_last_learns_that_the_backup_is_encrypted() {
     lab.run(&put);
     lab.wait_for(2);
     lab.run(&put);
+    Some((cluster, put))
+}
+
+#[test]
+fn member_that_is_upgraded_last_learns_that_the_backup_is_encrypted() {
+    let lab = Lab::new();
+    let Some((mut cluster, put)) = encrypt_beside_old_release(&lab, "encryption beside 0.3.0")
+    else {
+        return;
+    };
     // An orderly stop leaves no entry for the next process to apply again.
     cluster.signal(2, libc::SIGTERM);
     cluster.wait_end(2);
@@ -646,21 +655,10 @@ fn member_that_is_upgraded_last_learns_that_the_backup_is_encrypted() {
 
 #[test]
 fn leader_takes_the_record_of_the_encryption_from_a_follower() {
-    let Some(old) = crate::upgrade::binary_or_skip("a leader after 0.3.0", "b46aeed") else {
+    let lab = Lab::new();
+    let Some((mut cluster, put)) = encrypt_beside_old_release(&lab, "a leader after 0.3.0") else {
         return;
     };
-    let (lab, recipients) = (Lab::new(), format!("--ringd-backup-recipients={RECIPIENT}"));
-    let mut cluster = crate::cluster::Cluster::stopped(3, &[]);
-    cluster.members.iter_mut().for_each(|it| it.own_args = vec![lab.flag(), recipients.clone()]);
-    cluster.members[2].own_binary = Some(old);
-    (0..2).for_each(|at| cluster.launch(at));
-    (0..2).for_each(|at| cluster.wait_ready(at));
-    cluster.run(2);
-    let client = cluster.members[2].client;
-    let put = format!("ctl --endpoints={client} put a 1");
-    lab.run(&put);
-    lab.wait_for(2);
-    lab.run(&put);
     // Member 0 keeps the record, but its log is too short for it to lead.
     cluster.kill(0);
     eventually("a write", || lab.attempt(&put).ok());
