@@ -4,7 +4,8 @@
 //! ```text
 //! 0    u64 LE, u64 LE        the first and last Unix time in milliseconds that jumps ahead have skipped, or 0 and 0
 //! 16   u64 LE, u64 LE        the first and last time of the current period; the last one is the time of saving
-//! 32   29 x (u64 LE, u64 LE) earlier periods, followed by zeros
+//! 32   28 x (u64 LE, u64 LE) earlier periods, followed by zeros
+//! 480  u64 LE, u64 LE        for how many more milliseconds of running time the future periods are kept; and 0
 //! 496  u64 LE                the machine's uptime in milliseconds at the time of saving
 //! 504  u32 LE                CRC-32C of the kernel's boot ID and time offsets; 0 if the ID is unknown
 //! 508  u32 LE                CRC-32C of the bytes before it
@@ -19,8 +20,9 @@ const UNRECORDED_WRITES_MS: u64 = 360_000;
 const CRC_OFFSET: usize = CLOCK_RECORD_BYTES - 4;
 const BOOT_OFFSET: usize = CRC_OFFSET - 4;
 const UPTIME_OFFSET: usize = BOOT_OFFSET - 8;
-const EARLIER_MAX: usize = UPTIME_OFFSET / 16 - 2;
-const _: () = assert!(UPTIME_OFFSET == 496 && EARLIER_MAX == 29);
+const REMAINING_OFFSET: usize = UPTIME_OFFSET - 16;
+const EARLIER_MAX: usize = REMAINING_OFFSET / 16 - 2;
+const _: () = assert!(UPTIME_OFFSET == 496 && EARLIER_MAX == 28);
 
 /// The machine's uptime. It measures a member's downtime, even if the wall clock was set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -45,6 +47,7 @@ pub(super) struct ClockRecord {
     pub skipped: Option<Period>,
     pub current: Period,
     pub earlier: Vec<Period>,
+    pub remaining_ms: u64,
     pub uptime: Uptime,
 }
 
@@ -54,7 +57,13 @@ impl ClockRecord {
         let periods = dates_ms.map(|ms| (ms.saturating_sub(UNRECORDED_WRITES_MS), ms));
         let mut earlier = merged(periods.collect(), usize::MAX);
         let current = earlier.pop()?;
-        Some(ClockRecord { skipped: None, current, earlier, uptime: Uptime::default() })
+        Some(ClockRecord {
+            skipped: None,
+            current,
+            earlier,
+            remaining_ms: 0,
+            uptime: Uptime::default(),
+        })
     }
 
     /// Whether this record has the Unix time `ms`, so that a file with this date shows nothing new.
@@ -71,6 +80,7 @@ impl ClockRecord {
         for (field, ms) in bytes.chunks_exact_mut(8).zip(periods.flat_map(<[u64; 2]>::from)) {
             field.copy_from_slice(&ms.to_le_bytes());
         }
+        bytes[REMAINING_OFFSET..][..8].copy_from_slice(&self.remaining_ms.to_le_bytes());
         bytes[UPTIME_OFFSET..BOOT_OFFSET].copy_from_slice(&self.uptime.ms.to_le_bytes());
         bytes[BOOT_OFFSET..CRC_OFFSET].copy_from_slice(&self.uptime.boot.to_le_bytes());
         let crc = crc32c::crc32c(&bytes[..CRC_OFFSET]);
@@ -87,11 +97,19 @@ impl ClockRecord {
         let (content, boot) = content.split_last_chunk()?;
         let (content, uptime_ms) = content.split_last_chunk()?;
         let uptime = Uptime { boot: u32::from_le_bytes(*boot), ms: u64::from_le_bytes(*uptime_ms) };
+        let (content, remaining_ms) = content.split_at_checked(REMAINING_OFFSET)?;
+        let remaining_ms = u64::from_le_bytes(*remaining_ms.first_chunk()?);
         let mut times = content.as_chunks().0.iter().map(|it| u64::from_le_bytes(*it));
         let mut periods = std::iter::from_fn(|| times.next().zip(times.next()));
         let is_used = |period: &Period| *period != (0, 0);
         let (skipped, current) = (periods.next().filter(is_used), periods.next()?);
-        Some(ClockRecord { skipped, current, earlier: periods.filter(is_used).collect(), uptime })
+        Some(ClockRecord {
+            skipped,
+            current,
+            earlier: periods.filter(is_used).collect(),
+            remaining_ms,
+            uptime,
+        })
     }
 }
 
@@ -125,6 +143,7 @@ mod tests {
             skipped: Some((3, 4)),
             current: (5, 6),
             earlier,
+            remaining_ms: 7,
             uptime: Uptime { boot: 1, ms: 2 },
         }
     }
@@ -145,7 +164,7 @@ mod tests {
     fn full_record_keeps_every_time_and_the_longest_gaps() {
         let periods = Vec::from_iter((1..100).map(|it: u64| (it * it, it * it + 1)));
         let kept = ClockRecord::decode(&record(periods.clone()).encode()).unwrap().earlier;
-        assert_eq!(kept[0], (1, 71 * 71 + 1));
-        assert_eq!(kept[1..], periods[71..]);
+        assert_eq!(kept[0], (1, 72 * 72 + 1));
+        assert_eq!(kept[1..], periods[72..]);
     }
 }

@@ -3,6 +3,10 @@
 //! Every member keeps a jump until the archive has a later entry. The uploader of that entry has recorded its own jumps
 //! before it. So a jump outlasts failed uploads and leader changes. A [`ClockRecord`] takes it across a restart.
 //!
+//! That archive may be the wrong one, such as an unmounted directory. So the times that the clock has shown before a jump
+//! outlast it, and each run of uploads records those that are still to come. That ends once the member has run for the
+//! retention since the last jump, because nobody can want their first state then.
+//!
 //! A member whose machine was off, or that is new, has missed jumps of a clock that all members share. It learns them from
 //! the statuses of its peers. A status precedes the sender's votes, so a leader has those of a majority.
 
@@ -20,15 +24,16 @@ const JUMPS_MAX: usize = 4_096;
 const BEFORE_START_MS: u64 = 2 * IDLE_INTERVAL_MS;
 /// Before a reboot, a process may have run for this long after the time of its last record.
 const AFTER_RECORD_MS: u64 = 2 * CLOCK_RECORD_INTERVAL_MS;
-/// A future period is kept only if it begins within this time, which covers any wrong time zone. Otherwise a clock that
-/// was years ahead would cause annotations for years.
-const REPEATING_MAX_MS: u64 = 24 * 3_600_000;
 /// A jump ahead by at most this does not begin a new period of `Jumps::since_ms`.
 const SKIPPED_MAX_MS: u64 = 60_000;
 /// Maximum number of periods in a member's status.
 const REPORTED_MAX: usize = 16;
-/// Maximum number of periods in `Jumps::ended`.
-const ENDED_MAX: usize = 8;
+/// Coming times are kept for this long even with a shorter retention, which covers any wrong time zone.
+const KEPT_MIN_MS: u64 = 24 * 3_600_000;
+/// A status has the remaining time in these steps, so that it rarely changes. They are added to the retention.
+const KEPT_STEP_MS: u64 = 3_600_000;
+/// Maximum number of periods in `Jumps::shown`. Beyond it, the nearest ones are joined.
+const SHOWN_MAX: usize = 64;
 
 /// A jump of the wall clock after the entry at `index`.
 #[derive(Clone, Copy, Default)]
@@ -49,6 +54,10 @@ impl Jump {
         self.between_ms.1 - self.monotonic_ms > JUMP_MS
     }
 
+    fn is_far_ahead(&self) -> bool {
+        self.to_ms.saturating_sub(self.from_ms) > SKIPPED_MAX_MS
+    }
+
     /// The earliest and the latest reading at the real time of the jump, of the clock that shows `ms` at `monotonic_ms`.
     fn readings(&self, ms: u64) -> [u64; 2] {
         <[u64; 2]>::from(self.between_ms).map(|it| ms.saturating_add(it - self.monotonic_ms))
@@ -65,17 +74,39 @@ pub(super) struct Jumps {
     lost: u64,
     /// The clock may have shown all times from this Unix time up to now.
     since_ms: u64,
-    /// The periods that the clock is repeating, or will repeat within `REPEATING_MAX_MS`. Each summary includes them,
-    /// because the last one may have gone to the wrong archive, such as an unmounted directory.
-    repeating: Vec<Period>,
-    /// The last periods before `since_ms` whose jumps were dropped. The clock may still be set back into them.
-    ended: VecDeque<Period>,
+    /// The periods that the clock has shown before its jumps. They stay when the jumps are dropped. They come from a
+    /// leader's summary, a peer's status, the clock record, and dropped jumps that began a new period.
+    shown: Vec<Period>,
+    /// For how long after a jump the coming times in `shown` are kept, and how much of that remains.
+    kept_ms: u64,
+    remaining_ms: u64,
 }
 
 impl Jumps {
     /// `unix_ms` is the time at which the process begins.
-    pub fn new(unix_ms: u64) -> Jumps {
-        Jumps { since_ms: unix_ms.saturating_sub(BEFORE_START_MS), ..Jumps::default() }
+    pub fn new(unix_ms: u64, retention_ms: u64) -> Jumps {
+        let kept_ms = retention_ms.max(KEPT_MIN_MS).saturating_add(KEPT_STEP_MS);
+        Jumps { since_ms: unix_ms.saturating_sub(BEFORE_START_MS), kept_ms, ..Jumps::default() }
+    }
+
+    /// Notes that the member has run for `elapsed_ms` more, up to the Unix time `unix_ms`.
+    #[inline]
+    pub fn age(&mut self, elapsed_ms: u64, unix_ms: u64) {
+        self.remaining_ms = self.remaining_ms.saturating_sub(elapsed_ms);
+        if self.remaining_ms == 0 && self.shown.last().is_some_and(|it| it.1 > unix_ms) {
+            let past = self.shown.iter().map(|it| (it.0, it.1.min(unix_ms)));
+            self.shown = merged(past.collect(), SHOWN_MAX);
+        }
+    }
+
+    /// For how much longer the coming times are kept. It is rounded down, so that peers cannot renew it for each other.
+    pub fn remaining_ms(&self) -> u64 {
+        self.remaining_ms - self.remaining_ms % KEPT_STEP_MS
+    }
+
+    /// Keeps the coming times for at least `remaining_ms`.
+    pub fn keep_for(&mut self, remaining_ms: u64) {
+        self.remaining_ms = self.remaining_ms.max(remaining_ms.min(self.kept_ms));
     }
 
     /// Builds the clock record for the Unix time `unix_ms`. The member reads it after a restart.
@@ -85,10 +116,8 @@ impl Jumps {
         ClockRecord {
             skipped: self.skipped(self.jumps.len()),
             current: (self.since_ms, unix_ms),
-            earlier: earlier
-                .chain(self.repeating_after(unix_ms))
-                .chain(self.ended.iter().copied())
-                .collect(),
+            earlier: earlier.chain(self.shown.iter().copied()).collect(),
+            remaining_ms: self.remaining_ms,
             uptime,
         }
     }
@@ -96,12 +125,15 @@ impl Jumps {
     /// Loads the record of an earlier process at the Unix time `unix_ms`. A period that ends in the future becomes a jump
     /// back to `unix_ms`, and a past one a jump of length 0. Returns the size of the jump during the downtime, if any.
     pub fn restore(&mut self, record: ClockRecord, unix_ms: u64, uptime: Uptime) -> Option<i64> {
-        let ClockRecord { skipped, current: (first_ms, saved_ms), mut earlier, .. } = record;
+        let ClockRecord {
+            skipped, current: (first_ms, saved_ms), mut earlier, remaining_ms, ..
+        } = record;
         // The period includes the downtime, because another member may have led with the same clock.
         let down_ms = uptime.since(record.uptime);
         let reached_ms = saved_ms.saturating_add(down_ms.unwrap_or(0));
         let is_behind = reached_ms.saturating_sub(unix_ms) > JUMP_MS;
         let is_ahead = down_ms.is_some() && unix_ms.saturating_sub(reached_ms) > TOLERANCE_MS;
+        self.keep_for(if is_behind { self.kept_ms } else { remaining_ms });
         let last_ms = saved_ms.saturating_add(down_ms.unwrap_or(AFTER_RECORD_MS));
         // The margin keeps a small step back from being recorded as a jump.
         let past_ms = last_ms.min(unix_ms.saturating_sub(JUMP_MS));
@@ -109,8 +141,9 @@ impl Jumps {
         for (first_ms, last_ms) in merged(earlier, usize::MAX).into_iter().rev() {
             let jump = Jump { from_ms: last_ms, to_ms: last_ms.min(unix_ms), ..Jump::default() };
             self.jumps.push_front((jump, first_ms));
-            if last_ms >= self.since_ms {
-                self.since_ms = self.since_ms.min(first_ms);
+            match last_ms >= self.since_ms {
+                true => self.since_ms = self.since_ms.min(first_ms),
+                false => self.remember([(first_ms, last_ms)]),
             }
         }
         for (from_ms, to_ms) in skipped.into_iter().chain(is_ahead.then_some((saved_ms, unix_ms))) {
@@ -121,7 +154,7 @@ impl Jumps {
 
     /// The periods that the clock has shown before it was set back. `unix_ms` is the present time.
     pub fn repeated(&self, unix_ms: u64) -> Vec<Period> {
-        let mut repeated = Vec::from_iter(self.repeating_after(unix_ms));
+        let mut repeated = Vec::from_iter(self.shown_after(unix_ms));
         let mut lowest_ms = u64::MAX;
         for (jump, since_ms) in self.jumps.iter().rev() {
             lowest_ms = lowest_ms.min(jump.readings(jump.to_ms)[0]);
@@ -133,18 +166,28 @@ impl Jumps {
         merged(repeated, REPORTED_MAX)
     }
 
-    /// The periods that a leader has recorded as repeated, and that the clock has not passed at the Unix time `unix_ms`.
+    /// The kept periods that the clock has not passed at the Unix time `unix_ms`.
     pub fn recorded(&self, unix_ms: u64) -> Vec<Period> {
-        merged(self.repeating_after(unix_ms).collect(), REPORTED_MAX)
+        merged(self.shown_after(unix_ms).collect(), REPORTED_MAX)
     }
 
-    /// Keeps `periods` for each summary until the clock has passed them, even if their jumps are dropped.
-    pub fn keep(&mut self, periods: &[Period], unix_ms: u64) {
-        let is_coming =
-            |it: &&Period| it.1 > unix_ms && it.0.saturating_sub(unix_ms) < REPEATING_MAX_MS;
-        let new = periods.iter().take(REPORTED_MAX).filter(is_coming);
-        let old = self.repeating_after(unix_ms.saturating_sub(REPEATING_MAX_MS));
-        self.repeating = merged(old.chain(new.copied()).collect(), JUMPS_MAX);
+    /// Keeps those `periods` that end after the Unix time `unix_ms`, even if their jumps are dropped. Returns whether one
+    /// has coming times that this member did not know as repeated.
+    pub fn keep(&mut self, periods: &[Period], unix_ms: u64) -> bool {
+        let coming = periods.iter().take(REPORTED_MAX).filter(|(_, last_ms)| *last_ms > unix_ms);
+        let known = self.repeated(unix_ms);
+        let is_new = coming.clone().any(|(first_ms, last_ms)| {
+            !known.iter().any(|it| {
+                it.0.saturating_sub(TOLERANCE_MS) <= unix_ms.max(*first_ms)
+                    && *last_ms <= it.1.saturating_add(TOLERANCE_MS)
+            })
+        });
+        self.remember(coming.copied());
+        is_new
+    }
+
+    fn remember(&mut self, periods: impl IntoIterator<Item = Period>) {
+        self.shown = merged(self.shown.iter().copied().chain(periods).collect(), SHOWN_MAX);
     }
 
     /// Takes over the periods that a peer has [`Jumps::repeated`] before this process first heard from it. Returns whether
@@ -176,21 +219,18 @@ impl Jumps {
             self.lost = self.pop().map_or(self.lost, |it| it.index);
         }
         self.jumps.push_back((jump, self.since_ms));
-        let [to_ms, _] = jump.readings(jump.to_ms);
         if jump.to_ms < jump.from_ms {
-            let again = Vec::from_iter(self.ended.iter().map(|it| (it.0.max(to_ms), it.1)));
-            self.keep(&again, to_ms);
+            self.remaining_ms = self.kept_ms;
         }
-        let is_far_ahead = jump.to_ms.saturating_sub(jump.from_ms) > SKIPPED_MAX_MS;
-        self.since_ms = if is_far_ahead { to_ms } else { to_ms.min(self.since_ms) };
+        let [to_ms, _] = jump.readings(jump.to_ms);
+        self.since_ms = if jump.is_far_ahead() { to_ms } else { to_ms.min(self.since_ms) };
     }
 
     fn pop(&mut self) -> Option<Jump> {
         self.passed = self.passed.saturating_sub(1);
         let (jump, since_ms) = self.jumps.pop_front()?;
-        if since_ms < self.since_ms {
-            self.ended.push_front((since_ms, jump.readings(jump.from_ms)[1]));
-            self.ended.truncate(ENDED_MAX);
+        if jump.is_far_ahead() || since_ms < self.since_ms {
+            self.remember([(since_ms, jump.readings(jump.from_ms)[1])]);
         }
         Some(jump)
     }
@@ -234,17 +274,16 @@ impl Jumps {
                     && it.readings(it.from_ms)[1].abs_diff(*last_ms) <= TOLERANCE_MS
             })
         };
-        repeated.extend(self.repeating_after(first_ms).filter(|it| !is_of_pending(it)));
+        repeated.extend(self.shown_after(first_ms).filter(|it| !is_of_pending(it)));
         let repeated = merged(repeated, usize::MAX);
-        self.repeating = repeated.clone();
-        self.repeating.retain(|it| it.0.saturating_sub(first_ms) < REPEATING_MAX_MS);
+        self.remember(repeated.iter().copied());
         let back = repeated.into_iter().map(|(low_ms, high_ms)| (high_ms, low_ms));
         let all = back.chain(self.skipped(self.passed));
         all.map(|(from_ms, to_ms)| Event::EarlierJump(from_ms, to_ms)).collect()
     }
 
-    fn repeating_after(&self, unix_ms: u64) -> impl Iterator<Item = Period> {
-        self.repeating.iter().copied().filter(move |(_, last_ms)| *last_ms > unix_ms)
+    fn shown_after(&self, unix_ms: u64) -> impl Iterator<Item = Period> {
+        self.shown.iter().copied().filter(move |(_, last_ms)| *last_ms > unix_ms)
     }
 
     /// Returns one period that covers all times skipped by the first `count` jumps.
@@ -289,7 +328,7 @@ mod tests {
             (&[(1_100, 1_100), (1_101, 1_050)], 1_051, &[(1_101, 1_050)]),
         ];
         for (seen, first_s, wanted) in cases {
-            let mut jumps = Jumps::new(1_000_000);
+            let mut jumps = Jumps::new(1_000_000, 0);
             for (from_s, to_s) in seen {
                 jumps.add(Jump { from_ms: from_s * 1_000, to_ms: to_s * 1_000, ..Jump::default() });
             }
@@ -297,5 +336,25 @@ mod tests {
             jumps.begin_after(0);
             assert_eq!(jumps.summary(first_s * 1_000), Vec::from_iter(wanted), "{seen:?}");
         }
+    }
+
+    #[test]
+    fn times_of_a_clock_that_was_years_ahead_are_recorded_for_the_retention_despite_restarts() {
+        const DAY_MS: u64 = 24 * 3_600_000;
+        let (ahead_ms, retention_ms) = (1_000 * DAY_MS, 7 * DAY_MS);
+        let mut jumps = Jumps::new(ahead_ms, retention_ms);
+        jumps.add(Jump { from_ms: ahead_ms, to_ms: DAY_MS, ..Jump::default() });
+        let is_recorded = (1..=10).map(|day| {
+            jumps.begin_after(0);
+            let is_recorded = !jumps.summary(day * DAY_MS).is_empty();
+            jumps.drop_before(1);
+            let (unix_ms, uptime) = ((day + 1) * DAY_MS, Uptime::default());
+            jumps.age(DAY_MS, unix_ms);
+            let record = ClockRecord::decode(&jumps.record(unix_ms, uptime).encode()).unwrap();
+            jumps = Jumps::new(unix_ms, retention_ms);
+            assert_eq!(jumps.restore(record, unix_ms, uptime), None);
+            is_recorded
+        });
+        assert_eq!(Vec::from_iter(is_recorded), [&[true; 8][..], &[false; 2]].concat());
     }
 }

@@ -138,6 +138,8 @@ pub(super) struct Backup {
     /// The monotonic times since which this member stops, since which it leads without a jump of its clock, and of its last upload.
     stopping_ms: Option<u64>,
     steady_since_ms: u64,
+    /// The monotonic time of the last reading of the wall clock.
+    clock_read_ms: u64,
     uploaded_ms: u64,
     /// The last term in which this member has led, and the last in which it has committed an entry.
     led_term: Term,
@@ -401,6 +403,7 @@ impl Node {
     /// then poll `Queue::Archive`.
     pub fn back_up(&mut self, settings: Settings) {
         let mut backup = Box::new(Backup {
+            marks: Marks::new(Jumps::new(self.unix_ms(), settings.retention_ms)),
             settings: Arc::new(settings),
             writes: Writes::default(),
             directory: ListedDirectory::default(),
@@ -409,8 +412,8 @@ impl Node {
             stage: Stage::Following { listed_ms: None },
             consumer: None,
             commits: Commits::default(),
-            marks: Marks::new(Jumps::new(self.unix_ms())),
             drift: Drift::default(),
+            clock_read_ms: self.now_ms,
             unlisted_bytes: 0,
             broken_since_ms: None,
             snapshot: None,
@@ -468,6 +471,10 @@ impl Node {
     pub(crate) fn set_wall_clock(&mut self, unix_ms_at_zero: u64, now_ms: u64) {
         let before = std::mem::replace(&mut self.unix_ms_at_zero, unix_ms_at_zero);
         let Some(backup) = &mut self.backup else { return };
+        let elapsed_ms =
+            now_ms.saturating_sub(std::mem::replace(&mut backup.clock_read_ms, now_ms));
+        // The earlier reading counts, because a jump back makes past times coming ones.
+        backup.marks.jumps.age(elapsed_ms, before.saturating_add(now_ms));
         let [from_ms, to_ms] = [before, unix_ms_at_zero].map(|ms| ms.saturating_add(self.now_ms));
         // The annotation of a jump claims the time up to it. A leader that may be replaced dates it back to its last proof.
         let unproven_ms = match backup.stage {

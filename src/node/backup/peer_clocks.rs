@@ -26,6 +26,10 @@ impl Node {
         self.backup.as_ref().map_or_else(Vec::new, |it| it.marks.jumps.recorded(self.unix_ms()))
     }
 
+    pub(in crate::node) fn recorded_for_ms(&self) -> u64 {
+        self.backup.as_ref().map_or(0, |it| it.marks.jumps.remaining_ms())
+    }
+
     /// Takes the times from a peer's status. Call it before the status is stored.
     pub(in crate::node) fn learn_times(&mut self, from: NodeId, status: &Status) {
         if status.repeated_times.is_empty() {
@@ -34,8 +38,16 @@ impl Node {
         // This process has seen the later jumps of a shared clock itself.
         let is_first = self.status_of(from).is_none();
         self.with_backup(|backup, node| {
-            backup.marks.jumps.keep(&status.recorded_times, node.unix_ms());
-            if !is_first || !backup.marks.jumps.adopt(&status.repeated_times, node.unix_ms()) {
+            // If only a follower has seen a jump, the two members do not share a clock.
+            let may_apply =
+                is_first || backup.status.clock_jumps > 0 || node.raft.leader() == Some(from);
+            let jumps = &mut backup.marks.jumps;
+            let is_new = may_apply && jumps.keep(&status.recorded_times, node.unix_ms());
+            let is_adopted = is_first && jumps.adopt(&status.repeated_times, node.unix_ms());
+            if may_apply {
+                jumps.keep_for(status.recorded_for_ms);
+            }
+            if !is_new && !is_adopted {
                 return;
             }
             tracing::warn!(

@@ -31,13 +31,16 @@ pub(crate) struct Status {
     /// The periods that the member's clock has shown before it was set back, while the backup may lack them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub repeated_times: Vec<(u64, u64)>,
-    /// Those that a leader has recorded, and that are not over. Their record may have gone to the wrong directory.
+    /// Those that outlast their jumps, and that are not over. Their record may have gone to the wrong directory.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub recorded_times: Vec<(u64, u64)>,
+    /// For how much longer the member keeps them.
+    #[serde(skip_serializing_if = "is_unset")]
+    pub recorded_for_ms: u64,
 }
 
-fn is_unset(encryption: &Encryption) -> bool {
-    *encryption == Encryption::default()
+fn is_unset<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 #[derive(Default)]
@@ -78,6 +81,7 @@ impl Node {
             encryption: self.applier.encryption(),
             repeated_times: self.repeated_times(),
             recorded_times: self.recorded_times(),
+            recorded_for_ms: self.recorded_for_ms(),
         };
         if **self.status() != status {
             self.integrity.statuses.own = Arc::new(Status { number: status.number + 1, ..status });

@@ -1,6 +1,9 @@
 //! The clocks of all members and of the store jump together, as with a directory on one machine. No measurement shows
 //! that, so a jump must reach the archive through failing uploads and leader changes.
 
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
 use ringd::archive::{Chain, Target};
 
 use super::EPOCH_MS;
@@ -13,6 +16,8 @@ use crate::world::World;
 
 /// A restored state may be this far from the wanted time.
 const PRECISION_MS: u64 = 1_000;
+const HOUR_MS: i64 = 3_600_000;
+const YEAR_MS: i64 = 365 * 24 * HOUR_MS;
 
 pub(super) fn shift_all_clocks(world: &mut World, by_ms: i64) {
     world.members.values_mut().for_each(|it| it.wall_jump_ms += by_ms);
@@ -34,6 +39,10 @@ enum Fault {
     Reboot(i64),
     /// The URL leads to an empty directory during a write, a jump by this much, and another write.
     Unmount(i64),
+    /// The URL leads to the other one of two directories.
+    SwapDirectory,
+    /// The clocks jump to the true time plus this much.
+    SetError(i64),
     /// The leader takes this step.
     Leader(Step),
 }
@@ -42,6 +51,8 @@ struct Cluster {
     run: Run,
     /// The true time of each jump, and the error of the clocks from then on.
     offsets: Vec<(u64, i64)>,
+    /// The objects of the directory to which the URL does not lead.
+    hidden: BTreeMap<String, (Bytes, u64)>,
 }
 
 impl Cluster {
@@ -49,7 +60,7 @@ impl Cluster {
         let mut run = Run::idle(seed, 0);
         run.world.archive.forbids_deletion = true;
         run.wait(ms);
-        Cluster { run, offsets: vec![(EPOCH_MS, 0)] }
+        Cluster { run, offsets: vec![(EPOCH_MS, 0)], hidden: BTreeMap::new() }
     }
 
     /// Makes each fault, and waits for its time in milliseconds.
@@ -93,6 +104,14 @@ impl Cluster {
                     self.suffer(&[&[put], &jump[..], &[put]].concat());
                     self.run.world.archive.objects = objects;
                     self.run.world.archive.mounts += 1;
+                }
+                Fault::SwapDirectory => {
+                    std::mem::swap(&mut world.archive.objects, &mut self.hidden);
+                    world.archive.mounts += 1;
+                }
+                Fault::SetError(ms) => {
+                    let by_ms = ms - world.archive.clocks.store_ahead_ms;
+                    self.suffer(&[(Fault::Jump(by_ms), 0)]);
                 }
                 Fault::Leader(step) => self.run.take(step, leader),
             }
@@ -309,37 +328,111 @@ fn leader_records_the_repeated_times_of_a_member_that_returns_after_the_election
 fn next_leader_records_the_repeated_times_that_went_to_another_directory() {
     use Fault::*;
     let mut cluster = Cluster::idle(1, 5_000);
-    let objects = std::mem::take(&mut cluster.run.world.archive.objects);
-    cluster.run.world.archive.mounts += 1;
-    cluster.suffer(&[(Leader(Step::Put), 60_000)]);
+    cluster.suffer(&[(SwapDirectory, 0), (Leader(Step::Put), 60_000)]);
     let ms = cluster.clock_ms() - 2_000;
     cluster.suffer(&[(Jump(-50_000), 1_000)]);
     cluster.recover(35);
-    cluster.suffer(&[(Leader(Step::Transfer), 1_000)]);
-    cluster.run.world.archive.objects = objects;
-    cluster.run.world.archive.mounts += 1;
+    cluster.suffer(&[(Leader(Step::Transfer), 1_000), (SwapDirectory, 0)]);
     cluster.recover(20);
     assert_eq!(cluster.check(ms), Ok(false));
 }
 
 #[test]
-fn times_before_a_jump_far_ahead_are_recorded_when_the_clock_repeats_them() {
+fn times_before_far_jumps_are_recorded_when_the_clock_repeats_them() {
     use Fault::*;
-    for ahead_ms in [3_600_000, 365 * 86_400_000] {
+    let many = Vec::from_iter((1..=70).map(|it| it * HOUR_MS));
+    let cases: [&[i64]; 5] = [&[HOUR_MS], &[YEAR_MS], &[-YEAR_MS], &[-YEAR_MS, HOUR_MS], &many];
+    let results = cases.map(|errors_ms| {
         let mut cluster = Cluster::idle(1, 5_000);
-        let objects = std::mem::take(&mut cluster.run.world.archive.objects);
-        cluster.run.world.archive.mounts += 1;
-        cluster.suffer(&[(Leader(Step::Put), 27_000)]);
+        cluster.suffer(&[(SwapDirectory, 0), (Leader(Step::Put), 27_000)]);
         let ms = cluster.clock_ms() - 2_000;
-        cluster.suffer(&[(Jump(ahead_ms), 0)]);
+        for error_ms in errors_ms {
+            cluster.suffer(&[(SetError(*error_ms), 0)]);
+            cluster.recover(3);
+        }
+        let error_ms = (ms - 12_000).wrapping_sub(cluster.run.world.unix_ms()) as i64;
+        cluster.suffer(&[(SetError(error_ms), 0)]);
         cluster.recover(3);
-        cluster.suffer(&[(Jump(-ahead_ms - 20_000), 0)]);
-        cluster.recover(3);
-        cluster.run.world.archive.objects = objects;
-        cluster.run.world.archive.mounts += 1;
+        cluster.suffer(&[(SwapDirectory, 0)]);
         cluster.recover(20);
-        assert_eq!(cluster.check(ms), Ok(false), "{ahead_ms} ms ahead");
+        cluster.check(ms).map_err(|why| why.lines().next().map(str::to_owned))
+    });
+    assert_eq!(results.to_vec(), vec![Ok(false); cases.len()]);
+}
+
+#[test]
+fn jump_back_from_times_that_the_archive_has_missed_causes_a_warning_or_a_refusal() {
+    use Fault::*;
+    for down_ms in [HOUR_MS, YEAR_MS] {
+        let mut cluster = Cluster::idle(1, 5_000);
+        cluster.suffer(&[(SwapDirectory, 0), (Reboot(down_ms), 3_000), (Jump(-down_ms / 2), 0)]);
+        cluster.recover(3);
+        cluster.suffer(&[(SwapDirectory, 0)]);
+        cluster.recover(8);
+        let (ms, archive) = (cluster.clock_ms(), &mut cluster.run.world.archive);
+        archive.now_ms = ms;
+        let warning = archive.choose(Target::Time(ms - 3_000)).map(|it| it.warning);
+        assert_ne!(warning, Ok(None), "down for {down_ms} ms");
     }
+}
+
+#[test]
+fn wrong_clock_of_a_follower_that_restarts_costs_the_leader_no_time() {
+    for down_ms in [0, 70_000] {
+        let mut cluster = Cluster::idle(1, 5_000);
+        let follower = cluster.run.world.last_leader().expect("a leader") % 3 + 1;
+        cluster.run.world.member(follower).wall_jump_ms += 40_000;
+        cluster.recover(2);
+        cluster.run.world.member(follower).wall_jump_ms += 50_000;
+        cluster.recover(2);
+        cluster.run.world.stop(follower);
+        cluster.run.wait(down_ms);
+        cluster.run.world.start(follower);
+        cluster.recover(4);
+        cluster.run.world.member(follower).wall_jump_ms -= 90_000;
+        cluster.recover(8);
+        let ms = cluster.clock_ms() - 3_000;
+        assert_eq!(cluster.check(ms), Ok(true), "down for {down_ms} ms");
+    }
+}
+
+#[test]
+fn time_of_a_shared_clock_gives_its_first_state_or_is_refused_after_far_jumps() {
+    use Fault::*;
+    let (mut tried, mut restored) = (0, 0);
+    for seed in seeds(20) {
+        let random = &mut Random::new(seed);
+        let mut cluster = Cluster::idle(seed, 5_000);
+        let outage = random.pick(&[SwapDirectory, SwapDirectory, FailUploads]);
+        let mut faults = vec![(outage, 0), (Leader(Step::Put), 27_000)];
+        for _ in 0..random.between(1, 6) {
+            let near_ms = random.pick(&[0, -10_000, -25_000]);
+            let error_ms = random.pick(&[-YEAR_MS, -HOUR_MS, near_ms, HOUR_MS, YEAR_MS]);
+            let error_ms = error_ms + faults.len() as i64 * error_ms / 100;
+            let other = random.pick(&[Leader(Step::Transfer), Restart(0), Reboot(0)]);
+            faults.push((SetError(error_ms), random.pick(&[150, 1_500])));
+            faults.extend(random.one_in(3).then_some((other, 3_000)));
+            faults.extend(vec![(Leader(Step::Put), 1_000); random.pick(&[0, 3, 3])]);
+        }
+        cluster.suffer(&faults);
+        let back_ms = cluster.run.world.unix_ms() - EPOCH_MS - random.pick(&[10_000, 20_000]);
+        let mut last = vec![(SetError(-(back_ms as i64)), 0)];
+        last.extend(vec![(Leader(Step::Put), 1_000); random.pick(&[0, 3])]);
+        last.extend(random.one_in(3).then_some((Leader(Step::Transfer), 1_000)));
+        last.extend(random.one_in(3).then_some((Reboot(0), 3_000)));
+        if matches!(outage, SwapDirectory) {
+            last.insert(random.between(0, last.len() as u64) as usize, (SwapDirectory, 0));
+        }
+        cluster.suffer(&last);
+        cluster.recover(random.pick(&[30, 60]));
+        for ms in (EPOCH_MS + 4_000..cluster.clock_ms()).step_by(1_700) {
+            let result = cluster.check(ms);
+            let result =
+                result.unwrap_or_else(|why| panic!("seed {seed}, {faults:?}, {last:?}: {why}"));
+            (tried, restored) = (tried + 1, restored + u64::from(result));
+        }
+    }
+    assert!(tried < 100 || restored > tried / 5, "only {restored} of {tried} times are restored");
 }
 
 #[test]
