@@ -54,6 +54,12 @@ pub fn pruned_with_range(
     unneeded.map(|it| it.batches().concat()).map_err(|all| format!("{all:?}"))
 }
 
+/// Makes every write that can pause do so after work of this `cost`, and spill at `spill_bytes` of dirty pages.
+pub fn slice_all_writes(node: &mut Node, cost: u64, spill_bytes: u64) {
+    node.slice_all_writes(cost);
+    node.set_spill_bytes(spill_bytes);
+}
+
 pub fn stop_grace_ms(node: &Node) -> u64 {
     node.stop_grace_ms()
 }

@@ -223,6 +223,16 @@ pub fn granted_lease(entry: &[u8]) -> Option<i64> {
     LeaseGrantRequest::decode(request_of(entry, Kind::LeaseGrant)?).ok().map(|request| request.id)
 }
 
+/// The IDs of the leases that an entry revokes, or whose remaining TTL it records.
+pub(crate) fn changed_leases(entry: &[u8]) -> impl Iterator<Item = i64> {
+    let revoke =
+        request_of(entry, Kind::LeaseRevoke).and_then(|it| LeaseRevokeRequest::decode(it).ok());
+    let checkpoint = request_of(entry, Kind::LeaseCheckpoint)
+        .and_then(|it| LeaseCheckpointRequest::decode(it).ok());
+    let checkpoints = checkpoint.into_iter().flat_map(|it| it.checkpoints);
+    checkpoints.map(|it| it.id).chain(revoke.map(|it| it.id))
+}
+
 /// Returns the entry's request to raise the cluster feature level (the version of ringd's rules for applying entries).
 /// `None` if the entry holds another request.
 pub fn level_of(entry: &[u8]) -> Option<LevelSetRequest> {

@@ -22,6 +22,7 @@ mod members;
 pub(crate) mod omitted;
 mod outline;
 pub mod replay;
+mod slices;
 pub(crate) mod spec;
 pub(crate) mod starts;
 mod state;
@@ -33,6 +34,7 @@ use prost::Message;
 pub use crate::mvcc::Reply;
 pub use alarm::Alarms;
 pub(crate) use alarm::settling_entry;
+pub(crate) use slices::Slices;
 pub use state::{adopt, identity, touch};
 pub(crate) use state::{is_half_filled, may_be_incomplete, may_have_lost_content};
 
@@ -184,6 +186,8 @@ pub struct Applier {
     is_outline: bool,
     /// The compares of the next entry, as far as they are evaluated. A snapshot replaces the whole `Applier`.
     path: Path,
+    /// The next entry, if some of its writes have run.
+    long: Option<Box<slices::LongEntry>>,
 }
 
 impl Applier {
@@ -270,6 +274,7 @@ impl Applier {
             applied_term,
             is_outline: false,
             path: Path::default(),
+            long: None,
         })
     }
 
@@ -321,25 +326,28 @@ impl Applier {
         data: &bytes::Bytes,
         now_ms: u64,
     ) -> Result<Outcome, Corruption> {
-        let outcome =
-            self.apply_observed((index, term), data, now_ms, u64::MAX, |_, _, _, _| Ok(()));
-        Ok(outcome?.expect("an unlimited budget decides all compares"))
+        let slices = Slices::UNLIMITED;
+        let outcome = self.apply_observed((index, term), data, now_ms, slices, |_, _, _, _| Ok(()));
+        Ok(outcome?.expect("an unlimited slice has the whole entry"))
     }
 
     /// Like [`Applier::apply`]. If the request succeeds, `observe` gets the new state, and the proposal ID, the user and
     /// the request of the entry.
     ///
-    /// Returns `None` and changes nothing if the compares of a transaction need more than `steps` keys. The next call must
-    /// get the same entry, and continues them.
+    /// Returns `None` if the entry needs more [`slices`]. The next call must get the same entry, and continues it. Nothing
+    /// may write or commit in between.
     #[inline]
     pub(crate) fn apply_observed(
         &mut self,
         (index, term): (u64, u64),
         data: &bytes::Bytes,
         now_ms: u64,
-        steps: u64,
+        slices: Slices,
         observe: impl FnOnce(&Applier, u64, &Identity, &Request) -> Result<(), Corruption>,
     ) -> Result<Option<Outcome>, Corruption> {
+        if let Some(long) = self.long.take() {
+            return self.apply_slice(long, (index, term), slices, observe);
+        }
         if data.is_empty() {
             self.advance(index, term);
             // The empty entry that a new leader appends to find out what is committed.
@@ -347,18 +355,16 @@ impl Applier {
             return Ok(Some(Outcome { id: 0, result: Ok(self.reply(Vec::new())) }));
         }
         // A request that does not decode never becomes an entry, and checksums protect the log.
-        let DecodedEntry { id, who, request } =
+        let entry =
             envelope::unwrap(data.clone()).expect("an entry was decoded before it was proposed");
-        if let Request::Txn(txn) = &request
-            && Path::may_take_long(txn)
-            && !self.is_outline
-            && self.check(&who, &request, data).is_ok()
-        {
-            let reader = self.mvcc.reader(self.store.view());
-            if !self.path.decide(&reader, txn, steps).map_err(MvccError::into_corruption)? {
-                return Ok(None);
-            }
+        if !self.compare_slice(&entry, data, slices)? {
+            return Ok(None);
         }
+        if self.needs_slices(&entry, data, slices)? {
+            let long = self.begin_slices(entry, data)?;
+            return self.apply_slice(long, (index, term), slices, observe);
+        }
+        let DecodedEntry { id, who, request } = entry;
         self.advance(index, term);
         if self.is_outline && !outline::is_changed_by(&request) {
             return Ok(Some(Outcome { id, result: Err(ApplyError::Corrupt) }));
@@ -381,6 +387,24 @@ impl Applier {
             Err(ApplyError::Mvcc(MvccError::Corruption(corruption))) => Err(corruption),
             result => Ok(Some(Outcome { id, result })),
         }
+    }
+
+    fn apply_slice(
+        &mut self,
+        mut long: Box<slices::LongEntry>,
+        (index, term): (u64, u64),
+        slices: Slices,
+        observe: impl FnOnce(&Applier, u64, &Identity, &Request) -> Result<(), Corruption>,
+    ) -> Result<Option<Outcome>, Corruption> {
+        let Some(reply) = self.write_slice(&mut long, slices)? else {
+            self.long = Some(long);
+            return Ok(None);
+        };
+        let DecodedEntry { id, who, request } = &long.entry;
+        self.advance(index, term);
+        self.add_effect(long.before, *id);
+        observe(self, *id, who, request)?;
+        Ok(Some(Outcome { id: *id, result: Ok(reply) }))
     }
 
     fn advance(&mut self, index: u64, term: u64) {
@@ -692,11 +716,17 @@ impl Applier {
             return Err(ApplyError::LeaseNotFound);
         }
         self.mvcc.delete_lease_keys(&mut self.store, request.id)?;
-        state::delete_lease(&mut self.store, request.id).map_err(MvccError::from)?;
+        self.remove_lease(id).map_err(MvccError::from)?;
+        Ok(self.reply(Vec::new()))
+    }
+
+    /// Removes a lease whose keys are deleted.
+    fn remove_lease(&mut self, id: LeaseId) -> Result<(), Corruption> {
+        state::delete_lease(&mut self.store, id.0)?;
         self.lessor.revoke(id);
         self.counts.leases_revoked += 1;
         self.notices.push(Notice::LeaseRevoked(id));
-        Ok(self.reply(Vec::new()))
+        Ok(())
     }
 
     /// Stores the name and client URLs that a member has published.

@@ -8,7 +8,7 @@
 //! - [`reader`], [`range`], [`large_range`], [`merge_sort`], [`range_stream`], [`count`], [`pagination`], [`compare`],
 //!   [`changes`], [`versions`], [`hash`], [`index_check`], [`overlap`], [`export`]: reads.
 //! - [`response`]: response bodies, parts of which may be encoded later.
-//! - [`write`], [`txn`], [`compact`]: writes. [`import`]: importing a history from etcd.
+//! - [`write`], [`txn`], [`long_write`], [`compact`]: writes. [`import`]: importing a history from etcd.
 //!
 //! Invariants:
 //!
@@ -40,6 +40,7 @@ mod index_check;
 mod keys;
 mod large_range;
 mod leased;
+mod long_write;
 mod lz4;
 mod merge_sort;
 mod overlap;
@@ -69,6 +70,7 @@ pub use hash::{HashBucket, HashKv, HashKvValue};
 pub use import::{Import, ImportError};
 pub use keys::{End, Interval};
 pub use large_range::{LargeRange, Measured};
+pub(crate) use long_write::{LongWrite, Write};
 pub(crate) use overlap::Comparison;
 pub use range::{RangeOutcome, has_revision_filters, is_default_order};
 pub use range_stream::{Chunk, RangeStream};

@@ -34,6 +34,13 @@ pub(super) struct ResponseBuilder {
     budget: Bounds,
 }
 
+/// The offset of a field's length, and the number of gaps before it.
+#[derive(Clone, Copy)]
+pub(super) struct OpenField {
+    at: usize,
+    gaps: usize,
+}
+
 /// A part of a response that is left out at first, and encoded later in steps.
 #[derive(Debug)]
 struct Gap {
@@ -86,10 +93,23 @@ impl ResponseBuilder {
 
     /// Appends a length-delimited field, whose content `write` produces.
     pub fn delimited<R>(&mut self, field: u8, write: impl FnOnce(&mut ResponseBuilder) -> R) -> R {
-        self.bytes.push(tag_bytes(field));
-        let (at, gaps) = (self.bytes.len(), self.gaps.len());
-        self.bytes.push(0);
+        let open = self.open(field);
         let result = write(self);
+        self.close(open);
+        result
+    }
+
+    /// Begins a length-delimited field. Fields must be closed in the reverse order.
+    #[inline]
+    pub fn open(&mut self, field: u8) -> OpenField {
+        self.bytes.push(tag_bytes(field));
+        let open = OpenField { at: self.bytes.len(), gaps: self.gaps.len() };
+        self.bytes.push(0);
+        open
+    }
+
+    #[inline]
+    pub fn close(&mut self, OpenField { at, gaps }: OpenField) {
         if self.gaps.len() == gaps {
             end_delimited(&mut self.bytes, at);
         } else {
@@ -98,7 +118,6 @@ impl ResponseBuilder {
             // Gaps stay sorted by offset, and the length comes before the gaps inside its message.
             self.gaps.insert(gaps, Gap { at, what });
         }
-        result
     }
 
     /// Executes a range request, and appends all fields of its `RangeResponse` except the header. If they exceed this

@@ -6,7 +6,7 @@
 //!
 //! Headers inside the response contain only a revision. A nested transaction's header is present but empty.
 //!
-//! All writes are applied at once, but the encoding of a large response may be deferred ([`super::LargeResponse`]).
+//! The third pass can pause ([`Execution`]), and the encoding of a large response may be deferred ([`super::LargeResponse`]).
 
 use smallvec::SmallVec;
 
@@ -16,7 +16,7 @@ use super::error::MvccError;
 use super::keys::Interval;
 use super::range::KEYS_AT_ONCE_MAX;
 use super::reader::{Moment, Reader};
-use super::response::ResponseBuilder;
+use super::response::{OpenField, ResponseBuilder};
 use super::wire::{put_bytes, put_delimited, put_int};
 use super::write::{Reply, WriteTxn};
 use crate::proto::etcdserverpb::compare::CompareTarget;
@@ -49,7 +49,7 @@ pub fn is_serializable(request: &TxnRequest) -> bool {
     })
 }
 
-fn operations(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
+pub(super) fn operations(request: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
     request.success.iter().chain(&request.failure)
 }
 
@@ -97,20 +97,13 @@ impl Mvcc {
         lease_exists: &dyn Fn(i64) -> bool,
         wants_response: bool,
     ) -> Result<Reply, MvccError> {
-        let reader = self.reader(store.view());
-        assert!(
-            path.decide(&reader, request, u64::MAX)?,
-            "an unlimited budget decides all compares"
-        );
-        // The store cannot roll back, so every client error must be found before the first write.
-        check(&reader, request, lease_exists, &mut path.steps())?;
+        path.validate(&self.reader(store.view()), request, lease_exists)?;
         let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);
-        let mut steps = path.steps();
         if wants_response {
-            execute(&mut txn, request, &mut steps, &mut body)?;
+            Execution::default().run(&mut txn, (request, &path), 0, &mut body)?;
         } else {
-            execute_without_response(&mut txn, request, &mut steps)?;
+            execute_without_response(&mut txn, request, &mut path.steps())?;
         }
         Ok(Reply::of(txn.finish(), body))
     }
@@ -189,6 +182,22 @@ impl Path {
         mut steps: u64,
     ) -> Result<bool, MvccError> {
         self.decide_from(reader, request, &mut 0, &mut steps)
+    }
+
+    /// Decides the remaining branches, and validates the requests that will run. The store cannot roll back, so every
+    /// client error must be found before the first write.
+    #[inline]
+    pub(crate) fn validate(
+        &mut self,
+        reader: &Reader<'_>,
+        request: &TxnRequest,
+        lease_exists: &dyn Fn(i64) -> bool,
+    ) -> Result<(), MvccError> {
+        assert!(
+            self.decide(reader, request, u64::MAX)?,
+            "an unlimited budget decides all compares"
+        );
+        check(reader, request, lease_exists, &mut self.steps())
     }
 
     /// `position` is the index in `branches` of the branch of `request`.
@@ -277,22 +286,80 @@ fn branch<'r>(
     branch
 }
 
-fn execute(
-    txn: &mut WriteTxn<'_>,
-    request: &TxnRequest,
-    steps: &mut Steps<'_>,
-    out: &mut ResponseBuilder,
-) -> Result<(), MvccError> {
-    for op in branch(request, steps, out) {
-        out.delimited(TXN_RESPONSES, |out| execute_op(txn, op, steps, out))?;
-    }
-    Ok(())
+/// How far the requests of a transaction have run.
+#[derive(Default)]
+pub(super) struct Execution {
+    /// The transaction, and each nested one that has begun and not ended.
+    levels: SmallVec<[Level; 2]>,
+    /// The number of transactions that have begun, and so the index of the next branch in the [`Path`].
+    begun: usize,
 }
 
+#[derive(Clone, Copy)]
+struct Level {
+    succeeded: bool,
+    /// The index of the request that runs.
+    next: usize,
+    /// The fields of that request's response, if it has begun.
+    fields: Option<[OpenField; 2]>,
+}
+
+impl Execution {
+    /// Continues the transaction at this `depth` of nesting. Returns false if `txn` had to pause.
+    pub fn run(
+        &mut self,
+        txn: &mut WriteTxn<'_>,
+        (request, path): (&TxnRequest, &Path),
+        depth: usize,
+        out: &mut ResponseBuilder,
+    ) -> Result<bool, MvccError> {
+        if depth == self.levels.len() {
+            let succeeded = path.branches[self.begun];
+            put_int(&mut out.bytes, TXN_SUCCEEDED, i64::from(succeeded));
+            self.levels.push(Level { succeeded, next: 0, fields: None });
+            self.begun += 1;
+        }
+        let Level { succeeded, next: first, mut fields } = self.levels[depth];
+        let ops = if succeeded { &request.success } else { &request.failure };
+        for (next, op) in ops.iter().enumerate().skip(first) {
+            let is_done = match &op.request {
+                _ if next > first && txn.must_pause() => false,
+                Some(Request::RequestDeleteRange(delete)) => {
+                    if fields.is_none() {
+                        fields = Some([TXN_RESPONSES, OP_DELETE_RANGE].map(|it| out.open(it)));
+                        // The header is written first, and its revision depends on whether anything is deleted.
+                        let interval = Interval::new(&delete.key, &delete.range_end);
+                        let deletes = txn.reader().count(interval, 0)? > 0;
+                        put_header(out, if deletes { txn.main() } else { txn.revision() });
+                        txn.begin_delete(delete, Some(out))?;
+                    }
+                    txn.delete_keys(delete)?
+                }
+                Some(Request::RequestTxn(nested)) => {
+                    if fields.is_none() {
+                        fields = Some([TXN_RESPONSES, OP_TXN].map(|it| out.open(it)));
+                        // etcd sends an empty header for a nested transaction.
+                        put_bytes(&mut out.bytes, HEADER, b"");
+                    }
+                    self.run(txn, (nested, path), depth + 1, out)?
+                }
+                _ => out.delimited(TXN_RESPONSES, |out| execute_op(txn, op, out)).map(|()| true)?,
+            };
+            if !is_done {
+                self.levels[depth] = Level { succeeded, next, fields };
+                return Ok(false);
+            }
+            fields.take().into_iter().flatten().rev().for_each(|field| out.close(field));
+        }
+        self.levels.pop();
+        Ok(true)
+    }
+}
+
+/// Runs a request that cannot pause.
 fn execute_op(
     txn: &mut WriteTxn<'_>,
     op: &RequestOp,
-    steps: &mut Steps<'_>,
     out: &mut ResponseBuilder,
 ) -> Result<(), MvccError> {
     match &op.request {
@@ -304,18 +371,7 @@ fn execute_op(
             put_header(out, txn.main());
             txn.put(put, Some(out))
         }),
-        Some(Request::RequestDeleteRange(delete)) => out.delimited(OP_DELETE_RANGE, |out| {
-            // The header is written first, and its revision depends on whether anything is deleted.
-            let deletes = txn.reader().count(Interval::new(&delete.key, &delete.range_end), 0)? > 0;
-            put_header(out, if deletes { txn.main() } else { txn.revision() });
-            txn.delete_range(delete, Some(out)).map(drop)
-        }),
-        Some(Request::RequestTxn(nested)) => out.delimited(OP_TXN, |out| {
-            // etcd sends an empty header for a nested transaction.
-            put_bytes(&mut out.bytes, HEADER, b"");
-            execute(txn, nested, steps, out)
-        }),
-        None => Ok(()),
+        _ => Ok(()),
     }
 }
 
@@ -327,7 +383,10 @@ fn execute_without_response(
     for op in steps.take(request).1 {
         match &op.request {
             Some(Request::RequestPut(put)) => txn.put(put, None)?,
-            Some(Request::RequestDeleteRange(delete)) => drop(txn.delete_range(delete, None)?),
+            Some(Request::RequestDeleteRange(delete)) => {
+                txn.begin_delete(delete, None)?;
+                txn.delete_keys(delete)?;
+            }
             Some(Request::RequestTxn(nested)) => execute_without_response(txn, nested, steps)?,
             Some(Request::RequestRange(_)) | None => {}
         }

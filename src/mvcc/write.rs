@@ -36,6 +36,8 @@ pub(super) struct WriteTxn<'m> {
     /// The cached position of the last leaf in the B-tree of revisions. With it, a bulk delete appends its tombstones
     /// without searching the tree. Any other write clears this cache.
     edge: Option<Edge>,
+    /// Deletes stop once the store's cost has reached this value.
+    cost_max: u64,
 }
 
 /// Minimum number of keys for which a delete processes a whole B-tree leaf at a time, instead of key by key.
@@ -83,7 +85,28 @@ impl Deletions {
 
 impl<'m> WriteTxn<'m> {
     pub fn begin(mvcc: &'m mut Mvcc, store: &'m mut Store) -> WriteTxn<'m> {
-        WriteTxn { mvcc, store, changes: 0, edge: None }
+        WriteTxn::resume(mvcc, store, 0, u64::MAX)
+    }
+
+    /// Continues a transaction that has made this many `changes`, with work of about this `cost`.
+    pub fn resume(
+        mvcc: &'m mut Mvcc,
+        store: &'m mut Store,
+        changes: u32,
+        cost: u64,
+    ) -> WriteTxn<'m> {
+        let cost_max = store.cost().saturating_add(cost);
+        WriteTxn { mvcc, store, changes, edge: None, cost_max }
+    }
+
+    pub fn changes(&self) -> u32 {
+        self.changes
+    }
+
+    /// Whether the cost is used up. Ask only after a step, so that each slice makes progress.
+    #[inline]
+    pub fn must_pause(&self) -> bool {
+        self.store.cost() >= self.cost_max
     }
 
     /// The main revision of this transaction's changes.
@@ -215,51 +238,51 @@ impl<'m> WriteTxn<'m> {
         Ok(())
     }
 
-    /// Deletes the keys in a range, and returns their number. If `out` is given, appends the `DeleteRangeResponse`
-    /// without its header.
-    pub fn delete_range(
+    /// Counts a delete request. If `out` is given, appends the `DeleteRangeResponse` without its header. Call it before
+    /// [`WriteTxn::delete_keys`], while the keys still exist.
+    pub fn begin_delete(
         &mut self,
         request: &DeleteRangeRequest,
         out: Option<&mut ResponseBuilder>,
-    ) -> Result<u64, MvccError> {
+    ) -> Result<(), MvccError> {
         self.mvcc.counts.deletes += 1;
-        let interval = Interval::new(&request.key, &request.range_end);
-        // Build the response first, while the keys still exist.
-        if let Some(out) = out {
-            let reader = self.reader();
-            put_int(&mut out.bytes, DELETED, reader.count(interval, 0)? as i64);
-            if request.prev_kv {
-                let interval = (&request.key, &request.range_end);
-                out.keys(&reader, Some(self.moment()), DELETED_PREV_KVS, interval)?;
-            }
+        let Some(out) = out else { return Ok(()) };
+        let (reader, interval) = (self.reader(), Interval::new(&request.key, &request.range_end));
+        put_int(&mut out.bytes, DELETED, reader.count(interval, 0)? as i64);
+        if request.prev_kv {
+            let interval = (&request.key, &request.range_end);
+            out.keys(&reader, Some(self.moment()), DELETED_PREV_KVS, interval)?;
         }
-        self.delete_interval(interval)
+        Ok(())
     }
 
-    fn delete_interval(&mut self, interval: Interval<'_>) -> Result<u64, MvccError> {
+    /// Deletes the keys in a range. Returns false if it had to pause; another call then deletes the rest.
+    pub fn delete_keys(&mut self, request: &DeleteRangeRequest) -> Result<bool, MvccError> {
+        let interval = Interval::new(&request.key, &request.range_end);
         if interval.end == End::Single || self.reader().count(interval, 0)? < MANY {
             return self.delete_one_by_one(interval);
         }
         let (mut from, end) = interval.bounds();
         let mut deletions = Deletions::default();
-        let mut deleted = 0;
         loop {
             let until = end.as_ref().map(KeyBuf::prefix);
             match self.delete_in_leaf(&mut deletions, from.prefix(), until, None)? {
-                Swept::Some(count) => deleted += count as u64,
-                Swept::End => return Ok(deleted),
+                Swept::Some(_) => {}
+                Swept::End => return Ok(true),
                 Swept::Long => {
                     // The bulk path cannot handle the next key, so delete that one alone.
                     let mut user_key = Vec::new();
                     let mut scan = self.reader().scan(interval, self.revision());
                     if !scan.next()? {
-                        return Ok(deleted);
+                        return Ok(true);
                     }
                     unescape(scan.entry()?.prefix, |chunk| user_key.extend_from_slice(chunk));
                     drop(scan);
-                    let one = Interval { start: &user_key, end: End::Single };
-                    deleted += self.delete_one_by_one(one)?;
+                    self.delete_one_by_one(Interval { start: &user_key, end: End::Single })?;
                 }
+            }
+            if self.must_pause() {
+                return Ok(false);
             }
             // Continue at the last deleted key. It is no longer counted, so the seek passes over it.
             if let Some(last) = deletions.last() {
@@ -318,7 +341,8 @@ impl<'m> WriteTxn<'m> {
             let len = record.encoded_len();
             self.store.append_with(edge, &revision, len, |slice| record.encode(slice))?;
         }
-        self.store.charge(BULK_CHANGE_COST * deletions.changes.len() as u64);
+        let bytes = deletions.keys.len() as u64;
+        self.store.charge(BULK_CHANGE_COST * deletions.changes.len() as u64 + bytes);
         self.changes += deletions.changes.len() as u32;
         self.mvcc.counts.changes += deletions.changes.len() as u64;
         // For a revoked lease, the caller detaches all these keys with one range delete.
@@ -331,18 +355,17 @@ impl<'m> WriteTxn<'m> {
         Ok(swept)
     }
 
-    fn delete_one_by_one(&mut self, interval: Interval<'_>) -> Result<u64, MvccError> {
+    fn delete_one_by_one(&mut self, interval: Interval<'_>) -> Result<bool, MvccError> {
         // These deletes append to the REV tree, and may split the cached leaf.
         self.edge = None;
         let (mut key, end) = interval.bounds();
         let mut user_key = Vec::new();
-        let mut deleted = 0;
         loop {
             // A deleted key loses its counted flag, so the same seek finds the next live key.
             let mut cursor = self.store.view().cursor(KEY);
             let found = cursor.seek_counted(key.prefix())?;
             if !found || end.as_ref().is_some_and(|end| cursor.key() >= end.prefix()) {
-                return Ok(deleted);
+                return Ok(true);
             }
             let entry = entry(&cursor)?;
             key.set_prefix(entry.prefix);
@@ -351,26 +374,31 @@ impl<'m> WriteTxn<'m> {
             let live = Version { revision: entry.revision, meta: entry.meta };
             drop(cursor);
             self.write_delete(&user_key, &mut key, live)?;
-            deleted += 1;
+            if self.must_pause() {
+                return Ok(false);
+            }
         }
     }
 
-    /// Deletes the keys attached to a lease, and returns their number.
-    pub fn delete_keys_of_lease(&mut self, lease: i64) -> Result<u64, MvccError> {
+    /// Deletes the keys attached to a lease. Returns false if it had to pause; another call then deletes the rest.
+    pub fn delete_keys_of_lease(&mut self, lease: i64) -> Result<bool, MvccError> {
         let first = lease_key(lease, b"");
         let damaged = || MvccError::damaged("a key is attached to a lease it has not");
         let mut user_key = Vec::new();
         let mut deletions = Deletions::default();
-        let mut deleted = 0;
+        let changes = self.changes;
         // Number of keys to delete one by one before trying a whole leaf. Few leases have many keys.
         let mut one_by_one = MANY;
         loop {
+            if self.changes > changes && self.must_pause() {
+                return Ok(false);
+            }
             // A delete detaches the key, so the same seek finds the next one.
             let mut cursor = self.store.view().cursor(LEASE_KEYS);
             if !cursor.seek(&first)? {
-                return Ok(deleted);
+                return Ok(true);
             }
-            let Some(attached) = key_of_lease(cursor.key(), lease) else { return Ok(deleted) };
+            let Some(attached) = key_of_lease(cursor.key(), lease) else { return Ok(true) };
             user_key.clear();
             user_key.extend_from_slice(attached);
             drop(cursor);
@@ -390,7 +418,6 @@ impl<'m> WriteTxn<'m> {
                     if detached != deletions.changes.len() as u64 {
                         return Err(damaged());
                     }
-                    deleted += detached;
                     // Rebuilding a leaf does not pay if the lease's keys are scattered.
                     one_by_one = if detached < FEW { MANY } else { 0 };
                     continue;
@@ -400,7 +427,6 @@ impl<'m> WriteTxn<'m> {
             // This delete appends to the REV tree, and may split the cached leaf.
             self.edge = None;
             self.write_delete(&user_key, &mut key, live)?;
-            deleted += 1;
         }
     }
 
@@ -511,7 +537,8 @@ impl Mvcc {
     ) -> Result<Reply, MvccError> {
         let mut body = ResponseBuilder::at_once(self.at_once_bytes);
         let mut txn = WriteTxn::begin(self, store);
-        txn.delete_range(request, Some(&mut body))?;
+        txn.begin_delete(request, Some(&mut body))?;
+        txn.delete_keys(request)?;
         Ok(Reply::of(txn.finish(), body))
     }
 
@@ -519,9 +546,10 @@ impl Mvcc {
     /// returns their number.
     pub fn delete_lease_keys(&mut self, store: &mut Store, lease: i64) -> Result<u64, MvccError> {
         let mut txn = WriteTxn::begin(self, store);
-        let deleted = txn.delete_keys_of_lease(lease)?;
+        txn.delete_keys_of_lease(lease)?;
+        let deleted = txn.changes;
         txn.finish();
-        Ok(deleted)
+        Ok(deleted.into())
     }
 }
 

@@ -1,5 +1,7 @@
 //! All fixed limits of the node layer, each with the reason for its value.
 
+use crate::apply::Slices;
+
 /// Maximum lease revocations per event-loop iteration. etcd revokes 500 every half second.
 pub const LEASE_REVOKES_PER_TURN: usize = 500;
 
@@ -20,8 +22,9 @@ pub const APPLY_BYTES_MAX: usize = 256 << 10;
 /// A batch ends with the entry that reaches this cost (`store::cost`), an estimated three milliseconds. A small entry can
 /// read or write much.
 pub const APPLY_COST_MAX: u64 = 3_000_000;
-/// The compares of one entry check this many keys in a turn.
-pub const COMPARED_KEYS_PER_TURN: u64 = 10_000;
+/// The work on one entry in a turn. A weight of 256 stands for 64 deleted keys or 256 puts.
+pub(super) const APPLY_SLICES: Slices =
+    Slices { compared_keys: 10_000, weight_min: 256, cost: APPLY_COST_MAX };
 
 /// Bytes of dirty pages at which log replay at startup begins a store checkpoint. At 1.5 times this value, replay waits
 /// for the disk. The value equals a running server's lowest checkpoint threshold. It is kept that low because the

@@ -63,7 +63,7 @@ pub use requests::prefetch::{PageLoad, PageWait};
 pub use requests::proposals::ProposeError;
 pub use snapshot::{Arriving, ImportParams, SnapshotCounts, SnapshotOp, Transferred};
 
-use crate::apply::{Applier, FOUNDING_INDEX, Notice, Outcome};
+use crate::apply::{Applier, FOUNDING_INDEX, Notice, Outcome, Slices};
 use crate::mvcc::MvccError;
 use crate::raft::{self, LogIndex, NodeId, Raft, StepError, Term};
 use crate::store::Corruption;
@@ -72,7 +72,7 @@ use background::Background;
 use backup::Backup;
 use cluster::{ClusterState, members};
 use integrity::Integrity;
-use limits::LOG_KEPT_BYTES_MAX;
+use limits::{APPLY_SLICES, LOG_KEPT_BYTES_MAX};
 use log::{Log, record};
 use requests::Requests;
 use snapshot::Snapshots;
@@ -282,8 +282,10 @@ impl Node {
             stop_reason: None,
         };
         if forces_new_cluster {
+            node.set_slices(Slices::UNLIMITED);
             node.force_new_cluster()
                 .map_err(|corruption| OpenError::State(MvccError::Corruption(corruption)))?;
+            node.set_slices(APPLY_SLICES);
         }
         node.renew_status();
         Ok(node)

@@ -27,6 +27,7 @@ mod replacement;
 mod rot;
 mod second_opinions;
 mod self_managed;
+mod slices;
 mod slow_disks;
 mod strangers;
 mod users;

@@ -41,7 +41,7 @@ pub(super) struct Traversal<'a> {
 impl Store {
     /// Checks the consistency of the current state, including uncommitted changes.
     pub fn check(&self) -> Result<CheckReport, Corruption> {
-        let mut walk = Traversal::new(self.view());
+        let mut walk = Traversal::new(self.writer_view());
         walk.all_trees()?;
         let Traversal { mut reached, mut report, .. } = walk;
         // The meta pages and the space pages are live, although no tree reaches them.

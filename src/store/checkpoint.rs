@@ -24,6 +24,12 @@
 //! A checkpoint does not block the writer, which copies the pages that the checkpoint pins. A page stays on the heap
 //! until its write completes, because the map shows the old bytes until then. No page has two writes in flight: a
 //! checkpoint writes each page once, and the page cannot be reused before the checkpoint is durable.
+//!
+//! # Spills
+//!
+//! A spill takes only steps 0 and 1, for the pages of a suspended transaction and of the commit before it. It frees their
+//! memory, and makes nothing durable. The transaction waits for it, so no page changes or is reused meanwhile. The next
+//! checkpoint's sync covers these writes too.
 
 use super::Store;
 use super::frames::FrameId;
@@ -75,7 +81,8 @@ struct Running {
     checkpoint_no: u64,
     txn: TxnId,
     mark: u64,
-    meta: Box<Page>,
+    /// `None` for a spill.
+    meta: Option<Box<Page>>,
     phase: Phase,
     /// The length in bytes that the file must have before the checkpoint may write its meta page.
     needs_bytes: u64,
@@ -93,6 +100,10 @@ struct Running {
 }
 
 impl Running {
+    fn is_spill(&self) -> bool {
+        self.meta.is_none()
+    }
+
     fn meta_offset(&self) -> u64 {
         PageId((self.checkpoint_no % 2) as u32).offset()
     }
@@ -268,7 +279,7 @@ impl Store {
             checkpoint_no: meta.checkpoint_no,
             txn: meta.txn,
             mark: meta.mark,
-            meta: Box::new(meta.encode()),
+            meta: Some(Box::new(meta.encode())),
             phase: Phase::Grow,
             needs_bytes: bytes_of(meta.page_count),
             next_page: 0,
@@ -278,6 +289,36 @@ impl Store {
             readers,
         });
         true
+    }
+
+    /// Starts a spill, which counts as a running checkpoint until it ends. Returns the bytes of spilled pages that the
+    /// transaction has modified again since the last call.
+    ///
+    /// # Panics
+    /// If a checkpoint is running, or the transaction is not suspended.
+    pub(crate) fn begin_spill(&mut self) -> u64 {
+        assert!(self.is_suspended && !self.checkpoint_running());
+        let replaced_pages = self.space.reuse_uncommitted(&mut self.pages);
+        self.checkpoints.running = Some(Running {
+            checkpoint_no: self.checkpoints.durable_no + 1,
+            txn: self.txn,
+            mark: self.committed.mark,
+            meta: None,
+            phase: Phase::Grow,
+            needs_bytes: self.extent_bytes(),
+            next_page: 0,
+            grown: false,
+            total_bytes: self.dirty_bytes() + self.kept_bytes(),
+            handed_out_bytes: 0,
+            readers: self.space.reader_roots(),
+        });
+        // A reused page must differ from what a spill has written to its place.
+        self.txn = self.txn.next();
+        replaced_pages * PAGE_SIZE as u64
+    }
+
+    pub(crate) fn is_spilling(&self) -> bool {
+        self.checkpoints.running.as_ref().is_some_and(Running::is_spill)
     }
 
     /// The next file operation to perform. `None` if there is none, or if an operation in flight must complete first.
@@ -305,6 +346,9 @@ impl Store {
                     }
                     // The sync covers only completed writes, so wait for all of them.
                     if !idle {
+                        return None;
+                    }
+                    if self.checkpoints.running.take_if(|it| it.is_spill()).is_some() {
                         return None;
                     }
                     let unsynced = mutants::is_on(Mutant::MetaBeforePages);
@@ -345,7 +389,8 @@ impl Store {
                 Phase::SyncErasure => return self.checkpoints.issue(Kind::SyncErasure, Op::Sync),
                 Phase::SyncPages => return self.checkpoints.issue(Kind::SyncPages, Op::Sync),
                 Phase::Meta => {
-                    let (offset, data) = (running.meta_offset(), running.meta.0.to_vec());
+                    let meta = running.meta.as_ref().expect("a spill ends after its pages");
+                    let (offset, data) = (running.meta_offset(), meta.0.to_vec());
                     return self.checkpoints.issue(Kind::Meta, Op::Write { offset, data });
                 }
                 Phase::SyncMeta => return self.checkpoints.issue(Kind::SyncMeta, Op::Sync),
@@ -426,8 +471,9 @@ impl Store {
             return self.set_grown();
         }
         // No page has been written yet, so the checkpoint can be dropped. Its pages stay dirty.
-        self.checkpoints.running = None;
-        self.space.checkpoint_abandoned(&mut self.pages);
+        if self.checkpoints.running.take().is_some_and(|it| !it.is_spill()) {
+            self.space.checkpoint_abandoned(&mut self.pages);
+        }
     }
 
     fn take_in_flight(&mut self, id: OpId) -> Kind {

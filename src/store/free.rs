@@ -16,6 +16,8 @@
 //! rule. With R as the oldest reader, the better known form is `K <= R && (K <= S || A > S)`. Checking each pin
 //! separately prevents one old reader from holding pages allocated after it.
 //!
+//! A spill also frees the pages that were allocated after the last commit ([`Space::reuse_uncommitted`]).
+//!
 //! The rule is evaluated when K commits, and when the pin that blocked the page is released. It need not be evaluated
 //! again: later pins are of later transactions, which do not contain the page.
 //!
@@ -315,16 +317,18 @@ impl Space {
                 pages.keep(freed.first);
                 self.readers[index].blocked.push(freed);
             }
-            None => {
-                // No tree contains the page any more, so its dirty content need never be written.
-                if let Some(frame) = pages.frame_of(freed.first) {
-                    pages.drop_frame(frame, false);
-                }
-                for page in freed.first.0..freed.first.0 + freed.pages {
-                    assert!(!self.live.get(page), "a live page is made available");
-                    assert!(self.available.insert(page), "a page is made available twice");
-                }
-            }
+            None => self.make_available(pages, freed),
+        }
+    }
+
+    fn make_available(&mut self, pages: &mut Pages, freed: Freed) {
+        // No tree contains the page any more, so its dirty content need never be written.
+        if let Some(frame) = pages.frame_of(freed.first) {
+            pages.drop_frame(frame, false);
+        }
+        for page in freed.first.0..freed.first.0 + freed.pages {
+            assert!(!self.live.get(page), "a live page is made available");
+            assert!(self.available.insert(page), "a page is made available twice");
         }
     }
 
@@ -339,6 +343,20 @@ impl Space {
         for freed in self.unpinned.split_off(rest) {
             self.route(pages, freed);
         }
+    }
+
+    /// Makes the pages reusable that were both allocated and freed since the last commit. No tree contains them. Returns the
+    /// number of those that a spill has written.
+    ///
+    /// They must get a later transaction ID when they are reused. Otherwise a lost write would go unnoticed.
+    pub fn reuse_uncommitted(&mut self, pages: &mut Pages) -> u64 {
+        let last_commit = self.last_commit;
+        let unreachable =
+            Vec::from_iter(self.uncommitted.extract_if(.., |it| it.allocated > last_commit));
+        let spilled = unreachable.iter().filter(|it| it.allocated < it.freed);
+        let count = spilled.map(|it| u64::from(it.pages)).sum();
+        unreachable.into_iter().for_each(|freed| self.make_available(pages, freed));
+        count
     }
 
     pub fn commit(&mut self, pages: &mut Pages, txn: TxnId) {

@@ -13,6 +13,8 @@
 //! A read view ([`ReadView`]) pins a committed version. It is free to take and never blocks the writer, which copies
 //! the pages it changes. Another thread can read it through a read guard ([`ReadGuard`]).
 //!
+//! A transaction that takes long can be suspended ([`suspension`]). Reads then see the last commit.
+//!
 //! Each entry has a *counted* flag. Inner nodes store the number of counted entries in each subtree, so counting the
 //! counted entries of a key range takes logarithmic time.
 //!
@@ -50,6 +52,7 @@ mod poison;
 mod read_guard;
 mod read_view;
 mod scrub;
+mod suspension;
 mod table;
 mod transaction;
 mod verify;
@@ -94,6 +97,9 @@ pub struct Store {
     /// Whether the open transaction has changed anything.
     uncommitted: bool,
     committed: Committed,
+    /// Pins the last commit during a transaction that may be suspended.
+    held: Option<ReadView>,
+    is_suspended: bool,
     checkpoints: Checkpoints,
     /// Number of already checkpointed pages that have been modified since the last checkpoint began. The next
     /// checkpoint has to write them again.
@@ -113,6 +119,8 @@ impl Store {
     /// Ends the transaction, which makes its writes visible to new read views and checkpoints. `mark` is the index of
     /// the last applied Raft log entry, and is stored with the commit.
     pub fn commit(&mut self, mark: u64) {
+        assert!(!self.is_suspended, "a commit of half a transaction");
+        self.held = None;
         // A new mark alone is a commit too: a checkpoint must record it before the log can be truncated.
         if !self.uncommitted && mark == self.committed.mark {
             return;
@@ -153,9 +161,10 @@ impl Store {
         self.uncommitted
     }
 
-    /// A view of the current state, including uncommitted changes.
+    /// A view of the current state, including uncommitted changes unless their transaction is suspended.
     pub fn view(&self) -> View<'_> {
-        View { pages: self.pages.for_view(), roots: &self.roots }
+        let roots = if self.is_suspended { &self.committed.roots } else { &self.roots };
+        View { pages: self.pages.for_view(), roots }
     }
 
     /// Finds the parts of the file that some reads need but that are not in the page cache, so that the caller can load
@@ -180,10 +189,10 @@ impl Store {
     /// Returns a read view: an unchanging version of the store as of the last commit.
     ///
     /// # Panics
-    /// If the open transaction has uncommitted changes. It modifies pages in place, so the previous commit is intact
-    /// only between transactions.
+    /// If the open transaction has uncommitted changes, and is not suspended. It modifies pages in place, so the
+    /// previous commit is intact only between transactions.
     pub fn read_view(&mut self) -> ReadView {
-        assert!(!self.uncommitted, "a read view within a transaction");
+        assert!(!self.uncommitted || self.is_suspended, "a read view within a transaction");
         self.space.drop_readers(&mut self.pages);
         // All read views of one commit share a pin, which keeps the list that `Space::blocker` searches short.
         let root = match self.space.newest_reader() {

@@ -89,6 +89,8 @@ impl Store {
             roots,
             txn: txn.next(),
             uncommitted: false,
+            held: None,
+            is_suspended: false,
             committed: Committed { txn, mark, roots },
             checkpoints: Checkpoints::new(meta.checkpoint_no, mark, has_unusable_meta),
             rewritten_pages: 0,

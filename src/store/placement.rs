@@ -35,7 +35,7 @@ impl Store {
                 continue;
             }
             let page = self.pages.raw(id)?;
-            let root = self.view().roots.get(usize::from(page.tree().0));
+            let root = self.roots.get(usize::from(page.tree().0));
             let root = root.filter(|root| !root.is_empty()).ok_or(outdated(id))?;
             if page.kind() == KIND_OVERFLOW {
                 next = id.0 + self.pages.length_at(id)?;
@@ -55,7 +55,7 @@ impl Store {
 
     /// Looks up the key of the run at `id`, which must lead back to it.
     fn check_run(&self, id: PageId, first: &Page, uncached: Uncached) -> Result<(), Corruption> {
-        let (view, value_len) = (self.view(), overflow::value_len(first) as u32);
+        let (view, value_len) = (self.writer_view(), overflow::value_len(first) as u32);
         let run = view.pages.run(OverflowRef { page: id, value_len, txn: first.txn() })?;
         let look_up = || view.get(first.tree(), overflow::key(run));
         if uncached == Uncached::Skip && !self.pages.read_missing_ahead(|| _ = look_up()) {

@@ -351,21 +351,14 @@ impl StoreDisk {
                 self.memory.write(offset, &data);
                 self.unsynced.push((offset, data));
             }
-            store::Op::Sync => {
-                for (offset, data) in self.unsynced.drain(..) {
-                    self.durable[offset as usize..][..data.len()].copy_from_slice(&data);
-                }
-                if let Some(len) = self.cut.take() {
-                    self.durable.truncate(len as usize);
-                }
-            }
+            store::Op::Sync => self.sync(),
             store::Op::Grow { .. } if self.is_full => return Done::NoSpace,
             store::Op::Grow { len } => {
-                assert!(self.unsynced.is_empty() && len > self.len);
+                assert!(len > self.len);
+                // A spill may have left writes, and growing syncs the file.
+                self.sync();
                 self.memory.write(self.len, &vec![0; (len.min(self.len_max) - self.len) as usize]);
                 self.len_max = self.len_max.max(len);
-                self.durable.truncate(self.len as usize);
-                self.cut = None;
                 self.durable.resize(len as usize, 0);
                 self.len = len;
             }
@@ -376,6 +369,15 @@ impl StoreDisk {
             }
         }
         Done::Done
+    }
+
+    fn sync(&mut self) {
+        for (offset, data) in self.unsynced.drain(..) {
+            self.durable[offset as usize..][..data.len()].copy_from_slice(&data);
+        }
+        if let Some(len) = self.cut.take() {
+            self.durable.truncate(len as usize);
+        }
     }
 
     /// Discards the in-flight operation `id`, so that it never completes and never becomes durable.

@@ -377,6 +377,9 @@ impl Member {
         if let Some(interval_ms) = self.params.lease_checkpoint_ms {
             node.checkpoint_leases_every(interval_ms);
         }
+        if let Some((cost, spill_bytes)) = self.params.slices {
+            ringd::internals::slice_all_writes(&mut node, cost, spill_bytes);
+        }
         self.kept_index = self.kept_index.max(node.raft().commit_index().0);
         (self.has_data, self.facts.id) = (true, metadata.member_id);
         let revision = node.applier.mvcc.current_revision();

@@ -180,6 +180,8 @@ pub struct Params {
     pub clocks_jump: bool,
     /// Whether lagging members can catch up from the leader's log files. If not, they get a snapshot.
     pub reads_log: bool,
+    /// If set, all deletions and transactions run in slices of this cost, and spill at this many bytes of dirty pages.
+    pub slices: Option<(u64, u64)>,
 }
 
 fn maybe(random: &mut Random, most: u64) -> u64 {
@@ -270,6 +272,7 @@ impl Params {
             mail_us: releases.pick(&[20, 500, 20_000]),
             writes_ahead: releases.one_in(2),
             reads_log: !seed.is_multiple_of(4),
+            slices: None,
         };
         // A disk that writes one record at a time cannot keep up with many clients. In a long run, they would also
         // build a snapshot that takes longer to transfer than the cluster is given to converge.
@@ -283,6 +286,13 @@ impl Params {
         // The checks of the archive know only one history.
         params.backs_up = seed % 3 == 1 && params.disaster.is_none();
         params
+    }
+
+    pub fn add_slices(&mut self, random: &mut Random) {
+        // A slow disk cannot keep up with a spill for each slice.
+        let is_fast = self.store_op_us.1 < 2_000;
+        let spill_bytes = if is_fast { random.pick(&[0, 128 << 10]) } else { 1 << 20 };
+        self.slices = Some((random.pick(&[0, 5_000]), spill_bytes));
     }
 
     fn add_disaster(&mut self, disaster: Disaster, random: &mut Random) {

@@ -6,6 +6,7 @@ use prost::Message;
 use crate::mvcc::{
     HashKv, HashKvValue, LargeResponse, Mvcc, MvccError, Progress, Reader, Reply, Revision,
 };
+use crate::mvcc::{Interval, LongWrite, Path, Write};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, ResponseHeader,
@@ -69,6 +70,31 @@ impl Fixture {
     pub fn txn(&mut self, request: &TxnRequest) -> Result<TxnResponse, MvccError> {
         let reply = self.mvcc.txn(&mut self.store, request, &|lease| lease < 100)?;
         Ok(TxnResponse::decode(&with_header(&self.reader(), reply)[..]).unwrap())
+    }
+
+    /// Runs `write` in slices of this `cost`. Between them, it checks that readers see the earlier state, and spills.
+    pub fn write_in_slices(&mut self, write: Write<'_>, path: Path, cost: u64) -> Reply {
+        self.store.commit(self.store.committed_mark());
+        self.store.allow_suspension();
+        let keys = |it: &Fixture| it.reader().count(Interval::new(b"\0", b"\0"), 0).unwrap();
+        let (before, mut long) = (keys(self), LongWrite::new(&self.mvcc, path));
+        for slice in 0.. {
+            if let Some(reply) = long.run((&mut self.mvcc, &mut self.store), write, cost).unwrap() {
+                return reply;
+            }
+            self.store.suspend();
+            if slice % 3 == 1 {
+                self.store.begin_spill();
+                self.disk.run(&mut self.store);
+                assert_eq!(self.store.dirty_bytes(), 0);
+            }
+            assert!(!self.store.begin_checkpoint());
+            assert_eq!(keys(self), before);
+            let next = Revision::new(self.mvcc.current_revision() + 1, 0);
+            assert!(self.reader().changes(next).next().unwrap().is_none());
+            self.store.resume();
+        }
+        unreachable!("the loop has no end")
     }
 
     pub fn compact(&mut self, revision: i64) -> Result<(), MvccError> {

@@ -10,8 +10,8 @@ use super::fixture::{
 };
 use super::model::{Change, Model, Rejected, in_interval};
 use crate::mvcc::{
-    Chunk, HashKv, Import, Interval, LargeRange, LargeResponse, Mvcc, MvccError, Progress,
-    RangeOutcome, RangeStream, Reader, Reply, Revision, Revisions, export, is_read_only,
+    Chunk, HashKv, Import, Interval, LargeRange, LargeResponse, Mvcc, MvccError, Path, Progress,
+    RangeOutcome, RangeStream, Reader, Reply, Revision, Revisions, Write, export, is_read_only,
 };
 use crate::proto::etcdserverpb::compare::TargetUnion;
 use crate::proto::etcdserverpb::{
@@ -216,6 +216,7 @@ impl Simulation {
         // Compressed and uncompressed versions of a key follow each other.
         self.responder.mvcc.set_compression(!self.random.one_in(10));
         self.follower.mvcc.set_compression(self.random.one_in(4));
+        let slice_cost = self.random.pick(&[None, Some(0), Some(5_000)]);
         match self.random.below(20) {
             0..8 => {
                 let request = self.random.put();
@@ -227,7 +228,14 @@ impl Simulation {
             }
             8..11 => {
                 let request = self.random.delete();
-                let reply = self.responder.delete_request(&request).unwrap();
+                let reply = match slice_cost {
+                    Some(cost) => self.responder.write_in_slices(
+                        Write::Delete(&request),
+                        Path::default(),
+                        cost,
+                    ),
+                    None => self.responder.delete_request(&request).unwrap(),
+                };
                 self.follower.delete_request(&request).unwrap();
                 let expected = self.model.delete_range(&request).encode_to_vec();
                 let reply = with_header(&self.responder.reader(), reply);
@@ -246,8 +254,13 @@ impl Simulation {
                         expected,
                     );
                 }
-                let Fixture { store, mvcc, .. } = &mut self.responder;
-                let reply = mvcc.txn(store, &request, &lease_exists);
+                let (responder, mut path) = (&mut self.responder, Path::default());
+                let reply = match slice_cost {
+                    Some(cost) => path
+                        .validate(&responder.reader(), &request, &lease_exists)
+                        .map(|()| responder.write_in_slices(Write::Txn(&request), path, cost)),
+                    None => responder.mvcc.txn(&mut responder.store, &request, &lease_exists),
+                };
                 let Fixture { store, mvcc, .. } = &mut self.follower;
                 mvcc.txn_without_response(store, &request, &lease_exists).ok();
                 let reader = self.responder.reader();
@@ -259,11 +272,10 @@ impl Simulation {
             16 => {
                 let lease = self.random.pick(&LEASES);
                 let expected = self.model.delete_lease_keys(lease);
-                for fixture in [&mut self.responder, &mut self.follower] {
-                    let deleted =
-                        fixture.mvcc.delete_lease_keys(&mut fixture.store, lease).unwrap();
-                    assert_eq!(deleted, expected);
-                }
+                let Fixture { store, mvcc, .. } = &mut self.follower;
+                assert_eq!(mvcc.delete_lease_keys(store, lease).unwrap(), expected);
+                let cost = slice_cost.unwrap_or(u64::MAX);
+                self.responder.write_in_slices(Write::Revoke(lease), Path::default(), cost);
             }
             17 => {
                 let newest = self.model.current + 1;

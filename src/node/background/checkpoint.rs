@@ -57,6 +57,11 @@ const HEAP_BYTES_MAX: u64 = 384 << 20;
 /// that they do not slow down clients.
 const BACKGROUND_DIRTY_BYTES: u64 = 64 << 20;
 
+/// A suspended entry waits for a spill at this many bytes of dirty pages.
+const SPILL_BYTES: u64 = CHANGED.total;
+/// An entry that changes its spilled pages again may keep that many more, up to this share of the memory budget.
+const RESPILLED_SHARE: u64 = 5;
+
 /// Three thresholds on the bytes of dirty store pages: one starts a checkpoint, one makes the checkpoint write at full
 /// speed, and one throttles clients. The thresholds are just large enough for checkpoints to run back to back; larger
 /// ones would waste memory.
@@ -109,6 +114,12 @@ pub struct CheckpointPolicy {
     /// Size in bytes above which a store counts as large, and may keep more dirty pages in memory. Only tests use a
     /// value other than [`LARGE_BYTES`].
     large_bytes: u64,
+    /// Only tests use a value other than [`SPILL_BYTES`].
+    pub spill_bytes: u64,
+    /// Whether a slice of an entry has run since the last spill began.
+    has_new_slice: bool,
+    /// The bytes of spilled pages that the suspended entry has modified again.
+    respilled_bytes: u64,
 }
 
 impl CheckpointPolicy {
@@ -132,7 +143,26 @@ impl CheckpointPolicy {
             extra_max: 0,
             extra_at_begin: 0,
             large_bytes: LARGE_BYTES,
+            spill_bytes: SPILL_BYTES,
+            has_new_slice: false,
+            respilled_bytes: 0,
         }
+    }
+
+    pub fn applied_slice(&mut self) {
+        self.has_new_slice = true;
+    }
+
+    /// Whether a suspended entry must wait until its pages are written. On a full disk it goes on in memory, because it may
+    /// be the deletion that frees space.
+    pub fn needs_spill(&self, store: &Store) -> bool {
+        self.has_new_slice
+            && store.is_suspended()
+            && !store.is_short_of_space()
+            && store.dirty_bytes()
+                >= self.memory.share(self.spill_bytes)
+                    + self.extra(store)
+                    + self.respilled_bytes.min(self.memory.limit_bytes / RESPILLED_SHARE)
     }
 
     /// Records that entries of `bytes` bytes were applied.
@@ -296,7 +326,7 @@ impl CheckpointPolicy {
 
     /// Whether a checkpoint is running that will make the store durable up to the applied index `mark`.
     pub fn is_running_to(&self, store: &Store, mark: u64) -> bool {
-        store.checkpoint_running() && self.begun_mark >= mark
+        store.checkpoint_running() && !store.is_spilling() && self.begun_mark >= mark
     }
 
     /// Whether the checkpoint for which `request_run` returned `ticket` is durable.
@@ -311,6 +341,16 @@ impl CheckpointPolicy {
 
     /// Begins a checkpoint if one is due, or advances the running one. `idle` means that no client is writing.
     pub fn run(&mut self, store: &mut Store, now_ms: u64, idle: bool) {
+        if !store.is_suspended() {
+            self.respilled_bytes = 0;
+        } else if self.needs_spill(store) {
+            // A running checkpoint must end first.
+            self.allowed_bytes = u64::MAX;
+            if !store.checkpoint_running() {
+                self.respilled_bytes += store.begin_spill();
+                self.has_new_slice = false;
+            }
+        }
         if store.checkpoint_running() {
             return self.pace(store, now_ms, idle);
         }
@@ -405,6 +445,9 @@ impl CheckpointPolicy {
         if store.checkpoint_running() {
             // If an operation is permitted, its completion wakes the node. Only pacing needs a timer.
             return if self.permits(store) { u64::MAX } else { now_ms + PACE_MS };
+        }
+        if store.is_suspended() {
+            return if self.needs_spill(store) { now_ms } else { u64::MAX };
         }
         let changed = !store.is_durable();
         let due = if self.demanded || (changed && self.is_urgent(store)) {

@@ -168,6 +168,11 @@ impl Node {
         self.update_corrupt_alarm();
         self.check_hashes();
         let idle = self.requests.proposals.len() == 0 && self.background.is_idle(now_ms);
+        if self.applier.store.is_suspended() {
+            // Nothing else may write until the entry ends.
+            self.background.checkpoint.run(&mut self.applier.store, now_ms, idle);
+            return Ok(());
+        }
         self.keep_pace()?;
         let may_be_damaged = self.may_be_damaged();
         let background = &mut self.background;
@@ -271,6 +276,9 @@ impl Node {
         if !self.has_store_file() {
             return u64::MAX;
         }
+        if store.is_suspended() {
+            return deadline;
+        }
         // A finished page load wakes the node. A deadline would only make it spin until then.
         let is_loading = self.is_loading(background.pages);
         if background.pace.behind > 0 && !is_loading {
@@ -290,6 +298,11 @@ impl Node {
     /// Sets how many bytes of memory are free. A large store uses a part of them.
     pub fn set_memory(&mut self, bytes: u64) {
         self.background.checkpoint.set_memory(bytes);
+    }
+
+    #[cfg(any(test, feature = "internals"))]
+    pub(crate) fn set_spill_bytes(&mut self, bytes: u64) {
+        self.background.checkpoint.spill_bytes = bytes;
     }
 
     pub(crate) fn memory_budget(&self) -> MemoryBudget {

@@ -61,6 +61,10 @@ impl Node {
         let Some(request) = self.store_request().filter(|_| self.chosen_source().is_none()) else {
             return false;
         };
+        // The effects are final only after a suspended entry.
+        if self.applier.store.is_suspended() {
+            return true;
+        }
         let ready = self.integrity.last_effects.ready.filter(|it| it.0 == request.transfer);
         let (_, since_ms) = ready.unwrap_or((request.transfer, self.now_ms));
         if ready.is_none() {

@@ -1,6 +1,6 @@
 //! Applies committed entries in batches, and reports each outcome for the request that waits for it.
 
-use crate::apply::envelope;
+use crate::apply::{Slices, envelope};
 use crate::node::limits::{
     APPLY_BYTES_MAX, APPLY_COST_MAX, APPLY_ENTRIES_MAX, APPLY_ENTRIES_MIN, APPLY_SHARE,
 };
@@ -20,6 +20,8 @@ impl Node {
         // Split large batches, so that the first clients get their responses and send again while the rest is applied.
         let open = self.requests.proposals.len().max(self.requests.committed.len());
         let most = (open / APPLY_SHARE).clamp(APPLY_ENTRIES_MIN, APPLY_ENTRIES_MAX);
+        // The batch ends with a suspended entry. Otherwise a series of them would leave no moment for a checkpoint.
+        let most = if self.applier.store.is_suspended() { 1 } else { most };
         let (mut is_changed, mut requests) = (false, None);
         // Set for each batch, because the level may have risen, or a snapshot may have replaced the applier.
         self.applier.mvcc.set_compression(self.may_compress());
@@ -44,6 +46,8 @@ impl Node {
             let outcome = match entry.kind {
                 EntryKind::Normal => {
                     let Some(outcome) = self.apply_request(&entry, now_ms)? else {
+                        self.background.loaded(now_ms);
+                        self.background.checkpoint.applied_slice();
                         self.requests.entry_cost += self.applier.store.cost() - cost;
                         self.requests.committed.push_front(entry);
                         break;
@@ -74,7 +78,10 @@ impl Node {
             self.background.loaded(now_ms);
             self.background.checkpoint.applied(bytes);
             // Commit once per batch, not per entry. The applied index is part of the same transaction.
-            self.applier.commit()?;
+            // A suspended entry has committed those before it.
+            if !self.applier.store.is_suspended() {
+                self.applier.commit()?;
+            }
             requests.inspect(|requests| self.mark_backup_time(*requests, bytes));
             let index = self.applier.applied_index();
             self.raft.applied(LogIndex(index));
@@ -88,12 +95,29 @@ impl Node {
 
     /// Whether the next committed entry can be applied without waiting for the disk.
     pub(in crate::node) fn can_apply(&self) -> bool {
+        let store = &self.applier.store;
+        if store.is_suspended() {
+            let waits = store.is_spilling() || self.background.checkpoint.needs_spill(store);
+            // A snapshot from the leader drops the waiting entries.
+            return !waits && !self.requests.committed.is_empty();
+        }
         self.requests
             .committed
             .front()
             .is_some_and(|entry| !self.entry_waits_for_pages(entry.index))
             && !self.holds_replay()
             && !self.is_store_final()
+    }
+
+    /// Sets the work on one entry in a turn. Without a driver for the store's writes, it must be unlimited.
+    pub(crate) fn set_slices(&mut self, slices: Slices) {
+        self.requests.slices = slices;
+    }
+
+    /// Makes every write that can pause do so after work of this `cost`.
+    #[cfg(feature = "internals")]
+    pub(crate) fn slice_all_writes(&mut self, cost: u64) {
+        self.set_slices(Slices { compared_keys: 3, weight_min: 0, cost });
     }
 
     /// Whether log replay at startup has to pause, because it dirties store pages faster than the disk writes them.

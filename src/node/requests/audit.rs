@@ -14,7 +14,6 @@ use crate::auth::{self, Identity};
 use crate::membership::Change;
 use crate::mvcc::{MvccError, Revision};
 use crate::node::Node;
-use crate::node::limits::COMPARED_KEYS_PER_TURN;
 use crate::node::limits::{AUDIT_GAP_CHANGES_MAX, AUDIT_ORIGINS_MAX};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::raft::Entry;
@@ -110,14 +109,14 @@ impl Node {
         now_ms: u64,
     ) -> Result<Option<Outcome>, Corruption> {
         let (index, term, unix_ms) = (entry.index.0, entry.term.0, self.unix_ms());
-        let (data, steps) = (&entry.data, COMPARED_KEYS_PER_TURN);
+        let (data, slices) = (&entry.data, self.requests.slices);
         let Some(audit) = self.requests.audit.as_mut().filter(|audit| audit.logged_to < index)
         else {
             return self.applier.apply_observed(
                 (index, term),
                 data,
                 now_ms,
-                steps,
+                slices,
                 |_, _, _, _| Ok(()),
             );
         };
@@ -126,7 +125,7 @@ impl Node {
             let applied = Applied { applier, id, user: &who.user, unix_ms };
             audit.request(applied, request, &entry.data, before).map_err(MvccError::into_corruption)
         };
-        self.applier.apply_observed((index, term), data, now_ms, steps, observe)
+        self.applier.apply_observed((index, term), data, now_ms, slices, observe)
     }
 
     pub(in crate::node) fn audit_change(&mut self, id: u64, change: &Change) {

@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use prost::Message;
 
 use crate::apply::Notice;
-use crate::apply::envelope::Kind;
+use crate::apply::envelope::{self, Kind};
 use crate::lease::LeaseId;
 use crate::node::limits::{LEASE_CHECKPOINT_MS, LEASE_REQUESTS_MAX, LEASE_RETRY_MS};
 use crate::node::message::PeerMessage;
@@ -93,6 +93,8 @@ pub(in crate::node) struct LeaseRequests {
     /// The last term in which this member, as a new leader, restored the leases' remaining TTLs from lease checkpoints
     /// (TTLs that earlier leaders saved in the log).
     resumed_term: Term,
+    /// The last read that [`Node::renew_during_long_entry`] has seen.
+    examined_read: u64,
     next_scan_ms: u64,
     responses: Vec<(u64, LeaseResponse)>,
 }
@@ -284,6 +286,32 @@ impl Node {
             requests.into_iter().for_each(|request| self.serve_lease_request(request));
         }
         true
+    }
+
+    /// Serves confirmed renewals although their read index is not applied, unless an entry before it may change their lease.
+    /// Otherwise one long entry would let the leases of other clients expire.
+    pub(super) fn renew_during_long_entry(&mut self) {
+        let (confirming, reads) = (&mut self.requests.leases.confirming, &self.requests.reads);
+        // Only the reads of this turn are new. The renewals of earlier ones are served, or must wait.
+        let first = self.requests.leases.examined_read + 1;
+        let new =
+            BTreeSet::from_iter(reads.iter().rev().map(|it| it.0).take_while(|id| *id >= first));
+        let Some(last) = new.last() else { return };
+        self.requests.leases.examined_read = *last;
+        let mut confirmed = confirming.iter_mut().filter(|(id, _)| new.contains(id)).peekable();
+        if confirmed.peek().is_none() || !self.raft.is_leader() {
+            return;
+        }
+        let changed = BTreeSet::from_iter(
+            self.raft.unapplied().flat_map(|it| envelope::changed_leases(&it.data)),
+        );
+        let is_safe = |it: &mut LeaseRequest| {
+            it.kind == RequestKind::Renew
+                && self.applier.lessor.contains(it.lease)
+                && !changed.contains(&it.lease.0)
+        };
+        let safe = Vec::from_iter(confirmed.flat_map(|(_, it)| it.extract_if(.., is_safe)));
+        safe.into_iter().for_each(|request| self.serve_lease_request(request));
     }
 
     fn serve_lease_request(&mut self, request: LeaseRequest) {

@@ -15,6 +15,8 @@ pub(super) mod root_user;
 use std::collections::VecDeque;
 
 use super::Refusal;
+use super::limits::APPLY_SLICES;
+use crate::apply::Slices;
 use crate::raft::{Entry, LogIndex};
 use lease_requests::LeaseRequests;
 use prefetch::Cold;
@@ -35,8 +37,9 @@ pub(super) struct Requests {
     pub proposals: Proposals,
     /// The apply cost of each outcome of the last turn, in the order of `Output::outcomes`.
     pub outcome_costs: Vec<u64>,
-    /// The apply cost so far of an entry whose compares take several turns.
+    /// The apply cost so far of an entry that takes several turns.
     entry_cost: u64,
+    slices: Slices,
     pub dedup: Deduplicator,
     pub refusals: Vec<(u64, Refusal)>,
     pub next_id: u64,
@@ -64,6 +67,7 @@ impl Requests {
             proposals: Proposals::default(),
             outcome_costs: Vec::new(),
             entry_cost: 0,
+            slices: APPLY_SLICES,
             dedup: Deduplicator::default(),
             refusals: Vec::new(),
             next_id: first_id,

@@ -28,6 +28,9 @@ impl Node {
                 output.reads.push(read);
             }
         }
+        if self.requests.entry_cost > 0 {
+            self.renew_during_long_entry();
+        }
     }
 
     /// Handles the result of a read that the node has requested for itself. Returns false for a client's read.

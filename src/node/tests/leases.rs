@@ -12,7 +12,7 @@ pub(super) fn grant(net: &mut Net, at: u64, lease: i64, ttl: i64) {
     net.until("a lease", |net| net.outcome(at, id).is_some_and(|result| result.is_ok()));
 }
 
-fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseResponse {
+pub(super) fn lease_response(net: &mut Net, at: u64, number: u64) -> LeaseResponse {
     let mut found = None;
     net.until("a lease response", |net| {
         let answers = &net.fixture(at).output.lease_answers;

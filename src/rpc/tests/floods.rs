@@ -8,7 +8,8 @@ use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUn
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    Compare, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
+    RangeResponse, RequestOp, TxnRequest, TxnResponse,
 };
 use crate::proto::ringdpb::TopRequest;
 use crate::proto::top::Top;
@@ -18,6 +19,9 @@ use crate::rpc::method::Method;
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const PUT: &str = "/etcdserverpb.KV/Put";
 const TXN: &str = "/etcdserverpb.KV/Txn";
+const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
+const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
+const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 /// About ten milliseconds.
 const TURN_COST_MAX: u64 = 10_000_000;
 
@@ -150,6 +154,44 @@ fn puts_that_keep_a_large_value_make_no_long_turn() {
         flood.call(0, PUT, &PutRequest { ignore_value: true, ..put("large", Vec::new()) });
     }
     assert!(flood.finish() > 10);
+}
+
+#[test]
+fn deletions_of_many_keys_make_no_long_turn_and_let_serializable_reads_pass() {
+    let delete =
+        DeleteRangeRequest { key: "key/".into(), range_end: "key0".into(), prev_kv: false };
+    let success = vec![op(Request::RequestDeleteRange(delete.clone()))];
+    let txn = TxnRequest { success, ..Default::default() };
+    for way in 0..3 {
+        let mut flood = Flood::new(2);
+        flood.time(0, GRANT, &LeaseGrantRequest { id: 1, ttl: 600 });
+        for batch in 0..50 {
+            let own = |n| PutRequest { lease: 1, ..put(&format!("key/{batch}/{n}"), vec![]) };
+            let success = Vec::from_iter((0..1_000).map(|n| op(Request::RequestPut(own(n)))));
+            flood.time(0, TXN, &TxnRequest { success, ..Default::default() });
+        }
+        match way {
+            0 => flood.call(0, DELETE, &delete),
+            1 => flood.call(0, TXN, &txn),
+            _ => flood.call(0, REVOKE, &LeaseRevokeRequest { id: 1 }),
+        }
+        (0..3).for_each(|_| flood.turn());
+        let count = RangeRequest { range_end: "key0".into(), count_only: true, ..get("key/") };
+        assert_eq!(flood.time(1, RANGE, &RangeRequest { serializable: true, ..count.clone() }), 1);
+        assert_eq!(flood.open.len(), 1);
+        flood.time(1, RANGE, &count);
+        let counts = [1, 3].map(|it| flood.peers[1].answers[&it].message::<RangeResponse>().count);
+        assert_eq!(counts, [50_000, 0]);
+    }
+}
+
+#[test]
+fn transaction_that_keeps_many_large_values_makes_no_long_turn() {
+    let mut flood = Flood::new(1);
+    flood.fill(60, 300_000);
+    let keep = |n| PutRequest { ignore_value: true, ..put(&format!("key/{n}"), Vec::new()) };
+    let success = Vec::from_iter((0..60).map(|n| op(Request::RequestPut(keep(n)))));
+    assert!(flood.time(0, TXN, &TxnRequest { success, ..Default::default() }) > 5);
 }
 
 #[test]

@@ -151,6 +151,7 @@ fn catch_up(node: &mut Node, last: u64) -> Result<(), String> {
     // A sole voter commits its whole log when it elects itself, whatever commit index it has recorded.
     let is_alone = node.raft().configuration().is_sole_voter(node.raft().id());
     let target = if is_alone { last } else { node.raft().commit_index().0 };
+    node.set_slices(crate::apply::Slices::UNLIMITED);
     let mut idle = 0;
     while node.applier.applied_index() < target {
         let before = node.applier.applied_index();

@@ -1,0 +1,106 @@
+//! Entries that take many turns.
+
+use super::cluster::Net;
+use super::leases::{grant, lease_response};
+use super::*;
+use crate::lease::LeaseId;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, RequestOp, TxnRequest};
+
+/// Each turn deletes a leaf or two.
+const SMALL: Slices = Slices { cost: 50_000, ..APPLY_SLICES };
+
+/// Proposes puts of `count` keys that begin with `k`.
+fn propose_keys(node: &mut Node, count: usize, lease: i64) -> u64 {
+    let put =
+        |n| PutRequest { key: format!("k{n:04}{:200}", "").into(), lease, ..Default::default() };
+    let ops = (0..count).map(|n| RequestOp { request: Some(Request::RequestPut(put(n))) });
+    let txn = TxnRequest { success: ops.collect(), ..Default::default() };
+    node.propose(Kind::Txn, &txn.encode_to_vec()).unwrap()
+}
+
+/// Returns a member that has begun to delete 4,000 keys.
+fn deleting(spill_bytes: u64) -> Fixture {
+    let mut fixture = Fixture::new();
+    fixture.settle();
+    propose_keys(fixture.node(), 4_000, 0);
+    (0..3).for_each(|_| fixture.settle());
+    fixture.node().set_slices(SMALL);
+    fixture.node().set_spill_bytes(spill_bytes);
+    let delete = DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+    fixture.node().propose(Kind::DeleteRange, &delete.encode_to_vec()).unwrap();
+    fixture.settle();
+    assert!(fixture.node().applier.store.is_suspended());
+    fixture
+}
+
+#[test]
+fn long_deletion_is_invisible_until_its_end_and_keeps_few_dirty_pages() {
+    let (mut fixture, mut turns) = (deleting(256 << 10), 0);
+    while fixture.node().applier.store.is_suspended() {
+        assert_eq!(fixture.node().applier.key_count().unwrap(), 4_000);
+        fixture.turn();
+        while fixture.drive_one(Queue::Store, u64::MAX) {}
+        let dirty_bytes = fixture.node().applier.store.dirty_bytes();
+        // A checkpoint may have to end before the first spill.
+        assert!(turns == 0 || dirty_bytes < 800 << 10, "{dirty_bytes} bytes after {turns} turns");
+        // The scrubber must not take a spilled page for an outdated one.
+        fixture.node().applier.store.check_paths(0..u32::MAX, store::Uncached::Wait).unwrap();
+        turns += 1;
+    }
+    assert!(turns > 20, "{turns}");
+    assert_eq!(fixture.node().applier.key_count().unwrap(), 0);
+    fixture.node().applier.store.check().unwrap();
+}
+
+#[test]
+fn spilled_pages_that_change_again_do_not_grow_the_file() {
+    let mut fixture = deleting(0);
+    let store = &mut fixture.node.as_mut().unwrap().applier.store;
+    let mut extents = Vec::new();
+    for round in 0..20_u8 {
+        fixture.disks.store.run(store);
+        store.resume();
+        store.put(store::Tree(0), b"again", &[round], false).unwrap();
+        store.suspend();
+        store.begin_spill();
+        extents.push(store.extent_bytes());
+    }
+    assert_eq!(extents[5], extents[19]);
+}
+
+#[test]
+fn crash_during_a_long_deletion_loses_nothing() {
+    for turns in [1, 7, 20] {
+        let mut fixture = deleting(64 << 10);
+        for _ in 0..turns {
+            fixture.turn();
+            (0..3).for_each(|_| fixture.store_op());
+        }
+        assert!(fixture.node().applier.store.is_suspended());
+        fixture.crash(&mut Random::new(turns));
+        (0..3).for_each(|_| fixture.settle());
+        assert_eq!(fixture.node().applier.key_count().unwrap(), 0);
+        assert_eq!(fixture.node().applier.mvcc.current_revision(), 3);
+        assert!(fixture.get(&format!("k0007{:200}", ""), 2).is_some());
+    }
+}
+
+#[test]
+fn other_leases_are_renewed_during_a_long_revocation() {
+    let mut net = Net::of(3);
+    let (leader, follower) = (net.leader(), net.follower());
+    [1, 2].into_iter().for_each(|lease| grant(&mut net, leader, lease, 60));
+    let id = propose_keys(net.node(leader), 4_000, 1);
+    net.until("the keys", |net| net.outcome(leader, id).is_some());
+    net.node(leader).set_slices(SMALL);
+    let revoke = LeaseRevokeRequest { id: 1 }.encode_to_vec();
+    net.node(leader).propose(Kind::LeaseRevoke, &revoke).unwrap();
+    net.until("a slice", |net| net.node(leader).applier.store.is_suspended());
+    let [revoked, other] = [1, 2].map(|lease| net.node(follower).renew_lease(LeaseId(lease)));
+    assert_eq!(lease_response(&mut net, follower, other), LeaseResponse::Renewed { ttl_s: 60 });
+    assert!(net.node(leader).applier.store.is_suspended());
+    assert_eq!(lease_response(&mut net, follower, revoked), LeaseResponse::Renewed { ttl_s: 0 });
+    net.settle();
+    net.common_digest();
+}
