@@ -1,16 +1,17 @@
 //! Catch-up scans: unsynced watchers read the history until they are synced.
 //!
 //! Many watchers share one scan, which reads each change once for all of them, in bounded steps. Watchers that are far
-//! behind and watchers that have nearly caught up use different scans.
+//! behind and watchers that have nearly caught up use different scans. So do heavy watchers and the others, because a scan
+//! is only as fast as its output.
 
 use std::collections::VecDeque;
 
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::events::{DeferredEvents, Events};
+use super::events::{Bounds, DeferredEvents, Events};
 use super::groups::GroupId;
-use super::{Limits, LongEvents, RESPONSE_COST_BYTES, Sink, WatchHub, WatcherSlot, work};
+use super::{Limits, RESPONSE_COST_BYTES, Sink, WatchHub, Watcher, WatcherSlot, work};
 use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
@@ -25,7 +26,7 @@ const NEAR_REVISIONS: i64 = 10_000;
 /// up to this size is buffered anyway, because that is cheaper than the second read. `SMALL_TOGETHER_BYTES` limits the
 /// total size of these extra responses.
 pub(super) const SMALL_BYTES: usize = 4 << 10;
-const SMALL_TOGETHER_BYTES: usize = 32 << 20;
+const SMALL_TOGETHER_BYTES: usize = 8 << 20;
 
 #[derive(Default)]
 pub(super) struct CatchUp {
@@ -52,6 +53,11 @@ struct CatchUpScan {
     events: Events,
     /// Number of buffered events, summed over all watchers that share this scan of past changes.
     pairs: usize,
+    /// The size of those events.
+    output_bytes: usize,
+    /// Whether one response has as many revisions as it may have.
+    has_full_response: bool,
+    is_heavy: bool,
     /// While buffered events are being sent, the index in `members` of the next watcher to send to. No more changes are
     /// read until this is `None` again.
     sending: Option<usize>,
@@ -68,6 +74,8 @@ struct Member {
     /// The indices of the buffered events for this watcher's next response. They span `revisions` revisions, of which
     /// `last` is the newest.
     events: Vec<u32>,
+    /// Replaces `events` if they did not fit into the buffer.
+    unbuffered: Option<Bounds>,
     revisions: u32,
     last: i64,
     /// Whether the watcher no longer takes part in this scan of past changes, because it became synced, went back to
@@ -83,22 +91,28 @@ impl CatchUp {
     /// Lets an unsynced watcher start catching up from revision `next`. The watcher joins a running scan of past
     /// changes that has not passed `next`, or starts a new scan. Returns false if it can join none and the maximum
     /// number of scans is running.
-    fn join(&mut self, slot: WatcherSlot, group: GroupId, next: i64, limits: Limits) -> bool {
+    fn join<S>(&mut self, slot: WatcherSlot, watcher: &Watcher<S>, limits: Limits) -> bool {
+        let Watcher { group, next, is_heavy, .. } = *watcher;
         let start = Revision::new(next, 0);
         // A scan only moves forwards, so it must not have passed the watcher's first revision.
         let will_reach = |scan: &CatchUpScan| {
-            scan.at <= start && scan.sending.is_none() && scan.members.len() < limits.members
+            scan.at <= start
+                && scan.is_heavy == is_heavy
+                && scan.sending.is_none()
+                && scan.members.len() < limits.members
         };
         let fitting = self.scans.iter().enumerate().filter(|(_, scan)| will_reach(scan));
         let nearest = fitting.max_by_key(|(_, scan)| scan.at).map(|(nth, scan)| (nth, scan.at));
-        let may_begin = self.scans.len() < limits.scans;
+        let heavy = self.scans.iter().filter(|scan| scan.is_heavy).count();
+        let may_begin =
+            self.scans.len() < limits.scans && !(is_heavy && heavy >= limits.scans.div_ceil(2));
         match nearest {
             // With no scan to spare, joining a distant one is better than waiting.
             Some((nth, at)) if !may_begin || next - at.main <= NEAR_REVISIONS => {
                 self.scans[nth].add(slot, group);
             }
             _ if may_begin => {
-                let mut scan = CatchUpScan::new(start);
+                let mut scan = CatchUpScan::new(start, is_heavy);
                 scan.add(slot, group);
                 self.scans.push_back(scan);
             }
@@ -109,13 +123,16 @@ impl CatchUp {
 }
 
 impl CatchUpScan {
-    fn new(at: Revision) -> CatchUpScan {
+    fn new(at: Revision, is_heavy: bool) -> CatchUpScan {
         CatchUpScan {
             at,
             members: Vec::new(),
             by_group: FxHashMap::default(),
             events: Events::default(),
             pairs: 0,
+            output_bytes: 0,
+            has_full_response: false,
+            is_heavy,
             sending: None,
             compact: 0,
             is_new: true,
@@ -130,7 +147,7 @@ impl CatchUpScan {
     fn add(&mut self, slot: WatcherSlot, group: GroupId) {
         self.by_group.entry(group).or_default().push(self.members.len() as u32);
         let (events, revisions, last, has_left) = (Vec::new(), 0, 0, false);
-        self.members.push(Member { slot, events, revisions, last, has_left });
+        self.members.push(Member { slot, events, unbuffered: None, revisions, last, has_left });
     }
 }
 
@@ -174,7 +191,7 @@ impl<S: Copy> WatchHub<S> {
             self.scans.unchecked -= 1;
             let Some(slot) = self.scans.waiting.pop_front() else { break };
             let Some(watcher) = self.get(slot) else { continue };
-            let (to, next, group) = (watcher.recipient(slot), watcher.next, watcher.group);
+            let (to, next) = (watcher.recipient(slot), watcher.next);
             if !sink.ready(to.stream) {
                 self.scans.wait(slot);
             } else if next < compact {
@@ -182,7 +199,7 @@ impl<S: Copy> WatchHub<S> {
                 sink.compacted(to, compact);
             } else if self.start_read_job(slot, sink) {
                 continue;
-            } else if self.scans.join(slot, group, next, self.limits) {
+            } else if self.scans.join(slot, &self.watchers[slot.index as usize], self.limits) {
                 self.watchers[slot.index as usize].needs_scan = false;
             } else {
                 self.scans.wait(slot);
@@ -241,7 +258,11 @@ impl<S: Copy> WatchHub<S> {
             };
             let main = change.revision.main;
             // Start sending only between revisions, because a response must contain whole revisions.
-            if main > scan.at.main && scan.events.bytes() >= limits.read_bytes {
+            let is_much = scan.has_full_response
+                || scan.events.is_full(scan.pairs, &limits)
+                || scan.events.bytes() >= limits.read_bytes
+                || scan.output_bytes >= limits.round_bytes;
+            if main > scan.at.main && is_much {
                 scan.at = Revision::new(main, 0);
                 scan.begin_to_send(compact);
                 return Ok(());
@@ -253,11 +274,11 @@ impl<S: Copy> WatchHub<S> {
             scan.at = change.revision.next();
             scan.events.next();
             self.groups.matching(change.key, &mut found);
-            let (mut watchers, mut looked_at) = (0, 0);
+            let (mut watchers, mut looked_at) = (0, found.len());
             for group in found.drain(..) {
                 let Some(members) = scan.by_group.get(&group) else { continue };
                 looked_at += members.len();
-                watchers += self.collect(scan, group, reader, &change, sink)?;
+                watchers += self.collect(scan, group, reader, &change)?;
             }
             left = left.saturating_sub(work(watchers, looked_at));
             if scan.pairs >= limits.pairs {
@@ -269,14 +290,15 @@ impl<S: Copy> WatchHub<S> {
     /// Buffers the event of `change` for the watchers in `scan` that watch the key range of `group`. Returns the number
     /// of watchers that will receive the event.
     fn collect(
-        &mut self,
+        &self,
         scan: &mut CatchUpScan,
         group: GroupId,
         reader: Reader<'_>,
         change: &Change<'_>,
-        sink: &mut dyn Sink<S>,
     ) -> Result<usize, MvccError> {
-        let CatchUpScan { members, by_group, events, pairs, .. } = scan;
+        let CatchUpScan {
+            members, by_group, events, pairs, output_bytes, has_full_response, ..
+        } = scan;
         let mut watchers = 0;
         let revision = change.revision.main;
         for nth in by_group.get(&group).into_iter().flatten() {
@@ -288,21 +310,23 @@ impl<S: Copy> WatchHub<S> {
             if !watcher.wants(change) {
                 continue;
             }
-            // The response has reached etcd's limit of revisions. Send it before the next revision begins.
-            if revision > member.last && member.revisions == self.limits.revisions {
-                *pairs -= member.events.len();
-                let (is_ready, _) = self.respond(reader, member, events, revision, sink)?;
-                if !is_ready {
-                    self.leave(member);
-                    continue;
-                }
-            }
             member.revisions += u32::from(revision > member.last);
             member.last = revision;
-            let bytes_max = self.limits.response_bytes;
-            member.events.push(events.add(reader, change, prev_kv, bytes_max)?);
-            *pairs += 1;
+            *has_full_response |= member.revisions >= self.limits.revisions;
             watchers += 1;
+            if let Some(bounds) = &mut member.unbuffered {
+                bounds.extend(change);
+            } else if events.is_full(*pairs, &self.limits)
+                && let Some(bounds) = events.overflow(&member.events, change)
+            {
+                *pairs -= std::mem::take(&mut member.events).len();
+                member.unbuffered = Some(bounds);
+            } else {
+                let event = events.add(reader, change, prev_kv, self.limits.response_bytes)?;
+                member.events.push(event);
+                *output_bytes += events.size(event);
+                *pairs += 1;
+            }
         }
         Ok(watchers)
     }
@@ -319,6 +343,7 @@ impl<S: Copy> WatchHub<S> {
     ) -> Result<(bool, usize), MvccError> {
         const NOTHING: (bool, usize) = (false, 0);
         let mut got = std::mem::take(&mut member.events);
+        let unbuffered = member.unbuffered.take();
         member.revisions = 0;
         let Some(watcher) = self.get(member.slot) else { return Ok(NOTHING) };
         let (to, prev_kv) = (watcher.recipient(member.slot), watcher.prev_kv);
@@ -329,19 +354,30 @@ impl<S: Copy> WatchHub<S> {
         let mut deferred = DeferredEvents::default();
         let bytes = events.complete(reader, numbers(), prev_kv, bytes_max, &mut deferred)?;
         let is_ready = sink.ready(to.stream);
-        if !is_ready {
-            let Some(bytes) = bytes.filter(|bytes| *bytes <= SMALL_BYTES) else {
+        let Some(bytes) = bytes.filter(|_| unbuffered.is_none()) else {
+            let bounds = unbuffered.unwrap_or_else(|| Bounds {
+                first: events.change(got[0]),
+                last: events.change(got[got.len() - 1]),
+                count: got.len() as u64,
+            });
+            // Compacted events cannot be reread, so their watcher will be cancelled.
+            if !is_ready
+                || bounds.first.main < reader.revisions().compact
+                || bounds.last.main >= next
+            {
                 return Ok(NOTHING);
-            };
+            }
+            self.send_long(member.slot, bounds, (next - 1, true), sink);
+            return Ok((true, bytes_max));
+        };
+        if !is_ready {
+            if bytes > SMALL_BYTES {
+                return Ok(NOTHING);
+            }
             self.scans.small_bytes += bytes;
             if self.scans.small_bytes > SMALL_TOGETHER_BYTES {
                 return Ok(NOTHING);
             }
-        }
-        let compact = reader.revisions().compact;
-        if bytes.is_none() && got.first().is_some_and(|event| events.revision(*event) < compact) {
-            // These events are compacted and cannot be reread, so the watcher will be cancelled.
-            return Ok(NOTHING);
         }
         let watcher = &mut self.watchers[member.slot.index as usize];
         // A watcher may have joined the scan ahead of its position, and must not move back.
@@ -349,14 +385,10 @@ impl<S: Copy> WatchHub<S> {
         if !got.is_empty() {
             watcher.active = true;
             self.events_total += got.len() as u64;
-            if bytes.is_some() {
-                sink.late_events(to, next - 1, &events.fields(numbers(), prev_kv, &deferred));
-            } else {
-                let changes = numbers().map(|number| events.change(number));
-                sink.long_events(to, next - 1, true, LongEvents::new(changes, prev_kv));
-            }
+            sink.late_events(to, next - 1, &events.fields(numbers(), prev_kv, &deferred));
+            reader.view().charge(bytes as u64);
         }
-        Ok((is_ready, bytes.unwrap_or(bytes_max)))
+        Ok((is_ready, bytes))
     }
 
     /// Moves an unsynced watcher from its scan of past changes back to the waiting queue. Once its stream can accept
@@ -397,15 +429,18 @@ impl<S: Copy> WatchHub<S> {
                 continue;
             }
             let next = scan.at.main;
+            let is_heavy =
+                scan.output_bytes >= self.limits.round_bytes && !member.events.is_empty();
             let (is_ready, bytes) = self.respond(reader, member, &scan.events, next, sink)?;
-            left = left.saturating_sub(bytes.max(RESPONSE_COST_BYTES));
+            left = left.saturating_sub(bytes + RESPONSE_COST_BYTES);
             let watcher = &mut self.watchers[member.slot.index as usize];
+            watcher.is_heavy |= is_heavy;
             // During a partial delivery, a newly synced watcher would miss the part that was already read.
             if watcher.next > self.notified && self.live.partial_revision().is_none() {
-                watcher.synced = true;
-                self.unsynced -= 1;
+                self.set_synced(member.slot.index, true);
                 member.has_left = true;
-            } else if !is_ready || watcher.next < compact {
+            } else if !is_ready || watcher.next < compact || is_heavy {
+                // A heavy watcher may never catch up, so it gives its place to those that wait.
                 self.leave(member);
             }
         }
@@ -445,7 +480,7 @@ impl CatchUpScan {
     /// part in this scan.
     fn finish_sending(&mut self) {
         self.events.clear();
-        self.pairs = 0;
+        (self.pairs, self.output_bytes, self.has_full_response) = (0, 0, false);
         if !self.members.iter().any(|member| member.has_left) {
             return;
         }

@@ -2,11 +2,13 @@
 //!
 //! One revision can delete a million keys, and their previous values may not fit in memory. So beyond a size limit,
 //! `prev_kv` is read only when the event is sent, and an oversized response becomes [`LongEvents`](super::LongEvents).
+//! Beyond a second limit, a watcher with many events keeps only their [`Bounds`].
 
 use std::ops::Range;
 
 use smallvec::SmallVec;
 
+use super::Limits;
 use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
@@ -18,6 +20,24 @@ pub(super) const EVENTS_FIELD: u8 = 11;
 /// Maximum number of `prev_kv` values that are read from the store to encode a watch response in one call. A response
 /// that needs more is encoded in several steps.
 const READ_AT_ONCE_MAX: usize = 1_000;
+
+/// A full buffer still takes this many events of this size for each watcher, because a streamed response blocks its stream.
+const FEW_EVENTS: usize = if cfg!(test) { 2 } else { 16 };
+const SMALL_EVENT_BYTES: usize = 4 << 10;
+
+/// The first and the last change of a watcher whose events are not buffered, and their number.
+#[derive(Clone, Copy)]
+pub(super) struct Bounds {
+    pub first: Revision,
+    pub last: Revision,
+    pub count: u64,
+}
+
+impl Bounds {
+    pub fn extend(&mut self, change: &Change<'_>) {
+        (self.last, self.count) = (change.revision, self.count + 1);
+    }
+}
 
 /// A buffer of watch events, each encoded once for all watchers that receive it. The buffer is cleared and reused to
 /// avoid allocations.
@@ -67,6 +87,20 @@ impl Events {
 
     pub fn bytes(&self) -> usize {
         self.bytes.len()
+    }
+
+    /// Whether the buffer takes only a few small events of each watcher from now on. `pairs` counts its events once for each
+    /// of their watchers.
+    pub fn is_full(&self, pairs: usize, limits: &Limits) -> bool {
+        self.bytes.len() + size_of_val(&self.events[..]) >= limits.buffer_bytes
+            || pairs >= limits.pairs / 4
+    }
+
+    /// If the full buffer must not take `change` for a watcher that has the `buffered` events, returns their bounds.
+    pub fn overflow(&self, buffered: &[u32], change: &Change<'_>) -> Option<Bounds> {
+        let first = buffered.first().map_or(change.revision, |it| self.change(*it));
+        (buffered.len() >= FEW_EVENTS || change.event_len(None) > SMALL_EVENT_BYTES)
+            .then_some(Bounds { first, last: change.revision, count: buffered.len() as u64 + 1 })
     }
 
     /// Starts a new event: the following calls of `add` are for the next put or delete.

@@ -79,7 +79,10 @@ pub struct GroupId(u32);
 pub struct Group {
     pub range: KeyRange,
     kind: Kind,
+    /// The synced watchers. Live delivery need not look at the others.
     pub members: SmallVec<[u32; 4]>,
+    /// The number of all watchers.
+    watchers: u32,
 }
 
 /// An index for finding the watched key ranges that contain a key. It holds the ranges that are neither single keys nor
@@ -112,9 +115,8 @@ impl Groups {
         &self.groups[id.0 as usize]
     }
 
-    /// Adds the watcher with the index `member` to the group of all watchers of `range`. Returns the group's ID, and
-    /// the watcher's position in the group.
-    pub fn join(&mut self, range: KeyRange, member: u32) -> (GroupId, u32) {
+    /// Counts an unsynced watcher in the group of all watchers of `range`.
+    pub fn join(&mut self, range: KeyRange) -> GroupId {
         let kind = range.kind();
         let groups = &self.groups;
         // Ranges with the same start and different ends have the same hash, so compare the whole range.
@@ -126,21 +128,32 @@ impl Groups {
             Some(id) => *id,
             None => self.insert(range, kind),
         };
-        let members = &mut self.groups[id.0 as usize].members;
-        members.push(member);
-        (id, members.len() as u32 - 1)
+        self.groups[id.0 as usize].watchers += 1;
+        id
     }
 
-    /// Removes the watcher at position `index` from the watcher group `id`. The group's last watcher moves into the
-    /// gap, and is returned so that the caller can record its new position.
-    pub fn leave(&mut self, id: GroupId, index: u32) -> Option<u32> {
+    /// Removes an unsynced watcher from its group.
+    pub fn leave(&mut self, id: GroupId) {
         let group = &mut self.groups[id.0 as usize];
-        group.members.swap_remove(index as usize);
-        if group.members.is_empty() {
+        group.watchers -= 1;
+        if group.watchers == 0 {
             self.remove(id);
-            return None;
         }
-        group.members.get(index as usize).copied()
+    }
+
+    /// Notes that the watcher with the index `member` is synced. Returns its position in the group.
+    pub fn add_synced(&mut self, id: GroupId, member: u32) -> u32 {
+        let members = &mut self.groups[id.0 as usize].members;
+        members.push(member);
+        members.len() as u32 - 1
+    }
+
+    /// Notes that the watcher at `position` is no longer synced. The last synced one moves into the gap, and is returned
+    /// so that the caller can record its new position.
+    pub fn remove_synced(&mut self, id: GroupId, position: u32) -> Option<u32> {
+        let members = &mut self.groups[id.0 as usize].members;
+        members.swap_remove(position as usize);
+        members.get(position as usize).copied()
     }
 
     fn insert(&mut self, range: KeyRange, kind: Kind) -> GroupId {
@@ -150,7 +163,7 @@ impl Groups {
             Kind::Prefix => *self.prefix_lengths.entry(range.start().len()).or_default() += 1,
             Kind::Other => self.ordered.stale = true,
         }
-        let group = Group { range, kind, members: SmallVec::new() };
+        let group = Group { range, kind, members: SmallVec::new(), watchers: 0 };
         let id = GroupId(self.groups.insert(group) as u32);
         let groups = &self.groups;
         self.table.insert_unique(hashed, id, |id| {
@@ -265,17 +278,19 @@ mod tests {
         for round in 0..4000 {
             if random.next_u64().is_multiple_of(3) && !places.is_empty() {
                 let member = random.next_u64() as usize % places.len();
-                if let Some((group, place)) = places[member].take()
-                    && let Some(moved) = groups.leave(group, place)
-                {
-                    places[moved as usize] = Some((group, place));
+                if let Some((group, place)) = places[member].take() {
+                    if let Some(moved) = groups.remove_synced(group, place) {
+                        places[moved as usize] = Some((group, place));
+                    }
+                    groups.leave(group);
                 }
             } else {
                 let (key, end) = (random_key(&mut random), random_key(&mut random));
                 let valid = end.is_empty() || end.as_ref() == b"\0" || key < end;
                 let range =
                     if valid { KeyRange::new(key, end) } else { KeyRange::From(key[..].into()) };
-                places.push(Some(groups.join(range.clone(), ranges.len() as u32)));
+                let group = groups.join(range.clone());
+                places.push(Some((group, groups.add_synced(group, ranges.len() as u32))));
                 ranges.push(range);
             }
             let key = random_key(&mut random);

@@ -1,7 +1,8 @@
-//! Watch responses that are too large to encode at once. Only the events' revisions are kept. The events are reread
-//! from a read view in bounded steps: once to measure the response, and once to send it.
+//! Watch responses that are too large to encode at once. Only their bounds are kept. The events are reread from a read
+//! view in bounded steps: once to measure the response, and once to send it.
 
-use super::events::EVENTS_FIELD;
+use super::events::{Bounds, EVENTS_FIELD};
+use super::{KeyRange, Sink, WatchHub, WatcherSlot};
 use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
@@ -10,20 +11,47 @@ use crate::mvcc::stored::Stored;
 
 /// The events of one oversized watch response, which are encoded incrementally.
 pub struct LongEvents {
-    changes: Vec<Revision>,
+    bounds: Bounds,
+    range: KeyRange,
+    no_put: bool,
+    no_delete: bool,
     prev_kv: bool,
-    /// The index of the next event to measure or write. `len` is the total encoded length of the events measured so
-    /// far.
-    next: usize,
+    /// The next change to measure or write. `len` is the total encoded length of the events measured so far.
+    next: Revision,
     len: u64,
+    /// The number of events that this pass has measured or written.
+    count: u64,
+}
+
+impl<S: Copy> WatchHub<S> {
+    /// Sends the watcher in `slot` its events within `bounds` as a streamed response. Its stream must be ready. It has then
+    /// received all events up to `revision`.
+    pub(super) fn send_long(
+        &mut self,
+        slot: WatcherSlot,
+        bounds: Bounds,
+        (revision, is_late): (i64, bool),
+        sink: &mut dyn Sink<S>,
+    ) {
+        let it = &mut self.watchers[slot.index as usize];
+        (it.next, it.active) = (revision + 1, true);
+        self.events_total += bounds.count;
+        let events = LongEvents {
+            bounds,
+            next: bounds.first,
+            range: self.groups.get(it.group).range.clone(),
+            no_put: it.no_put,
+            no_delete: it.no_delete,
+            prev_kv: it.prev_kv,
+            len: 0,
+            count: 0,
+        };
+        sink.long_events(it.recipient(slot), revision, is_late, events);
+    }
 }
 
 impl LongEvents {
-    pub(super) fn new(changes: impl Iterator<Item = Revision>, prev_kv: bool) -> LongEvents {
-        LongEvents { changes: changes.collect(), prev_kv, next: 0, len: 0 }
-    }
-
-    /// Adds up the encoded lengths of up to `events_max` more events. Returns the total length in bytes after the last
+    /// Adds up the encoded lengths of the events among `events_max` more changes. Returns the total length in bytes after the last
     /// event.
     pub fn measure(
         &mut self,
@@ -38,13 +66,13 @@ impl LongEvents {
         self.len += len;
         // Rewind for the writing pass.
         if is_over {
-            self.next = 0;
+            (self.next, self.count) = (self.bounds.first, 0);
         }
         Ok(is_over.then_some(self.len))
     }
 
-    /// Appends up to `events_max` more events, as complete fields of a `WatchResponse`. Stops before exceeding
-    /// `bytes_max`, but always writes at least one. Returns true after the last event.
+    /// Appends the events among `events_max` more changes, as complete fields of a `WatchResponse`. Stops before exceeding
+    /// `bytes_max`, except with the first event. Returns true after the last change.
     pub fn write(
         &mut self,
         reader: &Reader<'_>,
@@ -63,7 +91,7 @@ impl LongEvents {
         })
     }
 
-    /// Passes up to `events_max` more events to `take`, and stops early if `take` returns false. Returns true once no
+    /// Passes the events among `events_max` more changes to `take`, and stops early if `take` returns false. Returns true once no
     /// events are left.
     fn for_each(
         &mut self,
@@ -71,17 +99,23 @@ impl LongEvents {
         events_max: usize,
         mut take: impl FnMut(&Change<'_>, Option<Stored<'_>>) -> Result<bool, MvccError>,
     ) -> Result<bool, MvccError> {
-        let changes = reader.messages_ahead();
-        for revision in self.changes.iter().skip(self.next).take(events_max) {
-            let Some(change) = changes.change(*revision)? else {
-                return Err(MvccError::damaged("a change of a pinned state has vanished"));
-            };
-            let prev_kv = if self.prev_kv { reader.prev_kv(&change)? } else { None };
-            if !take(&change, prev_kv)? {
-                break;
+        let (mut changes, mut left) = (reader.changes(self.next), events_max);
+        while let Some(change) = changes.next()?.filter(|it| it.revision <= self.bounds.last) {
+            self.next = change.revision;
+            let Some(rest) = left.checked_sub(1) else { return Ok(false) };
+            left = rest;
+            let is_filtered = if change.delete { self.no_delete } else { self.no_put };
+            if !is_filtered && self.range.contains(change.key) {
+                let prev_kv = if self.prev_kv { reader.prev_kv(&change)? } else { None };
+                if !take(&change, prev_kv)? {
+                    return Ok(false);
+                }
+                self.count += 1;
             }
-            self.next += 1;
         }
-        Ok(self.next == self.changes.len())
+        if self.count < self.bounds.count {
+            return Err(MvccError::damaged("a change of a pinned state has vanished"));
+        }
+        Ok(true)
     }
 }

@@ -2,14 +2,18 @@
 //!
 //! Most calls deliver all new revisions. A larger batch is read, and then sent, over several calls. `notified` advances
 //! only once all watchers have been offered the batch, and later revisions wait until then.
+//!
+//! Such a batch goes first to the users and connections that get the least of it. If it keeps later revisions waiting for
+//! long, the remaining watchers become unsynced. So the fan-out of one client does not delay the events of another.
 
-use std::collections::hash_map::IntoIter;
+use std::vec::IntoIter;
 
 use rustc_hash::FxHashMap;
 use smallvec::SmallVec;
 
-use super::events::{DeferredEvents, Events};
-use super::{LongEvents, RESPONSE_COST_BYTES, Sink, WatchHub, WatcherSlot, work};
+use super::events::{Bounds, DeferredEvents, Events};
+use super::{Owner, RESPONSE_COST_BYTES, Sink, WatchHub, WatcherSlot, work};
+use crate::mvcc::changes::Change;
 use crate::mvcc::error::MvccError;
 use crate::mvcc::reader::Reader;
 use crate::mvcc::revision::Revision;
@@ -17,7 +21,7 @@ use crate::mvcc::revision::Revision;
 /// Indices of a watcher's events in [`Events`].
 type EventIndices = SmallVec<[u32; 4]>;
 
-/// Sets how fast watch delivery speeds up while it lags behind the writes. After this many consecutive calls of
+/// Sets how fast the reading of changes speeds up while it lags behind the writes. After this many consecutive calls of
 /// `notify` that leave new revisions undelivered, one call may do twice the normal work.
 const BOOST_CALLS: usize = 32;
 
@@ -35,6 +39,8 @@ pub(super) struct LiveDelivery {
     /// sent. `set_aside_len` is their total number.
     set_aside: FxHashMap<WatcherSlot, EventIndices>,
     set_aside_len: usize,
+    /// The synced watchers whose events did not fit into `events`.
+    unbuffered: FxHashMap<WatcherSlot, Bounds>,
     sending: Option<Sending>,
     /// Number of consecutive calls of `notify` that left new revisions undelivered. Each one raises the next call's
     /// work limit, so that delivery outpaces the writes.
@@ -45,7 +51,9 @@ pub(super) struct LiveDelivery {
 struct Sending {
     /// The newest revision in the batch of events that is being sent.
     up_to: i64,
-    rest: IntoIter<WatcherSlot, EventIndices>,
+    rest: IntoIter<(WatcherSlot, EventIndices)>,
+    /// The number of calls that have ended with this batch unfinished, although later revisions waited.
+    late_calls: usize,
 }
 
 impl LiveDelivery {
@@ -63,7 +71,21 @@ impl LiveDelivery {
     pub fn clear(&mut self) {
         self.at = None;
         self.sending = None;
+        self.unbuffered.clear();
         self.forget();
+    }
+
+    /// Notes `change` in the bounds of a watcher, unless it may be buffered. `pairs` must be empty before each change.
+    fn skips_buffer(&mut self, slot: WatcherSlot, change: &Change<'_>) -> bool {
+        if let Some(bounds) = self.unbuffered.get_mut(&slot) {
+            bounds.extend(change);
+            return true;
+        }
+        let buffered = self.set_aside.get(&slot).map_or(&[][..], |it| it);
+        let Some(bounds) = self.events.overflow(buffered, change) else { return false };
+        self.set_aside_len -= self.set_aside.remove(&slot).map_or(0, |it| it.len());
+        self.unbuffered.insert(slot, bounds);
+        true
     }
 
     fn forget(&mut self) {
@@ -111,12 +133,10 @@ impl<S: Copy> WatchHub<S> {
         sink: &mut dyn Sink<S>,
     ) -> Result<(), MvccError> {
         let (limits, current) = (self.limits, reader.revisions().current);
-        let boost = live.boost;
-        let allowed = |of| of + of * boost / BOOST_CALLS;
-        let (mut left, mut bytes_left) = (allowed(limits.work), allowed(limits.sent_bytes));
+        let mut left = limits.work + limits.work * live.boost / BOOST_CALLS;
+        let mut bytes_left = limits.sent_bytes;
         // Finish the earlier delivery first, or a watcher could get newer events before older ones.
         if !self.resume_sending(reader, live, &mut bytes_left, sink)? {
-            live.boost += usize::from(live.partial_revision().is_some_and(|part| part < current));
             return Ok(());
         }
         let mut last = live.partial_revision().unwrap_or(self.notified);
@@ -126,12 +146,14 @@ impl<S: Copy> WatchHub<S> {
         while let Some(change) = changes.next()? {
             let main = change.revision.main;
             let is_next = main > last;
-            let is_much = live.events.bytes() >= limits.read_bytes
+            let is_full = !live.unbuffered.is_empty()
+                || live.events.is_full(live.pairs.len() + live.set_aside_len, &limits);
+            let is_much = is_full
+                || live.events.bytes() >= limits.read_bytes
                 || live.pairs.len() >= 4 * limits.pairs_at_once;
             // Deliver only between revisions, because a response must contain whole revisions.
             let is_due = is_next && (left == 0 || is_much);
             if is_due && !self.deliver(reader, live, main - 1, &mut bytes_left, sink)? {
-                live.boost += 1;
                 return Ok(());
             }
             if left == 0 {
@@ -144,22 +166,31 @@ impl<S: Copy> WatchHub<S> {
                 return Ok(());
             }
             last = main;
+            // A delivery has emptied the buffer.
+            let is_full = is_full && !is_due;
+            if is_full {
+                live.put_aside();
+            }
             live.events.next();
             self.groups.matching(change.key, &mut found);
-            let (before, mut looked_at) = (live.pairs.len(), 0);
+            let (mut watchers, mut looked_at) = (0, found.len());
             for group in found.drain(..) {
                 let members = &self.groups.get(group).members;
                 looked_at += members.len();
                 for index in members {
                     let watcher = &self.watchers[*index as usize];
-                    if watcher.synced && watcher.wants(&change) {
+                    if !watcher.wants(&change) {
+                        continue;
+                    }
+                    watchers += 1;
+                    if !(is_full && live.skips_buffer(watcher.slot(*index), &change)) {
                         let (prev_kv, bytes_max) = (watcher.prev_kv, limits.response_bytes);
                         let event = live.events.add(reader, &change, prev_kv, bytes_max)?;
                         live.pairs.push((watcher.slot(*index), event));
                     }
                 }
             }
-            left = left.saturating_sub(work(live.pairs.len() - before, looked_at));
+            left = left.saturating_sub(work(watchers, looked_at));
             if live.pairs.len() + live.set_aside_len >= limits.pairs {
                 self.shed(live);
             }
@@ -182,14 +213,19 @@ impl<S: Copy> WatchHub<S> {
     ) -> Result<bool, MvccError> {
         // A small batch is sent straight from the sorted pairs, without the hash map that a resumable delivery needs.
         let is_little = live.set_aside.is_empty()
+            && live.unbuffered.is_empty()
             && live.pairs.len() < 2 * self.limits.pairs_at_once
             && live.events.bytes() < self.limits.response_bytes;
-        let bytes = || live.pairs.iter().map(|(_, event)| live.events.size(*event)).sum();
-        if let Some(left) = is_little.then(bytes).and_then(|bytes| bytes_left.checked_sub(bytes)) {
-            *bytes_left = left;
+        let bytes = is_little.then(|| {
             // Sorting groups the pairs by watcher. Event indices ascend with the revision, so each watcher's events
             // stay in order.
             live.pairs.sort_unstable();
+            let responses = live.pairs.chunk_by(|a, b| a.0 == b.0).count();
+            let sizes = live.pairs.iter().map(|(_, event)| live.events.size(*event));
+            responses * RESPONSE_COST_BYTES + sizes.sum::<usize>()
+        });
+        if let Some(left) = bytes.and_then(|bytes| bytes_left.checked_sub(bytes)) {
+            *bytes_left = left;
             let mut deferred = DeferredEvents::default();
             for run in live.pairs.chunk_by(|a, b| a.0 == b.0) {
                 let events = run.iter().map(|(_, event)| *event);
@@ -200,13 +236,32 @@ impl<S: Copy> WatchHub<S> {
             return Ok(true);
         }
         live.put_aside();
-        let rest = std::mem::take(&mut live.set_aside).into_iter();
-        live.sending = Some(Sending { up_to, rest });
+        let mut rest = Vec::from_iter(live.set_aside.drain());
+        self.sort_by_share(&mut rest, &live.events);
+        live.sending = Some(Sending { up_to, rest: rest.into_iter(), late_calls: 0 });
         self.resume_sending(reader, live, bytes_left, sink)
     }
 
+    /// Sorts watchers by the bytes that their user gets, and then by those of their connection. The watchers of a
+    /// connection stay together, so that their responses share a system call.
+    fn sort_by_share(&self, watchers: &mut [(WatcherSlot, EventIndices)], events: &Events) {
+        let owner = |slot: WatcherSlot| self.get(slot).map_or(Owner::default(), |it| it.owner);
+        let mut connections = FxHashMap::<Owner, usize>::default();
+        for (slot, numbers) in &*watchers {
+            // One event stands for all, because a watcher may have very many.
+            let bytes = RESPONSE_COST_BYTES + numbers.len() * events.size(numbers[0]);
+            *connections.entry(owner(*slot)).or_default() += bytes;
+        }
+        let mut users = FxHashMap::<u16, usize>::default();
+        connections.iter().for_each(|(it, bytes)| *users.entry(it.user).or_default() += bytes);
+        watchers.sort_by_cached_key(|(slot, _)| {
+            let owner = owner(*slot);
+            (users[&owner.user], connections[&owner], owner.connection)
+        });
+    }
+
     /// Continues sending a partly sent batch of events to the synced watchers, until `bytes_left` is used up. Returns
-    /// true once the whole batch is sent.
+    /// true once the whole batch is sent, or its remaining watchers are unsynced.
     fn resume_sending(
         &mut self,
         reader: Reader<'_>,
@@ -216,18 +271,46 @@ impl<S: Copy> WatchHub<S> {
     ) -> Result<bool, MvccError> {
         let Some(sending) = &mut live.sending else { return Ok(true) };
         let mut deferred = DeferredEvents::default();
-        while *bytes_left > 0 {
-            let Some((slot, events)) = sending.rest.next() else {
-                self.notified = sending.up_to;
-                live.sending = None;
-                live.forget();
-                return Ok(true);
-            };
+        while *bytes_left > 0
+            && let Some((slot, events)) = sending.rest.next()
+        {
             let events = events.iter().copied();
             let bytes = self.offer_to(reader, slot, &live.events, events, &mut deferred, sink)?;
-            *bytes_left = bytes_left.saturating_sub(bytes.max(RESPONSE_COST_BYTES));
+            *bytes_left = bytes_left.saturating_sub(bytes + RESPONSE_COST_BYTES);
         }
-        Ok(false)
+        sending.late_calls += usize::from(sending.up_to < reader.revisions().current);
+        if sending.rest.len() > 0 && sending.late_calls <= self.limits.late_calls {
+            return Ok(false);
+        }
+        self.notified = sending.up_to;
+        let rest = std::mem::take(&mut sending.rest);
+        self.leave_behind(rest, &live.events);
+        // These come last, because each blocks its stream.
+        for (slot, bounds) in live.unbuffered.drain() {
+            let Some(stream) = self.get(slot).map(|it| it.stream) else { continue };
+            match sink.ready(stream) {
+                true => self.send_long(slot, bounds, (bounds.last.main, false), sink),
+                false => self.mark_unsynced(slot, bounds.first.main),
+            }
+        }
+        live.sending = None;
+        live.forget();
+        Ok(true)
+    }
+
+    /// Makes watchers unsynced, so that they read their buffered events from the store later.
+    fn leave_behind(
+        &mut self,
+        watchers: impl Iterator<Item = (WatcherSlot, EventIndices)>,
+        events: &Events,
+    ) {
+        for (slot, numbers) in watchers {
+            if self.get(slot).is_some_and(|watcher| watcher.synced) {
+                // A watcher has an entry only if it has an event, and the first one is the oldest.
+                self.mark_unsynced(slot, events.revision(numbers[0]));
+                self.watchers[slot.index as usize].is_heavy = true;
+            }
+        }
     }
 
     /// Sends a synced watcher one response with its events, and returns their size in bytes. The response header has
@@ -255,29 +338,25 @@ impl<S: Copy> WatchHub<S> {
         let bytes = events.complete(reader, numbers.clone(), prev_kv, bytes_max, deferred)?;
         let (count, last) = numbers.clone().fold((0, first), |(count, _), last| (count + 1, last));
         let revision = events.revision(last);
+        let Some(bytes) = bytes else {
+            let bounds = Bounds { first: events.change(first), last: events.change(last), count };
+            self.send_long(slot, bounds, (revision, false), sink);
+            return Ok(bytes_max);
+        };
         let watcher = &mut self.watchers[slot.index as usize];
         watcher.active = true;
         watcher.next = revision + 1;
         self.events_total += count;
-        if bytes.is_some() {
-            sink.events(to, revision, &events.fields(numbers, prev_kv, deferred));
-        } else {
-            let changes = numbers.map(|number| events.change(number));
-            sink.long_events(to, revision, false, LongEvents::new(changes, prev_kv));
-        }
-        Ok(bytes.unwrap_or(bytes_max))
+        sink.events(to, revision, &events.fields(numbers, prev_kv, deferred));
+        reader.view().charge(bytes as u64);
+        Ok(bytes)
     }
 
     /// Drops all buffered events, to bound memory when there are too many. The watchers that were to receive them
     /// become unsynced, and read them from the store later.
     fn shed(&mut self, live: &mut LiveDelivery) {
         live.put_aside();
-        for (slot, events) in std::mem::take(&mut live.set_aside) {
-            if self.get(slot).is_some_and(|watcher| watcher.synced) {
-                // A watcher has an entry only if it has an event, and the first one is the oldest.
-                self.mark_unsynced(slot, live.events.revision(events[0]));
-            }
-        }
+        self.leave_behind(live.set_aside.drain(), &live.events);
         live.forget();
     }
 }

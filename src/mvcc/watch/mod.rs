@@ -8,7 +8,7 @@
 //! - A synced watcher has been offered every event up to `notified`, and an unsynced one every event below its `next`.
 //!   So each event is sent once, in order, and in whole revisions.
 //! - A progress notification is never ahead of the events: it carries `notified`, and goes only to synced watchers.
-//! - A call reads and sends a bounded amount, however large a revision is. A compaction waits until the revisions that
+//! - A call reads, buffers and sends a bounded amount, however large a revision is. A compaction waits until the revisions that
 //!   it removes have been offered.
 //! - A [`WatcherSlot`] always identifies the same watcher. Using the slot of a removed watcher has no effect, and that
 //!   watcher's responses can be told apart from those of a later watcher at the same index.
@@ -45,8 +45,15 @@ struct Limits {
     /// Maximum work that one call spends on reading changes and matching them to watchers. The function [`work`] gives
     /// the cost of one change.
     work: usize,
-    /// Maximum bytes that one call sends. Each response counts as at least [`RESPONSE_COST_BYTES`].
+    /// Maximum bytes that one call sends. Each response adds [`RESPONSE_COST_BYTES`].
     sent_bytes: usize,
+    /// Maximum number of calls for which one batch of live events delays later revisions. The watchers that have not got
+    /// it by then become unsynced.
+    late_calls: usize,
+    /// A scan sends its events once its watchers together would get this many bytes. They then count as heavy.
+    round_bytes: usize,
+    /// The memory at which a buffer of events is full. Further events are read again while they are sent.
+    buffer_bytes: usize,
     /// Maximum number of queued unsynced watchers that one call of `catch_up` examines to see whether they can start
     /// catching up.
     checks: usize,
@@ -76,7 +83,10 @@ struct Limits {
 
 const LIMITS: Limits = Limits {
     work: 8_000,
-    sent_bytes: 6 << 20,
+    sent_bytes: 2 << 20,
+    late_calls: 6,
+    round_bytes: 16 << 20,
+    buffer_bytes: 16 << 20,
     checks: 2_000,
     read_bytes: 2 << 20,
     response_bytes: 4 << 20,
@@ -88,7 +98,7 @@ const LIMITS: Limits = Limits {
     far_revisions: 32,
 };
 
-const RESPONSE_COST_BYTES: usize = 1_000;
+const RESPONSE_COST_BYTES: usize = 500;
 
 /// The cost of processing one put or delete, which counts against `Limits::work`. `looked_at` watchers were checked for
 /// the change, and `watchers` of them receive its event.
@@ -159,6 +169,13 @@ type Generation = NonZeroU32;
 /// [`WatchHub::behind`] looks at no more watchers than this, which takes about a millisecond.
 const LISTED_MAX: usize = 500_000;
 
+/// Hashes of a watcher's user and connection. Under overload, those with the fewest events are served first.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Owner {
+    pub user: u16,
+    pub connection: u16,
+}
+
 struct Watcher<S> {
     stream: S,
     id: i64,
@@ -167,7 +184,9 @@ struct Watcher<S> {
     /// here.
     next: i64,
     group: GroupId,
+    /// The position among the synced watchers of the group.
     group_index: u32,
+    owner: Owner,
     synced: bool,
     no_put: bool,
     no_delete: bool,
@@ -178,6 +197,9 @@ struct Watcher<S> {
     /// Whether this unsynced watcher must get its next events from a shared scan of past changes, instead of having
     /// another thread read them.
     needs_scan: bool,
+    /// Whether this unsynced watcher is part of a large fan-out. Such watchers share no scan with others, and may take only
+    /// half of the scans.
+    is_heavy: bool,
     generation: Generation,
 }
 
@@ -240,7 +262,7 @@ impl<S: Copy> WatchHub<S> {
     /// `current`. That happens between installing a Raft snapshot and the call of [`WatchHub::replaced`].
     pub fn create(&mut self, new: NewWatcher<S>, current: i64) -> WatcherSlot {
         let index = self.watchers.vacant_key() as u32;
-        let (group, group_index) = self.groups.join(new.range, index);
+        let group = self.groups.join(new.range);
         // A revision that is partly delivered counts as past: a new synced watcher would miss the part already read.
         let offered = self.live.partial_revision().unwrap_or(self.notified);
         let synced = new.start_revision == 0 || new.start_revision > offered;
@@ -260,22 +282,48 @@ impl<S: Copy> WatchHub<S> {
             start_revision: new.start_revision,
             next,
             group,
-            group_index,
-            synced,
+            group_index: 0,
+            owner: Owner::default(),
+            synced: false,
             no_put: new.no_put,
             no_delete: new.no_delete,
             prev_kv: new.prev_kv,
             fragment: new.fragment,
             active: false,
             needs_scan: false,
+            is_heavy: false,
             generation,
         });
         let slot = WatcherSlot { index, generation };
-        if !synced {
-            self.unsynced += 1;
-            self.scans.wait(slot);
+        self.unsynced += 1;
+        match synced {
+            true => self.set_synced(index, true),
+            false => self.scans.wait(slot),
         }
         slot
+    }
+
+    pub(crate) fn set_owner(&mut self, slot: WatcherSlot, owner: Owner) {
+        self.watchers[slot.index as usize].owner = owner;
+    }
+
+    fn set_synced(&mut self, index: u32, is_synced: bool) {
+        let watcher = &mut self.watchers[index as usize];
+        match (std::mem::replace(&mut watcher.synced, is_synced), is_synced) {
+            (false, true) => {
+                watcher.group_index = self.groups.add_synced(watcher.group, index);
+                watcher.is_heavy = false;
+                self.unsynced -= 1;
+            }
+            (true, false) => {
+                let position = watcher.group_index;
+                if let Some(moved) = self.groups.remove_synced(watcher.group, position) {
+                    self.watchers[moved as usize].group_index = position;
+                }
+                self.unsynced += 1;
+            }
+            _ => {}
+        }
     }
 
     /// The watcher with this handle, unless it has been removed.
@@ -292,34 +340,28 @@ impl<S: Copy> WatchHub<S> {
         if self.get(slot).is_none() && !takes_any {
             return;
         }
-        let watcher = self.watchers.remove(index);
-        // The group filled the gap with its last member, whose index has therefore changed.
-        if let Some(moved) = self.groups.leave(watcher.group, watcher.group_index) {
-            self.watchers[moved as usize].group_index = watcher.group_index;
-        }
-        if !watcher.synced {
-            self.unsynced -= 1;
-        }
+        self.set_synced(slot.index, false);
+        self.groups.leave(self.watchers.remove(index).group);
+        self.unsynced -= 1;
     }
 
     /// Marks a synced watcher as unsynced. It will catch up from the history, starting at revision `next`.
     fn mark_unsynced(&mut self, slot: WatcherSlot, next: i64) {
-        let watcher = &mut self.watchers[slot.index as usize];
-        (watcher.synced, watcher.next) = (false, next);
-        self.unsynced += 1;
+        self.watchers[slot.index as usize].next = next;
+        self.set_synced(slot.index, false);
         self.scans.wait(slot);
     }
 
     /// Whether a progress notification may be sent for these watchers. All must exist and be synced, and none may start
     /// after the last delivered revision ([`WatchHub::notified`]).
     pub fn all_synced(&self, slots: impl IntoIterator<Item = WatcherSlot>) -> bool {
-        // During a delivery, some watchers already have events beyond `notified`. A progress notification would take
-        // them back in time.
         let is_sending = self.live.is_sending();
         slots.into_iter().all(|slot| {
             let Some(watcher) = self.get(slot) else { return false };
             let told_early = mutants::is_on(Mutant::ProgressBeforeEvents);
-            let is_synced = watcher.synced && !is_sending;
+            // During a delivery, some watchers already have events beyond `notified`. A progress notification would take
+            // them back in time.
+            let is_synced = watcher.synced && !(is_sending && watcher.next > self.notified + 1);
             // As in etcd, a watcher that starts in the future gets no progress notification until then.
             told_early || (is_synced && self.notified >= watcher.start_revision)
         })

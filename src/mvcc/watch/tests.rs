@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, HashSet};
 use prost::Message;
 
 use super::*;
-use crate::mvcc::Progress;
 use crate::mvcc::tests::fixture::Fixture;
+use crate::mvcc::{MvccError, Progress};
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::proto::mvccpb::event::EventType;
 use crate::proto::mvccpb::{Event, KeyValue};
@@ -111,6 +111,9 @@ impl Limits {
         Limits {
             work: up_to(40),
             sent_bytes: up_to(3_000),
+            late_calls: up_to(20),
+            buffer_bytes: [up_to(800), 8 << 20][up_to(2) - 1],
+            round_bytes: up_to(2_000),
             checks: up_to(4),
             read_bytes: up_to(400),
             response_bytes: [up_to(300), 4 << 20][up_to(2) - 1],
@@ -393,7 +396,7 @@ fn handle_of_a_cancelled_watcher_does_not_affect_a_new_watcher() {
 #[test]
 fn large_revision_is_delivered_completely_over_several_calls() {
     let mut bench = Bench::new(6);
-    bench.hub.limits = Limits { work: 50, sent_bytes: 3_000, pairs_at_once: 10, ..LIMITS };
+    bench.hub.limits = Limits { work: 50, sent_bytes: 1_500, pairs_at_once: 10, ..LIMITS };
     KEYS.into_iter().for_each(|key| _ = bench.fixture.put(key, "x"));
     let current = bench.fixture.mvcc.current_revision();
     bench.hub = WatchHub { limits: bench.hub.limits, ..WatchHub::new(current) };
@@ -422,6 +425,71 @@ fn large_revision_is_delivered_completely_over_several_calls() {
             [(deleted, 1)]
         );
     }
+}
+
+#[test]
+fn fan_out_of_one_user_delays_no_event_of_another() {
+    let mut bench = Bench::new(8);
+    bench.hub.limits = Limits { sent_bytes: 5_000, round_bytes: 20_000, ..LIMITS };
+    for id in 0..=500 {
+        let slot = bench.hub.create(NewWatcher { stream: id, ..watch_of(1, "a", 0) }, 1);
+        bench.hub.set_owner(slot, Owner { user: u16::from(id == 250), connection: id as u16 });
+    }
+    let idle = bench.hub.create(NewWatcher { stream: 600, ..watch_of(1, "b", 0) }, 1);
+    let heard = |bench: &Bench, stream| -> usize {
+        bench.sink.sent.get(&(stream, 1)).into_iter().flatten().map(|it| it.1.len()).sum()
+    };
+    for writes in 1..=100 {
+        bench.fixture.put("a", "x");
+        bench.feed();
+        assert!(heard(&bench, 250) + LIMITS.late_calls + 1 >= writes, "{writes}");
+        assert!(bench.hub.all_synced([idle]), "a progress request gets no response");
+    }
+    assert!(bench.hub.unsynced() > 0);
+    // A watcher that begins in the past does not wait for the others either.
+    let current = bench.fixture.mvcc.current_revision();
+    bench.hub.create(NewWatcher { stream: 501, ..watch_of(1, "a", current - 9) }, current);
+    (0..20).for_each(|_| bench.feed());
+    assert_eq!(heard(&bench, 501), 10);
+    bench.feed_all();
+    assert!((0..=500).all(|stream| heard(&bench, stream) == 100));
+}
+
+#[test]
+fn huge_revision_is_sent_in_one_response_without_being_buffered() {
+    let mut bench = Bench::new(9);
+    (0..2_000).for_each(|n| _ = bench.fixture.put(&format!("k{n:04}"), "x"));
+    let current = bench.fixture.mvcc.current_revision();
+    let limits = Limits { work: 200, buffer_bytes: 10_000, ..LIMITS };
+    bench.hub = WatchHub { limits, ..WatchHub::new(current) };
+    for (id, (key, end)) in (1..).zip([("k", "l"), ("k05", "k15"), ("k1999", "l")]) {
+        let range = KeyRange::new(key.into(), end.into());
+        bench.hub.create(NewWatcher { range, stream: id as u64, ..watch_of(id, "", 0) }, current);
+    }
+    bench.fixture.delete("k", "l");
+    // A compaction cancels none of them, because they stay synced.
+    let later = bench.fixture.put("z", "x");
+    bench.fixture.compact(later).unwrap();
+    bench.feed_all();
+    let sizes = bench.sink.sent.values().map(|it| Vec::from_iter(it.iter().map(|it| it.1.len())));
+    assert_eq!(Vec::from_iter(sizes), [[2_000], [1_000], [1]]);
+    assert_eq!(bench.sink.long_total, 2);
+    assert_eq!(bench.hub.events_total, 3_001);
+}
+
+#[test]
+fn streamed_response_fails_if_the_store_lacks_one_of_its_events() {
+    let (mut bench, mut damaged) = (Bench::new(10), Bench::new(10));
+    bench.hub.limits = Limits { response_bytes: 1, ..LIMITS };
+    bench.hub.create(watch_of(1, "a", 0), 1);
+    (0..3).for_each(|_| _ = bench.fixture.put("a", "x"));
+    ["a", "b", "a"].into_iter().for_each(|key| _ = damaged.fixture.put(key, "x"));
+    bench.hub.notify(bench.fixture.reader(), &mut bench.sink).unwrap();
+    let held = bench.sink.held.values_mut().flatten().next();
+    let Some((_, _, Held::Long(events))) = held else { panic!("no streamed response") };
+    assert!(events.measure(&bench.fixture.reader(), 10).unwrap().is_some());
+    let written = events.write(&damaged.fixture.reader(), 10, usize::MAX, &mut Vec::new());
+    assert!(matches!(written, Err(MvccError::Corruption(_))), "{written:?}");
 }
 
 #[test]

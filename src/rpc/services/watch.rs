@@ -17,7 +17,8 @@ use crate::apply::Applier;
 use crate::grpc;
 use crate::mvcc::MvccError;
 use crate::mvcc::watch::{
-    Backlog, KeyRange, LongEvents, NewWatcher, Recipient, Sink, WatchHub, WatcherSlot, watch_key,
+    Backlog, KeyRange, LongEvents, NewWatcher, Owner, Recipient, Sink, WatchHub, WatcherSlot,
+    watch_key,
 };
 use crate::node::PageWait;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -264,6 +265,9 @@ impl Core {
             },
             self.node.applier.mvcc.current_revision(),
         );
+        let user = FxBuildHasher.hash_one(call.client.as_ref().map(|it| it.share())) as u16;
+        let connection = FxBuildHasher.hash_one(stream.connection) as u16;
+        self.watch.hub.set_owner(slot, Owner { user, connection });
         let watching = Watching { slot: Some(slot), progress_notify: create.progress_notify };
         call.watchers.insert(id, watching);
         // A watcher that starts in the past must catch up even if no write triggers another iteration.

@@ -109,14 +109,21 @@ impl Producer for WatchProducer {
             Form::Chunks => {
                 let mut chunk = Vec::with_capacity(bytes_max);
                 let is_over = self.events.write(reader, events_max, bytes_max, &mut chunk)?;
-                output.part(chunk);
+                if !chunk.is_empty() {
+                    output.part(chunk);
+                }
                 Ok(is_over)
             }
             Form::Fragments => {
                 let mut message = begin_message(&self.header, self.id);
                 // The `fragment` flag after the events takes two bytes.
                 let bytes_max = self.fragment_bytes.saturating_sub(message.body_len() + 3);
+                let head_bytes = message.body_len();
                 let is_over = self.events.write(reader, events_max, bytes_max, message.out())?;
+                // A client might take a fragment without events for a progress notification.
+                if !is_over && message.body_len() == head_bytes {
+                    return Ok(false);
+                }
                 if !is_over {
                     bool::encode(7, &true, message.out());
                 }

@@ -80,7 +80,7 @@ impl Caller {
 /// connection, because connection IDs include a generation number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct StreamKey {
-    connection: ConnId,
+    pub connection: ConnId,
     stream: StreamId,
 }
 
