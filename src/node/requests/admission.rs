@@ -59,7 +59,8 @@ impl Node {
         self.requests.proposals.large.bytes
     }
 
-    /// Whether a large client request of `bytes` bytes may be proposed now. If not, the request has to wait.
+    /// Whether a large client request of `bytes` bytes fits into the log now. While the node
+    /// [is choked](Node::is_choked), the caller must also throttle such requests.
     pub(crate) fn has_room_for(&self, bytes: usize) -> bool {
         let room = if self.requests.proposals.large.is_slow(self.now_ms) {
             0
@@ -70,8 +71,7 @@ impl Node {
         let open_max = room
             .min(self.memory_budget().client_share(LARGE_OPEN_BYTES_MAX))
             .max(LARGE_OPEN_BYTES_MIN);
-        !self.is_choked()
-            && fits(self.large_proposal_bytes(), bytes, open_max)
+        fits(self.large_proposal_bytes(), bytes, open_max)
             && self.backlog_allows(bytes, BACKLOG_BYTES_MAX)
     }
 

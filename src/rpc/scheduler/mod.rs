@@ -176,13 +176,16 @@ impl Core {
         if has_many_streams || connection.is_full_for(class) {
             return Some(Resource::Output);
         }
+        let is_throttled =
+            || !self.scheduler.window.may_trickle_costly(self.now_ms) && self.node.is_choked();
         let is_held = match class {
-            Class::CostlyWrite => self.node.is_choked(),
+            Class::CostlyWrite => is_throttled(),
             // Some of these calls write, such as those that change users.
             Class::Other => self.node.is_overrun(),
             Class::LargeWrite => {
                 let first = connection.flows.get(class).first();
                 self.scheduler.large_bytes.is_some()
+                    || is_throttled()
                     || first
                         .is_some_and(|it| connection.large.is_held(it.caller.stream, self.now_ms))
             }
@@ -206,6 +209,12 @@ impl Core {
         }
         let Some(connection) = connections.get(caller.connection) else { return 0 };
         (caller.class, caller.cost) = (class, connection.flows.estimate(class, message.len()));
+        if class != Class::Write {
+            // The estimate of a new flow is far too high for a write of a few keys.
+            let is_cheap = decoded.as_ref().is_some_and(|it| it.is_cheap);
+            let cost = if is_cheap { message.len() as u64 } else { caller.cost.into() };
+            self.scheduler.window.add_costly(cost, self.now_ms);
+        }
         self.serve(connections, caller, message, decoded);
         caller.cost.into()
     }

@@ -6,6 +6,8 @@ use crate::rpc::limits::WRITE_WINDOW_COST;
 const COST_PER_MS: u64 = 1_000_000;
 /// A trickle of writes may make up for this much time without any, because a turn under overload takes milliseconds.
 const TRICKLE_BURST_MS: u64 = 16;
+/// The cost of large and costly writes that may trickle in a millisecond. That is about one pod in two milliseconds.
+const COSTLY_TRICKLE_PER_MS: u64 = 4_000;
 
 #[derive(Default)]
 pub struct WriteWindow {
@@ -17,6 +19,8 @@ pub struct WriteWindow {
     last_ms: u64,
     /// Each proposal uses up one millisecond. This is the last used one.
     trickle_ms: u64,
+    /// The last millisecond that the last large or costly write has used up.
+    costly_trickle_ms: u64,
 }
 
 impl WriteWindow {
@@ -30,6 +34,16 @@ impl WriteWindow {
     /// Whether another write keeps the rate below one a millisecond.
     pub fn may_trickle(&self, now_ms: u64) -> bool {
         self.trickle_ms < now_ms
+    }
+
+    /// Like [`WriteWindow::may_trickle`], for a large or costly write. These have a rate of their own, so that they delay no
+    /// cheap one.
+    pub fn may_trickle_costly(&self, now_ms: u64) -> bool {
+        self.costly_trickle_ms < now_ms
+    }
+
+    pub fn add_costly(&mut self, cost: u64, now_ms: u64) {
+        self.costly_trickle_ms = now_ms + cost / COSTLY_TRICKLE_PER_MS;
     }
 
     #[inline]

@@ -3,7 +3,7 @@
 use prost::Message;
 
 use super::fixture::{Fixture, Peer, REQUEST_TIMEOUT_MS, frame};
-use crate::node::MemoryBudget;
+use crate::node::{MemoryBudget, Node};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
@@ -328,8 +328,8 @@ fn large_writes_that_need_no_window_are_not_read_beyond_the_budget() {
     assert_eq!(flood.fixture.server.connections.large_messages.bytes(), 0);
 }
 
-#[test]
-fn reads_go_on_while_all_writes_wait_for_a_checkpoint() {
+/// Returns a server with a stalled checkpoint. Puts add dirty pages until `has_backpressure` returns true.
+fn with_stalled_checkpoint(has_backpressure: fn(&Node) -> bool) -> Flood {
     let mut flood = Flood::new(2);
     flood.fixture.holds_store = true;
     let budget = MemoryBudget { limit_bytes: 128 << 20, used_bytes: 0 };
@@ -339,13 +339,29 @@ fn reads_go_on_while_all_writes_wait_for_a_checkpoint() {
         let server = &mut flood.fixture.server;
         // A budget that shrinks is the quickest way beyond its limits.
         server.set_memory_budget(budget);
-        if server.node().is_overrun() {
+        if has_backpressure(server.node()) {
             break;
         }
         server.set_memory_budget(MemoryBudget::default());
         (0..100).for_each(|at| flood.call(0, PUT, &put(&format!("{n}/{at}"), value.clone())));
         flood.finish();
     }
+    flood
+}
+
+#[test]
+fn modest_large_and_costly_writes_go_on_while_a_checkpoint_is_behind() {
+    let mut flood = with_stalled_checkpoint(Node::is_choked);
+    (0..100).for_each(|_| flood.call(0, PUT, &put("flood", vec![1; 20_000])));
+    assert!(flood.time(1, PUT, &put("a", vec![1; 9_000])) <= 20);
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "b".into(), prev_kv: false };
+    assert!(flood.time(1, DELETE, &delete) <= 20);
+    assert!(flood.fixture.server.node().is_choked() && flood.open.len() > 90);
+}
+
+#[test]
+fn reads_go_on_while_all_writes_wait_for_a_checkpoint() {
+    let mut flood = with_stalled_checkpoint(Node::is_overrun);
     flood.call(0, PUT, &put("a", vec![]));
     assert!(flood.fixture.server.wants_read(flood.peers[1].id));
     assert!(flood.time(1, RANGE, &get("a")) <= 2);
