@@ -24,6 +24,7 @@ use crate::contender::{self, Conduct, Contender, ELECTION, LOCK, Step};
 use crate::history::{OpId, Read};
 use crate::large;
 use crate::model::Model;
+use crate::overload::Expensive;
 use crate::params::Params;
 use crate::random::Random;
 use crate::session::Ask;
@@ -61,6 +62,8 @@ pub enum Role {
     /// The client observes an election of etcd's Election service. The field is the key and value of the last election
     /// leader that the client has seen.
     Observer(Option<KeyValue>),
+    /// Sends these expensive requests, and then those of `General`.
+    Greedy(VecDeque<Expensive>),
 }
 
 /// A watch on the client's current connection.
@@ -200,7 +203,7 @@ impl Client {
     pub fn restart(&mut self) {
         self.watches.clear();
         match &mut self.role {
-            Role::General | Role::Probe => {}
+            Role::General | Role::Probe | Role::Greedy(_) => {}
             Role::Contender(contender) => {
                 contender.lease.into_iter().for_each(|id| contender.lose_lease(id))
             }
@@ -291,6 +294,16 @@ impl Client {
         let call = match &mut self.role {
             Role::General | Role::Probe => {
                 return self.next_general(params, committed_history, now_us);
+            }
+            Role::Greedy(script) => {
+                return match script.pop_front() {
+                    Some(Expensive::Keys(request)) => self.ask(request, now_us),
+                    Some(Expensive::Lease(method, request)) => {
+                        self.propose(method.path(), |_| request, now_us)
+                    }
+                    Some(Expensive::Watch(spec)) => self.add_watch(spec, 0),
+                    None => self.next_general(params, committed_history, now_us),
+                };
             }
             Role::Contender(contender) => contender.next(conduct, unique, &mut self.random),
             Role::Observer(_) => contender::ask_for_leader(),
@@ -669,6 +682,10 @@ impl Client {
             3 => committed_history.model.compact.max(1) + self.random.pick(&[0, 0, 1, 2]),
             _ => 1 + self.random.below(current as u64) as i64,
         };
+        self.add_watch(wanted, start)
+    }
+
+    fn add_watch(&mut self, wanted: WatchSpec, start: i64) -> Ask {
         let id = self.next_watch;
         self.next_watch += 1;
         let watch = Watch::new(wanted, start);

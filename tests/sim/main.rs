@@ -31,6 +31,7 @@ mod model;
 #[cfg(feature = "mutants")]
 mod mutants;
 mod net;
+mod overload;
 mod params;
 mod proposals;
 mod proxy;

@@ -48,7 +48,7 @@ impl Fingerprint {
     }
 }
 
-/// The server never delays a request with fewer bytes than this as backpressure. So the checker expects a smaller write
+/// Without overload, the server never delays a request with fewer bytes than this. So the checker expects a smaller write
 /// to be proposed as soon as its last byte arrives, or not at all.
 const WAITING_BYTES_MIN: usize = 1_000;
 
@@ -158,11 +158,17 @@ impl Proposals {
 const MEMBER_SHIFT: u32 = 48;
 
 impl World {
+    /// Whether a write of this size may wait before it is proposed.
+    fn may_wait(&self, bytes: usize) -> bool {
+        bytes >= WAITING_BYTES_MIN || self.params.is_overloaded
+    }
+
     /// Finds the client call behind the new proposal `id`, if it is a large write that the server held back before
     /// proposing it. The call is identified by comparing its request with the bytes of the log entry `entry`.
     pub fn recognise_proposal(&mut self, member: u64, id: u64, entry: &[u8]) {
+        let may_wait = self.may_wait(entry.len());
         let proposals = &mut self.proposals;
-        if entry.len() < WAITING_BYTES_MIN || proposals.is_of_client(id) {
+        if !may_wait || proposals.is_of_client(id) {
             return;
         }
         let served = &self.members[&member].process.as_ref().expect("it has a turn").served;
@@ -214,7 +220,7 @@ impl World {
                 if server.node_mut().fresh_id() > proposal {
                     self.proposals.made(conn, op, proposal);
                     self.note_proposal(conn, op, proposal);
-                } else if request.0 >= WAITING_BYTES_MIN {
+                } else if self.may_wait(request.0) {
                     self.proposals.waiting.push(Waiting {
                         member: id,
                         conn,

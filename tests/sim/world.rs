@@ -421,6 +421,7 @@ impl World {
         let (now_us, now_ms) = (self.now_us, self.own_ms(id));
         let now = self.io_time(id);
         self.set_wall_clock(id);
+        let cost = self.cost(id);
         while let Some(input) = self.process(id).inbox.pop_front() {
             let server = &mut self.process(id).server;
             match input {
@@ -452,6 +453,8 @@ impl World {
         if let Err(corruption) = process.server.turn(now_ms) {
             return self.end_damaged(id, corruption.to_string());
         }
+        self.charge_turn(id, cost);
+        let process = self.process(id);
         process.is_open = process.is_open || process.server.is_ready();
         // The scrubber's read takes no simulated time.
         process.server.drive(&[Queue::Scrub], now, |_| Some(io::Done::Scrub));
