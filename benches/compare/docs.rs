@@ -20,6 +20,10 @@ const END: &str = "<!-- end of results -->";
 
 const THROUGHPUT_HEAD: &str = "requests per second";
 const SPACE_HEAD: &str = "space in MiB";
+const FLOOD_HEAD: &str = "99th percentile of a client beside a flood of";
+
+const FLOODS_NOTE: &str =
+    "That client sends 200 reads and writes a second over one connection.\n\n";
 
 const REALISTIC_NOTE: &str = "The cloud disk is limited to 125 MiB/s and 3,000 writes/s. Writes use 10 x 20. \
     [PERFORMANCE.md](PERFORMANCE.md#compare-with-large-values)\ndescribes these loads.\n\n";
@@ -33,6 +37,8 @@ enum Kind {
     Costs,
     /// The size of the database.
     Space,
+    /// The latency of a modest client beside a flood. The table of costs shows the row too.
+    Flood,
 }
 
 struct Row {
@@ -52,6 +58,10 @@ const fn headline(shape: &'static str, label: &'static str) -> Row {
 
 const fn at_rate(shape: &'static str, label: &'static str) -> Row {
     Row { kind: Kind::Costs, ..row(shape, label) }
+}
+
+const fn flood(shape: &'static str, label: &'static str) -> Row {
+    Row { kind: Kind::Flood, ..headline(shape, label) }
 }
 
 struct Set {
@@ -120,6 +130,17 @@ const RATES: &[Set] = &[Set {
     ],
 }];
 
+const FLOODS: &[Set] = &[Set {
+    members: 1,
+    tls: false,
+    rows: &[
+        flood("flood-put", "writes, 100 x 100"),
+        flood("flood-txn", "transactions of 128 puts, 20 x 50"),
+        flood("flood-list", "lists of 900 keys of 1 KB, 50 x 100"),
+        flood("flood-watch", "events of 1 KB for 5,000 watchers"),
+    ],
+}];
+
 const RUNTIMES: &[Set] = &[Set {
     members: 1,
     tls: false,
@@ -168,11 +189,19 @@ const REALISTIC_COSTS: &[(Metric, &str)] = &[
     (Metric::Heap, "peak heap"),
 ];
 
+/// The same for the shapes with a flood.
+const FLOOD_COSTS: &[(Metric, &str)] = &[
+    (Metric::Failed, "failed calls of that client"),
+    (Metric::FloodThroughput, "flood per second"),
+    (Metric::Heap, "peak heap"),
+];
+
 /// The sections, with their names and titles.
-const COMPARED: [(&str, &str, &[Set]); 5] = [
+const COMPARED: [(&str, &str, &[Set]); 6] = [
     ("requests", "Requests at full speed", SETS),
     (shapes::REALISTIC, "Real Kubernetes objects and large values", REALISTIC),
     ("rates", "Memory and latency at equal request rates", RATES),
+    (shapes::FLOODS, "A modest client beside a flood", FLOODS),
     ("runtimes", "io_uring beside epoll", RUNTIMES),
     ("threads", "Two threads beside one", THREADS),
 ];
@@ -218,7 +247,9 @@ fn shapes_of(set: &Set) -> Vec<Shape> {
 fn short(results: &str) -> String {
     let rows = COMPARED.iter().flat_map(|(.., sets)| *sets).flat_map(|set| set.rows);
     let mut out = String::new();
-    for (kind, head) in [(Kind::Throughput, THROUGHPUT_HEAD), (Kind::Space, SPACE_HEAD)] {
+    for (kind, head) in
+        [(Kind::Throughput, THROUGHPUT_HEAD), (Kind::Space, SPACE_HEAD), (Kind::Flood, FLOOD_HEAD)]
+    {
         let rows = rows.clone().filter(|row| row.is_in_readme && row.kind == kind);
         // The table of costs repeats the labels, but it comes later in its section.
         let lines = rows.filter_map(|row| {
@@ -255,8 +286,12 @@ fn merge(old: &str, new: &[(&str, String)]) -> String {
 fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String> {
     let [first, second] = options.subjects().map(|subject| subject.name.replace('-', " "));
     let is_realistic = name == shapes::REALISTIC;
-    let columns = if is_realistic { REALISTIC_COSTS } else { COSTS };
-    let (mut throughput, mut costs, mut space) = (String::new(), String::new(), String::new());
+    let (columns, note) = match name {
+        shapes::REALISTIC => (REALISTIC_COSTS, REALISTIC_NOTE),
+        shapes::FLOODS => (FLOOD_COSTS, FLOODS_NOTE),
+        _ => (COSTS, ""),
+    };
+    let [mut throughput, mut floods, mut costs, mut space] = [const { String::new() }; 4];
     for set in sets {
         let folder = format!("{name}-{}{}", set.members, if set.tls { "-tls" } else { "" });
         let out = options.out.join(folder);
@@ -276,6 +311,9 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String
             if row.kind == Kind::Throughput {
                 throughput.push_str(&factor_row(row.label, comparison, Metric::Throughput));
             }
+            if row.kind == Kind::Flood {
+                floods.push_str(&factor_row(row.label, comparison, Metric::P99));
+            }
             costs.push_str(&cost_row(row.label, comparison, columns));
         }
     }
@@ -290,7 +328,7 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String
     let heads: String = columns.iter().map(|(_, head)| format!(" {head} |")).collect();
     let etcd = output(&options.etcd.to_string_lossy(), &["--version"]).unwrap_or_default();
     Ok(format!(
-        "{}{}. Medians of {} runs.\n\n{}{}{}{}",
+        "{}{}. Medians of {} runs.\n\n{}{}{}{}{}",
         origin(&format!("{command} --docs {name}")),
         etcd.lines()
             .next()
@@ -298,8 +336,9 @@ fn compare(options: &Options, name: &str, sets: &[Set]) -> Result<String, String
             .unwrap_or_default()
             .replace("etcd Version:", ". etcd"),
         if options.quick { 1 } else { options.pairs },
-        if is_realistic { REALISTIC_NOTE } else { "" },
+        note,
         table(&factor_head(THROUGHPUT_HEAD, &first, &second), &throughput),
+        table(&factor_head(FLOOD_HEAD, &first, &second), &floods),
         table(&format!("| {first} / {second} |{heads}"), &costs),
         table(&factor_head(SPACE_HEAD, &first, &second), &space),
     ))
@@ -359,6 +398,7 @@ fn cost_row(label: &str, comparison: &Comparison<'_>, columns: &[(Metric, &str)]
         let of = |subject| match (metric, comparison.median(subject, metric)) {
             (Metric::Heap, bytes) => format!("{} MiB", show(metric, bytes)),
             (Metric::Written, bytes) => format!("{} KB", show(metric, bytes)),
+            (Metric::Failed | Metric::FloodThroughput, count) => show(metric, count),
             (_, us) if us < 1_000.0 => format!("{} us", digits(us)),
             (_, us) => format!("{} ms", digits(us / 1e3)),
         };
