@@ -1,41 +1,19 @@
 //! Floods of small requests that cause much work. No turn may be long, and a modest client must hardly wait.
 
-use prost::Message;
-
-use super::fixture::{Fixture, Peer, REQUEST_TIMEOUT_MS, frame};
+use super::fixture::{REQUEST_TIMEOUT_MS, frame};
+use super::flood::{DELETE, Flood, GRANT, PUT, RANGE, REVOKE, TXN, get, op, put};
 use crate::node::{MemoryBudget, Node};
 use crate::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
     Compare, DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, TxnRequest, TxnResponse,
+    RangeResponse, TxnRequest, TxnResponse,
 };
 use crate::proto::ringdpb::TopRequest;
 use crate::proto::top::Top;
 use crate::rpc::limits;
 use crate::rpc::method::Method;
-
-const RANGE: &str = "/etcdserverpb.KV/Range";
-const PUT: &str = "/etcdserverpb.KV/Put";
-const TXN: &str = "/etcdserverpb.KV/Txn";
-const DELETE: &str = "/etcdserverpb.KV/DeleteRange";
-const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
-const REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
-/// About ten milliseconds.
-const TURN_COST_MAX: u64 = 10_000_000;
-
-fn put(key: &str, value: Vec<u8>) -> PutRequest {
-    PutRequest { key: key.to_owned().into(), value: value.into(), ..Default::default() }
-}
-
-fn get(key: &'static str) -> RangeRequest {
-    RangeRequest { key: key.into(), ..Default::default() }
-}
-
-fn op(request: Request) -> RequestOp {
-    RequestOp { request: Some(request) }
-}
 
 /// The read with which the Go client finds the holder of a lock.
 fn oldest_key() -> RangeRequest {
@@ -46,91 +24,6 @@ fn oldest_key() -> RangeRequest {
         sort_order: SortOrder::Ascend as i32,
         sort_target: SortTarget::Create as i32,
         ..Default::default()
-    }
-}
-
-/// A server, its clients, and their calls that have no response yet.
-struct Flood {
-    fixture: Fixture,
-    peers: Vec<Peer>,
-    open: Vec<(usize, u32)>,
-    /// The store's cost at the end of the last turn.
-    cost: u64,
-}
-
-impl Flood {
-    fn new(connections: usize) -> Flood {
-        Flood::with_worker(connections, false)
-    }
-
-    fn with_worker(connections: usize, has_worker: bool) -> Flood {
-        let mut fixture = Fixture::ready();
-        fixture.worker = has_worker.then(|| fixture.server.add_worker());
-        let mut peers = Vec::from_iter((0..connections).map(|_| fixture.connect()));
-        for peer in &mut peers {
-            peer.send(&mut fixture, &frame(8, 0, 0, &(1u32 << 30).to_be_bytes()));
-        }
-        Flood { cost: fixture.server.node().applier.store.cost(), fixture, peers, open: Vec::new() }
-    }
-
-    fn call(&mut self, connection: usize, path: &str, request: &impl Message) {
-        let stream = self.peers[connection].call(&mut self.fixture, path, request);
-        self.open.push((connection, stream));
-    }
-
-    /// Runs a turn, and checks its cost together with that of the input before it. Every call that ends must succeed.
-    fn turn(&mut self) {
-        self.fixture.turn();
-        self.fixture.finish_log_write();
-        let cost = self.fixture.server.node().applier.store.cost();
-        let spent = cost - std::mem::replace(&mut self.cost, cost);
-        assert!(spent <= TURN_COST_MAX, "a turn costs {spent}");
-        self.peers.iter_mut().for_each(|peer| peer.take(&mut self.fixture));
-        self.open.retain(|(connection, stream)| {
-            let (status, text) = self.peers[*connection].status(*stream);
-            assert!(status.is_none_or(|it| it == "0"), "{text}");
-            status.is_none()
-        });
-    }
-
-    /// Puts `count` keys below `key/`.
-    fn fill(&mut self, count: usize, value_bytes: usize) {
-        (0..count)
-            .for_each(|n| self.call(0, PUT, &put(&format!("key/{n}"), vec![b'v'; value_bytes])));
-        self.finish();
-    }
-
-    /// Makes a call, and returns the number of turns that it takes.
-    fn time(&mut self, connection: usize, path: &str, request: &impl Message) -> usize {
-        self.call(connection, path, request);
-        let call = *self.open.last().unwrap();
-        let is_over = |_: &usize| {
-            self.turn();
-            !self.open.contains(&call)
-        };
-        (1..5_000).find(is_over).expect("the call ends")
-    }
-
-    /// Reads and writes one key on `connection`, which must take few turns although the flood goes on.
-    #[track_caller]
-    fn expect_modest_client_passes(&mut self, connection: usize) {
-        for _ in 0..3 {
-            let turns = [
-                self.time(connection, RANGE, &get("a")),
-                self.time(connection, PUT, &put("a", vec![1])),
-            ];
-            assert!(turns.iter().all(|it| *it <= 10), "{turns:?}");
-        }
-        assert!(!self.open.is_empty(), "the flood has ended too early");
-    }
-
-    /// Runs turns until all calls have succeeded, and returns their number.
-    fn finish(&mut self) -> usize {
-        let is_over = |_: &usize| {
-            self.turn();
-            self.open.is_empty()
-        };
-        (1..5_000).find(is_over).expect("all calls end")
     }
 }
 

@@ -9,6 +9,7 @@ mod connections;
 mod downgrade;
 mod early;
 mod fixture;
+mod flood;
 mod floods;
 mod fuzz;
 mod gateway;
