@@ -25,6 +25,9 @@ pub const CONNECTION_TIMEOUT_SCAN_MS: u64 = 1_000;
 /// of the response until the client reads. It is eight times the initial HTTP/2 window of a grpc-go client (64 KiB).
 pub const STREAM_OUTPUT_MAX_BYTES: usize = 512 << 10;
 
+/// With this much unsent output, the requests of a watch or keep-alive stream wait. Events stop earlier.
+pub const STREAM_RESPONSES_MAX_BYTES: usize = 4 * STREAM_OUTPUT_MAX_BYTES;
+
 /// Soft limit on the unsent output of one connection. Above the limit, each stream may queue only one HTTP/2 frame.
 /// That leaves output space for all streams, even if the client has stopped reading a few of them. Chosen as 32 times
 /// [`STREAM_OUTPUT_MAX_BYTES`].
@@ -45,7 +48,7 @@ pub const WAITING_CALLS_BYTES_MAX: usize = 32 << 20;
 
 /// The cost (`store::cost`) of receiving a call and of responding to it.
 pub const CALL_COST: u64 = 2_000;
-/// Once the reads of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
+/// Once the reads and streams of a turn have cost this much, further ones wait. Chosen to equal the limit on applying entries.
 pub const TURN_COST: u64 = 3_000_000;
 /// The scheduler serves one flow up to this cost before it turns to the next. It equals 250 times [`CALL_COST`].
 pub const QUANTUM_COST: u64 = 500_000;
@@ -131,17 +134,10 @@ pub const LARGE_RANGES_MAX: usize = 4_096;
 pub const LARGE_RANGES_SOFT: usize = 128;
 pub const CONNECTION_LARGE_RANGES: usize = 2;
 
-/// Maximum work that one event-loop iteration spends on all streamed responses together. Work is measured in bytes of
-/// output, and work without output is converted to bytes. This amount takes about two milliseconds.
-pub const ITERATION_BUDGET_BYTES: usize = 2 << 20;
-
-/// Maximum work that another thread does on a large response before it hands the output back to the main thread. Work
-/// is measured in bytes of output, as for [`ITERATION_BUDGET_BYTES`].
-pub const READ_JOB_COST_BYTES: usize = 1 << 20;
-/// The estimated work, in bytes, for the main thread to queue response data that another thread has produced. Each time
-/// the main thread does so, this amount is subtracted from the work budget of the event-loop iteration
-/// ([`ITERATION_BUDGET_BYTES`]).
-pub const READ_JOB_RESULT_COST_BYTES: usize = 64 << 10;
+/// The cost of the work that another thread does on a large response before it hands the output to the main thread.
+pub const READ_JOB_COST: usize = 1 << 20;
+/// The cost for the main thread to queue that output.
+pub const READ_JOB_RESULT_COST: u64 = 64 << 10;
 
 /// The number of unfinished store reads at which an I/O worker thread counts as busy. If the main thread is idle, it
 /// then does further reads itself instead of passing them to that worker. Each read takes about a millisecond, so this
@@ -174,16 +170,14 @@ pub const COMMAND_COPY_BYTES_MAX: usize = 4 << 10;
 /// first steps, which only compute the response's length, because gRPC sends the length before the data. Computing the
 /// length takes 100 ns per key.
 pub const MEASURED_SLICE_KEYS: u64 = 2_048;
-/// The estimated work, in bytes, of one step of computing a large response's length. Each step subtracts this amount
-/// from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]).
-pub const MEASURED_SLICE_COST_BYTES: usize = 256 << 10;
-/// The estimated work, in bytes, of visiting one key while producing a large response. Each visited key subtracts this
-/// amount from the work budget of the event-loop iteration ([`ITERATION_BUDGET_BYTES`]).
-pub const STEP_COST_BYTES: usize = MEASURED_SLICE_COST_BYTES / MEASURED_SLICE_KEYS as usize;
-/// The estimated work, in bytes, of one step of sorting a large Range response by value. It equals the whole work
-/// budget of an event-loop iteration, so only one step runs per iteration. Sorting is slow: one to two microseconds per
-/// key.
-pub const SORTED_SLICE_COST_BYTES: usize = ITERATION_BUDGET_BYTES;
+/// The cost of one step of computing a large response's length.
+pub const MEASURED_SLICE_COST: usize = 256 << 10;
+/// The cost of visiting one key while producing a large response.
+pub const STEP_COST: usize = MEASURED_SLICE_COST / MEASURED_SLICE_KEYS as usize;
+/// The cost of one step of sorting a large Range response by value, which takes one to two microseconds per key.
+pub const SORTED_SLICE_COST: usize = 2 << 20;
+/// A step of computing the length loads at most this many bytes of values ahead.
+pub const MEASURING_PROBE_BYTES: usize = 4 << 20;
 
 /// Target size of each chunk of a response that is too large to build at once. One step produces one chunk.
 pub const WRITTEN_SLICE_BYTES: usize = 64 << 10;

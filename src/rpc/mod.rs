@@ -148,7 +148,6 @@ struct Core {
     locks: lock_election::Service,
     inspect: inspect::Service,
     statistics: Option<Box<Statistics>>,
-    streaming: streaming::Responses,
     scheduler: Scheduler,
     large_requests: LargeRequestQueue,
     workers: Vec<Relay>,
@@ -198,7 +197,6 @@ impl Server {
                 locks: lock_election::Service::default(),
                 inspect: inspect::Service::default(),
                 statistics: None,
-                streaming: streaming::Responses::default(),
                 scheduler: Scheduler::default(),
                 large_requests: LargeRequestQueue::default(),
                 workers: Vec::new(),
@@ -372,10 +370,6 @@ impl Server {
         core.feed_searches(&mut self.connections);
         // After `feed_watchers`: a compaction may only remove revisions that the watchers have been offered.
         core.node.background(now_ms)?;
-        core.feed_streams(&mut self.connections);
-        // After `feed_streams`, which ends the large responses that these requests waited for.
-        self.resume_watch_requests();
-        let core = &mut self.core;
         core.feed_backups(&mut self.connections);
         core.step_lease_lists(&mut self.connections);
         core.step_hashes(&mut self.connections);
@@ -446,9 +440,8 @@ impl Server {
     /// The time by which the next event-loop iteration (`turn`) must run, even if no input arrives.
     pub fn next_deadline(&self, now_ms: u64) -> u64 {
         let core = &self.core;
-        let behind = core.watch.is_behind || core.streaming.is_behind;
         let has_queued_work = core.lease.key_checks.is_awaited() || core.locks.searches.is_busy();
-        let busy = core.drained || behind || has_queued_work;
+        let busy = core.drained || core.watch.is_behind || has_queued_work;
         if busy
             || core.reads.has_new()
             || !core.kv.loaded.is_empty()
@@ -501,7 +494,6 @@ impl Server {
         let core = &self.core;
         core.node.unapplied() >= limits::LONG_ITERATION_ENTRIES
             || core.scheduler.has_reads()
-            || core.streaming.is_behind
             || core.watch.is_behind
     }
 

@@ -12,6 +12,9 @@ use rustc_hash::FxHashMap;
 /// Identifies the clients that have one share together.
 pub type User = u64;
 
+/// The highest credit that [`FairQueue::push`] takes.
+pub const CREDIT_MAX: u64 = 4_000_000;
+
 #[derive(Default)]
 struct Account {
     time: i64,
@@ -80,9 +83,6 @@ impl<F> Default for FairQueue<F> {
 }
 
 impl<F: Copy + Eq + Hash> FairQueue<F> {
-    /// The highest credit that [`FairQueue::push`] takes.
-    pub const CREDIT_MAX: u64 = 4_000_000;
-
     pub fn is_empty(&self) -> bool {
         self.users.ready.is_empty()
     }
@@ -104,15 +104,15 @@ impl<F: Copy + Eq + Hash> FairQueue<F> {
         flows.charge(flow, cost);
         self.users.charge(user, cost);
         if !flows.ready.is_empty() {
-            self.users.push(user, Self::CREDIT_MAX);
+            self.users.push(user, CREDIT_MAX);
         }
     }
 
     /// Frees the accounts that equal new ones.
     pub fn forget_idle(&mut self) {
-        self.users.forget_idle(Self::CREDIT_MAX);
+        self.users.forget_idle(CREDIT_MAX);
         self.flows.retain(|user, _| self.users.accounts.contains_key(user));
-        self.flows.values_mut().for_each(|flows| flows.forget_idle(Self::CREDIT_MAX));
+        self.flows.values_mut().for_each(|flows| flows.forget_idle(CREDIT_MAX));
     }
 }
 

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 
+use super::fair_queue::CREDIT_MAX;
 use crate::node::LARGE_REQUEST_BYTES;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest};
@@ -68,6 +69,13 @@ impl Class {
             _ => return None,
         };
         Some(if is_cheap { Class::Read } else { Class::Scan })
+    }
+
+    /// The work that an idle flow may do before the busy ones. Cheap calls also pass a burst of expensive ones that has just
+    /// begun.
+    pub fn credit(self) -> u64 {
+        let is_cheap = matches!(self, Class::Read | Class::Write | Class::Other);
+        CREDIT_MAX / if is_cheap { 1 } else { 4 }
     }
 
     pub fn is_write(self) -> bool {

@@ -3,6 +3,8 @@
 //! A unary call starts at once unless the [`Resource`] that it needs is saturated. Otherwise it waits in a flow of its
 //! connection ([`flows`]), and a [`FairQueue`] chooses the next flow. All work is counted in the unit of `store::cost`.
 //!
+//! Streamed responses and the requests of watch streams have a flow too ([`streams`]), and share the budget of the reads.
+//!
 //! Lease renewals, health checks and the messages of other members never wait here.
 //!
 //! Invariant: a flow with jobs is in exactly one of the lists of [`Scheduler`].
@@ -11,6 +13,7 @@ mod fair_queue;
 pub mod flows;
 pub mod job;
 pub mod status;
+mod streams;
 mod write_window;
 
 use bytes::Bytes;
@@ -22,6 +25,7 @@ use super::{Core, error, limits};
 use fair_queue::{FairQueue, User};
 pub use job::Class;
 use job::{Job, Work};
+use streams::Streams;
 use write_window::WriteWindow;
 
 /// The saturated resource that delays a call.
@@ -46,14 +50,19 @@ impl Resource {
     }
 }
 
-type FlowId = (ConnId, Class);
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum FlowId {
+    Calls(ConnId, Class),
+    Streams(ConnId),
+}
 
 #[derive(Default)]
 pub(crate) struct Scheduler {
     reads: FairQueue<FlowId>,
     writes: FairQueue<FlowId>,
     /// The flows whose first job cannot start, although other jobs could.
-    blocked: Vec<(User, FlowId)>,
+    blocked: Vec<(User, ConnId, Class)>,
+    pub streams: Streams,
     /// The number of flows of large writes in these lists.
     large_flows: usize,
     /// The size of the large write that was next when the log had no room for it. Smaller ones must not starve it.
@@ -93,13 +102,17 @@ impl Scheduler {
     ) {
         let needed = if class.is_write() { Resource::Log } else { Resource::Cpu };
         connection.flows.get_mut(class).waits_for = obstacle.or(Some(needed));
-        // Cheap calls also pass a burst of expensive ones that has just begun.
-        let is_cheap = matches!(class, Class::Read | Class::Write | Class::Other);
-        let credit = FairQueue::<FlowId>::CREDIT_MAX / if is_cheap { 1 } else { 4 };
         match obstacle {
-            Some(_) => self.blocked.push((user, (connection.id, class))),
-            None => self.queue(class).push(user, (connection.id, class), credit),
+            Some(_) => self.blocked.push((user, connection.id, class)),
+            None => {
+                self.queue(class).push(user, FlowId::Calls(connection.id, class), class.credit())
+            }
         }
+    }
+
+    /// Counts work of this turn that the scheduler has not measured.
+    pub fn charge(&mut self, cost: u64) {
+        self.spent += cost;
     }
 }
 
@@ -172,7 +185,7 @@ impl Core {
         // Each streamed response takes memory, and an equal part of the time for all of them.
         let has_many_streams = class == Class::Scan
             && connection.large_ranges >= limits::CONNECTION_LARGE_RANGES
-            && self.streaming.queue.len() >= limits::LARGE_RANGES_SOFT;
+            && self.scheduler.streams.large_ranges() >= limits::LARGE_RANGES_SOFT;
         if has_many_streams || connection.is_full_for(class) {
             return Some(Resource::Output);
         }
@@ -262,6 +275,7 @@ impl Core {
     /// Serves waiting reads with the rest of this turn's budget.
     pub(crate) fn run_waiting_reads(&mut self, connections: &mut Connections) {
         self.unblock(connections);
+        self.scheduler.offer_streams();
         self.run_queue(connections, Class::Read);
         self.scheduler.spent = 0;
     }
@@ -269,7 +283,7 @@ impl Core {
     /// Returns the flows whose obstacle is gone to their queues.
     fn unblock(&mut self, connections: &mut Connections) {
         self.scheduler.large_bytes.take_if(|bytes| self.node.has_room_for(*bytes));
-        for (user, (id, class)) in std::mem::take(&mut self.scheduler.blocked) {
+        for (user, id, class) in std::mem::take(&mut self.scheduler.blocked) {
             if let Some(connection) = self.keep_listed(connections, (id, class)) {
                 let obstacle = self.obstacle(connection, class);
                 self.scheduler.list(connection, (user, class), obstacle);
@@ -281,7 +295,7 @@ impl Core {
     fn keep_listed<'c>(
         &mut self,
         connections: &'c mut Connections,
-        (id, class): FlowId,
+        (id, class): (ConnId, Class),
     ) -> Option<&'c mut Connection> {
         match connections.get(id) {
             Some(connection) if connection.flows.get(class).len() > 0 => return Some(connection),
@@ -300,11 +314,22 @@ impl Core {
             && self.has_room(class)
             && let Some((user, flow)) = self.scheduler.queue(class).pop()
         {
-            let (cost, obstacle) = self.run_flow(connections, flow);
-            total += cost;
-            self.scheduler.queue(class).charge(user, flow, cost);
-            if let Some(connection) = self.keep_listed(connections, flow) {
-                self.scheduler.list(connection, (user, flow.1), obstacle);
+            match flow {
+                FlowId::Calls(id, class) => {
+                    let (cost, obstacle) = self.run_flow(connections, (id, class));
+                    total += cost;
+                    self.scheduler.queue(class).charge(user, flow, cost);
+                    if let Some(connection) = self.keep_listed(connections, (id, class)) {
+                        self.scheduler.list(connection, (user, class), obstacle);
+                    }
+                }
+                FlowId::Streams(id) => {
+                    let (cost, has_more) = self.run_streams(connections, id);
+                    self.scheduler.reads.charge(user, flow, cost);
+                    if has_more {
+                        self.scheduler.reads.push(user, flow, Class::Scan.credit());
+                    }
+                }
             }
         }
     }
@@ -313,7 +338,7 @@ impl Core {
     fn run_flow(
         &mut self,
         connections: &mut Connections,
-        (id, class): FlowId,
+        (id, class): (ConnId, Class),
     ) -> (u64, Option<Resource>) {
         let mut cost = 0;
         while cost < limits::QUANTUM_COST
@@ -359,7 +384,7 @@ impl Core {
     /// Ends the calls that have waited too long. A write has the request timeout, as if it had been proposed.
     pub(crate) fn expire_waiting(&mut self, connections: &mut Connections) {
         let scheduler = &mut self.scheduler;
-        if scheduler.is_idle() {
+        if scheduler.is_idle() && scheduler.streams.is_empty() {
             (scheduler.reads, scheduler.writes) = Default::default();
             return;
         }

@@ -15,6 +15,7 @@ use rustc_hash::{FxBuildHasher, FxHashMap};
 use super::lock_election::{self, LockEvents};
 use crate::apply::Applier;
 use crate::grpc;
+use crate::h2::StreamId;
 use crate::mvcc::MvccError;
 use crate::mvcc::watch::{
     Backlog, KeyRange, LongEvents, NewWatcher, Owner, Recipient, Sink, WatchHub, WatcherSlot,
@@ -33,12 +34,15 @@ use crate::rpc::streaming::large_watch::LargeWatchResponse;
 use crate::rpc::streaming::read_job::{JobHandle, Runner};
 use crate::rpc::traffic::client::Client;
 use crate::rpc::traffic::statistics::{Statistics, Tag};
-use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
+use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 use crate::store::Corruption;
 
 /// The watch ID in responses that refer to no single watcher: rejected creations and stream-wide progress.
 const NO_WATCHER: i64 = -1;
+
+/// The cost (`store::cost`) of checking that a watcher is synced.
+const WATCHER_CHECK_COST: u64 = 20;
 
 const DUPLICATE_ID: &str = "mvcc: duplicate watch ID provided on the WatchStream";
 const EMPTY_RANGE: &str = "mvcc: watcher range is empty";
@@ -139,9 +143,6 @@ type Backlogs = Vec<(StreamKey, JobHandle<Result<Backlog, MvccError>>)>;
 /// The state of the Watch service.
 pub(crate) struct Service {
     pub hub: WatchHub<StreamKey>,
-    /// Watch streams that have just finished sending a large response. The client requests that waited meanwhile can
-    /// now be processed.
-    pub resumable: Vec<StreamKey>,
     /// All watch streams, ordered by the time of their next progress notification.
     pub progress: BTreeMap<(u64, StreamKey), ()>,
     /// Whether some watchers have more events to send, so that the next event-loop iteration must run at once.
@@ -154,7 +155,6 @@ impl Service {
     pub fn new(revision: i64) -> Service {
         Service {
             hub: WatchHub::new(revision),
-            resumable: Vec::new(),
             progress: BTreeMap::new(),
             is_behind: false,
             backlogs: Backlogs::new(),
@@ -167,17 +167,31 @@ impl Core {
     pub(crate) fn watch_request(
         &mut self,
         connections: &mut Connections,
-        caller: Caller,
+        key: StreamKey,
         message: Bytes,
     ) -> Result<(), RpcError> {
-        let credentials = &self.credentials(connections, caller);
-        let request: WatchRequest = decode(message)?;
-        let key = StreamKey::new(caller.connection, caller.stream);
-        let header = self.current_header();
         let Some((connection, stream)) = connections.touch_stream(key) else { return Ok(()) };
+        let began = self.metrics.clock();
+        self.metrics.received(Method::Watch);
+        self.node.applier.store.charge(message.len() as u64);
+        let tag = self.note_request(connection, stream, Method::Watch, &message);
+        let result = decode(message).map(|it| self.answer_watch(connection, stream, tag, it));
+        self.metrics.observe_since(Timing::WatchControl, began);
+        result
+    }
+
+    fn answer_watch(
+        &mut self,
+        connection: &mut Connection,
+        stream: StreamId,
+        tag: Tag,
+        request: WatchRequest,
+    ) {
+        let credentials = &connection.credentials(stream);
+        let (key, header) = (StreamKey::new(connection.id, stream), self.current_header());
         self.identify(connection, stream);
-        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return Ok(()) };
-        (call.client, call.tag) = (Some(connection.client.clone()), caller.tag.of_client());
+        let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
+        (call.client, call.tag) = (Some(connection.client.clone()), tag.of_client());
         let answer = match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 Some(self.create_watch(credentials, call, key, create))
@@ -193,6 +207,7 @@ impl Core {
             }
             Some(RequestUnion::ProgressRequest(_)) => {
                 // The response covers the whole stream, so it is only sent if every watcher is synced.
+                self.node.applier.store.charge(WATCHER_CHECK_COST * call.watchers.len() as u64);
                 let slots = call.watchers.values().map(|watching| watching.slot);
                 let synced = !call.watchers.is_empty()
                     && slots.clone().all(|slot| slot.is_some())
@@ -205,7 +220,7 @@ impl Core {
                     let message = control.message(&Header { revision, ..header });
                     connection.send_message(stream, message);
                 }
-                return Ok(());
+                return;
             }
             None => None,
         };
@@ -220,7 +235,6 @@ impl Core {
         }
         // The stream lasts, but its request must not keep the receive buffer alive.
         connection.audited.remove(&stream);
-        Ok(())
     }
 
     /// Validates a create request and registers its watcher. Returns the response.
@@ -357,6 +371,7 @@ impl Core {
             let (due_ms, key) = *entry.key();
             entry.remove();
             let Some((connection, stream)) = connections.touch_stream(key) else { continue };
+            let is_unread = connection.has_unread_responses(stream);
             let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { continue };
             if call.due_ms != due_ms {
                 continue;
@@ -367,7 +382,7 @@ impl Core {
             call.due_ms = now_ms + interval + spread;
             self.watch.progress.insert((call.due_ms, key), ());
             // A message cannot be sent in the middle of a large response. The stream skips this interval.
-            if call.long.is_some() {
+            if call.long.is_some() || is_unread {
                 continue;
             }
             let mut quiet = Vec::new();

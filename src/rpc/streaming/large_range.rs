@@ -43,7 +43,7 @@ impl Core {
         caller: Caller,
         begin: impl FnOnce(&Reader<'_>) -> Result<LargeResponse, MvccError>,
     ) {
-        if self.streaming.queue.len() >= limits::LARGE_RANGES_MAX {
+        if self.scheduler.streams.large_ranges() >= limits::LARGE_RANGES_MAX {
             return self.reply(connections, caller, Err(error::TOO_MANY_REQUESTS));
         }
         match begin(&self.client_reader()) {
@@ -69,6 +69,7 @@ impl Core {
         is_read: bool,
     ) {
         let Some(connection) = connections.get(caller.connection) else { return };
+        self.identify(connection, caller.stream);
         // The call may have ended while it waited. It must not pin a read view then.
         if connection.forget(caller.stream).is_none() {
             return;
@@ -81,17 +82,14 @@ impl Core {
         let stall_timeout = StallTimeout::new(caller, self.now_ms);
         let call = LargeRangeCall { streamed, caller, stall_timeout, is_read };
         connection.put(caller.stream, Call::LargeRange(Box::new(call)));
-        self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
-        self.streaming.is_behind = true;
+        self.scheduler.add_stream(connection, caller.stream);
     }
 
-    /// Produces and sends the next part of a large response. `budget` is the work, counted in bytes, that all streamed
-    /// responses may still do in this event-loop iteration.
+    /// Produces and sends the next part of a large response.
     pub(crate) fn feed_large_range(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
-        budget: &mut usize,
     ) -> SliceStatus {
         let Some((connection, stream)) = connections.stream(key) else {
             return SliceStatus::Finished;
@@ -114,7 +112,7 @@ impl Core {
             self.metrics.handled(caller.method, code);
             return SliceStatus::Finished;
         }
-        let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, budget) else {
+        let Some((output, end)) = self.next_slices(&mut call.streamed, capacity) else {
             return SliceStatus::Waits;
         };
         let Caller { method, tag, since_ms, .. } = call.caller;
@@ -176,8 +174,8 @@ impl Producer for RangeProducer {
         output: &mut SliceOutput,
     ) -> Result<bool, Failure> {
         let (slice_keys, measuring_cost) = match self.answer.is_laborious() {
-            true => (limits::MEASURED_SLICE_KEYS / 2, limits::SORTED_SLICE_COST_BYTES),
-            false => (limits::MEASURED_SLICE_KEYS, limits::MEASURED_SLICE_COST_BYTES),
+            true => (limits::MEASURED_SLICE_KEYS / 2, limits::SORTED_SLICE_COST),
+            false => (limits::MEASURED_SLICE_KEYS, limits::MEASURED_SLICE_COST),
         };
         // The gRPC prefix contains the message's length, so that must be known before any data is sent.
         if !self.is_measured {
@@ -192,7 +190,7 @@ impl Producer for RangeProducer {
         let mut out = Vec::with_capacity(bytes_max + limits::WRITTEN_SLICE_BYTES / 16);
         let is_done = self.answer.write(reader, slice_keys, bytes_max, &mut out)?;
         // Charge for the keys visited too, because a slice can be slow although it writes little.
-        let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST_BYTES);
+        let cost = out.len().max(self.answer.take_steps() as usize * limits::STEP_COST);
         output.cost += cost.max(limits::WRITTEN_SLICE_BYTES / 8);
         output.part(out);
         Ok(is_done)
@@ -201,7 +199,7 @@ impl Producer for RangeProducer {
     fn probe_slice(&self, reader: &Reader<'_>) {
         let bytes = match self.is_measured {
             true => limits::WRITTEN_SLICE_BYTES,
-            false => 2 * limits::ITERATION_BUDGET_BYTES,
+            false => limits::MEASURING_PROBE_BYTES,
         };
         self.answer.try_slice(reader, limits::MEASURED_SLICE_KEYS, bytes);
     }

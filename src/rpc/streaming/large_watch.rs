@@ -19,8 +19,8 @@ use crate::mvcc::watch::{LongEvents, Recipient};
 use crate::rpc::encode::{Header, Message};
 use crate::rpc::method::Method;
 use crate::rpc::traffic::statistics::Tag;
-use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
-use crate::rpc::{Core, Server, error, limits};
+use crate::rpc::transport::connection::{Call, Connection, Connections, StreamKey};
+use crate::rpc::{Core, error, limits};
 
 pub struct LargeWatchResponse {
     /// The state for producing this watch response step by step. The steps read one fixed version of the store. That
@@ -87,7 +87,7 @@ impl Producer for WatchProducer {
         free_bytes: usize,
         output: &mut SliceOutput,
     ) -> Result<bool, Failure> {
-        output.cost += limits::MEASURED_SLICE_COST_BYTES;
+        output.cost += limits::MEASURED_SLICE_COST;
         let events_max = limits::WATCH_SLICE_EVENTS;
         let bytes_max = free_bytes.min(limits::WRITTEN_SLICE_BYTES);
         match &mut self.form {
@@ -179,17 +179,14 @@ impl Core {
         let Some(Call::Watch(call)) = connection.calls.get_mut(&stream) else { return };
         let Some(long) = &mut call.long else { return };
         long.streamed.pinned = Some(self.pin());
-        self.streaming.queue.push_back(key);
-        self.streaming.is_behind = true;
+        self.scheduler.add_stream(connection, stream);
     }
 
-    /// Produces and sends the next part of a large watch response. `budget` is the work, counted in bytes, that all
-    /// streamed responses may still do in this event-loop iteration.
+    /// Produces and sends the next part of a large watch response.
     pub(crate) fn feed_large_watch_response(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
-        budget: &mut usize,
     ) -> SliceStatus {
         let Some((connection, stream)) = connections.stream(key) else {
             return SliceStatus::Finished;
@@ -205,7 +202,7 @@ impl Core {
             self.reset_watch(connections, key, Code::ResourceExhausted);
             return SliceStatus::Finished;
         }
-        let Some((output, end)) = self.next_slices(&mut long.streamed, capacity, budget) else {
+        let Some((output, end)) = self.next_slices(&mut long.streamed, capacity) else {
             return SliceStatus::Waits;
         };
         if let Some(Err(error)) = end {
@@ -225,10 +222,10 @@ impl Core {
         for message in long.held {
             connection.send_message(stream, message);
         }
-        self.watch.resumable.push(key);
         // The stream's watchers were paused, and may have more events.
         self.watch.is_behind = true;
-        SliceStatus::Finished
+        // Its requests have waited too.
+        SliceStatus::More
     }
 
     /// Resets a watch stream in the middle of a response.
@@ -243,17 +240,5 @@ impl Core {
         connection.reset(stream, reset_code_for_read(code));
         self.metrics.handled(Method::Watch, code);
         self.abandon(key, call);
-    }
-}
-
-impl Server {
-    /// Processes the requests that arrived on watch streams while they were sending a large response.
-    pub(in crate::rpc) fn resume_watch_requests(&mut self) {
-        for key in std::mem::take(&mut self.core.watch.resumable) {
-            let Some((connection, stream)) = self.connections.stream(key) else { continue };
-            let id: ConnId = connection.id;
-            connection.release(stream);
-            self.messages(id, stream);
-        }
     }
 }

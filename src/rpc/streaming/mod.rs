@@ -1,10 +1,9 @@
 //! Streamed responses: responses that are too large to build at once, and are produced in slices.
 //!
-//! A service adds such a response to the queue in [`Responses`]. In each event-loop iteration, [`Core::feed_streams`]
-//! advances the queued responses round-robin, as far as their clients read and the iteration's budget allows.
+//! A service gives the stream of such a response to the scheduler, which advances it as far as its client reads.
 //!
-//! - [`large_range`], [`large_watch`]: large responses of ranges, transactions and watches. RangeStream uses the same
-//!   queue. Backups use the same producers, but have a list of their own.
+//! - [`large_range`], [`large_watch`]: large responses of ranges, transactions and watches. RangeStream
+//!   works the same way. Backups use the same producers, but have a list of their own.
 //! - [`producer`]: produces the next slices of a response, and chooses the thread for that.
 //! - [`read_job`]: runs a read on another thread.
 //! - [`stall_timeout`]: resets the stream of a client that has stopped reading.
@@ -15,23 +14,11 @@ pub mod producer;
 pub mod read_job;
 pub mod stall_timeout;
 
-use std::collections::VecDeque;
-
+use super::Core;
 use super::error::{self, RpcError};
 use super::transport::connection::{Call, Connections, StreamKey};
-use super::{Core, limits};
 use crate::grpc::Code;
 use crate::h2::ErrorCode;
-
-/// The responses that are too large to build at once, and are being produced step by step as their clients read.
-#[derive(Default)]
-pub(crate) struct Responses {
-    /// The stream of each unfinished large response, in the round-robin order in which the responses are advanced.
-    pub queue: VecDeque<StreamKey>,
-    /// Whether some response could produce more output right now, so that the next event-loop iteration must run at
-    /// once.
-    pub is_behind: bool,
-}
 
 /// The state of a large response after an attempt to produce and send its next part.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -45,32 +32,6 @@ pub(crate) enum SliceStatus {
 }
 
 impl Core {
-    /// Produces the next parts of the queued large responses, round-robin, until the work limit of this event-loop
-    /// iteration is reached or none can advance. Responses that were not reached go first in the next iteration.
-    pub(crate) fn feed_streams(&mut self, connections: &mut Connections) {
-        let mut budget = limits::ITERATION_BUDGET_BYTES;
-        // Number of consecutive responses that could not advance.
-        let mut waiting = 0;
-        while budget > 0 && waiting < self.streaming.queue.len() {
-            let Some(key) = self.streaming.queue.pop_front() else { break };
-            // The keys of ended calls are removed here, when they reach the front of the queue.
-            let Some((connection, stream)) = connections.stream(key) else { continue };
-            let fed = match connection.calls.get(&stream) {
-                Some(Call::LargeRange(_)) => self.feed_large_range(connections, key, &mut budget),
-                Some(Call::Watch(_)) => {
-                    self.feed_large_watch_response(connections, key, &mut budget)
-                }
-                _ => self.feed_range_stream(connections, key, &mut budget),
-            };
-            waiting = if fed == SliceStatus::Waits { waiting + 1 } else { 0 };
-            if fed != SliceStatus::Finished {
-                self.streaming.queue.push_back(key);
-            }
-        }
-        // If some responses were not found waiting, the loop ended on its budget.
-        self.streaming.is_behind = waiting < self.streaming.queue.len();
-    }
-
     /// Ends a call whose response was streamed. `has_started` says whether its headers were sent.
     pub(crate) fn end_response(
         &mut self,
@@ -96,17 +57,17 @@ impl Core {
     /// Fails the unfinished large range and watch responses after a Raft snapshot was installed, because the version of
     /// the store that they were reading is gone.
     pub(crate) fn end_large_responses(&mut self, connections: &mut Connections) {
-        for key in std::mem::take(&mut self.streaming.queue) {
+        for key in Vec::from_iter(self.scheduler.streams.keys()) {
             let Some((connection, stream)) = connections.stream(key) else { continue };
             match connection.calls.get(&stream) {
                 Some(Call::LargeRange(_)) => {
                     self.end_large_range(connections, key, error::LEADER_CHANGED);
                 }
-                Some(Call::Watch(_)) => {
+                Some(Call::Watch(call)) if call.long.is_some() => {
                     self.reset_watch(connections, key, error::LEADER_CHANGED.code);
                 }
                 // A RangeStream keeps no read view between its slices, so it can continue.
-                _ => self.streaming.queue.push_back(key),
+                _ => {}
             }
         }
     }

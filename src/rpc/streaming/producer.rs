@@ -61,9 +61,7 @@ pub struct SliceOutput {
     chunks: Vec<OutputChunk>,
     pub bytes: usize,
     pub messages: u64,
-    /// The work that producing this output took, measured in bytes. Work that yields no output, such as computing a
-    /// length, is included as an estimate. The value counts towards the work limit of an event-loop iteration
-    /// ([`limits::ITERATION_BUDGET_BYTES`]).
+    /// The estimated cost (`store::cost`) of producing this output. A byte costs one unit.
     pub cost: usize,
 }
 
@@ -172,16 +170,14 @@ impl Connection {
 
 impl Core {
     /// Returns the next parts of a large response. Returns `None` while the response waits for its client to read, for
-    /// store pages from disk, or for another thread. `budget` is the work, counted in bytes, that all streamed
-    /// responses may still do in this event-loop iteration.
+    /// store pages from disk, or for another thread. The work on this thread is charged to the turn.
     pub(crate) fn next_slices(
         &mut self,
         streamed: &mut StreamedResponse,
         capacity: StreamCapacity,
-        budget: &mut usize,
     ) -> Option<Slices> {
         let Some((handle, _)) = &streamed.read_job else {
-            let free_bytes = capacity.free_bytes.min(*budget);
+            let free_bytes = capacity.free_bytes;
             if !self.delegate(streamed, capacity) {
                 return None;
             }
@@ -189,12 +185,12 @@ impl Core {
             let trusts_at_ms = streamed.is_client_read.then_some(self.now_ms);
             let reader = reader_of(&self.node.applier, streamed.pinned.as_ref(), trusts_at_ms);
             let result = streamed.producer.as_mut()?.slice(&reader, free_bytes, &mut output);
-            *budget = budget.saturating_sub(output.cost);
+            self.scheduler.charge(output.cost as u64);
             return Some((output, self.end_of(result)));
         };
         let (producer, output, result) = handle.take()?;
         (streamed.producer, streamed.read_job) = (Some(producer), None);
-        *budget = budget.saturating_sub(limits::READ_JOB_RESULT_COST_BYTES);
+        self.scheduler.charge(limits::READ_JOB_RESULT_COST);
         let end = self.end_of(result);
         if end.is_none() {
             // Start the next read job now, so that it runs while these slices are sent.
@@ -286,7 +282,7 @@ fn run(
         let result = producer.slice(&reader, free_bytes - output.bytes, &mut output);
         if !matches!(result, Ok(false))
             || output.bytes >= free_bytes
-            || output.cost >= limits::READ_JOB_COST_BYTES
+            || output.cost >= limits::READ_JOB_COST
         {
             return (producer, output, result);
         }

@@ -104,10 +104,16 @@ impl Flood {
 
     /// Runs turns until all calls have succeeded, and returns their number.
     pub fn finish(&mut self) -> usize {
+        self.expect_turns_until(|it| it.open.is_empty())
+    }
+
+    /// Runs turns until `is_done`, and returns their number.
+    #[track_caller]
+    pub fn expect_turns_until(&mut self, is_done: impl Fn(&Flood) -> bool) -> usize {
         let is_over = |_: &usize| {
             self.turn();
-            self.open.is_empty()
+            is_done(self)
         };
-        (1..5_000).find(is_over).expect("all calls end")
+        (1..5_000).find(is_over).expect("an end")
     }
 }

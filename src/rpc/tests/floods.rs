@@ -271,7 +271,10 @@ fn large_lists_beyond_their_limit_wait() {
     let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
     (0..limits::LARGE_RANGES_MAX + 100).for_each(|n| flood.call(n % 2, RANGE, &list));
     (0..200).for_each(|_| flood.turn());
-    assert_eq!(flood.fixture.server.core.streaming.queue.len(), limits::LARGE_RANGES_SOFT);
+    assert_eq!(
+        flood.fixture.server.core.scheduler.streams.large_ranges(),
+        limits::LARGE_RANGES_SOFT
+    );
     // INITIAL_WINDOW_SIZE 2 MiB.
     flood.peers[2].send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 0, 0x20, 0, 0]));
     assert!(flood.time(2, RANGE, &list) <= 10);

@@ -133,7 +133,7 @@ fn large_transaction_response_is_streamed() {
         assert_eq!((deleted.deleted, deleted.prev_kvs.len()), (1_992, 1_992));
         assert!(deleted.prev_kvs.iter().all(|kv| kv.value.len() == 1_000));
     }
-    assert_eq!(fixture.server.core.streaming.queue.len(), 0);
+    assert!(fixture.server.core.scheduler.streams.is_empty());
 }
 
 #[test]
@@ -305,7 +305,7 @@ fn large_watch_response_is_streamed() {
         let puts: usize = others.iter().map(|response| response.events.len()).sum();
         assert_eq!((puts, others.iter().filter(|response| response.created).count()), (3, 1));
         assert!(!prev_kv || most < 3 << 20, "{most} bytes at once");
-        assert_eq!(fixture.server.core.streaming.queue.len(), 0);
+        assert!(fixture.server.core.scheduler.streams.is_empty());
     }
 }
 

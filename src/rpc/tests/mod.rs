@@ -13,6 +13,7 @@ mod flood;
 mod floods;
 mod fuzz;
 mod gateway;
+mod greedy_streams;
 mod large;
 mod leaders;
 mod lock_election;

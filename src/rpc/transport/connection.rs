@@ -437,16 +437,11 @@ impl Connection {
         }
     }
 
-    /// Takes the next complete request message of a stream. A watch stream returns `None` while it is sending a large
-    /// response, so that its requests wait.
+    /// Takes the next complete request message of a stream.
     pub fn next_message(&mut self, stream: StreamId) -> Result<Option<Bytes>, grpc::Status> {
-        let Some(call) = self.calls.get_mut(&stream) else { return Ok(None) };
-        if matches!(call, Call::Watch(call) if call.long.is_some()) {
-            // The result can be ignored: if the connection is over its limit, its next data is rejected.
-            self.hold(stream);
+        let Some(decoder) = self.calls.get_mut(&stream).and_then(Call::decoder) else {
             return Ok(None);
-        }
-        let Some(decoder) = call.decoder() else { return Ok(None) };
+        };
         let message = decoder.next_message();
         let counted = decoder.count_buffered();
         self.buffered_bytes = (self.buffered_bytes + counted.now) - counted.before;

@@ -5,7 +5,9 @@ use std::sync::Arc;
 
 use bytes::{Buf, Bytes};
 
-use super::connection::{Call, Caller, ConnId, Connection, OpenCall, Plain, Protocol, StreamKey};
+use super::connection::{
+    Call, Caller, ConnId, Connection, Connections, OpenCall, Plain, Protocol, StreamKey,
+};
 use crate::gateway::mux;
 use crate::grpc::{self, Code};
 use crate::h2::{ErrorCode, Event, RequestHeaders, StreamId, encode_block};
@@ -15,7 +17,6 @@ use crate::rpc::error::{self, RpcError};
 use crate::rpc::http::host_check::HostCheck;
 use crate::rpc::http::{Fields, Request, Response, http1};
 use crate::rpc::method::{self, Description, Kind, Method};
-use crate::rpc::metrics::Timing;
 use crate::rpc::scheduler::Class;
 use crate::rpc::services::kv::decode::DecodedRequest;
 use crate::rpc::services::lease::keep_alive::KeepAliveCall;
@@ -272,21 +273,25 @@ impl Server {
             return;
         }
         let Some(connection) = self.connections.get(id) else { return };
-        // Keep-alives take their messages themselves, because they may have to pause between two of them.
-        if let Some(Call::KeepAlive(_)) = connection.calls.get(&stream) {
-            let key = StreamKey::new(id, stream);
-            if let Err(error) = self.core.keep_alive(&mut self.connections, key) {
-                self.fail(id, stream, error);
+        // These streams take their messages themselves, because they may have to pause between two of them.
+        let key = StreamKey::new(id, stream);
+        match connection.calls.get(&stream) {
+            Some(Call::KeepAlive(_)) => {
+                if let Err(error) = self.core.keep_alive(&mut self.connections, key) {
+                    self.fail(id, stream, error);
+                }
             }
-            return;
-        }
-        if !self.messages(id, stream) {
-            self.await_message(id, stream, bytes);
+            Some(Call::Watch(_)) => self.core.receive_watch_requests(&mut self.connections, key),
+            _ => {
+                if !self.messages(id, stream) {
+                    self.await_message(id, stream, bytes);
+                }
+            }
         }
     }
 
     /// Handles all complete messages of a stream. Returns false if there was none.
-    pub(in crate::rpc) fn messages(&mut self, id: ConnId, stream: StreamId) -> bool {
+    fn messages(&mut self, id: ConnId, stream: StreamId) -> bool {
         let mut has_some = false;
         while let Some(connection) = self.connections.get(id) {
             match connection.next_message(stream) {
@@ -315,7 +320,6 @@ impl Server {
                 client_deadline_ms = call.client_deadline_ms;
                 (call.method, call.deadline_ms, call.is_clients_deadline)
             }
-            Some(Call::Watch(_)) => (Method::Watch, NEVER_MS, false),
             Some(Call::Reflection(call)) => (call.method, NEVER_MS, false),
             // Only the first message of a unary or server-streaming call counts.
             _ => return,
@@ -343,12 +347,6 @@ impl Server {
         }
         let is_large = arrived.is_some() || message.len() > LARGE_REQUEST_BYTES;
         let result = match method {
-            Method::Watch => {
-                let began = self.core.metrics.clock();
-                let handled = self.core.watch_request(&mut self.connections, caller, message);
-                self.core.metrics.observe_since(Timing::WatchControl, began);
-                handled
-            }
             Method::RangeStream => self.core.range_stream(&mut self.connections, caller, message),
             Method::Snapshot => self.core.snapshot(&mut self.connections, caller, message),
             Method::HealthWatch => self.core.health_watch(&mut self.connections, caller, message),
@@ -463,22 +461,8 @@ impl Server {
         self.core.abandon(StreamKey::new(id, stream), call);
     }
 
-    /// Ends a call with an error, whether or not its response has started.
     pub(in crate::rpc) fn fail(&mut self, id: ConnId, stream: StreamId, error: RpcError) {
-        let Some(connection) = self.connections.touch(id) else { return };
-        if let Some(method) = connection.calls.get(&stream).and_then(Call::method) {
-            self.core.audit_refusal(connection, stream, method, &error);
-        }
-        let Some(call) = connection.forget(stream) else { return };
-        if let Some(method) = call.method() {
-            self.core.metrics.handled(method, error.code);
-        }
-        if call.has_no_response() {
-            self.connections.refuse(id, stream, error);
-        } else {
-            connection.finish_stream(stream, Err(error));
-        }
-        self.core.abandon(StreamKey::new(id, stream), call);
+        self.core.fail(&mut self.connections, id, stream, error);
     }
 }
 
@@ -561,6 +545,30 @@ impl Core {
             client_deadline_ms,
         };
         Ok((call, wants_leader))
+    }
+
+    /// Ends a call with an error, whether or not its response has started.
+    pub(in crate::rpc) fn fail(
+        &mut self,
+        connections: &mut Connections,
+        id: ConnId,
+        stream: StreamId,
+        error: RpcError,
+    ) {
+        let Some(connection) = connections.touch(id) else { return };
+        if let Some(method) = connection.calls.get(&stream).and_then(Call::method) {
+            self.audit_refusal(connection, stream, method, &error);
+        }
+        let Some(call) = connection.forget(stream) else { return };
+        if let Some(method) = call.method() {
+            self.metrics.handled(method, error.code);
+        }
+        if call.has_no_response() {
+            connections.refuse(id, stream, error);
+        } else {
+            connection.finish_stream(stream, Err(error));
+        }
+        self.abandon(StreamKey::new(id, stream), call);
     }
 
     /// Releases the resources of a call whose stream has ended.

@@ -113,7 +113,7 @@ impl Server {
         self.core.metrics.count(Count::SentBytes, (out.len() - before) as u64);
         // Sending has freed space that paused work may be waiting for, and no other event would resume that work.
         let core = &self.core;
-        let waiting = !core.streaming.queue.is_empty()
+        let waiting = !core.scheduler.streams.is_empty()
             || !core.maintenance.backups.is_empty()
             || core.scheduler.has_blocked()
             || core.watch.hub.unsynced() > 0;

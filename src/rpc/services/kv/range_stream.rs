@@ -15,9 +15,8 @@ use crate::rpc::streaming::producer::{Failure, Producer, SliceOutput, StreamedRe
 use crate::rpc::transport::connection::{Call, Caller, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
-/// The minimum work, in bytes, that is counted for producing one RangeStream message, however small the message is. The
-/// work is subtracted from the budget of the event-loop iteration, which limits the messages per iteration.
-const CHUNK_COST_BYTES_MIN: usize = 4 << 10;
+/// The cost of a RangeStream message, however small it is.
+const CHUNK_COST_MIN: usize = 4 << 10;
 
 pub struct RangeStreamCall {
     /// The range to read. `None` once the read has started.
@@ -87,14 +86,14 @@ impl Core {
             StreamedResponse::new(Chunks { range, header: self.current_header() }, None)
                 .client_read(),
         );
-        self.streaming.queue.push_back(StreamKey::new(caller.connection, caller.stream));
+        self.identify(connection, caller.stream);
+        self.scheduler.add_stream(connection, caller.stream);
     }
 
     pub(crate) fn feed_range_stream(
         &mut self,
         connections: &mut Connections,
         key: StreamKey,
-        budget: &mut usize,
     ) -> SliceStatus {
         let Some((connection, stream)) = connections.stream(key) else {
             return SliceStatus::Finished;
@@ -104,7 +103,7 @@ impl Core {
             return SliceStatus::Finished;
         };
         let Some(streamed) = &mut call.streamed else { return SliceStatus::Finished };
-        let Some((output, end)) = self.next_slices(streamed, capacity, budget) else {
+        let Some((output, end)) = self.next_slices(streamed, capacity) else {
             return SliceStatus::Waits;
         };
         let Caller { method, tag, since_ms, .. } = call.caller;
@@ -152,7 +151,7 @@ impl Producer for Chunks {
         let mut kvs = Vec::new();
         let chunk = self.range.next_chunk(reader, &mut kvs)?;
         if chunk == Chunk::Counting {
-            output.cost += limits::SORTED_SLICE_COST_BYTES;
+            output.cost += limits::SORTED_SLICE_COST;
             return Ok(false);
         }
         let mut head = Vec::new();
@@ -175,7 +174,7 @@ impl Producer for Chunks {
         for part in [head, kvs, tail] {
             message.out().extend_from_slice(&part);
         }
-        output.cost += len.max(CHUNK_COST_BYTES_MIN);
+        output.cost += len.max(CHUNK_COST_MIN);
         output.message(message);
         Ok(matches!(chunk, Chunk::Last { .. }))
     }

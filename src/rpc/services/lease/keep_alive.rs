@@ -18,6 +18,7 @@ use crate::rpc::encode::{Header, Message, decode};
 use crate::rpc::error::{self, RpcError};
 use crate::rpc::method::Method;
 use crate::rpc::metrics::Count;
+use crate::rpc::streaming::SliceStatus;
 use crate::rpc::transport::connection::{Call, Connections, StreamKey};
 use crate::rpc::{Core, limits};
 
@@ -25,6 +26,8 @@ pub struct KeepAliveCall {
     pub decoder: grpc::Decoder,
     queue: VecDeque<Renewal>,
     ended: bool,
+    /// Whether its requests wait until the client has read some responses.
+    is_unread: bool,
     /// This keep-alive stream's position in the queue of streams that wait to have their permissions checked. A stream
     /// waits there if the current event-loop iteration has reached its limit on these checks. `None` if it is not
     /// waiting.
@@ -60,7 +63,13 @@ struct Renewal {
 
 impl KeepAliveCall {
     pub fn new(decoder: grpc::Decoder) -> KeepAliveCall {
-        KeepAliveCall { decoder, queue: VecDeque::new(), ended: false, position: None }
+        KeepAliveCall {
+            decoder,
+            queue: VecDeque::new(),
+            ended: false,
+            is_unread: false,
+            position: None,
+        }
     }
 
     /// Records the client's half-close. Returns true if the stream can end at once.
@@ -70,7 +79,7 @@ impl KeepAliveCall {
     }
 
     fn is_over(&self) -> bool {
-        self.ended && self.queue.is_empty() && self.position.is_none()
+        self.ended && !self.is_unread && self.queue.is_empty() && self.position.is_none()
     }
 }
 
@@ -85,12 +94,17 @@ impl Core {
         let header = self.current_header();
         loop {
             let Some((connection, stream)) = connections.touch_stream(key) else { return Ok(()) };
+            let is_unread = connection.has_unread_responses(stream);
+            if is_unread {
+                self.scheduler.add_stream(connection, stream);
+            }
             let Some(Call::KeepAlive(call)) = connection.calls.get_mut(&stream) else {
                 return Ok(());
             };
-            let is_full = call.queue.len() >= limits::KEEP_ALIVE_QUEUE_MAX;
+            call.is_unread = is_unread;
+            let is_full = is_unread || call.queue.len() >= limits::KEEP_ALIVE_QUEUE_MAX;
             let key_checks = &mut self.lease.key_checks;
-            // A full stream needs no place in this queue: `finish_renewal` resumes it.
+            // A full stream needs no place in this queue: `finish_renewal` or the scheduler resumes it.
             if key_checks.keys_left == 0 && !is_full && call.position.is_none() {
                 key_checks.last_position += 1;
                 key_checks.waiting.insert(key_checks.last_position, key);
@@ -127,6 +141,20 @@ impl Core {
                 call.queue.push_back(Renewal { number, lease, header, ttl_s: None });
             }
         }
+    }
+
+    /// Continues a stream once its client has read enough responses.
+    pub(crate) fn resume_unread_keep_alive(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+    ) -> SliceStatus {
+        if connections.stream(key).is_some_and(|(it, stream)| it.has_unread_responses(stream)) {
+            return SliceStatus::Waits;
+        }
+        let result = self.keep_alive(connections, key);
+        self.conclude_keep_alive(connections, key, result);
+        SliceStatus::Finished
     }
 
     /// Starts a new event-loop iteration's allowance of permission checks for lease keep-alives. Then resumes the

@@ -140,8 +140,7 @@ impl Core {
             }
             return SliceStatus::Finished;
         }
-        // No budget is needed, because another thread produces all slices.
-        let Some((output, end)) = self.next_slices(&mut call.streamed, capacity, &mut 0) else {
+        let Some((output, end)) = self.next_slices(&mut call.streamed, capacity) else {
             return SliceStatus::Waits;
         };
         self.note_sent(Method::Snapshot, call.tag, output.bytes);

@@ -56,6 +56,13 @@ impl Connection {
         }
     }
 
+    /// Whether the requests of a watch or keep-alive stream must wait until the client has read some of their responses.
+    pub(crate) fn has_unread_responses(&mut self, stream: StreamId) -> bool {
+        let queued = self.queued(stream);
+        queued >= limits::STREAM_RESPONSES_MAX_BYTES
+            || (queued >= limits::STREAM_OUTPUT_MIN_BYTES && self.is_full_for(Class::Other))
+    }
+
     /// The number of bytes that may still be added to a stream's output queue. The allowance shrinks as the unsent
     /// output of the whole connection grows.
     pub fn free_capacity(&mut self, stream: StreamId) -> usize {

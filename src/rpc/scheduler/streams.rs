@@ -1,0 +1,162 @@
+//! The streams that have work for the scheduler: a response that is produced in slices, or requests that were held back.
+//!
+//! Those of one connection form one flow, and take turns within it. Nothing reports that a waiting stream can go on, so
+//! each turn offers all flows to the scheduler again.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use rustc_hash::FxHashMap;
+
+use super::fair_queue::User;
+use super::{Class, FlowId, Scheduler};
+use crate::h2::StreamId;
+use crate::rpc::streaming::SliceStatus;
+use crate::rpc::transport::connection::{Call, ConnId, Connection, Connections, StreamKey};
+use crate::rpc::{Core, limits};
+
+#[derive(Default)]
+pub struct Streams {
+    flows: BTreeMap<ConnId, (User, VecDeque<StreamKey>)>,
+    /// For each stream in `flows`, whether it is a large range.
+    members: FxHashMap<StreamKey, bool>,
+    large_ranges: usize,
+}
+
+impl Streams {
+    pub fn is_empty(&self) -> bool {
+        self.members.is_empty()
+    }
+
+    pub fn contains(&self, key: StreamKey) -> bool {
+        self.members.contains_key(&key)
+    }
+
+    pub fn large_ranges(&self) -> usize {
+        self.large_ranges
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = StreamKey> {
+        self.flows.values().flat_map(|(_, keys)| keys).copied()
+    }
+}
+
+impl Scheduler {
+    /// Serves a stream until it is [`SliceStatus::Finished`].
+    pub fn add_stream(&mut self, connection: &Connection, stream: StreamId) {
+        let (key, streams) = (StreamKey::new(connection.id, stream), &mut self.streams);
+        if streams.contains(key) {
+            return;
+        }
+        let is_range = matches!(connection.calls.get(&stream), Some(Call::LargeRange(_)));
+        streams.members.insert(key, is_range);
+        streams.large_ranges += usize::from(is_range);
+        let new = || (connection.client.share(), VecDeque::new());
+        let (user, keys) = streams.flows.entry(connection.id).or_insert_with(new);
+        keys.push_back(key);
+        self.reads.push(*user, FlowId::Streams(connection.id), Class::Scan.credit());
+    }
+
+    pub(super) fn offer_streams(&mut self) {
+        for (id, (user, _)) in &self.streams.flows {
+            self.reads.push(*user, FlowId::Streams(*id), Class::Scan.credit());
+        }
+    }
+}
+
+impl Core {
+    /// Advances the streams of a connection by one quantum. Returns the cost, and whether some could go on.
+    pub(super) fn run_streams(&mut self, connections: &mut Connections, id: ConnId) -> (u64, bool) {
+        // `waiting` counts consecutive streams that could not advance.
+        let (mut cost, mut waiting) = (0, 0);
+        while let Some((_, keys)) = self.scheduler.streams.flows.get_mut(&id) {
+            let Some(&key) = keys.front().filter(|_| waiting < keys.len()) else { break };
+            if cost >= limits::QUANTUM_COST {
+                return (cost, true);
+            }
+            keys.rotate_left(1);
+            let before = self.scheduler.spent;
+            let status = self.feed_stream(connections, key);
+            cost += self.scheduler.spent - before;
+            waiting = if status == SliceStatus::Waits { waiting + 1 } else { 0 };
+            if status == SliceStatus::Finished {
+                self.remove_stream(key);
+            }
+        }
+        (cost, false)
+    }
+
+    fn remove_stream(&mut self, key: StreamKey) {
+        let streams = &mut self.scheduler.streams;
+        streams.large_ranges -= usize::from(streams.members.remove(&key) == Some(true));
+        let Some((_, keys)) = streams.flows.get_mut(&key.connection) else { return };
+        if let Some(at) = keys.iter().rposition(|it| *it == key) {
+            keys.remove(at);
+        }
+        if keys.is_empty() {
+            streams.flows.remove(&key.connection);
+        }
+    }
+
+    fn feed_stream(&mut self, connections: &mut Connections, key: StreamKey) -> SliceStatus {
+        match connections.stream(key).and_then(|(connection, stream)| connection.calls.get(&stream))
+        {
+            Some(Call::LargeRange(_)) => self.feed_large_range(connections, key),
+            Some(Call::RangeStream(_)) => self.feed_range_stream(connections, key),
+            Some(Call::Watch(call)) if call.long.is_some() => {
+                self.feed_large_watch_response(connections, key)
+            }
+            Some(Call::Watch(_)) => self.serve_watch_request(connections, key),
+            Some(Call::KeepAlive(_)) => self.resume_unread_keep_alive(connections, key),
+            _ => SliceStatus::Finished,
+        }
+    }
+
+    /// Handles the requests that have arrived on a watch stream, or holds the stream until it is its turn.
+    pub(crate) fn receive_watch_requests(&mut self, connections: &mut Connections, key: StreamKey) {
+        let mut status = SliceStatus::More;
+        while status == SliceStatus::More
+            && self.scheduler.reads.is_empty()
+            && self.has_room(Class::Read)
+            && !self.scheduler.streams.contains(key)
+        {
+            status = self.serve_watch_request(connections, key);
+        }
+        if status != SliceStatus::Finished
+            && let Some((connection, stream)) = connections.touch_stream(key)
+        {
+            // The result can be ignored: if the connection is over its limit, its next data is rejected.
+            connection.hold(stream);
+            self.identify(connection, stream);
+            self.scheduler.add_stream(connection, stream);
+        }
+    }
+
+    /// Handles the next request of a watch stream, unless the client has too many responses to read.
+    fn serve_watch_request(
+        &mut self,
+        connections: &mut Connections,
+        key: StreamKey,
+    ) -> SliceStatus {
+        let Some((connection, stream)) = connections.stream(key) else {
+            return SliceStatus::Finished;
+        };
+        if connection.has_unread_responses(stream) {
+            return SliceStatus::Waits;
+        }
+        let result = match connection.next_message(stream) {
+            Ok(Some(message)) => {
+                let mut result = Ok(());
+                self.measure(|core| result = core.watch_request(connections, key, message));
+                result
+            }
+            Ok(None) => {
+                connections.touch(key.connection).into_iter().for_each(|it| it.release(stream));
+                return SliceStatus::Finished;
+            }
+            Err(status) => Err(status.into()),
+        };
+        let Err(error) = result else { return SliceStatus::More };
+        self.fail(connections, key.connection, stream, error);
+        SliceStatus::Finished
+    }
+}

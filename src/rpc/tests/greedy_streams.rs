@@ -1,0 +1,113 @@
+//! Streams with much work share the scheduler's budget with all other reads.
+
+use prost::Message;
+
+use super::fixture::frame;
+use super::flood::{Flood, GRANT, RANGE, get};
+use crate::grpc;
+use crate::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::proto::etcdserverpb::{
+    LeaseGrantRequest, LeaseKeepAliveRequest, RangeRequest, WatchCreateRequest,
+    WatchProgressRequest, WatchRequest, WatchResponse,
+};
+
+pub const WATCH: &str = "/etcdserverpb.Watch/Watch";
+
+pub fn create(key: String) -> WatchRequest {
+    let create = WatchCreateRequest { key: key.into(), ..Default::default() };
+    WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
+}
+
+fn progress() -> WatchRequest {
+    WatchRequest { request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})) }
+}
+
+impl Flood {
+    /// Sends `count` copies of `request` at once.
+    pub fn repeat(&mut self, (at, stream): (usize, u32), request: &impl Message, count: usize) {
+        let message = request.encode_to_vec();
+        let bytes = [&grpc::encode_prefix(message.len())[..], &message].concat().repeat(count);
+        for part in bytes.chunks(16_384) {
+            self.peers[at].send(&mut self.fixture, &frame(0, 0, stream, part));
+        }
+    }
+
+    /// Opens a stream whose responses the client reads.
+    pub fn stream(&mut self, at: usize, path: &str) -> (usize, u32) {
+        let stream = self.peers[at].open(&mut self.fixture, path, &[]);
+        self.peers[at].send(&mut self.fixture, &frame(8, 0, stream, &(1u32 << 30).to_be_bytes()));
+        (at, stream)
+    }
+
+    pub fn responses(&self, (at, stream): (usize, u32)) -> Vec<WatchResponse> {
+        self.peers[at].answers.get(&stream).map_or_else(Vec::new, |it| it.messages())
+    }
+
+    pub fn watchers(&self) -> usize {
+        self.fixture.server.core.watch.hub.len()
+    }
+}
+
+#[test]
+fn more_large_lists_gain_a_certificate_nothing() {
+    let mut flood = Flood::new(5);
+    flood.fill(4_000, 1_000);
+    for (n, peer) in flood.peers.iter_mut().enumerate() {
+        flood.fixture.server.secured(peer.id, Some(if n == 0 { "one" } else { "many" }));
+        // INITIAL_WINDOW_SIZE 16 MiB.
+        peer.send(&mut flood.fixture, &frame(4, 0, 0, &[0, 4, 1, 0, 0, 0]));
+    }
+    let list = RangeRequest { range_end: "key0".into(), ..get("key/") };
+    (0..80).for_each(|n| flood.call(1 + n % 4, RANGE, &list));
+    (0..40).for_each(|_| flood.turn());
+    let turns = flood.time(0, RANGE, &list);
+    assert!(turns <= 15 && flood.open.len() > 70, "{turns}");
+}
+
+#[test]
+fn requests_of_a_watch_stream_are_spread_over_turns_and_let_others_pass() {
+    let mut flood = Flood::new(2);
+    let (greedy, modest) = (flood.stream(0, WATCH), flood.stream(1, WATCH));
+    flood.repeat(greedy, &create("a".into()), 20_000);
+    flood.repeat(greedy, &progress(), 500);
+    flood.repeat(modest, &create("b".into()), 1);
+    (0..2).for_each(|_| flood.turn());
+    assert!(flood.watchers() < 5_000, "{}", flood.watchers());
+    assert_eq!(flood.responses(modest).len(), 1);
+    (0..20).for_each(|_| flood.turn());
+    assert!((20_000..20_200).contains(&flood.responses(greedy).len()));
+    flood.expect_turns_until(|it| it.responses(greedy).len() == 20_500);
+    let ids = flood.responses(greedy).into_iter().map(|it| it.watch_id);
+    assert!(ids.eq((0..20_000).chain([-1; 500])));
+}
+
+#[test]
+fn requests_of_a_stream_wait_while_its_responses_are_not_read() {
+    for is_watch in [true, false] {
+        let mut flood = Flood::new(1);
+        flood.time(0, GRANT, &LeaseGrantRequest { id: i64::MAX, ttl: 600 });
+        let path = if is_watch { WATCH } else { "/etcdserverpb.Lease/LeaseKeepAlive" };
+        let stream = flood.peers[0].open(&mut flood.fixture, path, &[]);
+        if is_watch {
+            flood.repeat((0, stream), &create("a".into()), 1);
+        }
+        let mut sent = usize::from(is_watch);
+        // Returns the unsent output afterwards.
+        let mut send = || {
+            match is_watch {
+                true => flood.repeat((0, stream), &progress(), 1_000),
+                false => flood.repeat((0, stream), &LeaseKeepAliveRequest { id: i64::MAX }, 1_000),
+            }
+            sent += 1_000;
+            flood.turn();
+            flood.fixture.server.connections.get(flood.peers[0].id).unwrap().queued_total()
+        };
+        let unsent = (0..200).map(|_| send()).find(|it| *it >= 2 << 20).unwrap();
+        // These still fit into the window.
+        assert_eq!([send(), send()], [unsent; 2]);
+        flood.peers[0].grant(&mut flood.fixture, stream, 1 << 29);
+        (0..200).for_each(|_| flood.turn());
+        let responses = flood.peers[0].answers[&stream].messages::<()>();
+        assert_eq!(responses.len(), sent);
+    }
+}
